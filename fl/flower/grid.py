@@ -75,6 +75,7 @@ class GridSites:
 
     def __init__(self, grid: Grid, task: dict[str, Any], training: dict[str, Any]) -> None:
         self.grid, self._task, self._training = grid, task, training
+        self._table = task
         self._nodes: dict[str, int] = {}
         self._asked: _Asked | None = None
         self._outstanding: dict[str, tuple[str, Request]] = {}
@@ -85,6 +86,10 @@ class GridSites:
         run_id = grid.run.run_id if wire.can_stream(grid) else 0
         self._line = GatewayLine.from_environment(run_id)
         self._shelf = Shelf(self._line, run_id)
+
+    def amend(self, agreed: Mapping[str, Any]) -> None:
+        """See ``fl.rounds.port.Amendable``."""
+        self._task = {**self._table, **agreed}
 
     def online(self) -> Sequence[str]:
         """Ids of the nodes that SuperLink believes to be online, sorted."""

@@ -95,7 +95,9 @@ def commit(journal: Journal, number: int, folding: Folding, metrics: Mapping[str
             for name, part in {MODEL: block.model, **block.state}.items():
                 if name not in writers:
                     path = directory / file_name(name)
-                    writers[name] = stack.enter_context(ArrayWriter(path, model.layout, durable=journal.durable))
+                    metadata = model.metadata if name == MODEL else None
+                    writer = ArrayWriter(path, model.layout, metadata=metadata, durable=journal.durable)
+                    writers[name] = stack.enter_context(writer)
                 writers[name].write(part)
             for mapped in (model, *state.values()):
                 mapped.release()  # behind us; so that the old model doesn't stay in memory beside the new one

@@ -41,7 +41,13 @@ class UnusableError(FLError):
 
 
 def spool(
-    path: Path, arrays: Arrays, layout: Layout | None, *, algorithm: Algorithm = "sha256", durable: bool = True
+    path: Path,
+    arrays: Arrays,
+    layout: Layout | None,
+    *,
+    algorithm: Algorithm = "sha256",
+    durable: bool = True,
+    metadata: Mapping[str, str] | None = None,
 ) -> tuple[Layout, str]:
     """Write arrays to a file, checking them on the way.
 
@@ -51,6 +57,7 @@ def spool(
         layout: What it must look like; ``None`` takes it as it is.
         algorithm: Of the digest. An update lives for a round and needs no more than to be found damaged.
         durable: Wait until the disk has it.
+        metadata: Free text fields of the file's header.
 
     Returns:
         The layout and the file's digest.
@@ -64,7 +71,9 @@ def spool(
         raise UnusableError("wrong_shape", difference)
     if not found.size:
         raise UnusableError("no_parameters", "there are no parameters in it")
-    return found, write_arrays(path, found, _finite_blocks(arrays), algorithm=algorithm, durable=durable)
+    return found, write_arrays(
+        path, found, _finite_blocks(arrays), metadata=metadata, algorithm=algorithm, durable=durable
+    )
 
 
 def land(journal: Journal, number: int, site: str, arrays: Arrays, layout: Layout) -> str:
