@@ -114,7 +114,8 @@ class Deployed:
         Raises:
             ConfigError: If those that were asked are not among so many.
         """
-        seen = sorted({name for attempt in self.attempts for name in attempt.opened.cohort})
+        measured = self.state.measured.survivors if self.state.measured else ()
+        seen = sorted({name for attempt in self.attempts for name in attempt.opened.cohort}.union(measured))
         count = sites or max(len(seen), *(attempt.opened.online for attempt in self.attempts))
         names: Sequence[str] = seen if len(seen) == count else Numbered(count)
         if stranger := next((name for name in seen if name not in names), None):
@@ -132,11 +133,18 @@ class Replay:
         names: All sites, sorted.
         data: Where each has its data; one that is not there has a part of the task's common data.
         opened: How many attempts the simulation has opened so far.
+        is_measuring: Whether it still measures the data, before the first round.
     """
 
     def __init__(
-        self, deployed: Deployed, names: Sequence[str], data: Mapping[str, Path], opened: Callable[[], int]
+        self,
+        deployed: Deployed,
+        names: Sequence[str],
+        data: Mapping[str, Path],
+        opened: Callable[[], int],
+        is_measuring: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_measuring, self._measured = is_measuring, deployed.state.measured
         self._names, self._data, self._opened = names, data, opened
         self._attempts = deployed.attempts
         self._by_number = {(it.opened.round, it.opened.attempt): it for it in deployed.attempts}
@@ -144,6 +152,8 @@ class Replay:
 
     def online(self, now_s: float) -> Sequence[str]:
         """Sites that could be asked when the next attempt was opened."""
+        if self._measured and self._is_measuring():
+            return self._measured.survivors
         attempt = self._attempts[min(self._opened(), len(self._attempts) - 1)]
         return online(attempt, self._names, self._seed)
 

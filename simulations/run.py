@@ -137,7 +137,14 @@ def simulate(
             write(directory, choice)
             return executor
 
-        port = SimulatedSites(world, alone, choose_executor, virtual, count_late=bool(config.round.count_late))
+        def amend(agreed: Mapping[str, Any]) -> None:
+            nonlocal task
+            table = {**options(config.task), **agreed}
+            _, task = build(scenario, registry.create(config.task["name"], table, search_path=search_path))
+
+        port = SimulatedSites(
+            world, alone, choose_executor, virtual, count_late=bool(config.round.count_late), amend=amend
+        )
         stack.callback(port.close)
         return Engine(
             journal,

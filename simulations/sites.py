@@ -82,6 +82,7 @@ class SimulatedSites:
         choose: Gives what does the rest of the work, when the first of it is there: its jobs and the model.
         time: Simulated time; without it replies land as soon as they are made.
         count_late: Whether updates that land late count, so that they have to be made.
+        amend: Gives the sites the run's task with some keys changed: see ``fl.rounds.port.Amendable``.
     """
 
     def __init__(
@@ -92,7 +93,9 @@ class SimulatedSites:
         time: VirtualTime | None = None,
         *,
         count_late: bool = False,
+        amend: Callable[[Mapping[str, Any]], None] | None = None,
     ) -> None:
+        self.amend = amend
         self.world, self._time, self._count_late = world, time, count_late
         self._alone, self._choose = alone, choose
         self._chosen: Executor | None = None
