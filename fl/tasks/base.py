@@ -39,7 +39,7 @@ table of a run file, checked by ``fl.config.load``. Three methods have to be wri
 * ``loss`` and ``metrics`` are means over the examples of the batch, so that batches may be cut in pieces.
 * ``model`` may draw random numbers only from torch's, NumPy's and Python's global generators, which are
   seeded.
-* Only the floating-point tensors of ``state_dict()`` travel (``fl.tasks.parameters``); data never does.
+* Only floating-point tensors of ``state_dict()`` travel, those that ``travels`` chooses; data never does.
 * Methods raise ``TaskError`` when the data at hand does not fit, with the path and the column or value at
   fault.
 """
@@ -48,13 +48,15 @@ from __future__ import annotations
 
 import abc
 import dataclasses
+import inspect
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 import numpy.typing as npt
 
+from fl.config import load, to_dict
 from fl.errors import TaskError
 from fl.renames import SiteTask
 from fl.tasks.training import TrainingConfig
@@ -91,6 +93,10 @@ class Site:
     task: SiteTask = dataclasses.field(default_factory=SiteTask, hash=False, repr=False)
     """With a ``data_dir``: what its owner calls columns, and in which unit they are."""
 
+    secret: int = dataclasses.field(default=0, repr=False)
+    """In a private run a seed that only the site knows, for dividing its examples: with a known one, the place of one
+    example among the others would decide the side of many."""
+
 
 @dataclasses.dataclass(frozen=True)
 class Task(abc.ABC):
@@ -119,6 +125,41 @@ class Task(abc.ABC):
     def centre_data(self) -> Dataset[Any] | None:
         """Examples that the centre evaluates on and no site trains on; ``None`` if the centre has no data."""
         return None
+
+    def amended(self, options: Mapping[str, Any]) -> Task:
+        """The same task with other values for some of its options, such as a scale that sites have agreed on."""
+        return load(type(self), {**to_dict(self), **options}, table="task")
+
+    def travels(self, name: str, tensor: Tensor) -> bool:
+        """Whether a tensor is sent and averaged; by default parameters that require a gradient, and buffers.
+
+        The rest is the model's base: each site makes it with ``model()``, from the run's seed, and takes part only if
+        its digest is the run's. Training must leave it as it is.
+
+        Args:
+            name: As in ``state_dict()``.
+            tensor: A floating-point parameter or buffer of a fresh model.
+        """
+        from torch import nn
+
+        return tensor.requires_grad or not isinstance(tensor, nn.Parameter)
+
+    def fit(self, model: nn.Module, data: Dataset[Any], training: TrainingConfig, seed: int) -> Mapping[str, float]:
+        """Train a model in place for one round; a task that writes this method does without the built-in loop.
+
+        Whether ``training`` is obeyed, and whether a round repeats to the bit, is then up to it. Evaluation still uses
+        ``loss`` and ``metrics``; so does a round with ``[privacy]``, which never calls this.
+
+        Args:
+            model: With the global parameters, on the device, in training mode.
+            data: What ``train_data`` gave.
+            training: Of this round and site.
+            seed: Of this round and site, below ``2**32``.
+
+        Returns:
+            Means over the examples, such as ``{"loss": 0.3}``.
+        """
+        raise NotImplementedError
 
     def loss(self, model: nn.Module, inputs: Any, targets: Any) -> Tensor:
         """The mean loss over the examples of a batch, a scalar with a gradient; by default cross entropy.
@@ -170,6 +211,15 @@ class Task(abc.ABC):
         Raises:
             TaskError: Naming the option, and what to set instead.
         """
+
+    def patients(self, site: Site, part: Literal["training", "evaluation"]) -> npt.NDArray[Any] | None:
+        """Whose each example of ``train_data`` or ``evaluation_data`` is, for ``privacy.protects = "patient"``.
+
+        Returns:
+            Whole numbers or texts, shape ``(N,)`` in the dataset's order; nobody is in both parts. ``None``, the
+            default, where each example stands alone.
+        """
+        return None
 
     def weighted_loss(self, model: nn.Module, inputs: Any, targets: Any, weights: Tensor) -> Tensor:
         """The loss with a weight for each class, for ``class_weights`` of ``[training]``; by default cross entropy.
@@ -269,6 +319,16 @@ class Task(abc.ABC):
             f"the task {type(self).__name__} cannot divide data among sites",
             hint="write its methods labels and write_shard, or give each site its own data directory",
         )
+
+
+def has_own(task: Task, method: str) -> bool:
+    """Whether a task, or the one that it stands for, has written a method itself."""
+    return getattr(getattr(task, method), "__func__", None) is not getattr(Task, method)
+
+
+def has_fit(task: Task) -> bool:
+    """Whether a task trains by itself; an option or a helper that happens to be called ``fit`` does not count."""
+    return has_own(task, "fit") and inspect.ismethod(task.fit) and len(inspect.signature(task.fit).parameters) == 4
 
 
 def weighted_cross_entropy(outputs: Tensor, targets: Tensor, weights: Tensor) -> Tensor:

@@ -126,18 +126,12 @@ class Images(Task):
         found = self._files(self.centre)
         return self._dataset(found.files, found.labels)
 
-    def check_private(self) -> None:
-        """Refuse a division of pictures that hangs on how many people there are.
-
-        Raises:
-            TaskError: Naming the option.
-        """
-        if self.group is not None:
-            raise TaskError(
-                "task.group divides a site's pictures by how many people there are, which hangs on every record",
-                hint="leave it out",
-                public=True,
-            )
+    def patients(self, site: Site, part: shards.Part) -> npt.NDArray[np.str_] | None:
+        """Whose each of the site's pictures is, if ``task.group`` says how to tell."""
+        if not self.group:
+            return None
+        found, chosen = self._chosen(site, part)
+        return found.groups(self.group)[chosen]
 
     def labels(self, source: Path | None) -> I64:
         """The class of each picture, in the order of classes and then of names."""
@@ -195,6 +189,10 @@ class Images(Task):
         return found
 
     def _at_site(self, site: Site, part: shards.Part) -> Dataset[Any]:
+        found, chosen = self._chosen(site, part)
+        return self._dataset([found.files[index] for index in chosen], found.labels[chosen])
+
+    def _chosen(self, site: Site, part: shards.Part) -> tuple[picture_folders.Pictures, I64]:
         directory = site.data_dir or self.path
         if directory is None:
             raise TaskError(
@@ -207,8 +205,7 @@ class Images(Task):
         mine = np.arange(number) if site.data_dir else shards.partition(number, site, groups=people)
         where = f"{directory}, where {found.others} were passed over" if found.passed_over else directory
         groups = None if people is None else people[mine]
-        chosen = mine[shards.divide(len(mine), site, part, where=where, groups=groups)]
-        return self._dataset([found.files[index] for index in chosen], found.labels[chosen])
+        return found, mine[shards.divide(len(mine), site, part, where=where, groups=groups)]
 
     def _dataset(self, files: Sequence[Path], labels: I64) -> Dataset[Any]:
         require("torch", "PIL")

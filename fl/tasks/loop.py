@@ -12,13 +12,11 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-import numpy as np
-
 from fl import measures, seeding
 from fl.arrays import F32, Arrays
 from fl.errors import TaskError
 from fl.tasks import batches, memory, parameters
-from fl.tasks.base import Site, Task
+from fl.tasks.base import Site, Task, has_fit, has_own
 from fl.tasks.device import choose, choose_precision
 from fl.tasks.meter import Meter
 from fl.tasks.repeat import repeatable
@@ -114,14 +112,23 @@ _Means = tuple[int, dict[str, float]]
 """A number of examples, and means over them."""
 
 
-def initial_arrays(task: Task, seed: int) -> dict[str, F32]:
+def initial_arrays(task: Task, seed: int, *, with_frozen: bool = True) -> dict[str, F32]:
     """The parameters that a run starts from: those of a fresh model, the same to the bit for the same seed.
+
+    Args:
+        task: Gives the model.
+        seed: The run's.
+        with_frozen: Give what is frozen, too, instead of naming it as the base (``fl.frozen``). What a task's own
+            ``travels`` keeps at the site is never given.
 
     Raises:
         TaskError: If torch is missing or the model has a parameter that cannot travel.
     """
-    with repeatable(seeding.derive(seed, "initial parameters"), choose("cpu"), cpu_threads=1):
-        return parameters.get(task.model())
+    seed = seeding.derive(seed, "initial parameters")
+    with repeatable(seed, choose("cpu"), cpu_threads=1):
+        if with_frozen and not has_own(task, "travels"):
+            return parameters.get(task.model())
+        return parameters.travelling(task, task.model(), seed)
 
 
 def train(
@@ -180,8 +187,7 @@ def evaluate(task: Task, arrays: Arrays, dataset: Dataset[Any], training: Traini
 
     num_examples = batches.count(dataset, "this dataset", "evaluation")
     with repeatable(0, device, training.cpu_threads), memory.explained(device), torch.no_grad():
-        model = task.model()
-        parameters.set(model, arrays)
+        model = parameters.load_model(task, arrays)
         measured = _Measured(task, model.to(device).eval(), device, choose_precision(training.precision, device))
         micro_batches = memory.MicroBatches(training.batch_size, device)
         names = training.metrics or ()
@@ -268,13 +274,13 @@ def _train(
         if effort != 1:
             before, training = training, training.times(effort, num_examples)
             effort = _batches(training, num_examples) / _batches(before, num_examples)
-        trainer = _Trainer(task, arrays, training, device, seed)
-        with Meter(device) as epochs:
+        model = parameters.load_model(task, arrays)
+        model.to(device).train()
+        trainer = (_Fitting if has_fit(task) else _Trainer)(task, model, training, device, seed)
+        with parameters.base_kept(model, arrays), Meter(device) as epochs:
             metrics = trainer.run(dataset, num_examples, progress)
-        trainer.model.zero_grad()  # as large as the model, and done with
-        update = parameters.get(trainer.model)
-        for name, after in update.items():
-            np.subtract(after, np.asarray(arrays[name], np.float32), out=after)
+        model.zero_grad()  # as large as the model, and done with
+        update = parameters.update(model, arrays)
     report = LoopReport(
         device=device.type,
         precision=trainer.precision,
@@ -293,13 +299,38 @@ def _batches(training: TrainingConfig, num_examples: int) -> int:
     return training.epochs * batches.num_batches(num_examples, training.batch_size, training.max_batches)
 
 
+class _Fitting:
+    """One round of training by a task's own ``fit``, which is taken to do as ``training`` says."""
+
+    def __init__(self, task: Task, model: nn.Module, training: TrainingConfig, device: torch.device, seed: int) -> None:
+        self.precision = choose_precision(training.precision, device)
+        self.micro_batches = memory.MicroBatches(training.batch_size, device)
+        self.num_seen = 0
+        self._task, self._model, self._training, self._seed = task, model, training, seed
+
+    def run(self, dataset: Dataset[Any], num_examples: int, progress: Progress | None) -> dict[str, float]:
+        """All of it; what it measured."""
+        training = self._training
+        measured = self._task.fit(self._model, dataset, training, self._seed % 2**32)
+        whole = _batches(training, num_examples)
+        self.num_seen = min(training.epochs * num_examples, whole * training.batch_size)
+        if progress:
+            progress(whole, whole)
+        try:
+            return {str(name): float(value) for name, value in measured.items()}
+        except (AttributeError, TypeError, ValueError) as err:
+            raise TaskError(
+                "the task's method fit gave something else than numbers by name",
+                hint='end it with return {"loss": loss}',
+                public=True,
+            ) from err
+
+
 class _Trainer:
     """One round of training: the model, its optimiser and the steps."""
 
-    def __init__(self, task: Task, arrays: Arrays, training: TrainingConfig, device: torch.device, seed: int) -> None:
-        self.model = task.model()
-        parameters.set(self.model, arrays)
-        self.model.to(device).train()
+    def __init__(self, task: Task, model: nn.Module, training: TrainingConfig, device: torch.device, seed: int) -> None:
+        self.model = model
         self.precision = choose_precision(training.precision, device)
         self.micro_batches = memory.MicroBatches(training.batch_size, device)
         self.num_seen = 0

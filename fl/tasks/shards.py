@@ -93,6 +93,6 @@ def divide(
     if groups is not None:
         whole = Groups(groups)
         return whole.examples(divide(len(whole), site, part))
-    order = seeding.generator(0, "evaluation", site.id).permutation(num_examples)
+    order = seeding.generator(site.secret, "evaluation", site.id).permutation(num_examples)
     kept = max(1, round(EVALUATION_SHARE * num_examples)) if num_examples > 1 else 0
     return np.sort(order[:kept] if part == "evaluation" else order[kept:])

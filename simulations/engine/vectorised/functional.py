@@ -11,6 +11,7 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from fl.arrays import Arrays, Layout
 from fl.errors import TaskError
+from fl.frozen import FrozenBase, base_of
 from fl.tasks import parameters as values
 from fl.tasks.base import Task
 from simulations.engine.vectorised.batch import Batch
@@ -36,7 +37,8 @@ class Functional:
     descends: frozenset[str] = frozenset()
 
     def __init__(self, task: Task, device: torch.device, precision: str) -> None:
-        model = task.model()
+        model, self._task = task.model(), task
+        self._base: FrozenBase | None = None
         self._whole = _Loss(task, model).to(device).train()
         trained = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
         self.layout = Layout(tuple((name, tuple(parameter.shape)) for name, parameter in trained))
@@ -53,6 +55,9 @@ class Functional:
 
     def load(self, arrays: Arrays) -> None:
         """As ``Program`` says: what is not trained is in the model."""
+        if (base := base_of(arrays)) != self._base:
+            self._whole.model.load_state_dict(values.load_model(self._task, arrays).state_dict())
+            self._base = base
         values.set(self._whole.model, arrays)
 
     def gradients(self, parameters: Parameters, batch: Batch) -> tuple[Tensor, Tensor]:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from fl.arrays import Arrays, Layout
-from fl.tasks.base import Task, check_weights
+from fl.tasks.base import Task, check_weights, has_fit
 from fl.tasks.device import choose_precision
 from fl.tasks.training import TrainingConfig
 from simulations.engine.vectorised import first, layers, pictures
@@ -192,6 +192,10 @@ def program_for(task: Task, training: TrainingConfig, device: torch.device) -> t
 
     if not has_default(task, "optimiser"):
         return None, "the task brings an optimiser of its own"
+    if has_fit(task):
+        return None, "the task brings a training loop of its own"
+    if not has_default(task, "travels"):
+        return None, "the task chooses what travels"
     precision: str = choose_precision(training.precision, device)
     model = task.model()
     why: str | None
