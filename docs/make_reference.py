@@ -50,6 +50,7 @@ from simulations.scenario import Scenario, shipped
 REFERENCE = Path(__file__).parent / "reference"
 
 FIELDS: Mapping[str, str] = {
+    "agreed": "with `[data]`: keys of `[task]` that hold at all sites, as the header of each model has them",
     "at": "`sites` or `centre`",
     "attempt": "which try at the round, from 1",
     "because": "why now, in words",
@@ -79,7 +80,7 @@ FIELDS: Mapping[str, str] = {
     "parameters": "how many numbers the model has",
     "phase": "`initialise`, `train`, `evaluate`, `secagg` or `measure`",
     "pid": "number of the process",
-    "question": "`readiness`, `statistics` or `evaluation`",
+    "question": "`readiness`, `statistics`, `evaluation`, `vote`, or `moments` for `[data]`",
     "quorum": "how few updates still make the round",
     "reason": "one line for people",
     "receipt_digest": "SHA-256 of the round's receipt",

@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import datetime
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from fl import windows
+from fl.bounds import bounds_of
 from fl.config import check_range, load, read_toml
 from fl.configfiles import read_text
 from fl.errors import ConfigError, NotNowError, RefusedError
@@ -49,6 +52,9 @@ FIRST_POLICY = """\
 [data]
 # min_rows = 50                                  # questions about fewer are not answered
 # secagg_only = true                             # nor any in clear
+
+[vote]
+# accuracy = { at_least = 0.85 }                 # what a model must reach here for this site's yes
 
 [privacy]
 # epsilon = 8.0                                  # what all runs together may tell about one record
@@ -149,6 +155,12 @@ class Policy:
 
     secagg: SitePolicy = field(default_factory=SitePolicy)
     """The floors for privacy: the smallest cohort, and whether anything may leave in clear."""
+
+    vote: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    """What a model must reach on this site's data for its yes, by metric: ``accuracy = { at_least = 0.85 }``."""
+
+    def __post_init__(self) -> None:
+        bounds_of(self.vote, "vote")
 
     @classmethod
     def from_file(cls, path: Path) -> Policy:

@@ -133,6 +133,11 @@ def prove(
     def worker_of(site: Site) -> Worker:
         return Worker(task, deployed.config.training, site)
 
+    def amend(agreed: Mapping[str, Any]) -> None:
+        nonlocal task
+        table = {**options(deployed.config.task), **agreed}
+        task = registry.create(deployed.config.task["name"], table, search_path=search_path)
+
     rounds = deployed.state.committed_rounds
     with contextlib.ExitStack() as stack:
         stack.enter_context(told_once())
@@ -140,8 +145,14 @@ def prove(
         if progress:
             journal.listener = _Teller(journal, progress, rounds)
         alone = Sequential(worker_of)
-        world = Replay(deployed, names, known, lambda: sum(len(it.opened) for it in journal.state.rounds.values()))
-        port = SimulatedSites(world, alone, lambda jobs, model: alone)
+        world = Replay(
+            deployed,
+            names,
+            known,
+            lambda: sum(len(it.opened) for it in journal.state.rounds.values()),
+            lambda: deployed.state.measured is not None and journal.state.measured is None,
+        )
+        port = SimulatedSites(world, alone, lambda jobs, model: alone, amend=amend)
         stack.callback(port.close)
         folding = folding_for(deployed.config.strategy, search_path)
         engine = Engine(journal, _timeless(deployed.config, rounds), port, folding)
@@ -180,6 +191,7 @@ def _timeless(config: RunConfig, rounds: int) -> RunConfig:
         config,
         run=dataclasses.replace(config.run, rounds=rounds),
         round=table,
+        data=config.data and dataclasses.replace(config.data, cohort=1.0),  # of those who answered
         evaluation=dataclasses.replace(config.evaluation, sites_every=0, centre_every=0),
     )
 
@@ -221,6 +233,8 @@ def _digest(state: RunState, number: int) -> str | None:
 
 def _reason(deployed: RunState, simulated: RunState, number: int) -> str:
     """Why a round's models differ, when those of the round before do not."""
+    if number == 0 and deployed.measured and deployed.measured.agreed != getattr(simulated.measured, "agreed", None):
+        return "the scale that was measured differs, so the sites' data does"
     if number == 0:
         return "the initial parameters differ, so the versions of the packages do"
     there, here = deployed.round(number), simulated.round(number)

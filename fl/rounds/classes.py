@@ -48,13 +48,16 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
         TooFewSitesError: If too few answer.
     """
     counting = _Counting(exchange, config)
-    for attempt in range(1, config.round.attempts + 1):
+    attempt, failed, patience = 0, 0, exchange.patience()
+    while failed < config.round.attempts:
+        attempt, closed = attempt + 1, exchange.closed()
         online = exchange.await_sites("counting the classes")
         found = counting.masked(online, attempt, credentials) if credentials else counting.plain(online, attempt)
         if found:
             exchange.journal.append(found)
             log.info("classes: %s", ", ".join(map(str, found.counts)))
             return
+        failed += exchange.closed().items() <= closed.items() or not patience.left_s  # hours are no failure
     raise TooFewSitesError(
         f"too few sites have counted their classes{counting.reason}", hint="the sites' reasons stand in the journal"
     )
@@ -139,6 +142,9 @@ class _Counting:
         """The answers as they land; once most are there, the others are waited for as returning sites are."""
         window, taken = self._exchange.window(seconds), 0
         for reply, waited_s in self._exchange.replies(request, asked, window):
+            if reply.failure and reply.failure.until_s is not None:
+                self._exchange.leave_out(reply, reply.failure, waited_s)
+                continue
             if reply.failure:
                 self._note(reply.site, reply.failure, attempt=request.attempt, waited_s=waited_s)
                 continue

@@ -242,24 +242,66 @@ class JournalConfig:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class DataSection:
+    """The ``[data]`` table: what is measured over all sites before the first round, and then holds at each."""
+
+    scale: Literal["site", "all"] = "site"
+    """By whose mean and deviation columns are standardised: each site's own, or those of all rows together, so that the
+    model means the same everywhere."""
+
+    categories: Literal["listed", "found"] = "listed"
+    """Which values of ``task.categories`` get an input: each, or those that are found in ``min_count`` rows."""
+
+    classes: Literal["listed", "found"] = "listed"
+    """Which of ``task.classes`` get an output: each, or those that are found at some site."""
+
+    min_count: int = 10
+    """Rows of all sites together that a category's value needs to be found; a rarer one counts as any other."""
+
+    cohort: int | float = 1.0
+    """How many sites are asked: a share of the sites online (``0.5``) or a count (``200``). ``round.quorum`` of them
+    must answer."""
+
+    def __post_init__(self) -> None:
+        check_range("data.min_count", self.min_count, at_least=1)
+        check_share_or_count("data.cohort", self.cohort)
+
+    @property
+    def asks(self) -> bool:
+        """Whether anything is to be measured."""
+        return self.scale == "all" or "found" in (self.categories, self.classes)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class MeasureSection:
     """The ``[measure]`` table; a run that has it trains nothing. ``fl data`` and ``fl model`` write it."""
 
-    question: Literal["readiness", "statistics", "evaluation"]
-    """What sites are asked: whether their data is ready for the run, what its columns look like, or how good models are
-    on it."""
+    question: Literal["readiness", "statistics", "evaluation", "vote"]
+    """What sites are asked: whether their data is ready for the run, what its columns look like, how good models are
+    on it, or whether their owners accept a model."""
 
     models: tuple[str, ...] = ()
-    """Files of the models to evaluate."""
+    """Files of the models to evaluate, or of the one to vote on."""
 
     metrics: tuple[str, ...] = ("loss", "accuracy")
     """Which of the task's metrics the sites say; those of ``evaluation.metrics`` come besides."""
 
+    cohort: int | float | None = None
+    """How many sites are asked: a share of the sites online (``0.5``) or a count (``20``); unset: all."""
+
+    quorum: int | float | None = None
+    """How few answers still make a result: a share of those that are asked, or a count; unset: one."""
+
     def __post_init__(self) -> None:
-        if (self.question == "evaluation") != bool(self.models):
+        if (self.question in ("evaluation", "vote")) != bool(self.models):
             raise ConfigError(
-                "measure.models is for the question evaluation, which needs one", hint="fl model evaluate"
+                "measure.models is for the questions evaluation and vote, which need one", hint="fl model evaluate"
             )
+        if self.question == "vote" and len(self.models) > 1:
+            raise ConfigError(f"measure.models names {len(self.models)}, and a vote is on one", hint="fl model vote")
+        for key, value in (("cohort", self.cohort), ("quorum", self.quorum)):
+            if value is not None:
+                check_share_or_count(f"measure.{key}", value)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -293,6 +335,9 @@ class RunConfig:
     journal: JournalConfig = dataclasses.field(default_factory=JournalConfig)
     """What is kept on disk."""
 
+    data: DataSection | None = None
+    """What all sites agree on before the first round. Without the table each scales its columns by itself."""
+
     measure: MeasureSection | None = None
     """Ask sites about their data instead of training."""
 
@@ -324,12 +369,34 @@ class RunConfig:
                 "round.open_for_s lets sites train hours apart, and [secagg] needs them all at once",
                 hint="leave it out: a round begins when enough owners allow work",
             )
+        if self.data and self.data.asks and not self.measure:
+            self._check_data(self.data)
         if self.privacy:
             private.check(self)
         if (warmup := training.warmup_rounds) and warmup >= self.run.rounds:
             raise ConfigError(
                 f"training.warmup_rounds is {warmup}, and the run ends after {self.run.rounds}",
                 hint="the learning rate would never be reached: give run.rounds more, or warm up in fewer",
+            )
+
+    def _check_data(self, data: DataSection) -> None:
+        name = self.task["name"]
+        if name != "tabular" and ":" not in name:
+            raise ConfigError(f"[data] is about columns, and the task {name} has none", hint="leave the table out")
+        if self.privacy:
+            raise ConfigError(
+                "[data] asks for exact means and counts, which tell more than [privacy] allows",
+                hint="leave it out, and set task.scale from what is publicly known",
+            )
+        if data.classes == "found" and self.training.class_weights not in (None, "balanced"):
+            raise ConfigError(
+                'training.class_weights has a weight for each class, and data.classes = "found" may leave some out',
+                hint='class_weights = "balanced"',
+            )
+        if data.categories == "found" and self.task.get("shares"):
+            raise ConfigError(
+                'task.shares has a share for each value, and data.categories = "found" may leave some out',
+                hint='leave task.shares out: data.scale = "all" measures them',
             )
 
     @classmethod

@@ -34,13 +34,13 @@ from fl.arrays import ArrayFile, Arrays, Layout
 from fl.config import share_or_count
 from fl.errors import BudgetError, RunError, TooFewSitesError
 from fl.metrics import weighted_mean
-from fl.rounds import checkpoint, classes, cohort, events, private, spool
+from fl.rounds import agreed, checkpoint, classes, cohort, events, private, spool
 from fl.rounds.checkpoint import Folding
 from fl.rounds.collect import Collecting, PlainCollecting
 from fl.rounds.config import RunConfig
 from fl.rounds.exchange import Exchange
 from fl.rounds.journal import Journal
-from fl.rounds.port import EVALUATION, PRIVACY, Reply, Request, Sites
+from fl.rounds.port import EVALUATION, PRIVACY, Amendable, Reply, Request, Sites
 from fl.rounds.state import RoundState, RunState
 
 if TYPE_CHECKING:
@@ -116,6 +116,7 @@ class Engine:
         try:
             if self.config.measure:
                 return self._measure()
+            self._agree()
             self._initialise()
             if classes.are_needed(self.config) and self.state.classes is None:
                 classes.count(self.exchange, self.config, self.credentials)
@@ -159,6 +160,21 @@ class Engine:
 
     # ---- round 0: the model to begin with ----
 
+    def _agree(self) -> None:
+        """Give sites and centre one scale: that of the model, if there is one already, or as ``[data]`` asks."""
+        found: Mapping[str, Any] = {}
+        if self.state.initialised or self.config.run.initial_model:
+            newest = checkpoint.model_path(self.journal.directory, self.state.committed_rounds)
+            with ArrayFile(newest if self.state.initialised else Path(str(self.config.run.initial_model))) as model:
+                found = agreed.of_model(model)
+        if not found and self.config.data and self.config.data.asks:
+            from fl.rounds.measure import agree
+
+            found = (self.state.measured or agree(self.exchange, self.config, self.credentials)).agreed
+        self.exchange.amend(found)
+        if found and isinstance(self.evaluate_centre, Amendable):
+            self.evaluate_centre.amend(found)
+
     def _initialise(self) -> None:
         if self.state.initialised:
             return
@@ -166,11 +182,14 @@ class Engine:
         self.journal.round_directory(0)
         if self.config.run.initial_model:
             with ArrayFile(Path(self.config.run.initial_model)) as file:
-                layout, digest = spool.spool(path, file.arrays(), None)
+                layout, digest = self._spool_model(path, file.arrays())
             source = self.config.run.initial_model
         else:
             layout, digest, source = self._initialised_by_a_site(path)
         self.journal.append(events.ModelInitialised(source=source, digest=digest, parameters=layout.size))
+
+    def _spool_model(self, path: Path, arrays: Arrays) -> tuple[Layout, str]:
+        return spool.spool(path, arrays, None, metadata=agreed.as_header(self.exchange.agreed))
 
     def _initialised_by_a_site(self, path: Path) -> tuple[Layout, str, str]:
         """Initial parameters from the first site that has some; the seed makes them the same wherever that is."""
@@ -190,7 +209,7 @@ class Engine:
                 )
             self.exchange.sites.ask([site], request, None)
             for reply, waited_s in self.exchange.replies(request, {site}, self.exchange.window(self._deadline_s(0))):
-                spooled = self.exchange.take(reply, waited_s, lambda reply: spool.spool(path, reply.arrays or {}, None))
+                spooled = self.exchange.take(reply, waited_s, lambda reply: self._spool_model(path, reply.arrays or {}))
                 if spooled:
                     return (*spooled, f"site {site}")
             if site not in self.exchange.closed() or not patience.left_s:

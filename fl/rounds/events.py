@@ -87,12 +87,13 @@ class ClassesCounted(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Measured(Event):
-    """Sites have answered a question about their data; what they said together is in ``measured.json``."""
+    """Sites have answered a question; all of it is in ``measured.json``, and ``agreed`` is for ``[task]``."""
 
     question: str
     survivors: tuple[str, ...]
     num_examples: int
     digest: str
+    agreed: dict[str, Any] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

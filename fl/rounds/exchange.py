@@ -8,14 +8,14 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from fl.errors import TooFewSitesError
+from fl.errors import ConfigError, TooFewSitesError
 from fl.rounds import cohort, events
 from fl.rounds.config import RoundConfig
 from fl.rounds.hours import first_together, next_s
 from fl.rounds.journal import Clock, Journal
-from fl.rounds.port import COUNT, QUESTION, Failure, HearsOwners, KnowsHours, Reply, Request, Sites
+from fl.rounds.port import COUNT, QUESTION, Amendable, Failure, HearsOwners, KnowsHours, Reply, Request, Sites
 from fl.rounds.spool import UnusableError
 
 T = TypeVar("T")
@@ -74,6 +74,24 @@ class Exchange:
         self.take_late: Callable[[Reply], bool] = lambda reply: False
         """Told of each late reply; says whether it counts after all, for the site's part in the round that is open."""
         self._looked_s, self._allowing = -math.inf, Counter[str]()
+        self.agreed: Mapping[str, Any] = {}
+        """Keys of ``[task]`` that sites get in place of those of the run file."""
+
+    def amend(self, agreed: Mapping[str, Any]) -> None:
+        """See ``Amendable``.
+
+        Raises:
+            ConfigError: If the port is not.
+        """
+        if agreed == self.agreed:
+            return
+        if not isinstance(self.sites, Amendable):
+            raise ConfigError(
+                f"{type(self.sites).__name__} cannot tell sites the model's scale",
+                hint="give it a method amend: fl.rounds.port.Amendable",
+            )
+        self.sites.amend(agreed)
+        self.agreed = agreed
 
     def window(self, length_s: float) -> Window:
         """A window that opens now."""

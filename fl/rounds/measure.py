@@ -23,14 +23,14 @@ import numpy as np
 
 from fl import measures, seeding
 from fl.arrays import F32, I64, ArrayFile
-from fl.config import load
-from fl.errors import FLError, TooFewSitesError
+from fl.config import load, share_or_count
+from fl.errors import FLError, RunError, TooFewSitesError
 from fl.files import write_atomic
-from fl.rounds import events
+from fl.rounds import agreed, cohort, events
 from fl.rounds.config import RunConfig
 from fl.rounds.exchange import Exchange
-from fl.rounds.port import KNOWN, NUMBERS, QUESTION, Phase, Reply, Request
-from fl.rounds.questions import Evaluation, Question, Statistics
+from fl.rounds.port import KNOWN, NUMBERS, QUESTION, Failure, Phase, Reply, Request
+from fl.rounds.questions import Evaluation, Moments, Question, Readiness, Statistics, Vote
 from fl.secagg.vectors import vector_digest
 from fl.tasks.survey import Column
 
@@ -42,10 +42,10 @@ log = logging.getLogger(__name__)
 
 Needs = Literal["refused", "unreadable"] | None
 
-RESULT = "measured.json"
+RESULT, RECEIPT = "measured.json", "vote-receipt.json"
 OLD_SITE = "runs a release of fedfleet that cannot answer questions about data"
 LINGER_S = 20.0
-"""How long the others are waited for once half of the sites have answered."""
+"""How long the others are waited for once half of the sites have answered, where somebody waits for the result."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -57,12 +57,14 @@ class Answers:
         without: Why the others are not in it, by site.
         sites: Whose numbers are in the last sum.
         each: Their own numbers, where they came in clear and are few.
+        receipt: Of the last sum, if it was masked.
     """
 
     ready: dict[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict)
     without: dict[str, str] = dataclasses.field(default_factory=dict)
     sites: tuple[str, ...] = ()
     each: dict[str, I64] = dataclasses.field(default_factory=dict)
+    receipt: bytes = b""
 
 
 def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
@@ -71,32 +73,56 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     Raises:
         TooFewSitesError: If nobody can answer, or too few for secure aggregation.
     """
-    assert config.measure
+    section = config.measure
+    assert section
     measuring, answers = Measuring(exchange, config, credentials), Answers()
     measuring.await_one()
-    needs: dict[str, Needs] = {"readiness": "refused", "statistics": "unreadable", "evaluation": None}
-    measuring.find_ready(answers, needs[config.measure.question])
-    result: dict[str, Any] = {"question": config.measure.question, "secure": credentials is not None}
-    if config.measure.question == "readiness":
+    needs: dict[str, Needs] = {"readiness": "refused", "statistics": "unreadable"}
+    asked = measuring.draw(exchange.online(), section.cohort or 1.0)
+    measuring.find_ready(answers, needs.get(section.question), asked)
+    measuring.quorum = share_or_count(section.quorum or 1, len(asked))
+    result: dict[str, Any]
+    if section.question == "readiness":
         answers.sites = tuple(sorted(answers.ready))
-        result["ready"] = {site: _facts(said) for site, said in sorted(answers.ready.items())}
-    elif config.measure.question == "evaluation":
-        models = [measuring.evaluate(Path(file), config.measure.metrics, answers) for file in config.measure.models]
-        result |= {"rows": models[0]["rows"], "models": models}
+        result = {"ready": {site: Readiness.read(said) for site, said in sorted(answers.ready.items())}}
+    elif section.question == "evaluation":
+        models = measuring.compare([Path(file) for file in section.models], section.metrics, answers)
+        result = {"rows": models[0]["rows"], "models": models}
+    elif section.question == "vote":
+        result = measuring.vote(Path(section.models[0]), answers)
     else:
         question = Statistics(columns=measuring.agree_on_columns(answers))
-        result |= question.read(measuring.ask(question, answers))
-    result |= {"sites": list(answers.sites), "without": dict(sorted(answers.without.items()))}
-    data = json.dumps(result, indent=1).encode()
-    write_atomic(exchange.journal.directory / RESULT, data)
-    measured = events.Measured(
-        question=config.measure.question,
-        survivors=answers.sites,
-        num_examples=int(result.get("rows", 0)),
-        digest=hashlib.sha256(data).hexdigest(),
-    )
-    exchange.journal.append(measured)
-    return measured
+        result = question.read(measuring.ask(question, answers))
+    return measuring.write(section.question, result, answers)
+
+
+def agree(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
+    """Measure what a run's ``[data]`` asks for. Sites are waited for as for a round, their owners' hours too.
+
+    Raises:
+        RunError: If fewer than the quorum answer in ``round.attempts`` attempts, or nothing can be learned.
+    """
+    assert config.data
+    measuring = Measuring(exchange, config, credentials, linger_s=config.round.linger_s)
+    failed, patience, purpose = 0, exchange.patience(), "measuring the data"
+    while True:
+        online = exchange.await_sites(purpose, ahead_s=config.round.open_for_s or 0.0)
+        asked, answers = measuring.draw(online, config.data.cohort), Answers()
+        try:
+            measuring.find_ready(answers, "refused", asked)
+            allowing = len(set(asked) - exchange.closed().keys())
+            measuring.quorum = min(allowing, share_or_count(config.round.quorum, allowing))
+            question = Moments(columns=measuring.agree_on_columns(answers))
+            result = question.read(measuring.ask(question, answers))
+            break
+        except TooFewSitesError as err:
+            failed += not exchange.await_hours(purpose, asked, patience)
+            if failed >= config.round.attempts:
+                hint = "fl data check RUN.toml says what each site lacks; with task.scale a run needs no [data]"
+                raise TooFewSitesError(f"{purpose}: {err.message}", hint=hint) from err
+    result["agreed"] = agreed.from_moments(config.data, config.task, result["columns"])
+    log.info("measured %d rows of %d sites%s", result["rows"], len(answers.sites), _reasons(answers.without))
+    return measuring.write(question.kind, result, answers)
 
 
 class Measuring:
@@ -106,11 +132,21 @@ class Measuring:
         exchange: With the sites.
         config: The run's.
         credentials: The server's part in secure aggregation; without them each site answers in clear.
+        linger_s: How long the others are waited for once half have answered; ``None``: until the deadline.
     """
 
-    def __init__(self, exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> None:
+    def __init__(
+        self,
+        exchange: Exchange,
+        config: RunConfig,
+        credentials: Credentials | None,
+        *,
+        linger_s: float | None = LINGER_S,
+    ) -> None:
         self._exchange, self._config, self._credentials = exchange, config, credentials
-        self._journal = exchange.journal
+        self._journal, self._linger_s = exchange.journal, linger_s
+        self.quorum = 1
+        """The fewest sites whose answers make a sum."""
         self._number = 0
         """Of the question."""
 
@@ -128,22 +164,51 @@ class Measuring:
                 )
             self._journal.clock.sleep(self._journal.clock.poll_s)
 
-    def find_ready(self, answers: Answers, needs: Needs) -> None:
-        """Ask all sites that are online whether their data is ready.
+    def draw(self, online: Sequence[str], how_many: int | float) -> Sequence[str]:
+        """A share or a count of these sites, by the run's seed."""
+        seed = seeding.derive(self._config.run.seed, "measure cohort")
+        return cohort.draw(online, share_or_count(how_many, len(online)), seed=seed)
+
+    def write(self, kind: str, found: Mapping[str, Any], answers: Answers) -> events.Measured:
+        """Put a result into the journal: its file, then its event."""
+        result = {"question": kind, "secure": self._credentials is not None, **found}
+        result |= {"sites": list(answers.sites), "without": dict(sorted(answers.without.items()))}
+        data = json.dumps(result, indent=1).encode()
+        write_atomic(self._journal.directory / RESULT, data)
+        measured = events.Measured(
+            question=kind,
+            survivors=answers.sites,
+            num_examples=int(found.get("rows", 0)),
+            digest=hashlib.sha256(data).hexdigest(),
+            agreed=found.get("agreed", {}),
+        )
+        self._journal.append(measured)
+        return measured
+
+    def find_ready(self, answers: Answers, needs: Needs, asked: Sequence[str] | None = None) -> None:
+        """Ask sites whether their data is ready.
 
         Args:
             answers: Is told who is, and why others are not.
             needs: What a site must have nothing of: columns that are ``unreadable``, or anything for which a run would
                 have ``refused`` it. ``None`` asks only whether it knows questions.
+            asked: Whom; all that are online, if not.
         """
-        online = sorted(self._exchange.online())
+        online = self._exchange.online()
+        asked = sorted(online) if asked is None else asked
         answers.without |= {site: "is not online" for site in self._config.round.sites if site not in online}
-        options = {KNOWN: True} if needs is None else {} if self._credentials else {NUMBERS: True}
+        options = (
+            {KNOWN: True}
+            if needs is None
+            else {NUMBERS: True}
+            if self._config.measure and not self._credentials
+            else {}
+        )
         request = self._request("measure", 1, options)
-        self._exchange.sites.ask(online, request, None)
-        for reply in self._replies(request, online, answers):
+        self._exchange.sites.ask(asked, request, None)
+        for reply in self._replies(request, asked, answers):
             if needs and (refused := reply.report.get(needs)):
-                answers.without[reply.site] = "; ".join(map(str, refused))
+                self._leave_out(reply, Failure(code="task_failed", reason="; ".join(map(str, refused))), answers)
             else:
                 answers.ready[reply.site] = reply.report
 
@@ -158,12 +223,12 @@ class Measuring:
             found.setdefault(json.dumps(said.get("columns", [])), []).append(site)
         if not found:
             raise _nobody(answers.without)
-        agreed = max(found, key=lambda columns: len(found[columns]))
-        for site in [site for columns, sites in found.items() if columns != agreed for site in sites]:
+        most = max(found, key=lambda columns: len(found[columns]))
+        for site in [site for columns, sites in found.items() if columns != most for site in sites]:
             answers.without[site] = "understands the columns of the run file in another way: another release?"
             del answers.ready[site]
         try:
-            return tuple(load(Column, column, table="column") for column in json.loads(agreed))
+            return tuple(load(Column, column, table="column") for column in json.loads(most))
         except (FLError, AssertionError, AttributeError, TypeError) as err:
             raise TooFewSitesError("the sites described their columns in a way that cannot be read") from err
 
@@ -179,16 +244,38 @@ class Measuring:
         Raises:
             TooFewSitesError: As ``ask`` does.
         """
-        named = self._config.task.get("classes")
+        digest = self._take_up(file)
+        named = {**self._config.task, **self._exchange.agreed}.get("classes")
         classes = classes or (len(named) if isinstance(named, (list, tuple)) else 0)
         asked = [name for name in self._config.evaluation.metrics or () if classes or name not in measures.OF_CLASSES]
-        with ArrayFile(file) as model:
-            digest = vector_digest(model.vector_P).hex()
         question = Evaluation(model=digest, metrics=tuple(metrics), asked=tuple(asked), classes=classes)
         found = question.read(self.ask(question, answers, file))
         answers.ready = {site: answers.ready[site] for site in answers.sites}
         each = {site: question.read(numbers_P) for site, numbers_P in sorted(answers.each.items())}
         return {"model": digest, **found, "sites": each}
+
+    def compare(self, files: Sequence[Path], metrics: Sequence[str], answers: Answers) -> list[dict[str, Any]]:
+        """Evaluate models at the same sites: where one is lost in between, all begins again without it."""
+        while True:
+            found = [(self.evaluate(file, metrics, answers), answers.sites) for file in files]
+            if found[0][1] == answers.sites:
+                return [model for model, _ in found]
+
+    def vote(self, file: Path, answers: Answers) -> dict[str, Any]:
+        """Ask how many owners accept a model. The receipt of a masked vote is kept in the journal."""
+        question = Vote(model=self._take_up(file))
+        found = {"model": question.model, **question.read(self.ask(question, answers, file))}
+        found["votes"] = {site: bool(question.read(said_P)["yes"]) for site, said_P in sorted(answers.each.items())}
+        if answers.receipt:
+            write_atomic(self._journal.directory / RECEIPT, answers.receipt)
+            found["receipt"] = hashlib.sha256(answers.receipt).hexdigest()
+        return found
+
+    def _take_up(self, file: Path) -> str:
+        """Have sites read their data as a model expects it. Returns the digest of its parameters."""
+        with ArrayFile(file) as model:
+            self._exchange.amend(agreed.of_model(model))
+            return vector_digest(model.vector_P).hex()
 
     def ask(self, question: Question, answers: Answers, model: Path | None = None) -> I64:
         """Ask the sites that are ready, and return the sum of their numbers, shape ``(P,)``.
@@ -199,17 +286,26 @@ class Measuring:
             model: File of the model that it is about, if it is about one.
 
         Raises:
-            TooFewSitesError: If nobody answers, or too few for secure aggregation.
+            TooFewSitesError: If fewer than the quorum answer, or too few for secure aggregation.
+            RunError: If the sum is none that honest sites can have.
         """
         self._number += 1
         sites, ask = sorted(answers.ready), self._masked if self._credentials else self._plain
         answers.each = {}
+        self._check_quorum(sites, answers)  # nobody is to tell anything in vain
         sum_P = ask(question, sites, answers, model)
-        if sum_P is None:
-            raise _nobody(answers.without)
+        self._check_quorum(answers.sites, answers)
+        if not question.can_be(sum_P, len(answers.sites)):
+            raise RunError(f"the sum of the {question.kind} cannot be true: one of the sites has lied")
         return sum_P
 
-    def _plain(self, question: Question, sites: Sequence[str], answers: Answers, model: Path | None) -> I64 | None:
+    def _check_quorum(self, sites: Collection[str], answers: Answers) -> None:
+        if not sites:
+            raise _nobody(answers.without)
+        if len(sites) < self.quorum:
+            raise TooFewSitesError(f"{len(sites)} of {self.quorum} needed sites can answer{_reasons(answers.without)}")
+
+    def _plain(self, question: Question, sites: Sequence[str], answers: Answers, model: Path | None) -> I64:
         """Each site's numbers, added here and forgotten."""
         request = self._request("measure", 1, {QUESTION: question.to_options()})
         with _opened(model) as file:
@@ -221,12 +317,15 @@ class Measuring:
                 answers.without[reply.site] = "answered with something else than numbers"
                 continue
             whole_P = np.rint(numbers_P).astype(np.int64)
+            if not question.can_be(whole_P, 1):
+                answers.without[reply.site] = "answered what cannot be true"
+                continue
             sum_P += whole_P
             if question.is_short:
                 answers.each[reply.site] = whole_P
             taken.append(reply.site)
         answers.sites = tuple(sorted(taken))
-        return sum_P if taken else None
+        return sum_P
 
     def _masked(self, question: Question, sites: Sequence[str], answers: Answers, model: Path | None) -> I64:
         """The sum of all sites' numbers, and nothing else.
@@ -275,7 +374,7 @@ class Measuring:
             answers.without |= {
                 site: fault.reason for site, fault in session.faults.items() if site not in result.survivors
             }
-            answers.sites = result.survivors
+            answers.sites, answers.receipt = result.survivors, result.receipt
             return np.rint(result.mean_P.astype(np.float64) * len(result.survivors)).astype(np.int64)
         raise TooFewSitesError(f"the sites' numbers could not be summed: {because}{_reasons(answers.without)}")
 
@@ -319,21 +418,26 @@ class Measuring:
             heard.add(reply.site)
             if reply.failure:
                 is_old = reply.failure.reason.startswith("AssertionError: ") and request.phase == "measure"
-                answers.without[reply.site] = OLD_SITE if is_old else reply.failure.reason
+                self._leave_out(
+                    reply, Failure(code="task_failed", reason=OLD_SITE) if is_old else reply.failure, answers
+                )
             else:
                 yield reply
-            if 2 * len(heard) >= len(asked):
-                window.end_after(LINGER_S)
+            if self._linger_s is not None and len(heard) >= max(self.quorum, len(asked) / 2):
+                window.end_after(self._linger_s)
         for site in set(asked) - heard:
             answers.without[site] = f"did not answer within {window.passed_s:.0f} s"
+
+    def _leave_out(self, reply: Reply, failure: Failure, answers: Answers) -> None:
+        """Before a run's first round the journal hears of it, as it does of a site without initial parameters."""
+        answers.without[reply.site] = failure.reason
+        if not self._config.measure and not self._journal.state.initialised:
+            request = dataclasses.replace(reply.request, phase="initialise")
+            self._exchange.leave_out(dataclasses.replace(reply, request=request), failure, 0.0)
 
 
 def _opened(model: Path | None) -> contextlib.AbstractContextManager[ArrayFile | None]:
     return ArrayFile(model) if model else contextlib.nullcontext()
-
-
-def _facts(said: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: said[key] for key in ("rows", "people", "missing") if said.get(key) is not None}
 
 
 def _reasons(without: Mapping[str, str]) -> str:

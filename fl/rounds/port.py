@@ -153,6 +153,15 @@ class HearsOwners(Protocol):
         ...
 
 
+@runtime_checkable
+class Amendable(Protocol):
+    """What brings a run's task to data may also take what sites have agreed on: see ``fl.rounds.agreed``."""
+
+    def amend(self, agreed: Mapping[str, Any]) -> None:
+        """From now on the task is that of the run file with these keys in place of its own."""
+        ...
+
+
 class Sites(Protocol):
     """The sites of a federation, by id."""
 

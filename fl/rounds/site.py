@@ -6,7 +6,7 @@ import dataclasses
 import math
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from fl.config import load, to_dict
 from fl.errors import ConfigError, RefusedError, TaskError
 from fl.measures import CLASS_SUMS
 from fl.privacy.ledger import BudgetSpentError
+from fl.rounds.floors import DataPolicy
 from fl.rounds.port import (
     CLASSES,
     COUNT,
@@ -35,8 +36,10 @@ from fl.rounds.port import (
     Request,
 )
 from fl.rounds.private import BUDGET_SPENT
-from fl.rounds.questions import Question, question_of
+from fl.rounds.questions import Question, Readiness, question_of
+from fl.rounds.questions.base import HEAD
 from fl.secagg.errors import PolicyError
+from fl.secagg.policy import POLICY, SitePolicy
 from fl.tasks.base import Site, Task
 from fl.tasks.counting import count_classes
 from fl.tasks.loop import TrainResult, evaluate, initial_arrays, train
@@ -185,30 +188,15 @@ class Worker:
             return Reply(site=self.site.id, request=request, arrays=answer)
         if request.options.get(KNOWN):
             return Reply(site=self.site.id, request=request)
-        survey, too_few = self.task.survey(self.site), list[str]()
-        says_numbers = bool(request.options.get(NUMBERS))
-        if self.secure:
-            floors = self.secure.data_policy()
-            says_numbers &= not (floors.secagg_only or self.secure.policy().required)
-            try:
-                if not survey.unreadable:
-                    floors.check_rows(survey.rows)
-                    floors.check_people(survey.people)
-            except PolicyError as err:
-                too_few, says_numbers = [err.message], False
-        report: dict[str, Any] = {
-            "columns": [to_dict(column) for column in survey.columns],
-            "unreadable": [*survey.unreadable, *too_few],
-            "refused": [*survey.refused, *too_few],
-        }
-        if says_numbers:
-            missing = {name: int(np.isnan(values).sum()) for name, values in survey.values.items()}
-            missing = {name: number for name, number in missing.items() if number}
-            report |= {"rows": survey.rows, "people": survey.people, "missing": missing}
-        return Reply(site=self.site.id, request=request, report=report)
+        floors = self.secure.data_policy() if self.secure else DataPolicy()
+        policy = self.secure.policy() if self.secure else SitePolicy()
+        with_numbers = bool(request.options.get(NUMBERS)) and not (policy.required or policy.privacy_required)
+        said = Readiness(with_numbers=with_numbers).answer(self.task, self.site, floors)
+        return Reply(site=self.site.id, request=request, report=said)
 
     def _numbers(self, question: Question, arrays: Arrays | None) -> I64:
         """This site's answer, if its owner lets it leave."""
+        question = question.under(self.secure.directory / POLICY if self.secure else None)
         numbers_P = question.answer(self.task, self.site, self.training, arrays)
         if self.secure:
             floors = self.secure.data_policy()
@@ -217,6 +205,8 @@ class Worker:
             if question.counts_people:
                 floors.check_people(people)
             floors.count(question, numbers_P, self.secure.ledger)
+        if not question.tells_rows:
+            numbers_P[:HEAD] = 0
         return numbers_P
 
     def _in_clear(self, result: TrainResult) -> Arrays:

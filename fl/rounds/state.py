@@ -92,7 +92,7 @@ class RunState:
         ended: Set when the run is over, unless it was taken up again since.
         updated: When the last event was written.
         classes: How many examples of each class there are, if the run counts them.
-        measured: What a run that only measures has found out.
+        measured: What a run that only measures has found out, or what sites agreed on before the first round.
         waits: The last word of each site whose owner allowed no work when it was asked; it holds until its
             ``until_s``, or until the site answers.
     """

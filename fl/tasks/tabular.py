@@ -75,7 +75,13 @@ class Tabular(Task):
     scale: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
     """For a column of numbers or dates: its mean and deviation over all sites, such as ``{ age = [54.2, 19.2] }``.
 
-    ``fl data scale`` asks the sites for them. Without, each site takes those of its own training rows.
+    ``data.scale = "all"`` measures them. Without, each site takes those of its own training rows.
+    """
+
+    shares: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
+    """What ``missing = "mean"`` takes at all sites: the share of yes, or of each value of a category and any other.
+
+    Such as ``{ fever = [0.2], ward = [0.5, 0.4, 0.1] }``; ``data.scale = "all"`` measures them, too.
     """
 
     group: str | None = None
@@ -88,7 +94,7 @@ class Tabular(Task):
     """Widths of the hidden layers; none makes the model linear."""
 
     missing: Literal["refuse", "mean"] = "refuse"
-    """What to do with an empty value: refuse the table, or take the mean of the site's column."""
+    """What to do with an empty value: refuse the table, or take the mean of the column."""
 
     target_mean: float = 0.0
     """For a number: what to subtract before training, the same at all sites."""
@@ -160,6 +166,13 @@ class Tabular(Task):
                     f"task.scale.{column} is {both!r}, must be a mean and a deviation above 0",
                     hint=f"{column} = [54.2, 19.2]",
                 )
+        for column, shares in self.shares.items():
+            if column not in (*self.categories, *self.yes_no):
+                raise ConfigError(f"task.shares names {column}, which is none of task.categories or task.yes_no")
+            wanted = len(self.categories.get(column, ())) + 1
+            found = shares if isinstance(shares, (list, tuple)) and len(shares) == wanted else [None]
+            if not all(isinstance(share, (int, float)) and 0 <= share <= 1 for share in found):
+                raise ConfigError(f"task.shares.{column} is {shares!r}, must be a list of {wanted} from 0 to 1")
         for column, day in self.dates.items():
             try:
                 datetime.date.fromisoformat(str(day))
@@ -240,10 +253,10 @@ class Tabular(Task):
                 hint=f"set task.scale from what is publicly known, such as {own[0]} = [54.2, 19.2]",
                 public=True,
             )
-        if self.missing == "mean" and (self.categories or self.yes_no):
+        if self.missing == "mean" and {*self.categories, *self.yes_no} - self.shares.keys():
             raise TaskError(
                 'task.missing is "mean", and the mean of a column hangs on every record',
-                hint="leave it out, and fill what is empty",
+                hint="leave it out, and fill what is empty; or set task.shares from what is publicly known",
                 public=True,
             )
         if self.group is not None:
@@ -360,18 +373,17 @@ class Tabular(Task):
         for column in self.columns:
             values = self.read_column(table, column)
             self.check_missing(table, column, values)
-            if column in self.categories:
-                for choice in range(len(self.categories[column]) + 1):
-                    is_chosen = np.where(np.isnan(values), np.nan, values == choice)
+            if column in self.categories or column in self.yes_no:
+                choices = range(len(self.categories[column]) + 1) if column in self.categories else [1]
+                for choice, share in itertools.zip_longest(choices, self.shares.get(column, ())):
+                    is_chosen = np.where(np.isnan(values), np.nan if share is None else share, values == choice)
                     inputs[:, place] = scaling.filled(is_chosen, rows, by=by)
                     place += 1
                 continue
             if column in self.scale:
                 inputs[:, place] = scaling.scaled(values[rows], *self.scale[column])
-                place += 1
-                continue
-            scaled = scaling.filled if column in self.yes_no else scaling.standardised
-            inputs[:, place] = scaled(values, rows, by=by, is_alone=inputs.shape[1] == 1)
+            else:
+                inputs[:, place] = scaling.standardised(values, rows, by=by, is_alone=inputs.shape[1] == 1)
             place += 1
         return inputs
 

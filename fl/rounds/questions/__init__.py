@@ -6,6 +6,8 @@ server sees each site's numbers or their masked sum is nothing that a question k
 
 from fl.rounds.questions.base import Question, question_of
 from fl.rounds.questions.evaluation import Evaluation
-from fl.rounds.questions.statistics import Statistics
+from fl.rounds.questions.readiness import Readiness
+from fl.rounds.questions.statistics import Moments, Statistics
+from fl.rounds.questions.vote import Vote
 
-__all__ = ["Evaluation", "Question", "Statistics", "question_of"]
+__all__ = ["Evaluation", "Moments", "Question", "Readiness", "Statistics", "Vote", "question_of"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import dataclasses
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, ClassVar
 
 from fl.arrays import F32, I64, Arrays, Layout
@@ -28,6 +29,9 @@ class Question(abc.ABC):
 
     counts_people: ClassVar[bool] = True
     """Whether an answer says how many people it is about, where the run file tells them apart."""
+
+    tells_rows: ClassVar[bool] = True
+    """Whether how many rows and people it is about leaves the site, or is only held against the owner's floors."""
 
     is_short: ClassVar[bool] = False
     """Whether each site's own answer is shown, too, where it came in clear."""
@@ -53,6 +57,14 @@ class Question(abc.ABC):
     @abc.abstractmethod
     def read(self, sum_P: I64) -> dict[str, Any]:
         """What the sum of the sites' numbers says, as plain data."""
+
+    def under(self, policy: Path | None) -> Question:
+        """The question as it is answered at a site with this policy file."""
+        return self
+
+    def can_be(self, sum_P: I64, sites: int) -> bool:
+        """Whether so many honest sites could have answered this."""
+        return True
 
     @staticmethod
     def head(rows: int, people: int | None) -> list[int]:
@@ -84,7 +96,7 @@ def question_of(options: Mapping[str, Any]) -> Question:
     Raises:
         ConfigError: If this release does not know it.
     """
-    kinds = {cls.kind: cls for cls in Question.__subclasses__()}
+    kinds = {cls.kind: cls for base in Question.__subclasses__() for cls in (base, *base.__subclasses__())}
     cls = kinds.get(str(options.get(KIND)))
     if cls is None:
         raise unknown("question", str(options.get(KIND)), kinds)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Sequence
 from fractions import Fraction
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
@@ -17,6 +18,9 @@ from fl.rounds.questions.digits import COUNT, digits_of, number_of
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
+
+if TYPE_CHECKING:
+    from fl.tasks.loop import EvaluationResult
 
 UNIT, SUM = 30, 9
 """A metric's sum over examples is counted in ``2**-30``, and has so many digits."""
@@ -57,11 +61,7 @@ class Evaluation(Question):
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Question``."""
-        from fl.tasks.loop import evaluate
-
-        if model is None or vector_digest(vector_of(model)).hex() != self.model:
-            raise TaskError("the model that came is not the one that the question is about", public=True)
-        found = evaluate(task, model, task.evaluation_data(site), dataclasses.replace(training, metrics=self.asked))
+        found = evaluated(task, site, training, model, digest=self.model, asked=self.asked)
         number = found.num_examples
         numbers = self.head(number, None)
         for name in self.metrics:
@@ -90,3 +90,18 @@ class Evaluation(Question):
             for name, value in measures.values(self.asked, measures.unmasked(means, rows)).items():
                 metrics[name] = value if math.isfinite(value) else None
         return {"rows": rows, "metrics": metrics}
+
+
+def evaluated(
+    task: Task, site: Site, training: TrainingConfig, model: Arrays | None, *, digest: str, asked: Sequence[str]
+) -> EvaluationResult:
+    """A model on the examples that a site keeps for that, with the metrics that are ``asked`` for besides the task's.
+
+    Raises:
+        TaskError: If it is not the one with this digest, or the site's data does not fit.
+    """
+    from fl.tasks.loop import evaluate
+
+    if model is None or vector_digest(vector_of(model)).hex() != digest:
+        raise TaskError("the model that came is not the one that the question is about", public=True)
+    return evaluate(task, model, task.evaluation_data(site), dataclasses.replace(training, metrics=tuple(asked)))

@@ -43,11 +43,12 @@ class Statistics(Question):
     columns: tuple[Column, ...]
 
     kind: ClassVar[str] = "statistics"
+    buckets: ClassVar[int] = grid.BUCKETS
 
     @property
     def size(self) -> int:
         """Rows, people, and the numbers of each column."""
-        return HEAD + sum(map(_size, self.columns))
+        return HEAD + sum(map(self._size, self.columns))
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -62,25 +63,32 @@ class Statistics(Question):
         if survey.columns != self.columns:
             raise TaskError("this site understands the columns of the run file in another way", public=True)
         parts = [np.array(self.head(survey.rows, survey.people), np.int64)]
-        parts += [_counted(column, survey.values[column.name]) for column in self.columns]
+        parts += [_counted(column, survey.values[column.name])[: self._size(column)] for column in self.columns]
         return np.concatenate(parts)
 
     def read(self, sum_P: I64) -> dict[str, Any]:
         """See ``Question``."""
         (rows, people), place, columns = self.examples(sum_P), HEAD, []
         for column in self.columns:
-            columns.append(_read(column, sum_P[place : place + _size(column)], rows))
-            place += _size(column)
+            columns.append(_read(column, sum_P[place : place + self._size(column)], rows))
+            place += self._size(column)
         return {"rows": rows, "people": people, "columns": columns}
+
+    def _size(self, column: Column) -> int:
+        """How many numbers a column takes: what is missing, and its moments and grid, or its values and the others."""
+        return COUNT + (SUM + SQUARES + self.buckets if _is_number(column) else COUNT * (len(column.values) + 1))
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Moments(Statistics):
+    """No more than one scale for all takes: no grid, so no quantiles. The mean of dates is a number of days."""
+
+    kind: ClassVar[str] = "moments"
+    buckets: ClassVar[int] = 0
 
 
 def _is_number(column: Column) -> bool:
     return column.kind in ("number", "date")
-
-
-def _size(column: Column) -> int:
-    """How many numbers a column takes: its missing values, and its moments and grid, or its values and the others."""
-    return COUNT + (SUM + SQUARES + grid.BUCKETS if _is_number(column) else COUNT * (len(column.values) + 1))
 
 
 def _counted(column: Column, values_N: F64) -> I64:
@@ -124,10 +132,13 @@ def _distribution(column: Column, sum_P: I64, count: int) -> dict[str, Any]:
     total, squares = number_of(sum_P[:SUM]), number_of(sum_P[SUM : SUM + SQUARES])
     counts_B = np.maximum(sum_P[SUM + SQUARES :], 0)
     variance = max(0, squares - total * total // count) / max(1, count - 1)
+    mean, deviation = total / 2**UNIT / count, math.sqrt(variance) / 2**UNIT
+    if not len(counts_B):
+        return {"mean": mean, "deviation": deviation}
     shown: Callable[[float], Any] = partial(_day, column.since) if column.kind == "date" else float
     return {
-        "mean": shown(total / 2**UNIT / count),
-        "deviation": math.sqrt(variance) / 2**UNIT,
+        "mean": shown(mean),
+        "deviation": deviation,
         "quantiles": {
             f"{share:g}": shown(value)
             for share, value in zip(QUANTILES, grid.quantiles(counts_B, QUANTILES), strict=True)

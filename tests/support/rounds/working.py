@@ -1,5 +1,6 @@
 """Sites that do their work: each is a ``Worker`` with data of its own, and answers as soon as it is asked."""
 
+import dataclasses
 from collections import deque
 
 from fl.flower.folding import folding_for
@@ -26,6 +27,11 @@ class WorkingSites:
             for name, path in directories.items()
         }
         self.seen, self._due = [], deque()
+        self._table = config.task
+
+    def amend(self, agreed):
+        task = registry.create(self._table["name"], {**options(self._table), **agreed})
+        self.workers = {name: dataclasses.replace(worker, task=task) for name, worker in self.workers.items()}
 
     def online(self):
         return sorted(self.workers)
