@@ -91,7 +91,9 @@ def checked(config: RunConfig, beside: Path) -> RunConfig:
     if config.measure and config.measure.models:
         models = [(beside / model).resolve() for model in config.measure.models]
         if missing := next((model for model in models if not model.is_file()), None):
-            raise ConfigError(f"measure.models: no such file: {missing}")
+            raise ConfigError(
+                f"measure.models: no such file: {missing}", hint="a run keeps its last journal.keep_models models"
+            )
         measure = dataclasses.replace(config.measure, models=tuple(map(str, models)))
         config = dataclasses.replace(config, measure=measure)
     return config

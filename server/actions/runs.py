@@ -30,7 +30,7 @@ from server.scheduler.flower_apps import BUNDLE
 from server.scheduler.states import State, Trigger, after
 from server.store import audit
 from server.store.audit import Actor
-from server.store.tables import Run, Site
+from server.store.tables import Model, Run, Site
 
 
 class RunActions:
@@ -79,6 +79,8 @@ class RunActions:
             chosen = dataclasses.replace(config.round, sites=self._labelled(sites, config.round.sites))
             config = dataclasses.replace(config, round=chosen)
         task = str(config.task["name"])
+        if config.measure and config.measure.models:
+            beside = beside or self._modules_of(Path(config.measure.models[0]))
         files = own.module_files(task, beside) if ":" in task else {}
         if ":" in task and not files:
             raise ConfigError(
@@ -205,6 +207,16 @@ class RunActions:
             words = ", ".join(f"{key}={value}" for key, value in sorted(labels.items()))
             raise ConfigError(f"no site has the labels {words[:200]}", hint="fl site label SITE KEY=VALUE gives it one")
         return tuple(found)
+
+    def _modules_of(self, model: Path) -> Path | None:
+        """Where the run that made a model keeps the module of its task, if that is one of its own."""
+        runs, name = self._context.home.runs.resolve(), None
+        if model.is_relative_to(runs):
+            name = model.relative_to(runs).parts[0]
+        elif model.parent == self._context.home.models.resolve() and model.stem.isdecimal():
+            with self._context.store.read() as session:
+                name = session.scalar(select(Run.name).where(Run.number == Model.run, Model.number == int(model.stem)))
+        return runs / name / own.KEPT if name and (runs / name / own.KEPT).is_dir() else None
 
     def _check_models(self, actor: Actor, config: RunConfig) -> None:
         """From elsewhere, a run may take models of this home only, not any file of this machine."""

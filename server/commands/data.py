@@ -48,13 +48,14 @@ def describe(
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
+    html: Annotated[Path | None, typer.Option(metavar="FILE", help="Write a page with histograms, too.")] = None,
 ) -> None:
     """Describe the columns of all sites together: rows, missing values, mean, deviation, quantiles, categories."""
     from server.commands import data_client
 
     config = data_client.question(file, "statistics", sites=sites, secagg=secagg)
     with needed(home, server, token_file, ca) as client:
-        data_client.describe(client, file, config, as_json=as_json)
+        data_client.describe(client, file, config, as_json=as_json, html=html)
 
 
 @app.command()

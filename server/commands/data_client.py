@@ -12,6 +12,8 @@ import tomli_w
 
 from fl import console
 from fl.errors import ConfigError, RunError, SitesError
+from fl.files import write_atomic
+from fl.report import data
 from fl.rounds.config import MeasureSection, RunConfig, SecAggSection
 from server import journals
 from server.commands.run_client import wait
@@ -23,8 +25,6 @@ WAIT_S = 30.0
 """How long sites that are offline are waited for: somebody sits in front of it."""
 SOONER = 100
 """Priority over runs of the same project that wait: an answer takes seconds."""
-MOST_VALUES = 12
-"""Values of a category that the table shows."""
 
 
 def question(
@@ -40,7 +40,7 @@ def question(
         config,
         run=dataclasses.replace(config.run, name=f"{what}-{config.run.name}"[:128], initial_model=None),
         round=dataclasses.replace(config.round, wait_s=WAIT_S, sites=named(sites) or config.round.sites),
-        measure=MeasureSection(question=what),
+        measure=dataclasses.replace(config.measure or MeasureSection(question=what), question=what, models=()),
         secagg=config.secagg or (SecAggSection() if secagg else None),
     )
 
@@ -71,14 +71,23 @@ def check(client: Client, file: Path, config: RunConfig, *, as_json: bool) -> No
         )
 
 
-def describe(client: Client, file: Path, config: RunConfig, *, as_json: bool) -> None:
-    """Show what the columns of all sites look like together."""
+def describe(client: Client, file: Path, config: RunConfig, *, as_json: bool, html: Path | None = None) -> None:
+    """Show what the columns of all sites look like together, and write it as a page if there is a file for one.
+
+    Raises:
+        ConfigError: If that cannot be, before any site is asked.
+    """
+    if html and (html.is_dir() or not html.parent.is_dir()):
+        raise ConfigError(f"--html {html} is a directory, or in none that exists", hint="--html data.html")
     found = ask(client, config, beside=file.resolve().parent)
+    if html:
+        write_atomic(html, data.render(found, config.run.name.removeprefix("statistics-")))
+        console.say(f"wrote {html}")
     if as_json:
         console.print_json(found)
         return
     people = f" of {found['people']:,} people" if found["people"] else ""
-    how = "as one sum: no site's own numbers were seen" if found["secure"] else "each in clear"
+    how = data.how(found)
     console.print_table(["", ""], [("rows", f"{found['rows']:,}{people}"), ("sites", f"{len(found['sites'])}, {how}")])
     numbers = [column for column in found["columns"] if "quantiles" in column]
     if numbers:
@@ -87,10 +96,10 @@ def describe(client: Client, file: Path, config: RunConfig, *, as_json: bool) ->
             (
                 column["name"],
                 f"{column['count']:,}",
-                _share(column["missing"], found["rows"]),
-                _number(column["mean"]),
-                _number(column["deviation"]) + (" days" if column["kind"] == "date" else ""),
-                *map(_number, column["quantiles"].values()),
+                data.share(column["missing"], found["rows"]),
+                data.number(column["mean"]),
+                data.number(column["deviation"]) + (" days" if column["kind"] == "date" else ""),
+                *map(data.number, column["quantiles"].values()),
             )
             for column in numbers
         ]
@@ -153,28 +162,12 @@ def _ready(facts: Mapping[str, Any]) -> str:
         return ""
     people = f" of {facts['people']:,} people" if facts.get("people") else ""
     missing = (
-        f"{_share(number, facts['rows'])} of {name} missing" for name, number in facts.get("missing", {}).items()
+        f"{data.share(number, facts['rows'])} of {name} missing" for name, number in facts.get("missing", {}).items()
     )
     return ", ".join([f"{facts['rows']:,} rows{people}", *missing])
 
 
 def _values(column: Mapping[str, Any], rows: int) -> Iterator[tuple[str, str, str, str]]:
-    values = sorted(column["values"].items(), key=lambda item: -item[1])
-    shown = values[:MOST_VALUES]
-    others = column.get("other", 0) + sum(number for _, number in values[MOST_VALUES:])
-    for value, number in [*shown, *([("any other", others)] if others else [])]:
-        yield column["name"] if value == shown[0][0] else "", value, f"{number:,}", _share(number, rows)
-    if column["missing"]:
-        yield "", "missing", f"{column['missing']:,}", _share(column["missing"], rows)
-
-
-def _number(value: float | str) -> str:
-    """Three digits, which is what quantiles have; a day as it is."""
-    if isinstance(value, str):
-        return value
-    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
-
-
-def _share(number: int, rows: int) -> str:
-    share = number / rows if rows else 0.0
-    return "0 %" if not number else "below 1 %" if share < 0.01 else f"{100 * share:.0f} %"
+    missing = [("missing", column["missing"])] if column["missing"] else []
+    for place, (value, number) in enumerate([*data.counts(column), *missing]):
+        yield "" if place else column["name"], value, f"{number:,}", data.share(number, rows)

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import console
-from fl.config import check_range, load
+from fl.bounds import Bound, bounds_of
+from fl.config import check_share_or_count, load, share_or_count
 from fl.configfiles import read_toml
 from fl.errors import ConfigError, RefusedError
 from fl.report import words
@@ -20,31 +21,14 @@ if TYPE_CHECKING:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Bound:
-    """What a metric must be; both ends count as within."""
+class Votes:
+    """The ``[votes]`` table."""
 
-    at_least: float | None = None
-    """Lowest value."""
-
-    at_most: float | None = None
-    """Highest value."""
+    at_least: int | float
+    """How many sites must say yes: a share of those that are asked (``0.75``) or a count (``3``)."""
 
     def __post_init__(self) -> None:
-        check_range("at_least", self.at_least)
-        check_range("at_most", self.at_most)
-        if self.at_least is None and self.at_most is None:
-            raise ConfigError("a metric has neither at_least nor at_most", hint="[sites.accuracy]\nat_least = 0.9")
-
-    def holds(self, value: float | None) -> bool:
-        """Whether a value is within; one that is not finite never is."""
-        if value is None:
-            return False
-        return (self.at_least is None or value >= self.at_least) and (self.at_most is None or value <= self.at_most)
-
-    def in_words(self) -> str:
-        """Such as ``at least 0.9``."""
-        ends = (("at least", self.at_least), ("at most", self.at_most))
-        return ", ".join(f"{what} {end:g}" for what, end in ends if end is not None)
+        check_share_or_count("votes.at_least", self.at_least)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +47,9 @@ class Gate:
     centre: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     """At the centre, as the model's run measured it."""
 
+    votes: Votes | None = None
+    """How many owners must accept the model."""
+
     def bounds(self) -> Iterator[tuple[str, str, Bound]]:
         """Table, metric and bound of each.
 
@@ -70,11 +57,8 @@ class Gate:
             ConfigError: If one is none.
         """
         for table in ("sites", "worst_site", "against", "centre"):
-            for name, bound in getattr(self, table).items():
-                if not isinstance(bound, Mapping):
-                    what = f"{table}.{name} is {bound!r}, must be a table"
-                    raise ConfigError(what, hint=f"[{table}.{name}]\nat_least = 0.9")
-                yield table, name, load(Bound, bound, table=f"{table}.{name}")
+            for name, bound in bounds_of(getattr(self, table), table).items():
+                yield table, name, bound
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,7 +80,7 @@ def read(file: Path) -> Gate:
         ConfigError: If it is missing, has an unknown table, or bounds nothing.
     """
     gate = load(Gate, read_toml(file))
-    if not list(gate.bounds()):
+    if not list(gate.bounds()) and not gate.votes:
         raise ConfigError(f"{file} bounds nothing", hint="[sites.accuracy]\nat_least = 0.9")
     return gate
 
@@ -126,7 +110,10 @@ def judge(client: Client, reference: str, gate: Gate, *, against: str | None, se
     found: Mapping[str, Any] = {"models": []}
     if asks:
         _, found = model_client.evaluate(client, [reference, *([against] if against else [])], secagg=secagg)
-    return [_verdict(model, found["models"], where, name, bound) for where, name, bound in bounds]
+    verdicts = [_verdict(model, found["models"], where, name, bound) for where, name, bound in bounds]
+    if gate.votes:
+        verdicts.append(_count(gate.votes, model_client.vote(client, reference, secagg=secagg)))
+    return verdicts
 
 
 def enforce(verdicts: list[Verdict], model: str, *, as_json: bool) -> None:
@@ -142,6 +129,15 @@ def enforce(verdicts: list[Verdict], model: str, *, as_json: bool) -> None:
         console.print_table(["where", "metric", "wanted", "found", ""], rows)
     if failed := [verdict for verdict in verdicts if not verdict.holds]:
         raise RefusedError(f"model {model} does not pass: {len(failed)} of {len(verdicts)} bounds fail")
+
+
+def _count(votes: Votes, found: Mapping[str, Any]) -> Verdict:
+    """A site that was asked and has not voted has not said yes."""
+    silent = len(found["without"])
+    asked, yes = len(found["sites"]) + silent, found["yes"]
+    needed = share_or_count(votes.at_least, asked)
+    text = f"{yes} of {asked}" + (f", {silent} without a vote" if silent else "")
+    return Verdict(where="votes", metric="yes", wanted=f"at least {needed}", found=yes, holds=yes >= needed, words=text)
 
 
 def _verdict(model: ModelRow, models: list[Mapping[str, Any]], where: str, name: str, bound: Bound) -> Verdict:

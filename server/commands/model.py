@@ -14,6 +14,12 @@ from server.commands.connect import AsJson, CaFile, Home, Server, Sites, TokenFi
 app = typer.Typer(help="Models that are kept: lineage, download, names such as production.", no_args_is_help=True)
 
 Reference = Annotated[str, typer.Argument(metavar="MODEL", help="A model's number, or a name that points at it.")]
+AnyModel = Annotated[
+    str, typer.Argument(metavar="MODEL", help="A model's number, a name that points at it, or a checkpoint: RUN@ROUND.")
+]
+Masked = Annotated[
+    bool, typer.Option("--secagg", help="Learn what all sites say together and nothing else, whatever the run did.")
+]
 Alias = Annotated[str, typer.Argument(metavar="NAME", help="The name, such as production.")]
 
 
@@ -125,12 +131,10 @@ def download(
 
 @app.command()
 def evaluate(
-    reference: Reference,
+    reference: AnyModel,
     beside: Annotated[str | None, typer.Option(metavar="MODEL", help="Another model, on the same data.")] = None,
     sites: Sites = "",
-    secagg: Annotated[
-        bool, typer.Option("--secagg", help="Learn the metrics over all sites and nothing else, whatever the run did.")
-    ] = False,
+    secagg: Masked = False,
     home: Home = None,
     server: Server = None,
     token_file: TokenFile = None,
@@ -151,6 +155,28 @@ def evaluate(
 
 
 @app.command()
+def vote(
+    reference: AnyModel,
+    sites: Sites = "",
+    secagg: Masked = False,
+    home: Home = None,
+    server: Server = None,
+    token_file: TokenFile = None,
+    ca: CaFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Ask the sites whether a model reaches, on their own data, what their owners want of one."""
+    from server.commands import data_client, model_client
+
+    with needed(home, server, token_file, ca) as room:
+        found = model_client.vote(room, reference, sites=data_client.named(sites), secagg=secagg)
+    if as_json:
+        console.print_json(found)
+    else:
+        model_client.show_vote(found)
+
+
+@app.command()
 def gate(
     reference: Reference,
     file: Annotated[Path, typer.Argument(metavar="GATE.toml", help="What it must reach.")],
@@ -160,13 +186,14 @@ def gate(
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
+    secagg: Masked = False,
 ) -> None:
     """Say whether a model reaches what a file asks of it; ends with 2 if not."""
     from server.commands import gate as gates
 
     wanted = gates.read(file)
     with needed(home, server, token_file, ca) as room:
-        verdicts = gates.judge(room, reference, wanted, against=against)
+        verdicts = gates.judge(room, reference, wanted, against=against, secagg=secagg)
     gates.enforce(verdicts, reference, as_json=as_json)
 
 
@@ -184,6 +211,7 @@ def promote(
     server: Server = None,
     token_file: TokenFile = None,
     ca: CaFile = None,
+    secagg: Masked = False,
 ) -> None:
     """Have a name point at a model. The model's file is then kept, whatever happens to its run."""
     from server.commands import gate as gates
@@ -193,7 +221,8 @@ def promote(
         model = room.model(reference)
         if wanted:
             now = next((str(row.model) for row in room.aliases() if row.name == alias), None)
-            gates.enforce(gates.judge(room, str(model.number), wanted, against=now), str(model.number), as_json=False)
+            verdicts = gates.judge(room, str(model.number), wanted, against=now, secagg=secagg)
+            gates.enforce(verdicts, str(model.number), as_json=False)
         room.set_alias(alias, model.number)
     console.say(f"{alias} is model {model.number} now, of run {model.run}, round {model.round}")
 

@@ -1,21 +1,27 @@
-"""What ``fl model evaluate`` does at a control room: a run that asks sites how good models are, and its answer."""
+"""What ``fl model evaluate`` and ``vote`` do at a control room: a run that asks sites about models, and its answer."""
 
 from __future__ import annotations
 
 import dataclasses
+import math
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
-from fl import console, own
+from fl import console
 from fl.errors import ConfigError
 from fl.report import words
+from fl.rounds.checkpoint import model_path
 from fl.rounds.config import MeasureSection, RunConfig, SecAggSection
 from server.commands import data_client
+from server.views.models import ModelRow
 
 if TYPE_CHECKING:
     from server.client import Client
-    from server.views.models import ModelRow
+
+MANY = 20
+"""From so many sites on the worst tenth of them says more than the worst one."""
 
 
 def evaluate(
@@ -27,68 +33,140 @@ def evaluate(
         ConfigError: If a model is of another task than the first.
         RunError: If no site could answer.
     """
-    models = [client.model(reference) for reference in references]
-    first = models[0]
-    if other := next((model for model in models if model.schema_digest != first.schema_digest), None):
-        raise ConfigError(f"models {first.number} and {other.number} are of runs with different [task] tables")
+    models = [_find(client, reference) for reference in references]
+    found = _ask(client, "evaluation", models, sites, secagg)
+    for said in found["models"]:
+        metrics = said["metrics"]
+        said["margins"] = {"accuracy": _margin(metrics["accuracy"], said["rows"])} if _is_share(metrics) else {}
+        said["worst_tenth"] = {name: worst_tenth(name, said["sites"]) for name in metrics if said["sites"]}
+    return models, found
+
+
+def vote(client: Client, reference: str, *, sites: Sequence[str] = (), secagg: bool = False) -> dict[str, Any]:
+    """Ask sites whether a model reaches what their owners want of one.
+
+    Raises:
+        RunError: If no site could answer.
+    """
+    return _ask(client, "vote", [_find(client, reference)], sites, secagg)
+
+
+def _find(client: Client, reference: str) -> ModelRow:
+    """A model that is kept; or, for ``RUN@ROUND``, a checkpoint as one without a number."""
+    named = re.fullmatch(r"(.+)@([0-9]{1,6})", reference)
+    if not named:
+        return client.model(reference)
+    run, number = client.run(named[1]), int(named[2])
+    if run.row.kind != "run" or not 0 < number <= run.row.rounds_done:
+        raise ConfigError(f"run {run.row.name} has no model of round {number}", hint=f"fl run show {run.row.name}")
+    return ModelRow(
+        number=0,
+        run=run.row.name,
+        title=run.row.title,
+        project=run.row.project,
+        round=number,
+        digest="",
+        path=str(model_path(Path("runs", run.row.name), number)),
+        size_bytes=0,
+        parameters=0,
+        schema_digest="",
+        app_digest=run.app_digest,
+        created_s=run.row.changed_s,
+        aliases=(),
+        metrics=run.newest,
+    )
+
+
+def _label(model: ModelRow) -> str:
+    return f"model {model.number}" if model.number else f"{model.title}@{model.round}"
+
+
+def _ask(
+    client: Client,
+    question: Literal["evaluation", "vote"],
+    models: Sequence[ModelRow],
+    sites: Sequence[str],
+    secagg: bool,
+) -> dict[str, Any]:
+    first, *others = models
     config = RunConfig.from_dict(client.run(first.run).config)
+    if other := next((model for model in others if client.run(model.run).config["task"] != config.task), None):
+        raise ConfigError(f"{_label(first)} and {_label(other)} are of runs with different [task] tables")
+    verb = "vote" if question == "vote" else "evaluate"
+    title = "-".join([verb, *(str(model.number or f"round-{model.round}") for model in models)])
     known = {name for values in first.metrics.values() for name in values} - {*(config.evaluation.metrics or ())}
     if config.secagg:
         known |= {*config.secagg.metrics}
     names = tuple(sorted(known)) or MeasureSection(question="readiness").metrics
     config = dataclasses.replace(
         config,
-        run=dataclasses.replace(
-            config.run, name=f"evaluate-{'-'.join(str(m.number) for m in models)}", initial_model=None
-        ),
+        run=dataclasses.replace(config.run, name=title, initial_model=None),
         round=dataclasses.replace(config.round, wait_s=data_client.WAIT_S, sites=tuple(sites) or config.round.sites),
-        measure=MeasureSection(question="evaluation", models=tuple(model.path for model in models), metrics=names),
+        measure=MeasureSection(question=question, models=tuple(model.path for model in models), metrics=names),
         secagg=config.secagg or (SecAggSection() if secagg else None),
         simulation=None,
+        strategy={"name": "fedavg"},  # nothing is folded, and the module of one's own is not at hand
     )
-    return models, data_client.ask(client, config, beside=_module_of(first))
+    return data_client.ask(client, config)
 
 
 def show(models: Sequence[ModelRow], found: Mapping[str, Any]) -> None:
     """Print metrics over all sites, with the worst site where they are known one by one."""
-    columns, rows = ["metric"], dict[str, list[str]]()
+    columns, rows = ["metric"], {name: [name] for said in found["models"] for name in said["metrics"]}
     for model, said in zip(models, found["models"], strict=True):
-        columns += [f"model {model.number}", "worst site"] if said["sites"] else [f"model {model.number}"]
-        for name, value in said["metrics"].items():
-            cells = rows.setdefault(name, [name])
-            cells.append(_in_words(value) + _margin(name, value, said["rows"]))
-            if said["sites"]:
+        is_many = len(said["sites"]) >= MANY
+        columns += [_label(model), *["worst tenth"] * is_many, *["worst site"] * bool(said["sites"])]
+        for name, cells in rows.items():
+            if name in said["metrics"]:
+                margin = said.get("margins", {}).get(name)
+                cells.append(_in_words(said["metrics"][name]) + (f" ± {margin:.3f}" if margin else ""))
                 site, worst = worst_site(name, said["sites"])
-                cells.append(f"{_in_words(worst)}, {site}" if site else "")
-    console.print_table(columns, [(*cells, *[""] * (len(columns) - len(cells))) for cells in rows.values()])
+                cells += [_in_words(worst_tenth(name, said["sites"]))] if is_many else []
+                cells += [f"{_in_words(worst)}, {site}"] if site else []
+            cells += [""] * (len(columns) - len(cells))
+    console.print_table(columns, list(rows.values()))
     how = "as one sum" if found["secure"] else "each in clear"
     console.say(f"{found['rows']:,} examples of {len(found['sites'])} sites, {how}")
     data_client.say_without(found)
 
 
+def show_vote(found: Mapping[str, Any]) -> None:
+    """Print how many said yes, and who, where that is known."""
+    rows = [(site, "yes" if is_yes else "no") for site, is_yes in found["votes"].items()]
+    console.print_table(["site", "vote"], [*rows, ("all", f"{found['yes']} of {len(found['sites'])} say yes")])
+    console.say(f"{'as one sum' if found['secure'] else 'each in clear'}; the audit has it under {found['run']}")
+    data_client.say_without(found)
+
+
 def worst_site(name: str, sites: Mapping[str, Mapping[str, Any]]) -> tuple[str, float | None]:
     """The site where a metric is worst, and its value there; of one that is not finite there is none worse."""
-    values = {site: said["metrics"].get(name) for site, said in sites.items() if name in said["metrics"]}
-    if not values:
-        return "", None
+    return next(iter(_worst_first(name, sites)), ("", None))
+
+
+def worst_tenth(name: str, sites: Mapping[str, Mapping[str, Any]]) -> float | None:
+    """The mean of a metric over the tenth of the sites where it is worst; ``None`` if it is not finite there."""
+    ranked = _worst_first(name, sites)
+    values = [value for _, value in ranked[: math.ceil(len(ranked) / 10)]]
+    return None if not values or None in values else math.fsum(values) / len(values)
+
+
+def _worst_first(name: str, sites: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, Any]]:
+    values = [(site, said["metrics"][name]) for site, said in sites.items() if name in said["metrics"]]
     sign = 1 if words.is_better_higher(name) else -1
-    site = min(values, key=lambda site: float("-inf") if values[site] is None else sign * values[site])
-    return site, values[site]
+    return sorted(values, key=lambda item: -math.inf if item[1] is None else sign * item[1])
 
 
 def _in_words(value: float | None) -> str:
     return "not finite" if value is None else words.decimals(value)
 
 
-def _margin(name: str, value: float | None, rows: int) -> str:
+def _is_share(metrics: Mapping[str, float | None]) -> bool:
+    """Whether there is an accuracy, and not one in per cent."""
+    accuracy = metrics.get("accuracy")
+    return accuracy is not None and 0 <= accuracy <= 1
+
+
+def _margin(value: float, rows: int) -> float:
     """How far a share of so many examples may be off by chance: half of its 95 % interval (Agresti and Coull 1998)."""
-    if name != "accuracy" or value is None or not rows:
-        return ""
     share = (value * rows + 2) / (rows + 4)
-    return f" ± {1.96 * (share * (1 - share) / (rows + 4)) ** 0.5:.3f}"
-
-
-def _module_of(model: ModelRow) -> Path | None:
-    """Where the module of a task of one's own lies, if the centre is on this machine: in the journal of its run."""
-    kept = (parent / "runs" / model.run / own.KEPT for parent in Path(model.path).parents)
-    return next((folder for folder in kept if folder.is_dir()), None)
+    return 1.96 * math.sqrt(share * (1 - share) / (rows + 4))

@@ -257,6 +257,7 @@ class Controller:
 
         def register(session: Session, row: Run) -> None:
             row.rounds_done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
+            models.audit_vote(session, row, journal)
             made.append(models.register(session, row, journal, watched.ingest.seen, now_s=self.now()))
 
         if self.transitions.move(run, "complete", then=register) and made[0] is not None:

@@ -1,4 +1,4 @@
-"""The last model of a run that is complete, with where it comes from."""
+"""What is kept of a run that is complete: its last model with where it comes from, or the vote on one."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from pathlib import Path
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
+from fl.errors import FLError
 from fl.rounds.checkpoint import model_path
+from server import journals
 from server.scheduler.ingest import JournalSummary
+from server.store import audit
 from server.store.tables import Model, Run
 
 
@@ -47,3 +50,15 @@ def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *,
     session.add(row)
     session.flush()
     return row
+
+
+def audit_vote(session: Session, run: Run, journal: Path) -> None:
+    """If a run was a vote: the model's digest, who voted, how many said yes, and the digest of the receipt."""
+    if json.loads(run.config).get("measure", {}).get("question") != "vote":
+        return
+    try:
+        found = journals.measured(journal)
+        said = {key: found[key] for key in ("model", "yes", "sites", "votes", "receipt") if key in found}
+    except (FLError, OSError) as err:
+        said = {"unreadable": str(err)}
+    audit.append(session, audit.Actor(who=run.submitted_by, via="controller"), "model.vote", run.name, after=said)

@@ -1,10 +1,14 @@
 """Questions about the data of real sites: in clear, and as one sum of which the centre sees nothing else."""
 
+import hashlib
 import json
 
 import pandas as pd
 import pytest
+from safetensors import safe_open
 
+from fl.rounds.journal import load_state
+from simulations.parity import prove
 from tests.support.pages import ROOT
 from tests.support.up import Up, fl
 
@@ -30,8 +34,8 @@ def test_each_site_says_whether_it_is_ready(running):
 
 
 @pytest.mark.parametrize("how", [[], ["--secagg"]])
-def test_all_sites_together_are_described_as_the_whole_table_is(running, how):
-    done = fl("data", "describe", RUN, "--json", *how, home=running.home)
+def test_all_sites_together_are_described_as_the_whole_table_is(running, how, tmp_path):
+    done = fl("data", "describe", RUN, "--json", "--html", tmp_path / "data.html", *how, home=running.home)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     visits = pd.concat(pd.read_parquet(path) for path in running.home.rglob("shard.parquet"))
@@ -39,17 +43,56 @@ def test_all_sites_together_are_described_as_the_whole_table_is(running, how):
     assert (found["rows"], found["people"], found["secure"]) == (len(visits), 120, bool(how))
     assert columns["age"]["mean"] == pytest.approx(visits.age.mean(), rel=1e-6)
     assert columns["sepsis"]["values"]["ja"] == (visits.sepsis == "ja").sum()
+    assert "120 people" in (tmp_path / "data.html").read_text()
 
 
-def test_a_model_is_judged_at_the_sites_and_a_gate_keeps_a_name_where_it_was(running, tmp_path):
+@pytest.fixture(scope="module")
+def trained(running, tmp_path_factory):
+    """The model of two rounds, as it is listed."""
+    tmp_path = tmp_path_factory.mktemp("run")
     (tmp_path / "run.toml").write_text(
         RUN.read_text()
-        .replace("rounds = 10", "rounds = 1")
+        .replace("rounds = 10", "rounds = 2")
         .replace('"patients.csv"', f'"{RUN.with_name("patients.csv")}"')
     )
     started = fl("run", "start", tmp_path / "run.toml", home=running.home)
     assert started.returncode == 0, started.stderr
-    model = str(json.loads(fl("model", "list", "--json", home=running.home).stdout)[0]["number"])
+    return json.loads(fl("model", "list", "--json", home=running.home).stdout)[0]
+
+
+def test_a_model_carries_the_scale_of_all_sites_and_its_simulation_has_its_bits(running, trained, tmp_path):
+    assert fl("model", "download", trained["number"], tmp_path / "model", home=running.home).returncode == 0
+    with safe_open(tmp_path / "model", "np") as file:
+        scale = json.loads(file.metadata()["fedfleet.task"])["scale"]
+    visits = pd.concat(pd.read_parquet(path) for path in running.home.rglob("shard.parquet"))
+    assert scale["age"] == pytest.approx([visits.age.mean(), visits.age.std()])
+    prove(running.home / "runs" / trained["run"], tmp_path / "simulated").check()
+
+
+def test_a_checkpoint_is_evaluated_as_its_run_did(running, trained):
+    done = fl("model", "evaluate", f"{trained['run']}@1", "--beside", trained["number"], "--json", home=running.home)
+    assert done.returncode == 0, done.stderr
+    rounds = load_state(running.home / "runs" / trained["run"]).rounds
+    for number, said in enumerate(json.loads(done.stdout)["models"], 1):
+        assert said["metrics"] == pytest.approx(rounds[number].evaluated["sites"].metrics)
+    assert "has no model of round 3" in fl("model", "evaluate", f"{trained['run']}@3", home=running.home).stderr
+
+
+def test_owners_vote_and_the_audit_has_the_receipt(running, trained, tmp_path):
+    (policy,) = (running.home / "sites" / "site-2").glob("policy.toml")
+    policy.write_text("[vote]\nloss = { at_most = 0.0 }\n")
+    (tmp_path / "gate.toml").write_text("[votes]\nat_least = 1.0\n")
+    done = fl(
+        "model", "promote", trained["number"], "liked", "--gate", tmp_path / "gate.toml", "--secagg", home=running.home
+    )
+    assert (done.returncode, "2 of 3" in done.stdout) == (2, True), done.stderr
+    (receipt,) = running.home.glob("runs/*/vote-receipt.json")
+    assert hashlib.sha256(receipt.read_bytes()).hexdigest() in fl("audit", "list", "--json", home=running.home).stdout
+    assert "site-2 no" in " ".join(fl("model", "vote", trained["number"], home=running.home).stdout.split())
+
+
+def test_a_model_is_judged_at_the_sites_and_a_gate_keeps_a_name_where_it_was(running, trained, tmp_path):
+    model = trained["number"]
     clear, masked = (
         json.loads(fl("model", "evaluate", model, "--json", *how, home=running.home).stdout)
         for how in ([], ["--secagg"])

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -11,63 +12,26 @@ import torch
 
 from fl.arrays import ArrayFile
 from fl.errors import TooFewSitesError
+from fl.report import data
 from fl.rounds import events
 from fl.rounds.checkpoint import model_path
 from fl.rounds.journal import load_state, read
-from fl.rounds.measure import OLD_SITE, RESULT
+from fl.rounds.measure import OLD_SITE, RECEIPT
 from fl.rounds.port import Failure, Reply
+from fl.secagg.receipt import verify_receipt
+from fl.secagg.roster import read_roster
 from fl.tasks.loop import evaluate
+from tests.support.rounds.hospitals import TASK, answer, table, write_tables
 from tests.support.rounds.working import measuring, serve
-
-TASK = {
-    "name": "tabular",
-    "target": "urgent",
-    "classes": ["no", "yes"],
-    "columns": ["age", "crp", "ward", "admitted", "smoker"],
-    "categories": {"ward": ["surgery", "medicine"]},
-    "dates": {"admitted": "2020-01-01"},
-    "yes_no": ["smoker"],
-    "group": "patient",
-}
-
-
-def table(rows: int, seed: int) -> pd.DataFrame:
-    rng = np.random.default_rng(seed)
-    return pd.DataFrame(
-        {
-            "patient": rng.integers(0, max(2, rows // 2), rows) + 1000 * seed,
-            "age": rng.integers(0, 100, rows),
-            "crp": np.where(rng.random(rows) < 0.1, np.nan, rng.lognormal(2, 1.5, rows).round(3)),
-            "ward": rng.choice(["surgery", "medicine", "maternity"], rows),
-            "admitted": pd.Timestamp("2021-05-05") + pd.to_timedelta(rng.integers(0, 900, rows), "D"),
-            "smoker": rng.choice(["yes", "no"], rows),
-            "urgent": rng.choice(["yes", "no"], rows, p=[0.3, 0.7]),
-        }
-    )
 
 
 @pytest.fixture
 def hospitals(tmp_path):
-    """Tables of some sites, and where they lie."""
-
-    def make(*sizes):
-        found, directories = [], {}
-        for number, rows in enumerate(sizes, 1):
-            directory = directories[f"site-{number}"] = tmp_path / f"site-{number}"
-            directory.mkdir()
-            found.append(table(rows, number))
-            found[-1].to_csv(directory / "patients.csv", index=False)
-        return found, directories
-
-    return make
+    return partial(write_tables, tmp_path)
 
 
 def tables(question: str) -> dict[str, object]:
     return {"run": {"name": "ask"}, "task": TASK, "measure": {"question": question}, "round": {"wait_s": 0.5}}
-
-
-def answer(directory: Path) -> dict:
-    return json.loads((directory / RESULT).read_text())
 
 
 @pytest.mark.parametrize("secure", [False, True])
@@ -164,6 +128,41 @@ def test_a_measured_run_is_not_asked_again(tmp_path, hospitals):
     assert serve(tmp_path / "run", config, sites).status == "completed"
     assert not sites.seen
     assert sum(isinstance(record.event, events.Measured) for record in read(tmp_path / "run")) == 1
+
+
+def test_a_cohort_is_drawn_and_fewer_than_the_quorum_tell_nothing(tmp_path, hospitals):
+    _, directories = hospitals(40, 40, 40, 40)
+    asks = tables("statistics") | {"measure": {"question": "statistics", "cohort": 0.5, "quorum": 1.0}}
+    config, sites, _ = measuring(tmp_path, asks, directories)
+    drawn = ask(tmp_path / "run", config, sites, None)["sites"]
+    assert len(drawn) == 2
+    assert {reply.site for reply in sites.seen} == {*drawn}
+    (directories[drawn[0]] / "patients.csv").unlink()
+    sites.seen.clear()
+    with pytest.raises(TooFewSitesError, match=f"1 of 2 needed sites can answer; {drawn[0]}"):
+        serve(tmp_path / "again", config, sites)
+    assert all(reply.arrays is None for reply in sites.seen)
+
+
+def test_columns_in_another_order_and_a_site_with_one_row_are_counted_like_any(tmp_path, hospitals):
+    found, directories = hospitals(40, 1, 40)
+    found[0].iloc[:, ::-1].to_csv(directories["site-1"] / "patients.csv", index=False)
+    config, sites, _ = measuring(tmp_path, tables("statistics"), directories)
+    said = ask(tmp_path / "run", config, sites, None)
+    assert (said["rows"], said["columns"][0]["mean"]) == (81, pytest.approx(pd.concat(found).age.mean()))
+
+
+def test_the_page_has_a_bar_for_each_bin_and_names_as_text(tmp_path, hospitals):
+    found, directories = hospitals(60, 70)
+    for one, directory in zip(found, directories.values(), strict=True):
+        one.assign(crp=np.nan, **{"<b>one": 1}).to_csv(directory / "patients.csv", index=False)
+    task = TASK | {"columns": [*TASK["columns"], "<b>one"]}
+    config, sites, _ = measuring(tmp_path, tables("statistics") | {"task": task}, directories)
+    page = data.render(ask(tmp_path / "run", config, sites, None, of="site-1 site-2 oslo"), "ask")
+    assert page.count('<path class="bars') == 10 + 0 + 3 + 10 + 2 + 1 + 2
+    assert "<h2>&lt;b&gt;one</h2>" in page
+    assert "0 values, 100 % missing" in page
+    assert "<h3>oslo</h3><p>is not online" in page
 
 
 # ---- what owners allow ----
@@ -285,3 +284,71 @@ def test_an_owner_who_counts_people_still_lets_models_be_evaluated(tmp_path, hos
     for name in directories:
         allow(sites, name, "min_people = 10\nmin_rows = 5")
     assert len(ask(tmp_path / "masked" / "run", config, sites, credentials)["sites"]) == 3
+
+
+def test_two_models_are_compared_at_the_same_sites_when_one_is_lost_in_between(tmp_path, hospitals):
+    _, directories = hospitals(60, 90, 70)
+    trained(tmp_path, directories, secure=False)
+    files = [str(model_path(tmp_path / "trained", number)) for number in (1, 2)]
+    asks = TRAINED | {"measure": {"question": "evaluation", "models": files}}
+    config, sites, _ = measuring(tmp_path, asks, directories)
+    send = sites.ask
+
+    def lose_a_table(names, request, model):
+        if model and str(model.path) == files[1]:
+            (directories["site-2"] / "patients.csv").unlink(missing_ok=True)
+        send(names, request, model)
+
+    sites.ask = lose_a_table
+    said = ask(tmp_path / "run", config, sites, None)
+    assert [list(model["sites"]) for model in said["models"]] == [["site-1", "site-3"]] * 2
+
+
+# ---- votes ----
+
+
+@pytest.fixture
+def voters(tmp_path, hospitals):
+    """Owners who want what the model has, a little more, nothing, and a metric that it lacks."""
+    _, directories = hospitals(100, 90, 80, 70)
+    there = trained(tmp_path, directories, secure=False)[3].rounds[2].evaluation.landed
+    asks = TRAINED | {"measure": {"question": "vote", "models": [str(model_path(tmp_path / "trained", 2))]}}
+    config, sites, credentials = measuring(tmp_path, asks, directories, secure=True)
+    allow(sites, "site-1", f"[vote]\nloss.at_most = {there['site-1'].metrics['loss'] + 1e-4}\nf1.at_least = 0")
+    allow(sites, "site-2", f"[vote]\nloss.at_most = {there['site-2'].metrics['loss'] - 1e-4}")
+    allow(sites, "site-4", "[vote]\nrmse.at_most = 100")
+    return config, sites, credentials
+
+
+def test_a_vote_in_clear_says_yes_or_no_and_nothing_else(tmp_path, voters):
+    config, sites, _ = voters
+    said = ask(tmp_path / "run", dataclasses.replace(config, secagg=None), sites, None)
+    assert said["votes"] == {"site-1": True, "site-2": False, "site-3": True, "site-4": False}
+    assert [reply.arrays["vote"].sum() for reply in sites.seen if reply.arrays] == [1, 0, 1, 0]
+    assert not any(reply.report or reply.metrics or reply.num_examples for reply in sites.seen)
+
+
+def test_a_masked_vote_tells_the_number_of_yeses_and_leaves_a_receipt(tmp_path, voters):
+    config, sites, credentials = voters
+    said = ask(tmp_path / "run", config, sites, credentials)
+    assert (said["yes"], said["votes"]) == (2, {})
+    assert not any(reply.arrays for reply in sites.seen)
+    roster = read_roster(credentials.roster, authority=credentials.authority)
+    receipt = verify_receipt((tmp_path / "run" / RECEIPT).read_bytes(), roster, credentials.roster)
+    assert list(receipt.survivors) == said["sites"]
+    with pytest.raises(TooFewSitesError, match="with one site more or less"):
+        ask(tmp_path / "without one", config, sites, credentials, of="site-1 site-2 site-3")
+
+
+def test_a_site_has_one_vote(tmp_path, voters):
+    config, sites, _ = voters
+    honest = sites.workers["site-3"]
+
+    class Loud:
+        def answer(self, *asked):
+            reply = honest.answer(*asked)
+            return dataclasses.replace(reply, arrays=reply.arrays and {"vote": 3 * reply.arrays["vote"]})
+
+    sites.workers["site-3"] = Loud()
+    said = ask(tmp_path / "run", dataclasses.replace(config, secagg=None), sites, None)
+    assert (said["yes"], said["without"]) == (1, {"site-3": "answered what cannot be true"})

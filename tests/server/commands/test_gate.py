@@ -83,6 +83,7 @@ def test_a_name_that_points_at_nothing_yet_is_nothing_to_be_worse_than(client, a
 @pytest.mark.parametrize(
     ("text", "words"),
     [
+        ("[votes]\nat_least = 75.0\n", "votes.at_least is 75.0, must be at most 1"),
         ("", "bounds nothing"),
         ("[site.accuracy]\nat_least = 1\n", "unknown key site"),
         ("[sites]\naccuracy = 0.9\n", "sites.accuracy is 0.9, must be a table"),
@@ -93,3 +94,18 @@ def test_a_name_that_points_at_nothing_yet_is_nothing_to_be_worse_than(client, a
 def test_a_gate_that_says_nothing_is_refused(read, text, words):
     with pytest.raises(ConfigError, match=words):
         read(text)
+
+
+@pytest.mark.parametrize(("wanted", "holds"), [("0.5", True), ("0.6", False), ("2", True), ("3", False)])
+def test_a_site_that_has_not_voted_has_not_said_yes(client, read, monkeypatch, wanted, holds):
+    found = {"yes": 2, "sites": ["berlin", "lyon", "oslo"], "without": {"rome": "did not answer"}}
+    monkeypatch.setattr(model_client, "vote", lambda client, model, *, secagg: found)
+    (verdict,) = gate.judge(client, plain_model(client), read(f"[votes]\nat_least = {wanted}\n"), against=None)
+    assert (verdict.holds, verdict.words) == (holds, "2 of 4, 1 without a vote")
+
+
+def test_of_many_sites_the_worst_tenth_is_shown(client, capsys):
+    one = said(0.5, **{f"site-{number}": number / 100 for number in range(30, 0, -1)})
+    found = {"models": [one], "secure": False, "rows": 100, "sites": list(one["sites"]), "without": {}}
+    model_client.show([client.model(plain_model(client))], found)
+    assert capsys.readouterr().out.split()[-5:] == ["accuracy", "0.5000", "0.0200", "0.0100,", "site-1"]
