@@ -53,6 +53,8 @@ FIELDS: Mapping[str, str] = {
     "agreed": "with `[data]`: keys of `[task]` that hold at all sites, as the header of each model has them",
     "at": "`sites` or `centre`",
     "attempt": "which try at the round, from 1",
+    "base": "SHA-256 of the frozen tensors, which stay at the sites",
+    "base_bytes": "how large these are",
     "because": "why now, in words",
     "clipped": "how many elements of updates were cut at `secagg.clip`",
     "code": "one word for programs, see below",

@@ -155,7 +155,7 @@ def prove(
         port = SimulatedSites(world, alone, lambda jobs, model: alone, amend=amend)
         stack.callback(port.close)
         folding = folding_for(deployed.config.strategy, search_path)
-        engine = Engine(journal, _timeless(deployed.config, rounds), port, folding)
+        engine = Engine(journal, _timeless(deployed.config, deployed.state), port, folding)
         with contextlib.suppress(RunError):  # what there is of it is compared
             engine.run()
         return compare(deployed.state, journal.state)
@@ -175,8 +175,8 @@ def compare(deployed: RunState, simulated: RunState) -> Parity:
     return dataclasses.replace(parity, reason=_reason(deployed, simulated, parity.parts_at))
 
 
-def _timeless(config: RunConfig, rounds: int) -> RunConfig:
-    """The configuration with so many rounds, nothing that waits, and no evaluation: that changes no model."""
+def _timeless(config: RunConfig, state: RunState) -> RunConfig:
+    """The configuration with a run's rounds, nothing that waits, and no evaluation: that changes no model."""
     table = dataclasses.replace(
         config.round,
         deadline_s=NEVER_S,
@@ -187,9 +187,10 @@ def _timeless(config: RunConfig, rounds: int) -> RunConfig:
         open_for_s=None,
         attempts=100,  # those that lacked hours only did not count
     )
+    is_whole = not (state.initialised and state.initialised.base)  # as from a site that knows no bases
     return dataclasses.replace(
         config,
-        run=dataclasses.replace(config.run, rounds=rounds),
+        run=dataclasses.replace(config.run, rounds=state.committed_rounds, send_frozen=is_whole),
         round=table,
         data=config.data and dataclasses.replace(config.data, cohort=1.0),  # of those who answered
         evaluation=dataclasses.replace(config.evaluation, sites_every=0, centre_every=0),

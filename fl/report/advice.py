@@ -32,6 +32,7 @@ ADVICE = {
     "site_lost": "look at the site's SuperNode and its connection; it was offline when it was asked",
     "task_crashed": "read the site's log: its process ended, often because the machine ran out of memory",
     "task_failed": "mend the task or the data at the site; the reason is its own error message",
+    "other_base": "give the site the same files of the base model as the others have",
     "wrong_shape": "give every site the same version of the task with the same options",
 }
 """What to do about a code of failure."""

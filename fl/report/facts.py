@@ -85,6 +85,7 @@ class Run:
         parameters: Of the model.
         model_bytes: What travels to a site when it is asked: the model's float32 parameters.
         model_source: Where the initial parameters came from.
+        base: SHA-256 of the model's frozen part, if that stays at the sites.
         model_path: File of the newest committed model, if it is still there.
         model_digest: Its SHA-256, as the journal has it.
         torn_bytes: What a crash left of a line at the journal's end, and was cut off: over all sessions.
@@ -111,6 +112,7 @@ class Run:
     model_digest: str | None
     torn_bytes: int
     fedfleet: str
+    base: str | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -98,6 +98,7 @@ def _run(
         parameters=state.initialised.parameters if state.initialised else None,
         model_bytes=history.model_bytes,
         model_source=state.initialised.source if state.initialised else None,
+        base=state.initialised.base or None if state.initialised else None,
         model_path=str(model.absolute()) if model.is_file() else None,
         model_digest=state.model_digest,
         torn_bytes=sum(record.event.size_bytes for _, record in timed if isinstance(record.event, events.TailDropped)),

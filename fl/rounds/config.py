@@ -34,6 +34,10 @@ class RunSection:
     initial_model: str | None = None
     """Path of a safetensors file to start from; unset: one site makes the initial parameters from the seed."""
 
+    send_frozen: bool | None = None
+    """Have frozen parameters travel like trained ones, so that each model file is the whole model. What a task's own
+    ``travels`` keeps at the sites stays there all the same."""
+
     def __post_init__(self) -> None:
         check_range("run.rounds", self.rounds, at_least=1, at_most=100_000)
         check_range("run.seed", self.seed, at_least=0)

@@ -20,6 +20,7 @@ what one site answered, or failed to.
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import math
 import os
@@ -33,6 +34,7 @@ from fl import measures, seeding
 from fl.arrays import ArrayFile, Arrays, Layout
 from fl.config import share_or_count
 from fl.errors import BudgetError, RunError, TooFewSitesError
+from fl.frozen import base_of
 from fl.metrics import weighted_mean
 from fl.rounds import agreed, checkpoint, classes, cohort, events, private, spool
 from fl.rounds.checkpoint import Folding
@@ -40,13 +42,16 @@ from fl.rounds.collect import Collecting, PlainCollecting
 from fl.rounds.config import RunConfig
 from fl.rounds.exchange import Exchange
 from fl.rounds.journal import Journal
-from fl.rounds.port import EVALUATION, PRIVACY, Amendable, Reply, Request, Sites
+from fl.rounds.port import BASE, EVALUATION, PRIVACY, Amendable, Reply, Request, Sites
 from fl.rounds.state import RoundState, RunState
 
 if TYPE_CHECKING:
     from fl.rounds.secure import Credentials
 
 log = logging.getLogger(__name__)
+
+MOST_BASES = 5
+"""When so many sites have each made another base, the last one is the run's."""
 
 CentreEvaluation = Callable[[Arrays], tuple[int, Mapping[str, float]]]
 """Evaluates a model on the centre's own data: number of examples and metrics."""
@@ -186,21 +191,30 @@ class Engine:
             source = self.config.run.initial_model
         else:
             layout, digest, source = self._initialised_by_a_site(path)
-        self.journal.append(events.ModelInitialised(source=source, digest=digest, parameters=layout.size))
+        event = events.ModelInitialised(source=source, digest=digest, parameters=layout.size)
+        if base := base_of(dict(layout.entries)):
+            event = dataclasses.replace(event, base=base.digest, base_bytes=base.size_bytes)
+        self.journal.append(event)
 
     def _spool_model(self, path: Path, arrays: Arrays) -> tuple[Layout, str]:
         return spool.spool(path, arrays, None, metadata=agreed.as_header(self.exchange.agreed))
 
     def _initialised_by_a_site(self, path: Path) -> tuple[Layout, str, str]:
-        """Initial parameters from the first site that has some; the seed makes them the same wherever that is."""
-        request = Request(
-            phase="initialise", round=0, attempt=1, seed=seeding.derive(self.config.run.seed, "initialise")
-        )
+        """Initial parameters from the first site that has some; the seed makes them the same wherever that is.
+
+        Where they name a base, sites are asked until two agree: else one with a damaged base could shut out all others.
+        """
+        seed = seeding.derive(self.config.run.seed, "initialise")
+        options = {} if self.config.run.send_frozen else {BASE: True}
+        request = Request(phase="initialise", round=0, attempt=1, seed=seed, options=options)
+        made: list[tuple[Layout, str, str]] = []
         refused, patience = set[str](), self.exchange.patience()
         while True:
             online = self.exchange.await_sites("initial parameters")  # maybe a million, of which one is wanted
             site = next((site for site in online if site not in refused), None)
             if site is None:
+                if made:
+                    return made[-1]
                 if self.exchange.await_hours("initial parameters", self.exchange.online(), patience):
                     continue
                 raise TooFewSitesError(
@@ -211,7 +225,10 @@ class Engine:
             for reply, waited_s in self.exchange.replies(request, {site}, self.exchange.window(self._deadline_s(0))):
                 spooled = self.exchange.take(reply, waited_s, lambda reply: self._spool_model(path, reply.arrays or {}))
                 if spooled:
-                    return (*spooled, f"site {site}")
+                    is_agreed = any(spooled[0] == layout for layout, _, _ in made)
+                    made.append((*spooled, f"site {site}"))
+                    if is_agreed or len(made) == MOST_BASES or not base_of(dict(spooled[0].entries)):
+                        return made[-1]
             if site not in self.exchange.closed() or not patience.left_s:
                 refused.add(site)
 

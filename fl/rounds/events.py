@@ -69,11 +69,13 @@ class TailDropped(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ModelInitialised(Event):
-    """The model of round 0 is there."""
+    """The model of round 0 is there; ``base`` is the SHA-256 of its frozen part, if that stays at the sites."""
 
     source: str
     digest: str
     parameters: int
+    base: str = ""
+    base_bytes: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

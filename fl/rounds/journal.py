@@ -45,7 +45,7 @@ from fl.rounds.state import Record, RunState
 
 EVENTS = "events.jsonl"
 
-ONLY_IF_SET = ("sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed")
+ONLY_IF_SET = ("sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed", "base", "base_bytes")
 """Fields that a line has only if there is something in them."""
 
 

@@ -34,6 +34,9 @@ LEAST_EFFORT, MOST_EFFORT = 0.1, 4.0
 PRIVACY = "privacy"
 """Option of a request to train, or of a stage of secure aggregation: the run's id, and its terms of privacy."""
 
+BASE = "base"
+"""Option of a request to initialise: name what is frozen (``fl.frozen``) instead of sending it."""
+
 COUNT = "count"
 """Option of a request for nothing but how many examples of each class a site has."""
 

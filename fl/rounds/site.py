@@ -14,10 +14,12 @@ from fl import disclosure, measures, seeding
 from fl.arrays import I64, Arrays, Layout, vector_of
 from fl.config import load, to_dict
 from fl.errors import ConfigError, RefusedError, TaskError
+from fl.frozen import OTHER_BASE, OtherBaseError
 from fl.measures import CLASS_SUMS
 from fl.privacy.ledger import BudgetSpentError
 from fl.rounds.floors import DataPolicy
 from fl.rounds.port import (
+    BASE,
     CLASSES,
     COUNT,
     EFFORT,
@@ -111,6 +113,7 @@ class Worker:
             return self._answer(request, arrays, payload)
         except Exception as err:  # a user's task may raise anything
             code = "refused" if isinstance(err, PolicyError) else "task_failed"
+            code = OTHER_BASE if isinstance(err, OtherBaseError) else code
             reason = disclosure.tell(err)
             if PRIVACY in request.options:
                 code, reason = _of_private_run(err, code, reason)
@@ -143,7 +146,8 @@ class Worker:
             num_examples, sums = count_classes(self.task, self.site)
             return Reply(site=name, request=request, num_examples=num_examples, sums=sums)
         if request.phase == "initialise":
-            return Reply(site=name, request=request, arrays=initial_arrays(self.task, request.seed))
+            initial = initial_arrays(self.task, request.seed, with_frozen=BASE not in request.options)
+            return Reply(site=name, request=request, arrays=initial)
         if self.secure:
             self.secure.check_clear(request.phase, is_private=PRIVACY in request.options)
             if request.phase == "train":

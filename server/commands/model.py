@@ -85,6 +85,7 @@ def show(
             ("parameters", f"{model.parameters:,}"),
             ("size", console.human_bytes(model.size_bytes)),
             ("digest", model.digest),
+            *([("base", model.base)] if model.base else []),
             ("data schema", model.schema_digest),
             ("app", model.app_digest or "that of this fedfleet"),
             ("made", iso(model.created_s)),

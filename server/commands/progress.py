@@ -25,7 +25,11 @@ def line(record: Record) -> str | None:
     """What to say about a line of the journal; ``None`` if it is not worth a line."""
     match record.event:
         case events.ModelInitialised() as event:
-            return f"initial model of {event.parameters:,} parameters from {event.source}"
+            said = f"initial model of {event.parameters:,} parameters from {event.source}"
+            if not event.base:
+                return said
+            sent, kept = console.human_bytes(4 * event.parameters), console.human_bytes(event.base_bytes)
+            return f"{said}: {sent} travel, a base of {kept} stays (sha256 {event.base[:16]})"
         case events.RoundAbandoned() as event:
             return f"round {event.round}: {event.landed} sites answered, {event.quorum} needed; trying again"
         case events.ReplyFailed() as event:

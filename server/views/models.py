@@ -12,6 +12,9 @@ from typing import Any
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
+from fl.arrays import ArrayFile
+from fl.errors import JournalError
+from fl.frozen import base_of
 from fl.rounds.checkpoint import model_path
 from server.home import Home
 from server.store.tables import AccessToken, Alias, Audit, Metric, Model, Run, User
@@ -42,6 +45,8 @@ class ModelRow:
     """Names that point at it now."""
     metrics: Mapping[str, Mapping[str, float | None]]
     """Of its round, by place and name."""
+    base: str = ""
+    """SHA-256 of the frozen part that it was trained on and that is not in its file; empty if it is a whole model."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -315,4 +320,14 @@ def _row(session: Session, home: Home, model: Model, run: Run, names: Mapping[in
         created_s=model.created_s,
         aliases=names.get(model.number, ()),
         metrics=metrics,
+        base=_base(model_file(home, model, run.name)),
     )
+
+
+def _base(path: Path) -> str:
+    try:
+        with ArrayFile(path) as file:
+            base = base_of(dict(file.layout.entries))
+    except JournalError:  # the run's files were removed
+        return ""
+    return base.digest if base else ""
