@@ -21,7 +21,7 @@ from fl.secagg.profiles import AES_SUITE, CHACHA_SUITE
 POLICY = "policy.toml"
 """The policy file's name, beside the site's keys."""
 
-TABLES = ("secagg", "apps", "hours", "limits", "data", "privacy")
+TABLES = ("secagg", "apps", "hours", "limits", "data", "privacy", "vote")
 """Tables of a site's policy file; all but the first are the link's and the runner's (``edge.policy``)."""
 
 WHOLE = "write it again, or remove it: without a file everything is allowed"
