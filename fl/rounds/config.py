@@ -103,6 +103,10 @@ class RoundConfig:
     """Whether an update that comes after its round was closed counts in the next one, unless its site has answered
     there already. Its weight is divided by the square root of 1 + how many rounds it is late. Not with ``[secagg]``."""
 
+    encoding: Literal["float32", "bfloat16", "float16"] | None = None
+    """How updates travel; unset: as ``float32``. 16 bits halve what sites send, and what a site has rounded away goes
+    into its update of the next round. Models stay float32. With ``[secagg]``, ``profile = "packed16"`` does this."""
+
     sites: tuple[str, ...] = ()
     """The only sites that are asked, by id; without any, all that are online."""
 
@@ -372,6 +376,11 @@ class RunConfig:
             raise ConfigError(
                 "round.open_for_s lets sites train hours apart, and [secagg] needs them all at once",
                 hint="leave it out: a round begins when enough owners allow work",
+            )
+        if self.round.encoding in ("bfloat16", "float16") and (self.secagg or self.privacy) and not self.measure:
+            raise ConfigError(
+                f"round.encoding is {self.round.encoding}, and with [secagg] or [privacy] updates travel as integers",
+                hint="leave it out" + ("" if self.privacy else '; secagg.profile = "packed16" halves masked updates'),
             )
         if self.data and self.data.asks and not self.measure:
             self._check_data(self.data)

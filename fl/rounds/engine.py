@@ -177,8 +177,9 @@ class Engine:
 
             found = (self.state.measured or agree(self.exchange, self.config, self.credentials)).agreed
         self.exchange.amend(found)
-        if found and isinstance(self.evaluate_centre, Amendable):
-            self.evaluate_centre.amend(found)
+        centre: object = self.evaluate_centre
+        if found and isinstance(centre, Amendable):
+            centre.amend(found)
 
     def _initialise(self) -> None:
         if self.state.initialised:

@@ -58,7 +58,9 @@ def audit_vote(session: Session, run: Run, journal: Path) -> None:
         return
     try:
         found = journals.measured(journal)
-        said = {key: found[key] for key in ("model", "yes", "sites", "votes", "receipt") if key in found}
+        said: dict[str, object] = {
+            key: found[key] for key in ("model", "yes", "sites", "votes", "receipt") if key in found
+        }
     except (FLError, OSError) as err:
         said = {"unreadable": str(err)}
     audit.append(session, audit.Actor(who=run.submitted_by, via="controller"), "model.vote", run.name, after=said)
