@@ -1,19 +1,32 @@
-"""Keys and a roster for sites inside one process: real ones, made for the run and gone with it."""
+"""Secure aggregation among simulated sites: real keys, made for the run and gone with it, and all cores for it."""
 
 from __future__ import annotations
 
+import contextlib
+import multiprocessing
+import os
+import signal
+import sys
 import time
+from collections.abc import Iterator, MutableMapping, Sequence
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from fl.errors import ProcessError
+from fl.rounds.port import Reply
 from fl.rounds.secure import Credentials
 from fl.rounds.secure_site import SecureSite
 from fl.secagg.identity import Identity
 from fl.secagg.roster import Entry, Roster, sign_roster
 from fl.secagg.storage import AUTHORITY, IDENTITY, write_private_key
+from simulations.engine.sequential import Sequential
+from simulations.engine.work import Job, Model
 
 DAY_S = 86_400
+MANY = 64
+"""From so many sites on, a stage of theirs takes longer than starting processes for it."""
 
 
 def secure_federation(directory: Path, names: list[str]) -> tuple[Credentials, dict[str, SecureSite]]:
@@ -38,3 +51,55 @@ def secure_federation(directory: Path, names: list[str]) -> tuple[Credentials, d
     server = Identity("aggregator", Ed25519PrivateKey.generate())
     credentials = Credentials(identity=server, roster=sign_roster(roster, authority), authority=authority.public)
     return credentials, sites
+
+
+class SideBySide(Sequential):
+    """Stages of secure aggregation that need no model in forked processes; all else one site after the other.
+
+    A site's work in them grows with the number of sites. Its ledger is a file, and its sealed session comes back with
+    its reply.
+    """
+
+    chunk = 4096
+
+    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+        """See ``simulations.engine.work.Executor``."""
+        cores = len(os.sched_getaffinity(0))
+        is_worth = len(jobs) >= MANY and model is None and jobs[0].request.stage not in ("", "forget")
+        if not is_worth or cores == 1 or multiprocessing.current_process().daemon:
+            yield from super().execute(jobs, model)
+            return
+        fork, pipes = multiprocessing.get_context("fork"), list[Connection]()
+        with contextlib.ExitStack() as ends:
+            for core in range(cores):
+                here, there = fork.Pipe()
+                pipes.append(ends.enter_context(here))
+                child = fork.Process(target=self._answer, args=(jobs[core::cores], there, pipes), daemon=True)
+                child.start()
+                there.close()
+                ends.callback(child.join)
+                ends.callback(child.kill)
+            for place, job in enumerate(jobs):
+                try:
+                    reply, memory = pipes[place % cores].recv()
+                except (EOFError, OSError) as err:
+                    raise ProcessError(f"the process that simulated {job.site.id} died", hint="out of memory?") from err
+                self._memory(job).clear()
+                self._memory(job).update(memory)
+                yield reply
+
+    def _answer(self, jobs: Sequence[Job], pipe: Connection, others: Sequence[Connection]) -> None:
+        """In a forked process, which ends when nobody listens any more."""
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        for other in others:
+            other.close()
+        if torch := sys.modules.get("torch"):
+            torch.set_num_threads(1)  # its threads have not come along
+        with contextlib.suppress(OSError):
+            for job, reply in zip(jobs, super().execute(jobs, None), strict=True):
+                pipe.send((reply, self._memory(job)))
+
+    def _memory(self, job: Job) -> MutableMapping[str, bytes]:
+        secure = self._worker_of(job.site).secure
+        assert secure
+        return secure.memory

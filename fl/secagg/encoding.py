@@ -36,8 +36,9 @@ def enc(*fields: Field) -> bytes:
     """
     parts = []
     for field in fields:
-        data = as_bytes(field)
-        parts += [len(data).to_bytes(LENGTH_BYTES, "big"), data]
+        data = field if type(field) is bytes else as_bytes(field)
+        parts.append(len(data).to_bytes(LENGTH_BYTES, "big"))
+        parts.append(data)
     return b"".join(parts)
 
 

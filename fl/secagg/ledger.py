@@ -135,7 +135,7 @@ class Ledger:
             "together": self.together,
             "answers": self.answers,
         }
-        return json.dumps(document, indent=1).encode()
+        return json.dumps(document).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> Ledger:

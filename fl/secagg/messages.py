@@ -35,6 +35,9 @@ STAGES = ("advertise", "share", "mask", "agree", "unmask")
 MAX_BYTES = 64 << 20
 """Largest message: 4096 sites' shares with room to spare. The masked vector is not part of one."""
 
+REMEMBERED = 3 * 4096
+"""Public messages of the largest session."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Message:
@@ -124,6 +127,39 @@ class SignedMessage(Message):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class PublicMessage(SignedMessage):
+    """A reply that the server shows to every site; it holds no secret.
+
+    A process reads and checks the same bytes once: n simulated sites would do it n times. Only what has passed is
+    remembered, with all that the check hangs on.
+    """
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        """See ``Message``."""
+        read = _decoded if isinstance(data, bytes) else _decoded.__wrapped__
+        return typing.cast(Self, read(typing.cast(Any, cls), data))
+
+    def check(self, public: bytes, context: bytes) -> None:
+        """See ``SignedMessage``."""
+        _checked(self, public, context)
+
+
+@functools.lru_cache(maxsize=REMEMBERED)
+def _decoded(cls: type[PublicMessage], data: bytes) -> PublicMessage:
+    return super(PublicMessage, cls).decode(data)
+
+
+_checked = functools.lru_cache(maxsize=REMEMBERED)(SignedMessage.check)
+
+
+def forget_public() -> None:
+    """Have the next site in this process read and check everything itself, as one that has its own does."""
+    _decoded.cache_clear()
+    _checked.cache_clear()
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Proposal(Message):
     """R0, to all sites: the configuration and the roster."""
 
@@ -133,7 +169,7 @@ class Proposal(Message):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Advertisement(SignedMessage):
+class Advertisement(PublicMessage):
     """R0, from a site: its keys of this attempt and the nonce's commitment; signed over the configuration."""
 
     KIND: ClassVar[str] = "advertise"
@@ -166,7 +202,7 @@ class Shares(Message):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class SharesHeader(SignedMessage):
+class SharesHeader(PublicMessage):
     """The signed part of R1: what the others need to know besides their own share."""
 
     KIND: ClassVar[str] = "share"
@@ -210,7 +246,7 @@ class Survivors(Message):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Agreement(SignedMessage):
+class Agreement(PublicMessage):
     """R3, from a site: its one signature over session, model, sharers and survivors."""
 
     KIND: ClassVar[str] = "agree"
