@@ -103,6 +103,24 @@ class Usage:
         until_s = allows_work_s(self.policy, self._midnight(now)) if budget else None
         raise NotNowError(f"{spent} are spent; {again}", until_s=until_s)
 
+    def check_bytes(self, size_bytes: int, now: datetime.datetime | None = None) -> None:
+        """Refuse work whose model and update could not travel today.
+
+        Raises:
+            NotNowError: Until midnight; without a moment if no day's budget would do.
+        """
+        left, budget = self.bytes_left(now), self.policy.limits.mib_per_day
+        if left is None or budget is None or size_bytes <= left:
+            return
+        needs = f"{size_bytes / MIB:.1f} MiB would have to travel"
+        if size_bytes > budget * MIB:
+            raise NotNowError(f"{needs}, and limits.mib_per_day is {budget:g}", until_s=None)
+        raise NotNowError(
+            f"{needs}, and {left / MIB:.1f} are left of limits.mib_per_day; "
+            f"it starts anew at midnight, {self.policy.hours.time_zone}",
+            until_s=allows_work_s(self.policy, self._midnight(now)),
+        )
+
     def _date(self, now: datetime.datetime | None) -> str:
         return self._local(now).date().isoformat()
 

@@ -3,7 +3,7 @@
 In memory a model is a mapping from parameter names to arrays; on disk it is one safetensors file whose data section
 lies in the order of its ``Layout``, without gaps. So the whole file is also *one* vector of shape ``(P,)`` that can
 be memory-mapped and folded block by block without knowing the names. Everything is float32: what a task holds in
-another type is converted at the task.
+another type is converted at the task. Only an update on its way may have 16 bits (``fl.updates.halves``).
 
 Shape letters: P parameters of the model.
 
@@ -21,6 +21,7 @@ import json
 import math
 import mmap
 import os
+import shutil
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -41,8 +42,16 @@ Arrays = Mapping[str, F32]
 WRITE_BLOCK_BYTES = 4 << 20
 """How much is written at a time."""
 
+BLOCK = 1 << 18
+"""Elements that are worked on at a time where a whole array could be too large; they stay in the processor's cache."""
+
+ITEM_BYTES = {"F32": 4, "BF16": 2, "F16": 2}
+"""The types that a file may have, as safetensors calls them."""
+
 HEADERS = 8
 """How many headers of files are remembered."""
+
+LONGEST_HEADER_BYTES = 100_000_000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -76,6 +85,11 @@ class Layout:
             arrays[name] = vector_P[start:stop].reshape(shape)
             start = stop
         return arrays
+
+    def spans(self) -> dict[str, slice]:
+        """Where each array lies in the vector."""
+        start = 0
+        return {name: slice(start, start := start + math.prod(shape)) for name, shape in self.entries}
 
     def difference(self, other: Layout) -> str | None:
         """The first way in which another layout differs, in words; ``None`` if they are equal."""
@@ -114,6 +128,10 @@ class LazyArrays(Mapping[str, F32]):
 
     def __len__(self) -> int:
         return len(self._shapes)
+
+    def blocks(self) -> Iterator[tuple[str, F32]]:
+        """See ``named_blocks``."""
+        return _blocks(self)
 
 
 class VectorArrays(Mapping[str, F32]):
@@ -154,10 +172,11 @@ class ArrayFile:
         layout: Names and shapes.
         metadata: The header's free text fields.
         vector_P: The whole data section, float32, shape ``(P,)``; of a mapped file valid until ``close``.
+        dtype: ``F32``, unless others were allowed; ``vector_P`` then holds their bits as uint16.
     """
 
-    def __init__(self, path: Path) -> None:
-        """Map or read the file.
+    def __init__(self, path: Path, *, dtypes: tuple[str, ...] = ("F32",)) -> None:
+        """Map or read the file, whose arrays all have one of ``dtypes``.
 
         Raises:
             JournalError: If it is missing, cut short, or not a float32 safetensors file without gaps.
@@ -174,9 +193,11 @@ class ArrayFile:
         except (OSError, ValueError) as err:
             raise JournalError(f"cannot read {path}: {err}") from err
         try:
-            self.layout, self.metadata, start = _read_header(memoryview(content))
-            self.vector_P: F32 = np.frombuffer(content, np.float32, self.layout.size, start)
-        except (ValueError, KeyError, TypeError, struct.error) as err:
+            self.layout, self.metadata, self.dtype, start = _read_header(memoryview(content), dtypes)
+            self.vector_P: F32 = np.frombuffer(
+                content, "<f4" if self.dtype == "F32" else "<u2", self.layout.size, start
+            )
+        except (ValueError, KeyError, TypeError, AttributeError, struct.error) as err:
             raise JournalError(f"{path} is not a whole safetensors file: {err}") from err
         self.release()  # the kernel mapped 64 KiB around the header: of a thousand files, much
 
@@ -225,6 +246,14 @@ class FileArrays(VectorArrays):
         self.file, self.digest = ArrayFile(path), digest
         super().__init__(self.file.layout, self.file.vector_P)
 
+    def blocks(self) -> Iterator[tuple[str, F32]]:
+        """See ``named_blocks``."""
+        for number, block in enumerate(_blocks(self), start=1):
+            yield block
+            if not number % 16:
+                self.file.release()
+        self.file.release()
+
     def move_to(self, path: Path) -> None:
         """Give the file another place; it is copied to another disk.
 
@@ -237,11 +266,23 @@ class FileArrays(VectorArrays):
             except OSError as err:
                 if err.errno != errno.EXDEV:
                     raise
-                write_arrays(path, self.layout, [self.vector_P], metadata=self.file.metadata)
+                _copy(self.file.path, path)
                 self.file.path.unlink()
             sync_directory(path.parent)
         except OSError as err:
             raise storage_error(path, err) from err
+
+
+def _copy(path: Path, there: Path) -> None:
+    """Copy a file durably and byte for byte, so that its digest holds."""
+    part = Path(f"{there}.part")
+    try:
+        shutil.copyfile(path, part)
+        with part.open("rb") as file:
+            os.fsync(file.fileno())
+        part.replace(there)
+    finally:
+        part.unlink(missing_ok=True)
 
 
 class ArrayWriter:
@@ -256,6 +297,7 @@ class ArrayWriter:
         metadata: Free text fields of the header.
         durable: Wait until the disk has it (file and directory).
         algorithm: Of the digest: ``sha256`` identifies a file, ``crc32`` finds damage in a third of the time.
+        dtype: One of ``ITEM_BYTES``; all but ``F32`` are written as bytes.
 
     Raises:
         StorageError: If the disk is full or refuses.
@@ -269,15 +311,16 @@ class ArrayWriter:
         metadata: Mapping[str, str] | None = None,
         durable: bool = True,
         algorithm: Algorithm = "sha256",
+        dtype: str = "F32",
     ) -> None:
         self.path, self.layout, self._durable = path, layout, durable
         self._part = f"{path}.part"
-        self._left_bytes = layout.size_bytes
+        self._left_bytes = layout.size * ITEM_BYTES[dtype]
         with self._storage():
             self._file = open(self._part, "w+b", buffering=0)  # noqa: SIM115  # closed by finish or abandon
         self._hasher = FollowingHasher(self._file.fileno(), DIGESTS[algorithm]())
         try:
-            self._put(memoryview(_header(layout, tuple((metadata or {}).items()))))
+            self._put(memoryview(_header(layout, tuple((metadata or {}).items()), dtype)))
         except BaseException:
             self.abandon()
             raise
@@ -373,6 +416,17 @@ def flat_blocks(arrays: Arrays) -> Iterator[F32]:
         yield np.ascontiguousarray(array, dtype=np.float32).reshape(-1)
 
 
+def named_blocks(arrays: Arrays) -> Iterator[tuple[str, F32]]:
+    """Flat float32 pieces of at most ``BLOCK`` in order, each with its array's name; mapped pages are given back."""
+    return arrays.blocks() if isinstance(arrays, LazyArrays | FileArrays) else _blocks(arrays)
+
+
+def _blocks(arrays: Arrays) -> Iterator[tuple[str, F32]]:
+    for name, vector in zip(arrays, flat_blocks(arrays), strict=True):
+        for start in range(0, len(vector), BLOCK):
+            yield name, vector[start : start + BLOCK]
+
+
 def _bytes_of(block: npt.NDArray[Any] | memoryview | bytes) -> memoryview:
     if isinstance(block, np.ndarray):
         block = np.ascontiguousarray(block, dtype="<f4").data
@@ -380,42 +434,44 @@ def _bytes_of(block: npt.NDArray[Any] | memoryview | bytes) -> memoryview:
 
 
 @functools.lru_cache(maxsize=HEADERS)
-def _header(layout: Layout, metadata: tuple[tuple[str, str], ...]) -> bytes:
+def _header(layout: Layout, metadata: tuple[tuple[str, str], ...], dtype: str) -> bytes:
     table: dict[str, Any] = {"__metadata__": dict(metadata)} if metadata else {}
     start = 0
     for name, shape in layout.entries:
-        stop = start + 4 * math.prod(shape)
-        table[name] = {"dtype": "F32", "shape": list(shape), "data_offsets": [start, stop]}
+        stop = start + ITEM_BYTES[dtype] * math.prod(shape)
+        table[name] = {"dtype": dtype, "shape": list(shape), "data_offsets": [start, stop]}
         start = stop
     text = json.dumps(table, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)  # the data starts at a multiple of 8
     return struct.pack("<Q", len(text)) + text
 
 
-def _read_header(view: memoryview) -> tuple[Layout, dict[str, str], int]:
+def _read_header(view: memoryview, dtypes: tuple[str, ...]) -> tuple[Layout, dict[str, str], str, int]:
     (length,) = struct.unpack_from("<Q", view)
     if length > len(view) - 8:
         raise ValueError("the header is cut short")
-    layout, metadata = _described(bytes(view[8 : 8 + length]))
-    if layout.size_bytes != len(view) - 8 - length:
-        raise ValueError(f"{len(view) - 8 - length} bytes of data, the header describes {layout.size_bytes}")
-    return layout, dict(metadata), 8 + length
+    if length > LONGEST_HEADER_BYTES:
+        raise ValueError(f"a header of {length} bytes")
+    layout, metadata, dtype = _described(bytes(view[8 : 8 + length]), dtypes)
+    if (size_bytes := layout.size * ITEM_BYTES[dtype]) != len(view) - 8 - length:
+        raise ValueError(f"{len(view) - 8 - length} bytes of data, the header describes {size_bytes}")
+    return layout, dict(metadata), dtype, 8 + length
 
 
 @functools.lru_cache(maxsize=HEADERS)
-def _described(header: bytes) -> tuple[Layout, Mapping[str, str]]:
+def _described(header: bytes, dtypes: tuple[str, ...]) -> tuple[Layout, Mapping[str, str], str]:
     """What a header says: a run reads the same one in every round."""
     table = json.loads(header)
     metadata = table.pop("__metadata__", {})
     entries = sorted(table.items(), key=lambda entry: entry[1]["data_offsets"])
-    position = 0
+    position, dtype = 0, entries[0][1]["dtype"] if entries and entries[0][1]["dtype"] in dtypes else dtypes[0]
     for name, entry in entries:
         start, stop = entry["data_offsets"]
         if any(size < 0 for size in entry["shape"]):
             raise ValueError(f"{name} has a negative size")
-        if entry["dtype"] != "F32":
-            raise ValueError(f"{name} is {entry['dtype']}, expected F32")
-        if start != position or stop - start != 4 * math.prod(entry["shape"]):
+        if entry["dtype"] != dtype:
+            raise ValueError(f"{name} is {entry['dtype']}, expected {dtype}")
+        if start != position or stop - start != ITEM_BYTES[dtype] * math.prod(entry["shape"]):
             raise ValueError(f"{name} does not start where the one before it ends")
         position = stop
-    return Layout(tuple((name, tuple(entry["shape"])) for name, entry in entries)), metadata
+    return Layout(tuple((name, tuple(entry["shape"])) for name, entry in entries)), metadata, dtype

@@ -26,7 +26,7 @@ from edge.link.outbox import GivenUpError, Outbox
 from edge.link.status import Status
 from fl.errors import FLError, NotNowError, RefusedError, StorageError
 from fl.flower.wire import fleet
-from fl.flower.wire.messages import REFUSED, file_beside, for_now
+from fl.flower.wire.messages import REFUSED, file_beside, for_now, sizes_beside
 
 log = logging.getLogger(__name__)
 
@@ -196,6 +196,8 @@ class Endpoint:
         policy = limits.policy.now()
         if policy.apps.allow is not None:
             rules.check_app(policy, await self._app_of(mail))
+        if digest := file_beside(mail.head):
+            self._files.check_room(digest, *sizes_beside(mail.head))
 
     async def _app_of(self, mail: fleet.Mail) -> str:
         """The digest of the app that a message's run has."""

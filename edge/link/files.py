@@ -16,17 +16,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from pathlib import Path
 
 from edge import datagrams
 from edge.link.centre import STALLED_S, Centre
 from edge.link.channel import JITTER, LostError
+from fl.console import human_bytes
 from fl.digests import file_digest
-from fl.errors import FLError, RefusedError
+from fl.errors import FLError, RefusedError, StorageError
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
-from fl.link.files import DAMAGED, DIGEST, FORBIDDEN, PIECE_BYTES, DamagedError, GrowingFile, part_of
+from fl.link.files import DAMAGED, DIGEST, FORBIDDEN, PIECE_BYTES, DamagedError, GrowingFile, part_of, size_of
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +50,8 @@ class Files:
     def __init__(self, directory: Path, centre: Centre, *, runner: Path) -> None:
         self.directory, self._centre, self._runner = directory, centre, runner
         self._coming: dict[str, asyncio.Task[None]] = {}
+        self._named_by: dict[str, str] = {}
+        """The newest message that names each of them: an earlier one's run may be over."""
         (directory / "up").mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in directory.iterdir():  # the power may have gone since: they are hashed again when they are wanted
             if DIGEST.fullmatch(path.name):
@@ -55,17 +59,36 @@ class Files:
 
     # ---- models come ----
 
+    def check_room(self, digest: str, model_bytes: int, reply_bytes: int) -> None:
+        """Refuse a message whose model and reply don't fit today's bytes, or the disk even without older models.
+
+        Raises:
+            RefusedError: Saying how much is needed, and how much there is.
+        """
+        path = self.directory / digest
+        needed = max(0, model_bytes - size_of(path)[0]) + reply_bytes
+        self._centre.limits.usage.check_bytes(needed)
+        if 0 < reply_bytes < model_bytes:  # one of 16 bits, whose error stays here in 32
+            needed += model_bytes
+        if shutil.disk_usage(self.directory).free < needed:
+            self._forget(path, kept=1)
+        if (free := shutil.disk_usage(self.directory).free) < needed:
+            raise RefusedError(f"the round needs {human_bytes(needed)} of disk, and {human_bytes(free)} are free")
+
     def want(self, message_id: str, digest: str) -> None:
         """Have a model here that a message names; nothing happens if it is here or on its way."""
-        if DIGEST.fullmatch(digest) and digest not in self._coming and not (self.directory / digest).exists():
-            task = self._coming[digest] = asyncio.create_task(self._fetch(message_id, digest))
-            task.add_done_callback(lambda _: self._coming.pop(digest, None))
+        if not DIGEST.fullmatch(digest) or (self.directory / digest).exists():
+            return
+        self._named_by[digest] = message_id
+        if digest not in self._coming:
+            task = self._coming[digest] = asyncio.create_task(self._fetch(digest))
+            task.add_done_callback(lambda _: (self._coming.pop(digest), self._named_by.pop(digest)))
 
-    async def _fetch(self, message_id: str, digest: str) -> None:
+    async def _fetch(self, digest: str) -> None:
         path = self.directory / digest
         for tries_left in reversed(range(TRIES)):
             try:
-                await self._fetch_whole(path, digest, message_id)
+                await self._fetch_whole(path, digest)
                 self._forget(path)
             except DamagedError as err:  # what an earlier life had of it may have suffered when the power went
                 if tries_left:
@@ -77,12 +100,13 @@ class Files:
 
     def _say_missing(self, digest: str, err: FLError) -> None:
         log.warning("the model %s does not come: %s", digest[:16], err.message)
-        datagrams.send(self._runner, {"missing": digest, "reason": err.message})
+        reason = "the site's disk does not take it" if isinstance(err, StorageError) else err.message
+        datagrams.send(self._runner, {"missing": digest, "reason": reason})
 
-    async def _fetch_whole(self, path: Path, digest: str, message_id: str) -> None:
+    async def _fetch_whole(self, path: Path, digest: str) -> None:
         file = await asyncio.to_thread(GrowingFile, path, digest)
         try:
-            while not await self._fetch_on(file, message_id):
+            while not await self._fetch_on(file):
                 await asyncio.sleep(JITTER.uniform(0.05, 0.2))
             await asyncio.to_thread(file.finish)
         finally:
@@ -90,7 +114,7 @@ class Files:
         log.info("the model %s is here, %d bytes", digest[:16], file.size_bytes)
         datagrams.send(self._runner, {"here": digest})
 
-    async def _fetch_on(self, file: GrowingFile, message_id: str) -> bool:
+    async def _fetch_on(self, file: GrowingFile) -> bool:
         """Fetch what is missing; ``False`` if the line or the owner's limits ended it first.
 
         Raises:
@@ -100,7 +124,7 @@ class Files:
         limits = self._centre.limits
         await limits.may_travel()
         ask = link.FileAsk(
-            message_id=message_id,
+            message_id=self._named_by[file.digest],
             digest=file.digest,
             offset=file.size_bytes,
             piece_bytes=limits.down.piece_bytes(PIECE_BYTES),
@@ -128,13 +152,13 @@ class Files:
             return False
         return size is not None and file.size_bytes >= size
 
-    def _forget(self, newest: Path) -> None:
+    def _forget(self, newest: Path, kept: int = KEPT) -> None:
         """Remove all but the newest models, and what came of others that nobody waits for."""
         found = [path for path in self.directory.iterdir() if DIGEST.match(path.name) and path != newest]
         whole = sorted((path for path in found if DIGEST.fullmatch(path.name)), key=lambda path: path.stat().st_mtime)
-        coming = {f"{digest}.part" for digest in self._coming}
+        coming = {f"{digest}.part" for digest in (*self._coming, newest.name)}
         parts = [path for path in found if path not in whole and path.name not in coming]
-        for path in (*whole[: max(0, len(whole) + 1 - KEPT)], *parts):
+        for path in (*whole[: max(0, len(whole) + 1 - kept)], *parts):
             path.unlink(missing_ok=True)
 
     # ---- what belongs to replies goes ----

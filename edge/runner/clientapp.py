@@ -149,7 +149,7 @@ def answer(reference: str, directory: Path, received: Path, answered: Path, *, f
         Why it failed, in words for the site alone; empty if it didn't.
     """
     context, message = _open(received)
-    desk = files.Desk(parcel.file_beside(received), parcel.file_beside(answered))
+    desk = files.Desk(parcel.file_beside(received), parcel.file_beside(answered), folders)
     with disclosure.heard() as told, files.at(desk):
         try:
             if folders and reference != OURS:

@@ -18,13 +18,15 @@ from pathlib import Path
 
 import numpy as np
 
-from fl.arrays import ArrayFile, Arrays, FileArrays, Layout, flat_blocks, write_arrays
+from fl.arrays import ITEM_BYTES, ArrayFile, Arrays, ArrayWriter, FileArrays, Layout, flat_blocks, write_arrays
 from fl.digests import file_digest
 from fl.errors import JournalError
 from fl.files import storage_error
 from fl.flower.mail import GatewayLine
 from fl.link.files import DIGEST
 from fl.rounds.port import Reply
+from fl.rounds.rounding import DIRECTORY, Rounder, Rounding
+from fl.updates.halves import DTYPES, HalfArrays
 
 READ_BYTES = 4 << 20
 SETTLE_S = 5.0
@@ -47,6 +49,11 @@ class Shelf:
         self._directory: Path | None = None
         self._digests: dict[Path, str] = {}
 
+    @property
+    def place(self) -> Path | None:
+        """Where the gateway has the files of all runs, once ``takers`` has asked it."""
+        return self._directory.parent if self._directory else None
+
     def takers(self, nodes: Collection[int]) -> Collection[int]:
         """Which of these nodes take files.
 
@@ -61,12 +68,13 @@ class Shelf:
         self._directory = directory / self._run if directory else None
         return [node for node in nodes if known.get(node)]
 
-    def offer(self, model: ArrayFile, in_use: Collection[str]) -> str:
+    def offer(self, model: ArrayFile, in_use: Collection[str], digest: str = "") -> str:
         """Let sites fetch a model, without copying it.
 
         Args:
             model: The model.
             in_use: Digests of earlier ones that sites may still want; the others go.
+            digest: Its own, if that is known.
 
         Returns:
             Its digest.
@@ -75,7 +83,7 @@ class Shelf:
             StorageError: If the disk refuses.
         """
         assert self._directory is not None
-        digest = self._digests.get(model.path) or file_digest(model.path)
+        digest = digest or self._digests.get(model.path) or file_digest(model.path)
         self._digests = {model.path: digest}
         there = self._directory / digest
         try:
@@ -114,13 +122,17 @@ def _link(path: Path, there: Path) -> None:
         part.rename(there)
 
 
-def update_in(path: Path, digest: str) -> FileArrays:
+def update_in(path: Path, digest: str) -> Arrays:
     """The update that a site brought.
 
     Raises:
         ValueError: If the file is none.
     """
     try:
+        file = ArrayFile(path, dtypes=tuple(ITEM_BYTES))
+        for kind, dtype in DTYPES.items():
+            if file.dtype == dtype:
+                return HalfArrays(file.layout, file.vector_P.view(np.uint16), kind, file.release)
         return FileArrays(path, digest)
     except (JournalError, RecursionError) as err:
         path.unlink(missing_ok=True)
@@ -140,6 +152,8 @@ class Desk:
 
     model: Path
     reply: Path
+    kept: Path | None = None
+    """A directory that outlives the task; without one, the reply's."""
 
 
 _desk: Desk | None = None
@@ -164,7 +178,14 @@ def model_beside() -> Arrays:
     """
     if _desk is None:
         raise JournalError("no model came with the message")
-    return ArrayFile(_desk.model).arrays()
+    return FileArrays(_desk.model, "")
+
+
+def rounder(rounding: Rounding | None) -> Rounder | None:
+    """What rounds an update as the centre asks, with the errors that this site has kept."""
+    if rounding is None or _desk is None:
+        return None
+    return Rounder(rounding, (_desk.kept or _desk.reply.parent) / DIRECTORY)
 
 
 def leave(reply: Reply) -> tuple[str, str]:
@@ -178,6 +199,10 @@ def leave(reply: Reply) -> tuple[str, str]:
     """
     if _desk is None:
         return "", ""
+    if isinstance(halves := reply.arrays, HalfArrays):
+        with ArrayWriter(_desk.reply, halves.layout, durable=False, dtype=DTYPES[halves.kind]) as writer:
+            writer.write(halves.bits_P.data)
+            return writer.finish(), UPDATE
     if reply.arrays is not None:
         layout = Layout.of(reply.arrays)
         return write_arrays(_desk.reply, layout, flat_blocks(reply.arrays), durable=False), UPDATE

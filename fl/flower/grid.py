@@ -15,7 +15,7 @@ import contextlib
 import dataclasses
 import logging
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,13 +24,14 @@ from flwr.serverapp import Grid
 
 from fl.arrays import F32, ArrayFile, Layout, LazyArrays
 from fl.config import SITE_NAME
-from fl.flower import records
+from fl.flower import records, room
 from fl.flower.files import UPDATE, VECTOR, Shelf, pieces_of, update_in
 from fl.flower.mail import GatewayLine
 from fl.flower.wire import grid as wire
-from fl.flower.wire.messages import FAILURES, REFUSED, until, with_file
+from fl.flower.wire.messages import FAILURES, REFUSED, until, with_file, with_sizes
 from fl.rounds.hours import Spans, next_s
 from fl.rounds.port import Failure, Phase, Reply, Request, as_sent
+from fl.rounds.rounding import Rounding, asks_for_update
 from fl.rounds.spool import UnusableError
 
 log = logging.getLogger(__name__)
@@ -71,9 +72,20 @@ class GridSites:
         grid: Flower's.
         task: The ``[task]`` table, sent with each request.
         training: The ``[training]`` table, likewise.
+        rounding: Says of a site and a request how the update is to be rounded.
+        digest_of: Gives the SHA-256 of a model's file, or nothing if it has to be computed.
     """
 
-    def __init__(self, grid: Grid, task: dict[str, Any], training: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        grid: Grid,
+        task: dict[str, Any],
+        training: dict[str, Any],
+        *,
+        rounding: Callable[[str, Request], Rounding | None] = lambda site, request: None,
+        digest_of: Callable[[Path], str] = lambda path: "",
+    ) -> None:
+        self._rounding, self._digest_of = rounding, digest_of
         self.grid, self._task, self._training = grid, task, training
         self._table = task
         self._nodes: dict[str, int] = {}
@@ -114,7 +126,11 @@ class GridSites:
         model: ArrayFile | None,
         payloads: Mapping[str, bytes] | None = None,
     ) -> None:
-        """Push a message to each site; the model is uploaded once for all of them."""
+        """Push a message to each site; the model is uploaded once for all of them.
+
+        Raises:
+            RunError: If the centre could not take their updates; nobody was asked then.
+        """
         self._asked = _Asked(request, model.path if model else None, payloads or {})
         self._send(sites, self._asked, model)
 
@@ -131,8 +147,15 @@ class GridSites:
         takers = self._shelf.takers([self._nodes[site] for site in reachable]) if wire.can_stream(self.grid) else ()
         by_file = {site for site in reachable if self._nodes[site] in takers}
         packed, digest = None, ""
+        group = str(request.round)
         if model is not None and by_file:
-            digest = self._shelf.offer(model, {self._models[it] for it in self._outstanding if it in self._models})
+            in_use = {self._models[it] for it in self._outstanding if it in self._models}
+            digest = self._shelf.offer(model, in_use, self._digest_of(model.path))
+            down_bytes, up_bytes = self._sizes(request, model, reachable[0])
+            group = with_file(with_sizes(group, down_bytes, up_bytes), digest)
+            if up_bytes:
+                room.check_bound(request.round, up_bytes, self._line.most_bytes)
+                room.check_disk(request.round, model, len(reachable), self._shelf.place)
         if model is not None and len(by_file) < len(reachable):
             # Its mapped pages are given back pack by pack, so that one copy is in memory.
             packed = records.pack(model.arrays(), model.release)
@@ -143,10 +166,11 @@ class GridSites:
                     None if site in by_file else packed,
                     asked.payloads.get(site, b""),
                     files=site in by_file,
+                    rounding=self._rounding(site, request) if site in by_file else None,
                 ),
                 self._nodes[site],
                 MESSAGE_TYPE[request.phase],
-                group_id=with_file(str(request.round), digest if site in by_file else ""),
+                group_id=group if site in by_file else str(request.round),
             )
             for site in reachable
         ]
@@ -161,6 +185,13 @@ class GridSites:
                     self._unreachable.append((site, request))
             self._line.mail(self._nodes[site] for site in reachable)
         self._unreachable += [(site, request) for site in sites if site not in reachable]
+
+    def _sizes(self, request: Request, model: ArrayFile, site: str) -> tuple[int, int]:
+        """Bytes of the model's file, and of the update that comes back."""
+        size = model.path.stat().st_size
+        if not asks_for_update(request):
+            return size, 0
+        return size, size - (2 * model.layout.size if self._rounding(site, request) else 0)
 
     def replies(self, timeout_s: float) -> Iterator[Reply]:
         """Replies as they are found, one pulled at a time; returns after a pass that found some, or the time-out."""

@@ -41,6 +41,8 @@ class GatewayLine:
         self._path, self._run_id = path, run_id
         self._socket: socket.socket | None = None
         self._again_at = float("-inf")
+        self.most_bytes: int | None = None
+        """The largest file that the gateway takes, as it last said with ``files``."""
 
     @classmethod
     def from_environment(cls, run_id: int) -> GatewayLine:
@@ -95,6 +97,7 @@ class GatewayLine:
         found = self._ask("files")
         if not found:
             return None, {}
+        self.most_bytes = found.get("most_bytes")
         return Path(found["directory"]), {int(node): takes for node, takes in found["nodes"].items()}
 
     def _ask(self, what: str) -> dict[str, Any]:

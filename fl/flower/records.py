@@ -24,11 +24,13 @@ import numpy.typing as npt
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from fl.arrays import F32, Arrays, Layout
-from fl.errors import FLError
+from fl.config import load
+from fl.errors import ConfigError, FLError
 from fl.rounds.port import Failure, Reply, Request
+from fl.rounds.rounding import Rounding
 
 NUM_EXAMPLES = "num-examples"
-LAYOUT = "layout"
+LAYOUT, ROUNDING = "layout", "rounding"
 FILES, FILE = "files", "file"
 """In a request: arrays travel as files. In a reply: what its file is."""
 PACK_BYTES = 4 << 20
@@ -57,7 +59,9 @@ class Packed:
     packs: ArrayRecord
 
 
-def encode_job(job: Job, model: Packed | None, payload: bytes = b"", *, files: bool = False) -> RecordDict:
+def encode_job(
+    job: Job, model: Packed | None, payload: bytes = b"", *, files: bool = False, rounding: Rounding | None = None
+) -> RecordDict:
     """A job as the content of a message, with the site's message of secure aggregation beside it.
 
     Args:
@@ -65,10 +69,13 @@ def encode_job(job: Job, model: Packed | None, payload: bytes = b"", *, files: b
         model: The model, where it travels in the message.
         payload: The site's message of secure aggregation.
         files: Whether arrays travel beside messages instead (``fl.flower.files``), there and back.
+        rounding: Of the update. It stands beside the job, so that a site that knows nothing of it answers in 32 bits.
     """
     request = ConfigRecord({"job": json.dumps(dataclasses.asdict(job))})
     if files:
         request[FILES] = True
+    if rounding:
+        request[ROUNDING] = json.dumps(dataclasses.asdict(rounding))
     content = RecordDict({"request": request})
     if model is not None:
         request[LAYOUT], content["model"] = model.layout, model.packs
@@ -91,6 +98,14 @@ def decode_job(content: RecordDict) -> tuple[Job, Arrays | None, bytes]:
         raise MalformedRecordError(f"not a request of fedfleet: {err!r}") from err
     model = content.array_records.get("model")
     return job, None if model is None else _arrays(model, layout), _payload(content)
+
+
+def rounding_in(content: RecordDict) -> Rounding | None:
+    """How a request wants its update rounded; ``None`` also if in a way that is not known here."""
+    try:
+        return load(Rounding, json.loads(str(content.config_records["request"][ROUNDING])))
+    except (KeyError, ValueError, ConfigError):
+        return None
 
 
 def put_inside(content: RecordDict, model: Packed) -> None:

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from flwr.app import Context
@@ -19,6 +20,7 @@ from fl.errors import BudgetError
 from fl.flower.folding import folding_for
 from fl.flower.grid import GridSites
 from fl.own import KEPT
+from fl.rounds import checkpoint, rounding
 from fl.rounds.centre import centre_evaluation
 from fl.rounds.config import RunConfig
 from fl.rounds.engine import Engine
@@ -37,8 +39,14 @@ def main(grid: Grid, context: Context) -> None:
     config = RunConfig.from_dict(load_config(directory))
     tables = config.to_dict()
     kept = directory / KEPT
-    sites = GridSites(grid, tables["task"], tables["training"])
     with Journal(directory) as journal, _with_its_last_model():
+        sites = GridSites(
+            grid,
+            tables["task"],
+            tables["training"],
+            rounding=partial(rounding.asked, config, journal),
+            digest_of=partial(_digest, journal),
+        )
         Engine(
             journal,
             config,
@@ -48,6 +56,12 @@ def main(grid: Grid, context: Context) -> None:
             credentials=_credentials(config, str(context.run_config.get("secagg", ""))),
         ).run()
     sites.close()
+
+
+def _digest(journal: Journal, model: Path) -> str:
+    """What the journal knows of its newest model, which was checked when the engine began."""
+    is_newest = model == checkpoint.model_path(journal.directory, journal.state.committed_rounds)
+    return (is_newest and journal.state.model_digest) or ""
 
 
 @contextlib.contextmanager

@@ -13,12 +13,13 @@ from pathlib import Path
 
 import numpy as np
 
-from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout, flat_blocks, vector_of, write_arrays
+from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout, named_blocks, vector_of, write_arrays
 from fl.digests import Algorithm, is_intact
 from fl.errors import FLError, JournalError
 from fl.rounds.journal import Journal, round_directory
 from fl.rounds.port import EVALUATION, Failure
 from fl.strategies.base import Update
+from fl.updates.halves import HalfArrays
 
 CHECK_BLOCK = 1 << 18
 """Elements that are checked for being finite at a time; a block stays in the cache until it is written."""
@@ -103,12 +104,17 @@ def land(journal: Journal, number: int, site: str, arrays: Arrays, layout: Layou
     return ""
 
 
+def sent_bytes(arrays: Arrays | None, layout: Layout) -> int:
+    """How large an update was on its way."""
+    return arrays.bits_P.nbytes if isinstance(arrays, HalfArrays) else layout.size_bytes
+
+
 def _take(path: Path, arrays: FileArrays, layout: Layout) -> str:
     """Keep a file that came whole and synced as it is, once it was looked at."""
     if difference := layout.difference(arrays.layout):
         raise UnusableError("wrong_shape", difference)
     for _ in _finite_blocks(arrays):
-        arrays.file.release()
+        pass
     arrays.move_to(path)
     return arrays.digest
 
@@ -205,9 +211,7 @@ def site_of(path: Path) -> str:
 
 
 def _finite_blocks(arrays: Arrays) -> Iterator[F32]:
-    names = iter(arrays)
-    for vector in flat_blocks(arrays):
-        name = next(names)
+    for name, vector in named_blocks(arrays):
         if not _is_finite(vector):
             raise UnusableError("not_finite", f"{name} contains NaN or infinity")
         yield vector

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy.typing as npt
@@ -37,6 +37,9 @@ class LocalUpdate:
 
     clipped: int = 0
     """How many elements were cut to their bound."""
+
+    keep_error: Callable[[Vector], None] | None = dataclasses.field(default=None, repr=False, compare=False)
+    """Is given what rounding took away, float32, shape ``(P,)``, for the site's next update."""
 
 
 class Step:

@@ -72,11 +72,17 @@ class Quantise(Step):
         assert self.dither
         signed, start = _signed(out), 0
         worker = _Quantiser(update.weight * self.largest, self.dither)
+        error_P = np.empty(size if update.keep_error else 0, np.float32)
         for tensor, clip in _merged(self.sizes_T, self.clips_T):
             for here in range(start, start + tensor, BLOCK):
                 stop = min(here + BLOCK, start + tensor)
                 worker.block(vector_P[here:stop], clip, signed[here:stop])
+                if update.keep_error:  # not what was clipped, which would pile up
+                    sent_B = signed[here:stop] * (clip / (update.weight * self.largest))
+                    error_P[here:stop] = np.clip(vector_P[here:stop], -clip, clip) - sent_B
             start += tensor
+        if update.keep_error:
+            update.keep_error(error_P)
         return dataclasses.replace(update, vector_P=out, clipped=update.clipped + worker.clipped)
 
     def at_server(self, sum_P: Vector, weight: float) -> F32:

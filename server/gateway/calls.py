@@ -156,7 +156,7 @@ class Calls:
     def _ways(self) -> dict[str, object]:
         """Where files lie, and whether each node takes them, for ServerApps."""
         nodes = {str(node.node_id): node.protocol >= FILES for node in self._nodes if node.protocol}
-        return {"directory": str(self._files.directory.resolve()), "nodes": nodes}
+        return {"directory": str(self._files.directory.resolve()), "nodes": nodes, "most_bytes": self._files.most_bytes}
 
     def sweep(self) -> None:
         """Forget what expired."""

@@ -31,6 +31,7 @@ from fl.link.files import (
     DamagedError,
     GrowingFile,
     OvertakenError,
+    part_of,
     size_of,
 )
 from server.gateway.counters import Counters
@@ -54,6 +55,8 @@ class Files:
 
     def __init__(self, config: GatewayConfig, directory: Path, counters: Counters) -> None:
         self.directory = directory
+        self.most_bytes = config.reply_mib * MIB
+        """Size of the largest file that a site may bring."""
         self._config, self._counters = config, counters
         self._growing: dict[Path, GrowingFile] = {}
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -109,6 +112,7 @@ class Files:
             return link.FileState(offset=ask.size_bytes, is_whole=True, status=200)
         try:
             path.parent.mkdir(mode=0o700, exist_ok=True)
+            self._drop_others(delivery, path)
             growing = await asyncio.to_thread(GrowingFile, path, ask.digest)
             if (before := self._growing.get(path)) is not None:
                 before.close()
@@ -126,6 +130,13 @@ class Files:
         except OSError as err:
             raise storage_error(path, err) from err
         return link.FileState(offset=growing.size_bytes, is_whole=growing.size_bytes == ask.size_bytes, status=200)
+
+    def _drop_others(self, delivery: Delivery, path: Path) -> None:
+        """A message has one answer, the newest: else ``reply_mib`` would not bound what a site puts on the disk."""
+        for other in set(path.parent.glob(f"{delivery.message_id}.*")) - {part_of(path)}:
+            if (growing := self._growing.pop(other.with_suffix(""), None)) is not None:
+                growing.close()
+            other.unlink(missing_ok=True)
 
     async def _grow(
         self, node: Node, delivery: Delivery, growing: GrowingFile, ask: link.FileAsk, pieces: AsyncIterator[bytes]
@@ -148,7 +159,7 @@ class Files:
         """
         if not DIGEST.fullmatch(ask.digest):
             raise RefusedError("a file's digest is no SHA-256")
-        if ask.size_bytes > self._config.reply_mib * MIB:
+        if ask.size_bytes > self.most_bytes:
             raise RefusedError(f"a file of {ask.size_bytes >> 20} MiB, at most {self._config.reply_mib} are taken")
         return node.delivery(ask.message_id)
 

@@ -3,8 +3,8 @@
 Lines of JSON. To the gateway: ``{"run": id}`` (this ServerApp tells of each message it sends), ``{"mail": [nodes]}``,
 ``{"changed": true}`` (the registry changed: look again), ``{"hours": true}``, ``{"files": true}``. From it, to those
 who named the run: ``{"landed": message}``; to who asked for them: ``{"hours": {site: [[from, to], …]}}``, when sites'
-owners allow work, and ``{"files": {"directory": …, "nodes": {node: takes}}}``, where files lie and who takes them.
-Only processes of the gateway's user can connect.
+owners allow work, and ``{"files": {"directory": …, "nodes": {node: takes}, "most_bytes": …}}``, where files lie, who
+takes them, and how large a site's may be. Only processes of the gateway's user can connect.
 """
 
 from __future__ import annotations

@@ -46,6 +46,8 @@ _PARTS = ("run_id", "task_id", "node_id")
 _FILE = re.compile(r"(?s)(.*) file ([0-9a-f]{64})")
 """A group's name with that of a file: Flower passes it on as it is, and it stands in a message's head."""
 
+_SIZES = re.compile(r" bytes (\d{1,18}) (\d{1,18})\b")
+
 _AGAIN = re.compile(r" \[again from (\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ)\]$")
 """What ends the reason of a refusal that is for now: Flower's errors have a code and a text, and nothing else."""
 
@@ -141,6 +143,17 @@ def with_file(group: str, digest: str) -> str:
     found = _FILE.fullmatch(group)
     group = found[1] if found else group
     return f"{group} file {digest}" if digest else group
+
+
+def with_sizes(group: str, down_bytes: int, up_bytes: int) -> str:
+    """A ``group_id`` that says how large the message's file is, and that of its reply; before ``with_file``."""
+    return f"{group} bytes {down_bytes} {up_bytes}"
+
+
+def sizes_beside(head: bytes) -> tuple[int, int]:
+    """Those two sizes from the message's head; 0 where it doesn't say."""
+    found = _SIZES.search(str(MessageProto.FromString(head).metadata.group_id))
+    return (int(found[1]), int(found[2])) if found else (0, 0)
 
 
 def file_named(group: str) -> str:
