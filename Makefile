@@ -58,9 +58,12 @@ format: $(INSTALLED)  ## let ruff write the code its way
 benchmarks: $(INSTALLED)  ## the numbers of the README, measured side by side
 	$(BIN)/python -m benchmarks.rounds
 	$(BIN)/python -m benchmarks.data
+	$(BIN)/python -m benchmarks.measure
 	$(BIN)/python -m benchmarks.secagg
+	$(BIN)/python -m benchmarks.privacy
 	$(BIN)/python -m benchmarks.simulation
 	$(BIN)/python -m benchmarks.link
+	$(BIN)/python -m benchmarks.models
 	$(BIN)/python -m benchmarks.control
 	test "$$(id -u)" -ne 0 || $(BIN)/python -m benchmarks.fleet
 
