@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from fl.config import check_range
 from fl.errors import ConfigError, FLError, RunError
 from fl.flower.folding import folding_for
 from fl.own import KEPT
-from fl.rounds import events
+from fl.rounds import events, rounding
 from fl.rounds.config import RunConfig, options
 from fl.rounds.engine import Engine
 from fl.rounds.journal import Journal
@@ -131,7 +132,9 @@ def prove(
     task = registry.create(deployed.config.task["name"], options(deployed.config.task), search_path=search_path)
 
     def worker_of(site: Site) -> Worker:
-        return Worker(task, deployed.config.training, site)
+        return Worker(
+            task, deployed.config.training, site, rounder=partial(rounding.simulated, deployed.config, journal, site.id)
+        )
 
     def amend(agreed: Mapping[str, Any]) -> None:
         nonlocal task

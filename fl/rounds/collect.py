@@ -155,7 +155,7 @@ class PlainCollecting:
                 num_examples=max(1, round(reply.num_examples / math.sqrt(1 + late))),
                 metrics=dict(reply.metrics),
                 report=dict(reply.report),
-                size_bytes=layout.size_bytes,
+                size_bytes=spool.sent_bytes(reply.arrays, layout),
                 waited_s=0.0,
                 late_from=request.round,
             )
@@ -177,7 +177,7 @@ class PlainCollecting:
                 num_examples=reply.num_examples,
                 metrics=dict(reply.metrics),
                 report=dict(reply.report),
-                size_bytes=layout.size_bytes,
+                size_bytes=spool.sent_bytes(reply.arrays, layout),
                 waited_s=waited_s,
             )
         )

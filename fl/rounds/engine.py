@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import measures, seeding
-from fl.arrays import ArrayFile, Arrays, Layout
+from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
 from fl.config import share_or_count
 from fl.errors import BudgetError, RunError, TooFewSitesError
 from fl.frozen import base_of
@@ -187,8 +187,9 @@ class Engine:
         path = checkpoint.model_path(self.journal.directory, 0)
         self.journal.round_directory(0)
         if self.config.run.initial_model:
-            with ArrayFile(Path(self.config.run.initial_model)) as file:
-                layout, digest = self._spool_model(path, file.arrays())
+            given = FileArrays(Path(self.config.run.initial_model), "")  # whose pages are given back as they are read
+            with given.file:
+                layout, digest = self._spool_model(path, given)
             source = self.config.run.initial_model
         else:
             layout, digest, source = self._initialised_by_a_site(path)

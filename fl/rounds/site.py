@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -50,6 +51,7 @@ from fl.updates import LocalUpdate, Step, at_site
 
 if TYPE_CHECKING:
     from fl.rounds.private_site import PrivateSite
+    from fl.rounds.rounding import Rounder
     from fl.rounds.secure_site import SecureSite
 NO_KEYS = "this site has no keys for secure aggregation"
 NOT_TRAINING = (EVALUATE, CLASSES, WORK, EFFORT, PRIVACY)
@@ -89,6 +91,7 @@ class Worker:
         secure: Its part in secure aggregation, if it has one.
         steps: What happens to an update before it leaves in clear; see ``fl.updates``.
         home: Where it keeps what it pays for privacy; by default beside its keys for secure aggregation.
+        rounder: What makes 16 bits of the update that a request asks for, if anything does.
     """
 
     task: Task
@@ -97,6 +100,7 @@ class Worker:
     secure: SecureSite | None = None
     steps: tuple[Step, ...] = ()
     home: Path | None = None
+    rounder: Callable[[Request], Rounder | None] = lambda request: None
 
     def answer(self, request: Request, arrays: Arrays | None, payload: bytes = b"") -> Reply:
         """Train, evaluate or initialise, as asked.
@@ -166,12 +170,13 @@ class Worker:
         if PRIVACY in request.options:
             return self._private(request).in_clear(request, arrays)
         result = self._train(request, arrays)
+        update, rounder = self._in_clear(result), self.rounder(request)
         return Reply(
             site=name,
             request=request,
             num_examples=result.num_examples,
             metrics=result.metrics,
-            arrays=self._in_clear(result),
+            arrays=rounder.halved(update) if rounder else update,
             report=dataclasses.asdict(result.report),
         )
 
@@ -254,4 +259,5 @@ class Worker:
         vector_P = vector_of(result.update)
         if result.effort != 1:  # so that a site that took more steps than others doesn't decide the sum
             vector_P = vector_P / np.float32(math.sqrt(result.effort))
-        return LocalUpdate(vector_P=vector_P, num_examples=result.num_examples, metrics=metrics)
+        update = LocalUpdate(vector_P=vector_P, num_examples=result.num_examples, metrics=metrics)
+        return rounder.fed_back(update) if (rounder := self.rounder(request)) else update
