@@ -234,6 +234,6 @@ def _pictures(files: Sequence[Path], labels: I64, task: Images) -> Dataset[Any]:
                 values = decode(files[index], task.size, task.channels, window=task.window, ground=task.ground)
                 if len(self._kept) < self._room:
                     self._kept[index] = values
-            return torch.from_numpy(values).float() / 127.5 - 1, int(labels[index])
+            return torch.from_numpy(values / np.float32(127.5) - 1), int(labels[index])
 
     return Pictures()

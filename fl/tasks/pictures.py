@@ -60,7 +60,8 @@ def decode(
                 if picture.width * picture.height > MOST_PIXELS:  # Pillow's own limit may be switched off
                     raise too_large(path)
                 whole = _eight_bits(_upright(picture), path, window, ground)
-                resized = whole.convert(mode).resize((size, size), Image.Resampling.BILINEAR)
+                whole = whole if whole.mode == mode else whole.convert(mode)  # which would copy it
+                resized = whole.resize((size, size), Image.Resampling.BILINEAR)
     except Image.DecompressionBombError as err:
         raise too_large(path) from err
     except (OSError, ValueError, SyntaxError) as err:  # Pillow raises all of these

@@ -76,6 +76,7 @@ def form_of(path: Path, columns: Sequence[str], separator: str, words: Sequence[
     lines = _LINE_END.split(text, maxsplit=_SAMPLE_ROWS + header.TITLE_ROWS)
     if len(lines) == 1 and len(start) == _HEAD:
         raise header.too_many(path, f"more than {max(text.count(mark) for mark in SEPARATORS):,}")
+    del lines[_SAMPLE_ROWS + header.TITLE_ROWS :]  # all the rest, as one
     found = []
     for mark in dict.fromkeys([separator, *SEPARATORS]):
         number, names, there = header.best(_headers(lines, mark), columns)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.tasks.tables import evened, header, notation
+from fl.tasks.tables import evened, header, notation, pieces
 from fl.tasks.tables.form import SEPARATORS, Form, form_of, is_gzip
 from fl.tasks.tables.table import MARKS, Table
 from fl.tasks.tables.words import MISSING
@@ -100,17 +100,20 @@ class _Parser:
         widest = max((sum(map(len, row)) + len(row) for row in form.rows), default=0)
         has_quotes = form.has_quotes or self._evened is not None
         if self._evened is None:
-            self.comments = 0
-            source = pa.input_stream(str(self._path), compression="gzip" if is_gzip(self._path) else None)
-            reading = {"skip_rows": form.lines_above, "column_names": [str(place) for place in range(len(form.names))]}
-            reading["encoding"] = "utf-8" if form.encoding.startswith("utf-8") else form.encoding
+            self.comments, places, lines_above = 0, list(range(len(form.names))), form.lines_above
+            encoding = "utf-8" if form.encoding.startswith("utf-8") else form.encoding
         else:
-            source = pa.BufferReader(self._evened)
-            reading = {"column_names": [str(place) for place in self._places.values()]}
-        with source:
+            places, lines_above, encoding = list(self._places.values()), 0, "utf-8"
+
+        def parse(source: Any, is_first: bool = True) -> Any:
             return arrow.read_csv(
                 source,
-                read_options=arrow.ReadOptions(block_size=max(1 << 22, 16 * widest), **reading),
+                read_options=arrow.ReadOptions(
+                    block_size=max(1 << 22 if has_quotes else 1 << 20, 16 * widest, 16 * sum(map(len, form.names))),
+                    skip_rows=lines_above if is_first else 0,
+                    column_names=[str(place) for place in places],
+                    encoding=encoding,
+                ),
                 parse_options=arrow.ParseOptions(
                     delimiter=form.separator if self._evened is None else ",",
                     quote_char='"' if has_quotes else False,
@@ -125,6 +128,13 @@ class _Parser:
                     decimal_point=decimal or ".",
                 ),
             )
+
+        if self._evened is not None:
+            return parse(pa.BufferReader(self._evened))
+        if not has_quotes and not is_gzip(self._path) and self._path.stat().st_size > pieces.PIECE_BYTES:
+            return pieces.parse(self._path, parse)
+        with pa.input_stream(str(self._path), compression="gzip" if is_gzip(self._path) else None) as source:
+            return parse(source)
 
     def _judge(self, row: Any) -> str:
         """Pass over a line that is no row; stop at a row with too many or too few fields."""

@@ -306,3 +306,16 @@ def test_programs_that_call_the_former_functions_go_on(save):
     assert np.isnan(tables.numbers(table, "weight", path)[2])
     assert tables.codes(table, "sepsis", ["no", "yes"], path).tolist() == [0, 1] * 4
     assert (tables.as_text(1.0), tables.SUFFIXES) == ("1", (".csv", ".parquet"))
+
+
+@pytest.mark.parametrize(("encoding", "end"), [("utf-8-sig", "\r\n"), ("cp1252", "\n"), ("utf-8", "\r")])
+def test_a_file_that_is_parsed_in_pieces_loses_no_row(tmp_path, monkeypatch, encoding, end):
+    """Its first rows are long, so that there are more than these let expect."""
+    monkeypatch.setattr("fl.tasks.tables.pieces.PIECE_BYTES", 200)
+    rows = [f"{n},5;{'ä' * (60 if n < 3 else 1)}" for n in range(400)]
+    lines = ["Ward 7", "weight;note", *rows[:200], "# a remark", *[""] * 500, ";", "n/a;ä", *rows[200:]]
+    (tmp_path / "t.csv").write_bytes(end.join(lines).encode(encoding))
+    table = tables.open_table(tmp_path / "t.csv", ["weight", "note"], numbers=["weight"])
+    np.testing.assert_equal(table.numbers("weight"), np.insert(np.arange(400) + 0.5, 200, np.nan))
+    assert table.texts("note").to_pylist()[3:] == ["ä"] * 398
+    assert table.read_as.endswith("1 title row left out; 1 comment line left out; 1 empty row left out")
