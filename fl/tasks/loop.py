@@ -361,6 +361,7 @@ class _Trainer:
                 seen += self._step(batch, measure=is_last)
                 if progress:
                     progress(epoch * per_epoch + number, training.epochs * per_epoch)
+        del self._optimiser, self._global  # each may be as large as the model, and the update needs room
         return _mean(seen)
 
     def _look_at_one(self, dataset: Dataset[Any], num_examples: int) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import warnings
 from collections.abc import Container, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fl.arrays import F32, ArrayFile, Arrays, Layout
+from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
 from fl.errors import TaskError
 from fl.frozen import FrozenBase, OtherBaseError, base_of
 from fl.tasks.device import choose
@@ -141,9 +142,11 @@ def _put(tensors: Mapping[str, Tensor], arrays: Arrays, base: FrozenBase | None)
             hint="the centre and the sites must use the same task with the same options",
             public=True,
         )
-    with torch.no_grad():
+    with torch.no_grad(), warnings.catch_warnings(action="ignore", category=UserWarning):  # of read-only maps
         for name, tensor in tensors.items():
-            tensor.copy_(torch.tensor(arrays[name]))
+            tensor.copy_(torch.from_numpy(np.asarray(arrays[name], order="C")))
+    if isinstance(arrays, FileArrays):
+        arrays.file.release()
 
 
 def _floating(model: nn.Module) -> dict[str, Tensor]:
