@@ -17,7 +17,7 @@ class BuildWithFolders(build_py):
             return
         for name in ("helm/fl-server", "helm/fl-site", "examples"):
             to = Path(self.build_lib, "fl", "carried_folders", name)
-            copytree(name, to, ignore=ignore_patterns("ci", "__pycache__", "*.py[cod]"), dirs_exist_ok=True)
+            copytree(name, to, ignore=ignore_patterns("ci", "minilm", "__pycache__", "*.py[cod]"), dirs_exist_ok=True)
 
 
 setup(cmdclass={"build_py": BuildWithFolders})

@@ -9,15 +9,15 @@ from fl import installing
 from fl.errors import TaskError
 
 
-def require(*modules: str) -> None:
-    """Refuse to go on without these modules.
+def require(*modules: str, extra: str = "torch") -> None:
+    """Refuse to go on without these modules, which an extra brings.
 
     Raises:
         TaskError: Naming the first that is not installed, with the line that installs it.
     """
     for module in modules:
         if importlib.util.find_spec(module) is None:
-            raise TaskError(f"{module} is not installed here", hint=installing.command("torch"), public=True)
+            raise TaskError(f"{module} is not installed here", hint=installing.command(extra), public=True)
 
 
 def import_torch() -> None:

@@ -18,6 +18,7 @@ BUILT_IN = {
     "digits": "fl.tasks.digits:Digits",
     "images": "fl.tasks.images:Images",
     "tabular": "fl.tasks.tabular:Tabular",
+    "text": "fl.tasks.text:Text",
 }
 
 

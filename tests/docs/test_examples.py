@@ -26,7 +26,7 @@ centre, or at the sites if there is no data there. Chance is 0.1, 0.1, 0.33, 0.6
 
 
 def test_every_example_is_run():
-    assert {path.parent.name for path in EXAMPLES.glob("*/run.toml")} == REACHED.keys()
+    assert {path.parent.name for path in EXAMPLES.glob("*/run.toml")} == {*REACHED, "text"}  # which its tutorial runs
 
 
 @pytest.mark.variant

@@ -60,6 +60,7 @@ def test_every_page_with_a_prompt_is_typed():
         *REPORTS,
         *ALONE,
         RARE,
+        "docs/tutorials/fine-tune-a-language-model.md",
         TABLES,
     }
 

@@ -12,10 +12,11 @@ from fl.tasks.tables import header, notation, text, workbook
 from fl.tasks.tables.table import Table
 
 PARQUET = (".parquet",)
+JSON_LINES = (".jsonl", ".ndjson")
 WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 TEXTS = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".txt", ".txt.gz")
 
-_RANKS = ((".csv", ".parquet"), (".tsv", ".csv.gz", ".tsv.gz", *WORKBOOKS), (".txt", ".txt.gz"))
+_RANKS = ((".csv", ".parquet"), (".tsv", ".csv.gz", ".tsv.gz", *WORKBOOKS), JSON_LINES, (".txt", ".txt.gz"))
 """What counts as a table only where nothing before it is there: a text may be a note about the table."""
 
 _STARTS = {
@@ -83,7 +84,7 @@ def open_table(
     """
     require("pyarrow")
     name = path.name.lower()
-    if not name.endswith((*PARQUET, *WORKBOOKS, *TEXTS)):
+    if not name.endswith((*PARQUET, *WORKBOOKS, *JSON_LINES, *TEXTS)):
         raise TaskError(f"{path} is no CSV, Parquet or Excel file", public="the table is no CSV, Parquet or Excel file")
     with _readable(path):
         if path.stat().st_size == 0:
@@ -91,6 +92,8 @@ def open_table(
         _check_kind(path)
         if name.endswith(PARQUET):
             return _parquet(path, columns, numbers, decimal)
+        if name.endswith(JSON_LINES):
+            return _json_lines(path, columns, numbers, decimal)
         if name.endswith(WORKBOOKS):
             return workbook.read(path, columns, numbers=numbers, decimal=decimal)
         return text.read(path, columns, numbers=numbers, separator=separator, decimal=decimal, words=words)
@@ -107,6 +110,14 @@ def _parquet(path: Path, columns: Sequence[str], numbers: Sequence[str], decimal
     return Table(path, found, numbers=numbers, form=["Parquet"], decimal=decimal, usual=".")
 
 
+def _json_lines(path: Path, columns: Sequence[str], numbers: Sequence[str], decimal: notation.Mark | None) -> Table:
+    from pyarrow import json
+
+    table = json.read_json(path, json.ReadOptions(block_size=1 << 24))  # a line has to fit into a block
+    found = {column: table.column(place) for column, place in header.locate(path, columns, table.column_names).items()}
+    return Table(path, found, numbers=numbers, form=["JSON Lines"], decimal=decimal, usual=".")
+
+
 def _check_kind(path: Path) -> None:
     """Refuse a file whose first bytes belong to another kind than its name.
 
@@ -116,7 +127,7 @@ def _check_kind(path: Path) -> None:
     name = path.name.lower()
     with path.open("rb") as file:
         start = file.read(4)
-    what, suffixes = _STARTS.get(start, ("a text", TEXTS))
+    what, suffixes = _STARTS.get(start, ("a text", (*TEXTS, *JSON_LINES)))
     if name.endswith((*suffixes, ".gz")):
         return
     if start.startswith(b"<"):

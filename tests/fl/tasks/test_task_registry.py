@@ -55,7 +55,7 @@ def test_a_built_in_task_takes_its_options():
 
 
 def test_each_built_in_task_says_in_one_line_what_it_is():
-    assert set(available()) == {"digits", "images", "tabular"}
+    assert set(available()) == {"digits", "images", "tabular", "text"}
     assert all(line.endswith(".") and "\n" not in line for line in available().values())
 
 
@@ -68,7 +68,7 @@ def test_a_misspelt_task_names_the_right_one():
 def test_an_unknown_task_lists_what_there_is_and_how_to_name_ones_own():
     with pytest.raises(ConfigError) as caught:
         create("protein", {})
-    assert caught.value.hint == "known: digits, images, tabular; your own is written my_module:MyTask"
+    assert caught.value.hint == "known: digits, images, tabular, text; your own is written my_module:MyTask"
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ CODE = """
     from fl.tasks.loop import centralised, evaluate, initial_arrays, train
     from fl.tasks.splits import split
 
-    assert len(available()) == 3
+    assert len(available()) == 4
     split(np.arange(10) % 2, 2, "dirichlet", 1)
     tasks = {
         "digits": create("digits", {}),
