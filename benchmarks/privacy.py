@@ -3,11 +3,14 @@
 python -m benchmarks.privacy [--quick] [--json] [NAME …]
 
 Baselines are the same work without privacy, measured in turns with it in the same run, in seconds of the processor.
+Opacus is measured where it is installed: ``pip install opacus``.
 """
 
 from __future__ import annotations
 
+import copy
 import functools
+import importlib.util
 import os
 import tempfile
 import time
@@ -17,6 +20,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.data import TensorDataset
 
 from benchmarks._table import Row, main
 from fl.privacy import noise
@@ -25,11 +29,10 @@ from fl.privacy.grid import Grid
 from fl.rounds.config import RunConfig
 from fl.secagg.ciphers import cipher, fill
 from fl.secagg.profiles import AES_SUITE
-from fl.tasks import Site, TrainingConfig
+from fl.tasks import Site, Task
 from fl.tasks.digits import Digits
-from fl.tasks.loop import initial_arrays
-from fl.tasks.parameters import set as put
-from fl.tasks.records import sum_gradients
+from fl.tasks.images import Images
+from fl.tasks.records import FULL, Records, clipped_sum, trained
 from simulations import simulate
 
 TARGETS = {2.0: 0.88, 4.0: 0.915, 8.0: 0.925}
@@ -37,22 +40,55 @@ TARGETS = {2.0: 0.88, 4.0: 0.915, 8.0: 0.925}
 
 
 def clipped(quick: bool) -> Iterator[Row]:
-    """Sums of single gradients of a site, beside one plain gradient of as many records at a time."""
-    site, training = Site("site-1"), TrainingConfig(device="cpu")
-    for network, most in (("mlp", 6.5), ("cnn", 3.2)):
-        task = Digits(network=network)
-        arrays, model = initial_arrays(task, 1), task.model()
-        put(model, arrays)
-        inputs, targets = task.train_data(site).tensors  # type: ignore[attr-defined]
+    """Sums of single gradients, 64 records at a time, beside one plain gradient of as many and beside Opacus."""
+    digits, labels = Digits().train_data(Site("site-1"))[:1024]
+    pictures = torch.nn.functional.interpolate(digits[:128], 32).repeat(1, 3, 1, 1)
+    yield from _clipped("mlp", Digits(network="mlp"), digits, labels, (6.5, 1.4), quick)
+    yield from _clipped("cnn", Digits(), digits, labels, (3.2, 1.0), quick)
+    yield from _clipped(
+        "cnn with GroupNorm", Images(classes=tuple("0123456789")), pictures, labels[:128], (1.7, 1.0), quick
+    )
 
-        def plain(task: Digits = task, model: Any = model, inputs: Any = inputs, targets: Any = targets) -> None:
-            for some, there in zip(inputs.split(64), targets.split(64), strict=True):
-                task.loss(model, some, there).backward()  # type: ignore[no-untyped-call]
 
-        alone = functools.partial(sum_gradients, task, arrays, site, training, clip=0.5, seed=1)
-        summed_s, plain_s = _in_turns(alone, plain, turns=3 if quick else 15)
-        ratio = summed_s / plain_s
-        yield Row(f"clipped sums, {network}", ratio, "× plain", f"{plain_s:.3f} s", "", f"≤ {most}", ratio <= most)
+def _clipped(name: str, task: Task, inputs: Any, targets: Any, most: tuple[float, float], quick: bool) -> Iterator[Row]:
+    model, pieces = task.model(), list(zip(inputs.split(64), targets.split(64), strict=True))
+    records = Records(TensorDataset(inputs, targets), np.arange(len(inputs)))
+
+    def ours(loss: Any = task.loss) -> Any:
+        return clipped_sum(model, loss, records, trained(model), 0.5, torch.device("cpu"))
+
+    def plain() -> None:
+        for piece in pieces:
+            task.loss(model, *piece).backward()  # type: ignore[no-untyped-call]
+
+    others: dict[str, Callable[[], Any]] = {"plain": plain}
+    if importlib.util.find_spec("opacus"):
+        others["Opacus"] = _opacus(task, copy.deepcopy(model), pieces)
+        np.testing.assert_allclose(ours() * 0.5 / FULL, others["Opacus"](), atol=2e-3)
+    by_vmap = functools.partial(ours, lambda *given: task.loss(*given))  # as with a loss of one's own
+    ours_s, vmap_s, *others_s = _in_turns(ours, by_vmap, *others.values(), turns=1 if quick else 9)
+    for other, other_s, limit in zip(others, others_s, most, strict=False):
+        ratio, words = ours_s / other_s, f"{vmap_s / other_s:.2f} through vmap"
+        yield Row(f"clipped sums, {name}", ratio, f"× {other}", f"{other_s:.3f} s", words, f"≤ {limit}", ratio <= limit)
+
+
+def _opacus(task: Task, model: Any, pieces: list[tuple[Any, Any]]) -> Callable[[], Any]:
+    """The same sum with the hooks that ``make_private`` sets by default, without noise and step."""
+    wrapped = importlib.import_module("opacus").GradSampleModule(model)
+    optimiser = importlib.import_module("opacus.optimizers").DPOptimizer(
+        torch.optim.SGD(model.parameters()), noise_multiplier=0, max_grad_norm=0.5, expected_batch_size=64
+    )
+
+    def summed() -> Any:
+        total: Any = 0
+        for piece in pieces:
+            optimiser.zero_grad()
+            task.loss(wrapped, *piece).backward()  # type: ignore[no-untyped-call]
+            optimiser.clip_and_accumulate()
+            total += torch.cat([it.summed_grad.flatten() for it in model.parameters()])
+        return total.numpy()
+
+    return summed
 
 
 def drawing(quick: bool) -> Iterator[Row]:
@@ -78,19 +114,25 @@ def rounds(quick: bool) -> Iterator[Row]:
     yield Row("secure rounds, 10 sites", ratio, "× without", f"{plain_s / number:.2f} s", "", "≤ 1.3", ratio <= 1.3)
 
 
+def simulated(quick: bool) -> Iterator[Row]:
+    """60 private rounds at 10 sites as one batch each, in a process that has torch."""
+    (took_s,) = _in_turns(lambda: _run(60, 4.0, exact=False), turns=1 if quick else 3)
+    yield Row("a simulated run", took_s, "s", "", "", "≤ 5", took_s <= 5)
+
+
 def accuracy(quick: bool) -> Iterator[Row]:
-    """A linear model of digits after 60 rounds at 10 sites, over seeds."""
-    seeds = range(1, 2 if quick else 6)
+    """A linear model of digits after 60 rounds at 10 sites, over seeds: with masks and integers, unless quick."""
+    seeds = range(1, 6)
     for epsilon, wanted in TARGETS.items():
         began_s = time.process_time()
-        found = [_run(60, epsilon, seed) for seed in seeds]
+        found = [_run(60, epsilon, seed, exact=not quick) for seed in seeds]
         each_s = (time.process_time() - began_s) / len(found)
         mean = float(np.mean(found))
         words = f"± {np.std(found):.3f} over {len(found)} seeds, {each_s:.0f} s of CPU each"
         yield Row(f"accuracy at ε = {epsilon:g}", mean, "", "", words, f"≥ {wanted}", mean >= wanted)
 
 
-def _run(number: int, epsilon: float | None, seed: int = 1) -> float:
+def _run(number: int, epsilon: float | None, seed: int = 1, *, exact: bool = True) -> float:
     tables: dict[str, Any] = {
         "task": {"name": "digits", "network": "linear"},
         "run": {"rounds": number, "seed": seed},
@@ -102,22 +144,21 @@ def _run(number: int, epsilon: float | None, seed: int = 1) -> float:
     if epsilon:
         tables["privacy"] = {"epsilon": epsilon}
     with tempfile.TemporaryDirectory() as folder:
-        state = simulate(RunConfig.from_dict(tables), Path(folder, "run"), sites=10)
+        state = simulate(RunConfig.from_dict(tables), Path(folder, "run"), sites=10, exact=exact)
     return state.round(number).evaluated["centre"].metrics["accuracy"]
 
 
-def _in_turns(one: Callable[[], object], other: Callable[[], object], *, turns: int) -> tuple[float, float]:
+def _in_turns(*works: Callable[[], object], turns: int) -> list[float]:
     """The least seconds of the processor of each."""
-    one(), other()
-    best = [float("inf"), float("inf")]
-    for _ in range(turns):
-        for place, work in enumerate((one, other)):
+    best = [float("inf")] * len(works)
+    for _ in range(1 + turns):
+        for place, work in enumerate(works):
             began_s = time.process_time()
             work()
             best[place] = min(best[place], time.process_time() - began_s)
-    return best[0], best[1]
+    return best
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    main(__doc__ or "", [clipped, drawing, rounds, accuracy])
+    main(__doc__ or "", [clipped, drawing, rounds, simulated, accuracy])

@@ -114,6 +114,7 @@ SECONDS: Mapping[str, int] = {
     "hostile-sites": 4,
     "night-shift": 4,
     "one-label-each": 2,
+    "private-hospitals": 3,
     "secure-cohort": 5,
     "skewed-labels": 4,
     "slow-hospitals": 2,

@@ -17,6 +17,7 @@ from fl.files import dated
 from fl.rounds.config import RunConfig, options
 from fl.rounds.journal import Journal, load_state
 from fl.rounds.measure import RESULT
+from fl.rounds.private import check_deployed
 from fl.tasks import registry
 
 
@@ -76,6 +77,7 @@ def checked(config: RunConfig, beside: Path) -> RunConfig:
     Raises:
         ConfigError: If it cannot be used, naming the key.
     """
+    check_deployed(config)
     from fl.flower.folding import folding_for
     from fl.rounds.secure import check_folding
 

@@ -12,12 +12,13 @@ import json
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fl.errors import JournalError
+from fl.errors import ConfigError, JournalError
 from fl.flower.folding import folding_for
-from fl.rounds import events
+from fl.rounds import events, rounding
 from fl.rounds.centre import centre_evaluation
 from fl.rounds.config import RunConfig, options
 from fl.rounds.engine import Engine
@@ -79,6 +80,7 @@ def simulate(
     search_path: Path | None = None,
     exact: bool = False,
     progress: Callable[[Progress], None] | None = None,
+    noise: bool = True,
 ) -> RunState:
     """Run a scenario in this process, or go on with its journal.
 
@@ -94,6 +96,7 @@ def simulate(
         search_path: Where to look for a task or a strategy that is named by an import path.
         exact: Compute, to the bit, what deployed sites of this kind of CPU would.
         progress: Told after each round.
+        noise: Without it a run with ``[privacy]`` takes the same steps and hides nothing: to see what the noise costs.
 
     Returns:
         What the journal says in the end.
@@ -107,9 +110,19 @@ def simulate(
     config = scenario.run_config() if isinstance(what, Scenario) else what
     task = registry.create(config.task["name"], options(config.task), search_path=search_path)
     world, task = build(scenario, task)
-    if config.privacy:
+    if config.privacy and config.privacy.protects != "site" and not config.measure:
         task.check_private()
     import_torch()  # not before the scenario is known to be one
+    folding, worker, cohort, at_once = folding_for(config.strategy, search_path), Worker, None, False
+    if config.privacy:
+        from simulations import private
+
+        worker = private.SeededWorker
+        at_once = private.is_one_batch(scenario, folding, is_timed=world.is_timed, exact=exact)
+        if not (noise or at_once):
+            raise ConfigError(
+                "this run looks at single sites, and no site leaves its noise out", hint="try it with fedavg or fedavgm"
+            )
     with contextlib.ExitStack() as stack:
         stack.enter_context(told_once())
         virtual = VirtualTime(_resumes_at_s(directory)) if world.is_timed else None
@@ -119,18 +132,25 @@ def simulate(
         credentials, secure = _with_keys(config, world.population.names, stack)
         homes = Path(stack.enter_context(tempfile.TemporaryDirectory())) if config.privacy else None
 
+        halves = bool(rounding.encoding_of(config))
+
         def worker_of(site: Site) -> Worker:
             home = homes / site.id if homes else None
             if home:
                 home.mkdir(exist_ok=True)
-            return Worker(task, config.training, site, secure.get(site.id), home=home)
+            rounder = partial(rounding.simulated, config, journal, site.id)
+            return worker(task, config.training, site, secure.get(site.id), home=home, rounder=rounder)
 
         alone = Sequential(worker_of)
+        if config.secagg:
+            from simulations.secure import SideBySide
+
+            alone = SideBySide(worker_of)
 
         def choose_executor(jobs: Sequence[Job], model: Model) -> Executor:
             # A site keeps its keys, pays for its privacy, or trains in its own way.
-            if config.secagg or config.privacy or config.round.work == "equal_time":
-                return alone
+            if config.secagg or config.privacy or config.round.work == "equal_time" or halves:
+                return cohort or alone
             left = (config.run.rounds - journal.state.committed_rounds) * len(jobs)
             ways = Ways(task, config.training, alone, model.layout)
             executor, choice = choose(recorded(directory, scenario.engine), ways, jobs, model, left=left, exact=exact)
@@ -143,17 +163,20 @@ def simulate(
             _, task = build(scenario, registry.create(config.task["name"], table, search_path=search_path))
 
         port = SimulatedSites(
-            world, alone, choose_executor, virtual, count_late=bool(config.round.count_late), amend=amend
+            world, alone, choose_executor, virtual, count_late=bool(config.round.count_late), amend=amend, halves=halves
         )
         stack.callback(port.close)
-        return Engine(
+        engine = Engine(
             journal,
             config if virtual else _without_deadlines(config),
             port,
-            folding_for(config.strategy, search_path),
+            folding,
             evaluate_centre=centre_evaluation(config, task),
             credentials=credentials,
-        ).run()
+        )
+        if at_once:
+            engine.collect = cohort = private.Cohort(engine, lambda: task, world, noise=noise)
+        return engine.run()
 
 
 def _of_run_file(config: RunConfig, sites: int, data: Path | None) -> Scenario:

@@ -83,6 +83,7 @@ class SimulatedSites:
         time: Simulated time; without it replies land as soon as they are made.
         count_late: Whether updates that land late count, so that they have to be made.
         amend: Gives the sites the run's task with some keys changed: see ``fl.rounds.port.Amendable``.
+        halves: Whether updates have 16 bits a parameter.
     """
 
     def __init__(
@@ -94,8 +95,9 @@ class SimulatedSites:
         *,
         count_late: bool = False,
         amend: Callable[[Mapping[str, Any]], None] | None = None,
+        halves: bool = False,
     ) -> None:
-        self.amend = amend
+        self.amend, self._halves = amend, halves
         self.world, self._time, self._count_late = world, time, count_late
         self._alone, self._choose = alone, choose
         self._chosen: Executor | None = None
@@ -130,6 +132,7 @@ class SimulatedSites:
         self._model = Model(model.layout, model.vector_P.copy()) if model else None
         down_bytes = self._model.layout.size_bytes if self._model else 0
         up_bytes = down_bytes if request.phase == "train" or request.stage == "mask" else 0
+        up_bytes //= 2 if self._halves else 1
         payloads = payloads or {}
         if request.stage == "forget":  # nobody waits for it
             jobs = [Job(self.world.site(site), request, payloads.get(site, b"")) for site in sites]

@@ -1,13 +1,25 @@
-"""``fl privacy``: what differential privacy will cost a run."""
+"""``fl privacy``: what differential privacy will cost a run, what it has cost, and whether it holds."""
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from fl import console
+
+if TYPE_CHECKING:
+    from fl.privacy.plan import Plan
+    from fl.privacy.section import PrivacySection
+    from fl.rounds.config import RunConfig
+
+FEW_SITES = 100
+"""With fewer, the noise that hides a whole site hides what there is to learn, too."""
+
+RunFile = Annotated[Path, typer.Argument(metavar="FILE", help="The run file, with a privacy table.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 app = typer.Typer(no_args_is_help=True, help="Differential privacy: what a run may tell about one record.")
 
@@ -19,96 +31,206 @@ def privacy() -> None:
 
 @app.command()
 def plan(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The run file, with a privacy table.")],
+    file: RunFile,
     sites: Annotated[int, typer.Option(min=1, help="How many sites will take part.")],
-    examples: Annotated[int, typer.Option(min=1, help="Training records of all sites together.")],
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    examples: Annotated[int, typer.Option(min=1, help="Training records, or patients, of all sites together.")],
+    as_json: AsJson = False,
+    trial: Annotated[
+        bool, typer.Option("--try", help="Also simulate the run on the task's common data, with and without noise.")
+    ] = False,
 ) -> None:
     """Say what a run's privacy means, and what its noise costs in accuracy, before anybody trains."""
-    from fl.errors import ConfigError
-    from fl.privacy.cost import Cost, found_of_100
-    from fl.privacy.plan import GOOD_RATIO, Plan
-    from fl.rounds.config import RunConfig, options
-    from fl.secagg.parameters import MIN_SITES, thresholds
-    from fl.tasks.registry import create
+    from fl.config import share_or_count
+    from fl.privacy.cost import found_of_100
+    from fl.privacy.plan import GOOD_RATIO
+    from fl.secagg.parameters import thresholds
     from fl.tasks.shards import EVALUATION_SHARE
 
-    config = RunConfig.from_file(file)
-    section = config.privacy
-    if section is None:
-        raise ConfigError(f"{file} has no table [privacy]", hint="[privacy]\nepsilon = 4.0")
-    if (section.mode == "distributed" or config.secagg) and sites < MIN_SITES:
-        raise ConfigError(
-            f"--sites is {sites}, secure aggregation needs {MIN_SITES}", hint='mode = "local" does without'
+    config, section = _read(file, sites)
+    terms, unit = section.terms(config.run.rounds), section.protects
+    there = max(1, sites // (terms.turns or 1)) if unit == "site" else sites
+    asked = min(there, share_or_count(config.round.cohort, there))
+    summed = asked if unit == "site" else max(1, examples * asked // sites // (terms.turns or 1))
+    parameters = _parameters(config, file, unit)
+    found = _planned(config, section.mode, asked, parameters, summed)
+    evaluated = round(summed * EVALUATION_SHARE / (1 - EVALUATION_SHARE))
+    errors = {name: found.metric_error(limit, evaluated) for name, limit in terms.limits.items()}
+    colluding = thresholds(asked).corrupt if section.mode == "distributed" else sites - 1
+    warnings = []
+    if found.ratio > GOOD_RATIO:
+        warnings.append(
+            f"noise ratio {found.ratio:.2f}: expect to lose {found.loss}; --try measures it, also with other run.rounds"
         )
-    model = create(config.task["name"], options(config.task), search_path=file.parent).model()
-    parameters = sum(tensor.numel() for tensor in model.parameters() if tensor.requires_grad)
-    cost = Cost.of(section.epsilon, section.delta, config.run.rounds + section.spare_rounds)
-
-    def planned(mode: str) -> Plan:
-        noisy = 1
-        if mode == "distributed":
-            session = thresholds(sites)
-            noisy = sites - session.corrupt - min(section.max_dropouts, session.max_dropouts)
-        return Plan.of(
-            cost,
-            sites=sites,
-            noisy_sites=noisy,
-            parameters=parameters,
-            examples=examples,
-            metrics=len(section.metric_limits),
-            in_clear=mode == "local" and config.secagg is None,
-        )
-
-    found, evaluated = planned(section.mode), round(examples * EVALUATION_SHARE / (1 - EVALUATION_SHARE))
-    errors = {name: found.metric_error(limit, evaluated) for name, limit in section.metric_limits.items()}
+    if unit == "site" and sites < FEW_SITES:
+        warnings.append(f'{sites} sites are too few to hide one of them: protects = "patient" or "record"')
+    if section.delta * (sites if unit == "site" else examples) >= 1:
+        warnings.append(f"privacy.delta is {_short(section.delta)}, and should be below one over the number of {unit}s")
     facts: dict[str, Any] = {
         "epsilon": section.epsilon,
         "delta": section.delta,
-        "rho": cost.rho,
-        "protects": section.protects,
+        "rho": terms.cost.rho,
+        "protects": unit,
         "mode": section.mode,
         "rounds": config.run.rounds,
         "spare_rounds": section.spare_rounds,
-        "found_of_100": found_of_100(cost.rho),
-        "colluding_sites": sites - 1 if section.mode == "local" else thresholds(sites).corrupt,
+        "found_of_100": found_of_100(terms.cost.rho),
+        "colluding_sites": colluding,
         "parameters": parameters,
-        "noise_multiplier": cost.noise_multiplier,
+        "noise_multiplier": terms.cost.noise_multiplier,
         "noise_records": found.noise,
         "noise_over_centre": found.over_centre,
         "noise_ratio": found.ratio,
+        "rounding": found.rounding,
         "metric_errors": errors,
         "initial_model_is_outside": config.run.initial_model is not None,
+        "warnings": warnings,
     }
+    if trial:
+        from fl.simulation.privacy import try_out
+
+        with console.busy("simulating"):
+            facts["tried"] = try_out(config, sites=sites, search_path=file.resolve().parent)
     if as_json:
         console.print_json(facts)
         return
-    against = "all other sites" if section.mode == "local" else f"any {facts['colluding_sites']} of {sites} sites"
+    alone = _planned(config, "local", asked, parameters, summed) if section.mode == "distributed" else None
+    console.print_table(("", ""), _rows(facts, found, alone, evaluated))
+    for warning in warnings:
+        console.say(f"warning: {warning}")
+
+
+def _rows(facts: dict[str, Any], found: Plan, alone: Plan | None, evaluated: int) -> list[tuple[str, str]]:
+    """A plan in words."""
+    from fl.privacy.plan import GOOD_RATIO
+
+    unit = facts["protects"]
+    against = {
+        "distributed": f"the server and any {facts['colluding_sites']} of {found.sites} sites working together",
+        "local": "the server and all other sites working together",
+        "central": "whoever gets a model; the server sees everything",
+    }
     rows = [
-        ("each record", f"ε ≤ {section.epsilon:.2f} at δ = {_short(section.delta)} after {config.run.rounds} rounds, "
-                        f"{section.spare_rounds} of them may be repeated"),
-        ("in guesses", f"of 100 records that were in, the best guesser finds {facts['found_of_100']:.0f}, "
+        (f"each {unit}", f"ε ≤ {facts['epsilon']:.2f} at δ = {_short(facts['delta'])} after {facts['rounds']} rounds, "
+                         f"{facts['spare_rounds']} of them may be repeated"),
+        ("in guesses", f"of 100 {unit}s that were in, the best guesser finds {facts['found_of_100']:.0f}, "
                        "and wrongly names 1 of 100 that were not"),
-        ("against", f"the server and {against} working together"),
-        ("noise", f"{found.noise:.1f} records' worth on each sum; "
+        ("against", against[facts["mode"]]),
+        ("noise", f"{found.noise:.1f} {unit}s' worth on each sum; "
                   f"{found.over_centre:.2f} times that of a trusted centre"),
-        ("noise ratio", f"{found.ratio:.2f} for {parameters:,} parameters: {found.loss}, by rule of thumb"),
     ]  # fmt: skip
-    if section.mode == "distributed":
-        alone = planned("local")
+    if found.rounding > 1.01:
+        rows.append(("", f"rounding to integers has made it {100 * (found.rounding - 1):.0f} % larger"))
+    rows.append(
+        ("noise ratio", f"{found.ratio:.2f} for {found.parameters:,} parameters: {found.loss}, by rule of thumb")
+    )
+    if alone:
         rows.append(("", f'with mode = "local": {alone.ratio:.2f}, {alone.loss}'))
-    rows += [
-        (f"{name} per round", f"known to ± {error:.2g} ({evaluated:,} evaluation records)")
-        for name, error in errors.items()
-    ]
-    if config.run.initial_model:
+    for name, error in facts["metric_errors"].items():
+        rows.append((f"{name} per round", f"known to ± {error:.2g} ({evaluated:,} evaluation {unit}s)"))
+    if facts["initial_model_is_outside"]:
         rows.append(("not protected", "records behind run.initial_model"))
     if found.ratio > GOOD_RATIO:
-        rows.append(
-            ("to do better", f"{found.enough_examples:,} records or {found.few_parameters:,} trained parameters "
-                             f"make the ratio {GOOD_RATIO}")
-        )  # fmt: skip
-    console.print_table(("", ""), rows)
+        better = f"{found.enough_examples:,} {unit}s or {found.few_parameters:,} trained parameters"
+        rows.append(("to do better", f"{better} make the ratio {GOOD_RATIO}"))
+    if tried := facts.get("tried"):
+        for name, value in tried["with_noise"].items():
+            both = f"{value:.3f} with noise, {tried['without_noise'][name]:.3f} without"
+            rows.append((f"{name} tried", f"{both}, from {tried['examples']:,} {unit}s a round"))
+    return rows
+
+
+def _read(file: Path, sites: int) -> tuple[RunConfig, PrivacySection]:
+    from fl.errors import ConfigError
+    from fl.rounds.config import RunConfig
+    from fl.secagg.parameters import MIN_SITES
+
+    config = RunConfig.from_file(file)
+    if config.privacy is None:
+        raise ConfigError(f"{file} has no table [privacy]", hint="[privacy]\nepsilon = 4.0")
+    if config.secagg and sites < MIN_SITES:
+        raise ConfigError(
+            f"--sites is {sites}, secure aggregation needs {MIN_SITES}", hint='mode = "local" does without'
+        )
+    return config, config.privacy
+
+
+def _parameters(config: RunConfig, file: Path, unit: str) -> int:
+    """How many are trained. What sites would refuse is refused here, as far as that takes no data."""
+    from fl.rounds.config import options
+    from fl.tasks.registry import create
+
+    task = create(config.task["name"], options(config.task), search_path=file.parent)
+    model = task.model()
+    from fl.tasks import records
+
+    records.check_layers(model)
+    if unit != "site":
+        task.check_private()
+    if ":" not in config.task["name"]:
+        records.check_unit(unit, has_patients="group" in config.task)
+    return sum(tensor.numel() for tensor in model.parameters() if tensor.requires_grad)
+
+
+def _planned(config: RunConfig, mode: str, sites: int, parameters: int, examples: int) -> Plan:
+    from fl.privacy.plan import Plan
+    from fl.rounds.private import noisy_among, terms_of
+
+    terms = terms_of(config)
+    assert terms
+    return Plan.of(
+        terms.cost,
+        sites=sites,
+        noisy_sites=1 if mode == "local" else noisy_among(config, sites),
+        parameters=parameters,
+        examples=examples,
+        metrics=len(terms.limits),
+        in_clear=config.secagg is None,
+        aligned=terms.aligned,
+    )
+
+
+@app.command()
+def audit(
+    file: RunFile,
+    sites: Annotated[int, typer.Option(min=2, help="How many sites are simulated.")] = 5,
+    canaries: Annotated[int, typer.Option(min=200, max=50_000, help="More of them find smaller errors.")] = 5000,
+    as_json: AsJson = False,
+) -> None:
+    """Simulate a run with planted records, and measure how much it tells of them; fails if more than it promises."""
+    from fl.errors import RunError
+    from fl.privacy.audit import BOUND_DELTA, GUESSES
+    from fl.privacy.cost import epsilon_of
+    from fl.tasks.extras import import_torch
+
+    config, section = _read(file, sites)
+    import_torch()
+    from fl.simulation.privacy import audit as audited
+
+    with console.busy("training with canaries"):
+        found, worst = audited(config, sites=sites, canaries=canaries, search_path=file.resolve().parent)
+    measured, low, high = (
+        epsilon_of((max(0.0, found.mu + errors * found.error) * worst) ** 2 / 2, section.delta) for errors in (0, -2, 2)
+    )
+    if as_json:
+        facts = {"promised": section.epsilon, "delta": section.delta, "measured": measured, "between": [low, high]}
+        console.print_json(
+            facts | dataclasses.asdict(found) | {"at_least": found.least_epsilon, "passed": found.passed}
+        )
+    else:
+        guessed = f"{found.right} of the {GUESSES} surest guesses are right"
+        fails = f"noise too small by a factor of {found.most_mu / found.allowed_mu:.2f} or more fails"
+        rows = [
+            ("promised", section.terms(config.run.rounds).in_words()),
+            ("measured", f"ε = {measured:.2f} ({low:.2f} to {high:.2f}) on {canaries:,} canaries, in the worst case"),
+            ("without assumptions", f"ε ≥ {found.least_epsilon:.2f} at δ = {_short(BOUND_DELTA)}: {guessed}"),
+            ("verdict", f"{'passed' if found.passed else 'failed'}; {fails}"),
+        ]
+        console.print_table(("", ""), rows)
+    if not found.passed:
+        raise RunError(
+            f"the canaries stand out by {found.mu:.3g} deviations, and the promise allows {found.allowed_mu:.3g}",
+            hint="train nothing on real data with this run file, and report it as SECURITY.md says",
+        )
 
 
 @app.command()
@@ -127,6 +249,8 @@ def spent(
     if terms is None:
         raise ConfigError(f"the run of {directory} has no [privacy]: nothing bounds what it tells")
     epsilon = epsilon_so_far(terms, state, state.committed_rounds + 1)
+    if config.measure and config.measure.question != "readiness":
+        epsilon = terms.epsilon
     facts = {
         "epsilon": epsilon,
         "planned": terms.epsilon,
@@ -142,7 +266,7 @@ def spent(
     console.print_table(
         ("", ""),
         [
-            ("each record", f"ε = {epsilon:.2f} of {terms.epsilon:g} at δ = {_short(terms.delta)}"),
+            (f"each {terms.protects}", f"ε = {epsilon:.2f} of {terms.epsilon:g} at δ = {_short(terms.delta)}"),
             ("rounds", f"{state.committed_rounds} of {config.run.rounds}"),
         ],
     )

@@ -8,11 +8,16 @@ of Canonne, Kamath and Steinke 2020.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 import statistics
 
 ROUNDING_SHARE = 0.001
 """The part of δ that pays for unlucky rounding: see ``fl.privacy.grid``."""
+
+UNLUCKY = 1e-30
+"""Most that one answer takes of it. A ledger adds ρ alone, at its owner's δ: this stays nothing over any number of
+runs, whatever δ they name, for 0.04 % more noise at ten sites."""
 
 _GOLDEN = (math.sqrt(5) - 1) / 2
 
@@ -54,9 +59,10 @@ class Cost:
     @property
     def beta(self) -> float:
         """β: how likely the rounding of one answer may be unluckier than the grid allows for."""
-        return ROUNDING_SHARE * self.delta / self.answers
+        return min(UNLUCKY, ROUNDING_SHARE * self.delta / self.answers)
 
 
+@functools.lru_cache(maxsize=256)
 def epsilon_of(rho: float, delta: float) -> float:
     """ε at ``delta`` of answers that cost ``rho`` together.
 

@@ -71,6 +71,12 @@ class Payment:
     question: str
     """Digest of all that the answer hangs on: request, model and terms."""
 
+    turn: int = 0
+    """Which part of the site's records the answer is about, where they take turns."""
+
+    division: str = ""
+    """Then a digest of how they are divided, which stays the same for a run; empty while that is not known."""
+
     def __post_init__(self) -> None:
         if not (0 < self.rho < float("inf") and self.answers >= 1):
             raise ValueError(f"{self.answers} answers of rho {self.rho} cannot be paid")
@@ -87,13 +93,18 @@ class RunPaid:
     """How many were paid."""
 
     rho: float = 0.0
-    """What they cost together."""
+    """What they cost together the record that was in most of them."""
 
     first: str = ""
     """When the first was paid, in ISO 8601, UTC."""
 
     last: str = ""
     """And the last."""
+
+    turns: dict[int, int] = dataclasses.field(default_factory=dict)
+    """How many were paid for each part of the records."""
+
+    division: str = ""
 
 
 @dataclasses.dataclass(slots=True)
@@ -109,6 +120,9 @@ class Book:
     questions: dict[str, str] = dataclasses.field(default_factory=dict)
     """The last question that was paid, by run."""
 
+    given: dict[str, str] = dataclasses.field(default_factory=dict)
+    """Digest of the answer that it got, where the ledger has one."""
+
     names: tuple[str, ...] = ()
     """All data that was paid for, this included."""
 
@@ -119,8 +133,21 @@ class Book:
 
     @property
     def rho(self) -> float:
-        """What all runs have cost this data."""
-        return sum(run.rho for run in self.runs.values())
+        """What all runs have cost a record of this data."""
+        return self.rho_of("record")
+
+    def rho_of(self, unit: str) -> float:
+        """What all runs have cost a record, a patient or the site; one that hid less counts as it was paid."""
+        return sum(run.rho * price(run.protects, unit) for run in self.runs.values())
+
+
+def price(protects: str, unit: str) -> int:
+    """How many times its ρ a run costs an owner who counts for ``unit``.
+
+    Without its data a site's update is 0, which is 1 away. Without one record it may point the other way, which is 2
+    away and four times the cost. A patient's records are cut one by one, so there a part never moves more than all.
+    """
+    return 4 if protects == "site" and unit != "site" else 1
 
 
 class Ledger:
@@ -130,14 +157,15 @@ class Ledger:
         path: ``privacy.jsonl`` in the site's home.
         epsilon: What all runs together may tell about a record, by the owner's word; ``None`` sets no limit.
         delta: The δ at which the owner counts.
+        unit: For whom: ``record``, ``patient`` or ``site``.
 
     Guarantees:
         When ``pay`` returns, the payment is on disk. All payments for one data together mean no more than ``epsilon``
         at ``delta``, whoever pays at the same time.
     """
 
-    def __init__(self, path: Path, *, epsilon: float | None = None, delta: float = 1e-5) -> None:
-        self.path = path
+    def __init__(self, path: Path, *, epsilon: float | None = None, delta: float = 1e-5, unit: str = "record") -> None:
+        self.path, self._unit = path, unit
         self._epsilon, self._delta = epsilon, delta
         self._head = path.with_name(HEAD)
         self._answers = path.with_name(f"{path.stem}-answers")
@@ -195,6 +223,10 @@ class Ledger:
                 self._keep(book, payment, answer)
             paid = dataclasses.asdict(payment)
             del paid["answers"]
+            if not payment.division:
+                del paid["turn"], paid["division"]
+            if answer is not None:  # so that no other noise passes as paid: after a crash, or from a second pod
+                paid["given"] = _digest(answer)
             self._append(book, {"data": book.data or str(_now().year), **paid})
             return answer
 
@@ -241,7 +273,7 @@ class Ledger:
 
     def _read(self) -> Book:
         content = self.path.read_bytes() if self.path.exists() else b""
-        head = self._head.read_text(encoding="ascii").split() if self._head.exists() else ["0", ""]
+        head = self._head.read_text(encoding="ascii", errors="replace").split() if self._head.exists() else ["0", ""]
         known, book = {0: ""}, Book()
         *lines, _torn = content.split(b"\n")
         for number, line in enumerate(lines):
@@ -263,14 +295,21 @@ class Ledger:
             raise RefusedError(
                 f"the run {payment.run} began with other terms of [privacy]", hint="start a new run for new terms"
             )
-        if before and before.answers >= payment.answers:
+        if before and payment.division not in ("", before.division):
+            raise RefusedError(
+                f"this site's records or its key have changed since the run {payment.run} divided them into turns",
+                hint="start a new run",
+            )
+        had = before.turns.get(payment.turn, 0) if before else 0
+        if had >= payment.answers:
             raise BudgetSpentError(
-                f"the run {payment.run} had the {before.answers} answers that its [privacy] allows",
+                f"the run {payment.run} had the {had} answers that its [privacy] allows",
                 hint="raise privacy.spare_rounds in the next run",
             )
         if self._epsilon is None:
             return
-        spent, asked = book.rho, payment.rho * (1 if before else payment.answers)
+        more = int(had == max(before.turns.values())) if before else payment.answers
+        spent, asked = book.rho_of(self._unit), payment.rho * more * price(payment.protects, self._unit)
         if (would_be := epsilon_of(spent + asked, self._delta)) > self._epsilon * (1 + 1e-9):
             what = "another answer" if before else "this run"
             raise BudgetSpentError(
@@ -321,7 +360,7 @@ class Ledger:
             return None
         head, _, answer = path.read_bytes().partition(b"\n")
         is_it = head.decode("ascii", "replace") == f"{payment.question} {hashlib.sha256(answer).hexdigest()}"
-        return answer if is_it else None
+        return answer if is_it and book.given[payment.run] in ("", _digest(answer)) else None
 
     def _file_of(self, run: str) -> Path:
         return self._answers / hashlib.sha256(run.encode()).hexdigest()[:32]
@@ -337,7 +376,13 @@ def _enter(book: Book, fields: dict[str, Any]) -> None:
     run = book.runs.setdefault(
         fields["run"], RunPaid(fields["run"], fields["terms"], fields["protects"], first=fields["time"])
     )
-    run.answers, run.rho, run.last = run.answers + 1, run.rho + fields["rho"], fields["time"]
+    turn = fields.get("turn", 0)
+    had = run.turns.get(turn, 0)
+    if had == max(run.turns.values(), default=0):
+        run.rho += fields["rho"]
+    run.turns[turn], run.division = had + 1, fields.get("division", "")
+    run.answers, run.last = run.answers + 1, fields["time"]
+    book.given[fields["run"]] = fields.get("given", "")
     book.questions[fields["run"]] = fields["question"]
 
 
@@ -346,6 +391,10 @@ def _write(descriptor: int, data: bytes) -> None:
     while data:
         data = data[os.write(descriptor, data) :]
     os.fsync(descriptor)
+
+
+def _digest(answer: bytes) -> str:
+    return hashlib.sha256(answer).hexdigest()[:32]
 
 
 def _now() -> datetime.datetime:

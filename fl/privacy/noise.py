@@ -40,11 +40,22 @@ At a site that is a cipher under a key that nobody else knows and that serves on
 BLOCK = 1 << 14
 """Elements at a time; their eight random bytes each are what a keystream gives at once."""
 
+WITHIN = 1 - 2**-20
+"""A length of 1, less what rounding in float64 can add."""
+
 REACH = 13
 """Where the noise is cut, in σ; beyond lies a probability of 1e-37."""
 
 ALWAYS = 0.75
 """An integer is kept with at least this probability: a bucket is narrower than σ/64."""
+
+
+def cut(vector: npt.NDArray[np.floating[Any]], clip: float) -> npt.NDArray[np.float64]:
+    """A vector over ``clip``, and shorter than 1; one that is not finite counts for nothing."""
+    wide = vector.astype(np.float64)
+    with np.errstate(over="ignore", invalid="ignore"):
+        length = float(np.sqrt(np.square(wide).sum()))
+    return wide * (WITHIN / max(length, clip)) if np.isfinite(length) else np.zeros(wide.shape)
 
 
 def encode(vector: npt.NDArray[np.floating[Any]], grid: Grid, stream: Keystream) -> U32:
@@ -95,7 +106,7 @@ class DiscreteGaussian:
     """The integers with probabilities proportional to exp(-x²/2σ²)."""
 
     def __init__(self, sigma: float) -> None:
-        """Compute the table of buckets, which takes some tenths of a second; ``of`` remembers the last ones."""
+        """Compute the table of buckets, which takes some hundredths of a second; ``of`` remembers the last ones."""
         self._sigma = sigma
         self._width_bits = max(0, int(sigma / 64).bit_length() - 1)
         width = 1 << self._width_bits
@@ -106,9 +117,9 @@ class DiscreteGaussian:
         self._thresholds = _thresholds(self._nearest.tolist(), sigma)
         self._high = np.array([threshold >> 64 for threshold in self._thresholds], np.uint64)
         # For each value of the first 16 bits the bucket that they alone decide on, or -1.
-        ends = np.arange(2**16 + 1, dtype=object) << 48
-        low = np.searchsorted(self._high, ends[:-1].astype(np.uint64), "left")
-        high = np.searchsorted(self._high, (ends[1:] - 1).astype(np.uint64), "right")
+        starts = np.arange(2**16, dtype=np.uint64) << np.uint64(48)
+        low = np.searchsorted(self._high, starts, "left")
+        high = np.searchsorted(self._high, starts + np.uint64(2**48 - 1), "right")
         self._by_16_bits = np.where(low == high, low, -1).astype(np.int16)
 
     @classmethod
@@ -157,7 +168,13 @@ def _thresholds(nearest: list[int], sigma: float) -> list[int]:
     """Where the buckets begin on the way from 0 to 2**128, but for the first; in proportion to their likelihood."""
     with decimal.localcontext(prec=60):
         scale = -1 / (2 * decimal.Decimal(sigma) ** 2)
-        weight = [(x * x * scale).exp() for x in map(decimal.Decimal, nearest)]
+        # The second differences of the squares take a handful of values, so that few exponentials are needed.
+        factor = functools.cache(lambda exponent: (exponent * scale).exp())
+        weight, ratio, before = [factor(nearest[0] ** 2)], decimal.Decimal(1), 0
+        for x, following in itertools.pairwise(nearest):
+            difference = following**2 - x**2
+            ratio, before = ratio * factor(difference - before), difference
+            weight.append(weight[-1] * ratio)
         sums = list(itertools.accumulate(weight))
         return [int(part / sums[-1] * 2**128) for part in sums[:-1]]
 

@@ -12,7 +12,7 @@ import dataclasses
 import math
 
 from fl.privacy.cost import Cost
-from fl.privacy.grid import Grid
+from fl.privacy.grid import ALIGNED_RECORDS, Grid
 
 GOOD_RATIO = 0.3
 """Up to here the noise costs a point of accuracy at most."""
@@ -49,7 +49,16 @@ class Plan:
 
     @classmethod
     def of(
-        cls, cost: Cost, *, sites: int, noisy_sites: int, parameters: int, examples: int, metrics: int, in_clear: bool
+        cls,
+        cost: Cost,
+        *,
+        sites: int,
+        noisy_sites: int,
+        parameters: int,
+        examples: int,
+        metrics: int,
+        in_clear: bool,
+        aligned: int = ALIGNED_RECORDS,
     ) -> Plan:
         """The plan of a run.
 
@@ -61,6 +70,7 @@ class Plan:
             examples: N.
             metrics: How many are told.
             in_clear: Whether each site's vector goes alone, without masks.
+            aligned: See ``Grid.of``.
 
         Raises:
             ConfigError: If there are too many sites and parameters for the grid.
@@ -70,7 +80,8 @@ class Plan:
             elements=parameters + metrics,
             noise_multiplier=cost.noise_multiplier,
             beta=cost.beta,
-            noisy_sites=noisy_sites,
+            noisy_sites=1 if in_clear else noisy_sites,
+            aligned=aligned,
         )
         return cls(
             cost=cost,

@@ -9,7 +9,8 @@ from fl.config import check_range, load, unknown
 from fl.configfiles import read_toml
 from fl.errors import RefusedError
 from fl.privacy.cost import Cost, epsilon_of
-from fl.privacy.ledger import Ledger
+from fl.privacy.ledger import Ledger, price
+from fl.privacy.terms import UNITS, Unit
 
 MODES = ("distributed", "local")
 
@@ -33,6 +34,13 @@ class PrivacyPolicy:
 
     modes: tuple[str, ...] = MODES
     """Who may add the noise: see ``privacy.mode`` of a run file."""
+
+    protects: Unit = "record"
+    """The least that a private run must hide as a whole, and whom the budget is for."""
+
+    group: str | None = None
+    """What ``task.group`` must be in a run that hides patients, such as ``"patient_id"``; unset, the run file alone
+    says who is one person."""
 
     def __post_init__(self) -> None:
         check_range("privacy.epsilon", self.epsilon, above=0)
@@ -58,7 +66,7 @@ class PrivacyPolicy:
 
     def ledger(self, path: Path) -> Ledger:
         """The site's ledger, which keeps to the owner's budget."""
-        return Ledger(path, epsilon=self.epsilon, delta=self.delta)
+        return Ledger(path, epsilon=self.epsilon, delta=self.delta, unit=self.protects)
 
     def check_plain(self) -> None:
         """Refuse to train without differential privacy, if the owner requires it.
@@ -68,18 +76,32 @@ class PrivacyPolicy:
         """
         self._need(not self.required, "required = true", "the run has no [privacy]", "add the table to the run file")
 
-    def check(self, cost: Cost, mode: str) -> None:
+    def check(self, cost: Cost, mode: str, protects: Unit = "record", group: str | None = None) -> None:
         """Refuse a run whose terms are not the owner's.
 
         Args:
             cost: Of the whole run.
             mode: Who adds the noise.
+            protects: Whose data it hides.
+            group: The run's ``task.group``.
 
         Raises:
             RefusedError: Naming the key, its value here, and what was asked.
         """
         self._need(mode in self.modes, f"modes = {list(self.modes)}", f"the run asks for {mode}", "change privacy.mode")
-        would_be, most = epsilon_of(cost.rho, self.delta), self.epsilon_per_run
+        self._need(
+            UNITS.index(protects) >= UNITS.index(self.protects),
+            f'protects = "{self.protects}"',
+            f"the run hides a {protects}",
+            "change privacy.protects",
+        )
+        self._need(
+            protects != "patient" or self.group in (None, group),
+            f'group = "{self.group}"',
+            "the run tells patients apart in another way",
+            "change task.group",
+        )
+        would_be, most = epsilon_of(cost.rho * price(protects, self.protects), self.delta), self.epsilon_per_run
         self._need(
             most is None or would_be <= most * (1 + 1e-9),
             f"epsilon_per_run = {most}",

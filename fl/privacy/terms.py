@@ -11,7 +11,13 @@ from typing import Any, Literal
 from fl.config import check_range, to_dict
 from fl.errors import ConfigError
 from fl.privacy.cost import Cost, epsilon_of
-from fl.privacy.grid import Grid
+from fl.privacy.grid import ALIGNED_RECORDS, Grid
+
+Unit = Literal["record", "patient", "site"]
+UNITS: tuple[Unit, ...] = ("record", "patient", "site")
+"""Whose data can be hidden as a whole, from the least."""
+
+Mode = Literal["distributed", "local", "central"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,10 +31,11 @@ class Terms:
     """Probability that this does not hold."""
 
     answers: int
-    """Most answers of a site: rounds, and spare ones."""
+    """Most answers that hang on a record: rounds, and spare ones."""
 
-    mode: Literal["distributed", "local"]
-    """``distributed``: the sites' noise hides a record together; ``local``: each site's alone does."""
+    mode: Mode
+    """``distributed``: the sites' noise hides a record together; ``local``: each site's alone does. No site takes
+    ``central``."""
 
     clip: float
     """Length from which on a record's gradient counts as one."""
@@ -39,8 +46,11 @@ class Terms:
     max_dropouts: int = 1
     """Sites that a sum may lose after keys were exchanged."""
 
-    protects: Literal["record"] = "record"
+    protects: Unit = "record"
     """Whose data is hidden as a whole."""
+
+    turns: int | None = None
+    """Into how many parts records, or sites, are divided, of which a round takes one; unset: each takes all."""
 
     def __post_init__(self) -> None:
         check_range("privacy.epsilon", self.epsilon, above=0, at_most=50)
@@ -48,6 +58,9 @@ class Terms:
         check_range("privacy.answers", self.answers, at_least=1, at_most=200_000)
         check_range("privacy.clip", self.clip, at_least=1e-6, at_most=1e6)
         check_range("privacy.max_dropouts", self.max_dropouts, at_least=0)
+        check_range("privacy.turns", self.turns, at_least=2, at_most=100_000)
+        if self.limits and self.protects == "site":
+            raise ConfigError("a site that is hidden as a whole tells no metrics beside its update")
         for name, limit in self.limits.items():
             if not isinstance(limit, int | float):
                 raise ConfigError(f"privacy.metric_limits.{name} is {limit!r}, must be a number")
@@ -68,6 +81,11 @@ class Terms:
         """A digest of the terms, in hexadecimal."""
         return hashlib.sha256(json.dumps(to_dict(self), sort_keys=True).encode()).hexdigest()
 
+    @property
+    def aligned(self) -> int:
+        """How long a site's sum may be in one element."""
+        return 1 if self.protects == "site" else ALIGNED_RECORDS
+
     def grid(self, elements: int, *, sites: int, noisy_sites: int = 1) -> Grid:
         """The integers of a round.
 
@@ -85,7 +103,17 @@ class Terms:
             noise_multiplier=self.cost.noise_multiplier,
             beta=self.cost.beta,
             noisy_sites=noisy_sites if self.mode == "distributed" else 1,
+            aligned=self.aligned,
         )
+
+    def turn(self, number: int) -> int:
+        """Which part of the records a round takes."""
+        return (number - 1) % (self.turns or 1)
+
+    def in_words(self) -> str:
+        """The promise, with all that belongs to it."""
+        delta = f"{self.delta:g}".replace("e-0", "e-")
+        return f"ε ≤ {self.epsilon:g} at δ = {delta} for each {self.protects}, {self.mode} noise"
 
     def epsilon_after(self, answers: int) -> float:
         """What so many answers tell about a record."""

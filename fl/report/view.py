@@ -17,8 +17,10 @@ from fl.config import field_docs
 from fl.report import charts, words
 from fl.report.charts import Band, Chart, Series
 from fl.report.facts import SEVERITY, Facts, Outcome, Place, Round, SiteSummary
+from fl.report.noise import evened
 from fl.report.prices import Prices
 from fl.rounds.config import RunConfig
+from fl.rounds.private import promise
 
 MOST_METRICS = 9
 """Charts of metrics."""
@@ -110,6 +112,7 @@ def tiles(facts: Facts) -> list[Tile]:
             f"{words.seconds(statistics.median(took))} each, in the median" if took else "",
         ),
         *headlines(facts),
+        *_privacy(facts),
     ]
     asked = sum(entry.cohort for entry in facts.rounds)
     survivors = sum(entry.survivors for entry in facts.rounds)
@@ -140,6 +143,11 @@ def tiles(facts: Facts) -> list[Tile]:
     if facts.cost is not None:
         found.append(Tile("cost", f"{facts.cost:.2f} {facts.prices.currency}", _prices(facts.prices)))
     return found
+
+
+def _privacy(facts: Facts) -> list[Tile]:
+    told = max((entry.metric("training", "epsilon") or 0.0 for entry in facts.rounds), default=0.0)
+    return [Tile("privacy", f"ε = {told:.2f}", f"of {promised}")] if (promised := promise(facts.config)) else []
 
 
 def _prices(prices: Prices) -> str:
@@ -179,6 +187,7 @@ def curves(facts: Facts) -> list[Chart]:
                 ends = [_ends(entry, place, name) for entry in facts.rounds]
                 band = Band([low for low, _ in ends], [high for _, high in ends])
                 series.append(Series(place, title, values, [band] if band.lowest != band.highest else []))
+        series += evened(series) if facts.config.get("privacy") else []
         unit = " (per cent of examples)" if words.is_share(name) else ""
         found.append(charts.lines(name + unit, numbers, series, partial(words.metric, name)))
     return found

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from fl import measures, names
 from fl.config import check_range, check_share_or_count, check_site_name, load, read_toml, to_dict, unknown
 from fl.errors import ConfigError
+from fl.privacy.section import PrivacySection as PrivacySection
 from fl.rounds import private
 from fl.secagg.profiles import AES_SUITE, SUITES, profile_named
 from fl.tasks.training import TrainingConfig
@@ -192,47 +193,6 @@ class SecAggSection:
         check_range("secagg.weight_cap", self.weight_cap, at_least=0, at_most=2**31)
         check_range("secagg.max_dropout_fraction", self.max_dropout_fraction, at_least=0, at_most=1)
         check_range("secagg.stage_deadline_s", self.stage_deadline_s, above=0)
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class PrivacySection:
-    """The ``[privacy]`` table; a run file that has it trains with differential privacy."""
-
-    epsilon: float
-    """What the whole run may tell about one record: 1 is strong, 8 weak."""
-
-    delta: float = 1e-5
-    """Probability that this does not hold; below one over the number of records."""
-
-    protects: Literal["record"] = "record"
-    """Whose data is hidden as a whole: one example."""
-
-    mode: Literal["distributed", "local"] = "distributed"
-    """Who adds the noise: with ``distributed`` the sites together, inside the masks of ``[secagg]``; with ``local``
-    each site all of it, which trusts nobody and needs more records."""
-
-    clip: float = 0.5
-    """Length from which on a record's gradient counts as one; a shorter one counts less."""
-
-    max_dropouts: int = 1
-    """Sites that a round may lose between the exchange of keys and the sum; each makes all noise larger."""
-
-    spare_rounds: int = 3
-    """How often a round may be asked for twice within the budget, when an attempt fails."""
-
-    metric_limits: dict[str, float] = dataclasses.field(default_factory=lambda: {"loss": 5.0, "accuracy": 1.0})
-    """Largest value of each metric that is told, with noise; a record's larger one is cut."""
-
-    def __post_init__(self) -> None:
-        check_range("privacy.epsilon", self.epsilon, above=0, at_most=50)
-        check_range("privacy.delta", self.delta, above=0, at_most=1e-3)
-        check_range("privacy.clip", self.clip, above=0)
-        check_range("privacy.max_dropouts", self.max_dropouts, at_least=0)
-        check_range("privacy.spare_rounds", self.spare_rounds, at_least=0, at_most=100_000)
-        for name, limit in self.metric_limits.items():
-            if isinstance(limit, bool) or not isinstance(limit, (int, float)):
-                raise ConfigError(f"privacy.metric_limits.{name} is {limit!r}, must be a number")
-            check_range(f"privacy.metric_limits.{name}", limit, above=0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

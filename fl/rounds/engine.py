@@ -25,7 +25,7 @@ import logging
 import math
 import os
 import socket
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -308,12 +308,12 @@ class Engine:
         """Choose the cohort among the sites that are online, and write it down before anyone is asked."""
         stays_s = self.config.round.open_for_s or 0.0
         if self.config.secagg:
-            self.exchange.await_together(number, self._deadline_s(number), partial(self.collect.left_out, number))
+            self.exchange.await_together(number, self._deadline_s(number), partial(self._left_out, number))
         online = self.exchange.await_sites(
             f"round {number}",
             ahead_s=stays_s,
             returning=self._last_survivors(number),
-            without=partial(self.collect.left_out, number),
+            without=partial(self._left_out, number),
         )
         entry = self.state.round(number)
         attempt = len(entry.opened) + 1
@@ -340,7 +340,13 @@ class Engine:
             open_until_s=round(self.journal.clock.of_day() + stays_s, 3) if stays_s else 0.0,
         )
         self.journal.append(opened)
+        if self.terms:
+            self.journal.append(private.paid(self.terms, self.state, opened))
         return opened
+
+    def _left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
+        """Which of these sites are not to be asked in a round, and why."""
+        return {**private.resting(self.terms, number, sites), **self.collect.left_out(number, sites)}
 
     def _work(self, number: int, sites: Collection[str]) -> dict[str, Any]:
         """How much each site of a round does, if not all the same."""

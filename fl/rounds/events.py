@@ -162,6 +162,16 @@ class SumLanded(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class PrivacyPaid(Event):
+    """An attempt of a private run is about to ask: its cost, and ε so far by the server's count. The sites' binds."""
+
+    round: int
+    attempt: int
+    rho: float
+    epsilon: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateDropped(Event):
     """An update that had landed no longer matches its digest; the site is asked again."""
 

@@ -26,7 +26,7 @@ from fl.arrays import F32, I64, ArrayFile
 from fl.config import load, share_or_count
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.files import write_atomic
-from fl.rounds import agreed, cohort, events
+from fl.rounds import agreed, cohort, events, private
 from fl.rounds.config import RunConfig
 from fl.rounds.exchange import Exchange
 from fl.rounds.port import KNOWN, NUMBERS, QUESTION, Failure, Phase, Reply, Request
@@ -36,6 +36,7 @@ from fl.tasks.survey import Column
 
 if TYPE_CHECKING:
     from fl.rounds.credentials import Credentials
+    from fl.secagg.masked_sum import RoundSum
     from fl.secagg.vectors import Pieces
 
 log = logging.getLogger(__name__)
@@ -75,7 +76,9 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     """
     section = config.measure
     assert section
-    measuring, answers = Measuring(exchange, config, credentials), Answers()
+    from fl.rounds.private_measure import PrivateMeasuring  # which builds on this module
+
+    measuring, answers = (PrivateMeasuring if config.privacy else Measuring)(exchange, config, credentials), Answers()
     measuring.await_one()
     needs: dict[str, Needs] = {"readiness": "refused", "statistics": "unreadable"}
     asked = measuring.draw(exchange.online(), section.cohort or 1.0)
@@ -91,8 +94,7 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     elif section.question == "vote":
         result = measuring.vote(Path(section.models[0]), answers)
     else:
-        question = Statistics(columns=measuring.agree_on_columns(answers))
-        result = question.read(measuring.ask(question, answers))
+        result = measuring.describe(answers)
     return measuring.write(section.question, result, answers)
 
 
@@ -231,6 +233,11 @@ class Measuring:
             return tuple(load(Column, column, table="column") for column in json.loads(most))
         except (FLError, AssertionError, AttributeError, TypeError) as err:
             raise TooFewSitesError("the sites described their columns in a way that cannot be read") from err
+
+    def describe(self, answers: Answers) -> dict[str, Any]:
+        """Ask what the columns of all sites look like together."""
+        question = Statistics(columns=self.agree_on_columns(answers))
+        return question.read(self.ask(question, answers))
 
     def evaluate(self, file: Path, metrics: Sequence[str], answers: Answers, *, classes: int = 0) -> dict[str, Any]:
         """Ask how good a model is; whoever answers is asked again where others are compared with it.
@@ -375,8 +382,11 @@ class Measuring:
                 site: fault.reason for site, fault in session.faults.items() if site not in result.survivors
             }
             answers.sites, answers.receipt = result.survivors, result.receipt
-            return np.rint(result.mean_P.astype(np.float64) * len(result.survivors)).astype(np.int64)
+            return self._numbers(result)
         raise TooFewSitesError(f"the sites' numbers could not be summed: {because}{_reasons(answers.without)}")
+
+    def _numbers(self, result: RoundSum) -> I64:
+        return np.rint(result.mean_P.astype(np.float64) * len(result.survivors)).astype(np.int64)
 
     def _session(self, question: Question, sites: Sequence[str], attempt: int) -> Any:
         from fl.secagg.profiles import profile_named
@@ -400,6 +410,7 @@ class Measuring:
             attempt=attempt,
             sites=sites,
             metrics=(),
+            terms=private.terms_of(self._config),
             task=hashlib.sha256(json.dumps(question.to_options(), sort_keys=True).encode()).hexdigest(),
         )
 

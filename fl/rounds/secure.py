@@ -21,7 +21,6 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 
 from fl import measures
-from fl.arrays import F32
 from fl.errors import ConfigError, RunError
 from fl.files import write_atomic
 from fl.rounds import checkpoint, events, private, spool
@@ -143,7 +142,7 @@ class SecureCollecting:
                     attempt=opened.attempt,
                     sites=opened.cohort,
                     n_min=max(MIN_SITES, opened.quorum),
-                    metrics=names,
+                    metrics=private.side_names(model.layout) if self.terms else names,
                     task=hashlib.sha256(json.dumps(self.config.task, sort_keys=True).encode()).hexdigest(),
                     terms=self.terms,
                 )
@@ -191,7 +190,8 @@ class SecureCollecting:
         with checkpoint.open_model(self.journal) as model:
             layout = model.layout
         if self.terms:
-            mean_P, metrics = self._step(opened.round, result, layout.size)
+            side, rate = result.side, self.config.training.learning_rate_in(opened.round, self.config.run.rounds)
+            mean_P, metrics = private.read(self.terms, layout, result.mean_P, side.num_examples, side.metrics, rate)
         else:
             mean_P, metrics = result.mean_P, self._read(result.side)
         try:
@@ -218,19 +218,8 @@ class SecureCollecting:
         self.journal.append(landed)
         self._note_evaluation(landed)
 
-    def _step(self, number: int, result: RoundSum, parameters: int) -> tuple[F32, dict[str, float]]:
-        """What the sum over records of a private round gives: a step of the model, and metrics of it before."""
-        assert self.terms
-        sum_P, num_examples = result.mean_P, result.side.num_examples
-        rate = self.config.training.learning_rate_in(number, self.config.run.rounds)
-        evaluated = result.side.metrics.get(private.EVALUATED, 0.0) * num_examples
-        metrics = private.metrics_of(self.terms, sum_P[parameters:], evaluated)
-        return private.step(sum_P[:parameters], num_examples, rate), metrics
-
     def _names(self, number: int) -> tuple[str, ...]:
         """What the sites of a round say beside their updates: metrics, and sums behind others."""
-        if self.terms:
-            return (private.EVALUATED,)
         names, asked = self.section.metrics, self.config.evaluation.metrics
         if self._evaluates(number):
             names += tuple(EVALUATION + name for name in names)

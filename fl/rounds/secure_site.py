@@ -105,6 +105,7 @@ def answer_securely(
     train: Callable[[Arrays], LocalUpdate],
     subjects: tuple[str, ...] = (),
     terms: Terms | None = None,
+    noise_key: bytes | None = None,
 ) -> Reply:
     """Answer one stage.
 
@@ -117,6 +118,7 @@ def answer_securely(
         train: Trains from it, once, after all checks have passed.
         subjects: What the sum will be about, if it answers a question about data.
         terms: Of privacy, on which ``train`` answers.
+        noise_key: See ``LocalModel``.
 
     Raises:
         FLError: If files are missing or the training fails; then nothing was answered.
@@ -146,7 +148,9 @@ def answer_securely(
         payload,
         sealed=sealed,
         state_key=_sealing_key(files),
-        model=_local_model(arrays, train, subjects, terms) if request.stage == "mask" and arrays is not None else None,
+        model=_local_model(arrays, train, subjects, terms, noise_key)
+        if request.stage == "mask" and arrays is not None
+        else None,
     )
     if not reply.refused and reply.receipt is None:
         memory["session"] = session
@@ -158,7 +162,11 @@ def answer_securely(
 
 
 def _local_model(
-    arrays: Arrays, train: Callable[[Arrays], LocalUpdate], subjects: tuple[str, ...], terms: Terms | None
+    arrays: Arrays,
+    train: Callable[[Arrays], LocalUpdate],
+    subjects: tuple[str, ...],
+    terms: Terms | None,
+    noise_key: bytes | None,
 ) -> LocalModel:
     layout = Layout.of(arrays)
     vector_P: F32 = vector_of(arrays)
@@ -168,6 +176,7 @@ def _local_model(
         train=lambda: train(arrays),
         subjects=subjects,
         terms=terms,
+        noise_key=noise_key,
     )
 
 

@@ -14,10 +14,9 @@ import numpy as np
 from fl import disclosure, measures, seeding
 from fl.arrays import I64, Arrays, Layout, vector_of
 from fl.config import load, to_dict
-from fl.errors import ConfigError, RefusedError, TaskError
+from fl.errors import ConfigError
 from fl.frozen import OTHER_BASE, OtherBaseError
 from fl.measures import CLASS_SUMS
-from fl.privacy.ledger import BudgetSpentError
 from fl.rounds.floors import DataPolicy
 from fl.rounds.port import (
     BASE,
@@ -38,7 +37,6 @@ from fl.rounds.port import (
     Reply,
     Request,
 )
-from fl.rounds.private import BUDGET_SPENT
 from fl.rounds.questions import Question, Readiness, question_of
 from fl.rounds.questions.base import HEAD
 from fl.secagg.errors import PolicyError
@@ -54,7 +52,7 @@ if TYPE_CHECKING:
     from fl.rounds.rounding import Rounder
     from fl.rounds.secure_site import SecureSite
 NO_KEYS = "this site has no keys for secure aggregation"
-NOT_TRAINING = (EVALUATE, CLASSES, WORK, EFFORT, PRIVACY)
+NOT_TRAINING = (EVALUATE, CLASSES, WORK, EFFORT, QUESTION, KNOWN, NUMBERS, PRIVACY)
 """Options of a request that are no keys of ``[training]``."""
 
 
@@ -64,20 +62,6 @@ def training_in(request: Request, training: TrainingConfig, site: str = "") -> T
     if work := request.options.get(WORK, {}).get(site):
         options["epochs"], options["max_batches"] = work
     return load(TrainingConfig, {**to_dict(training), **options}, table="training") if options else training
-
-
-def _of_private_run(err: Exception, code: str, reason: str) -> tuple[str, str]:
-    """What the centre may know of a failure in a private run: refusals, and what is wrong with the run file.
-
-    The words of all else could hang on a record.
-    """
-    if isinstance(err, BudgetSpentError):
-        return BUDGET_SPENT, reason
-    if isinstance(err, RefusedError | PolicyError | ConfigError) or (
-        isinstance(err, TaskError) and err.public == err.message
-    ):
-        return code, reason
-    return code, "the task failed; the site's log says why"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -118,30 +102,28 @@ class Worker:
         except Exception as err:  # a user's task may raise anything
             code = "refused" if isinstance(err, PolicyError) else "task_failed"
             code = OTHER_BASE if isinstance(err, OtherBaseError) else code
-            reason = disclosure.tell(err)
+            failure = Failure(code=code, reason=disclosure.tell(err))
             if PRIVACY in request.options:
-                code, reason = _of_private_run(err, code, reason)
-            failure = Failure(code=code, reason=reason)
+                from fl.rounds.private_site import failure_of
+
+                failure = failure_of(err, failure, self.site.id)
         return Reply(site=self.site.id, request=request, failure=failure)
 
     def _answer(self, request: Request, arrays: Arrays | None, payload: bytes) -> Reply:
         name = self.site.id
+        if PRIVACY in request.options:
+            return self._private(request).answer(request, arrays, payload, self.secure)
         if request.phase == "secagg":
             if self.secure is None:
                 raise ConfigError(NO_KEYS, public=True)
             from fl.rounds.secure_site import answer_securely  # cryptography, which others do without
 
-            train, subjects, terms = partial(self._masked, request), tuple[str, ...](), None
-            if PRIVACY in request.options:
-                private = self._private(request)
-                if request.stage == "advertise":
-                    private.check(request)
-                train, terms = partial(private.masked, request), private.terms
-            elif request.stage == "mask" and QUESTION in request.options:
+            train, subjects = partial(self._masked, request), tuple[str, ...]()
+            if request.stage == "mask" and QUESTION in request.options:
                 question = question_of(request.options[QUESTION])  # its numbers take the place of an update
                 train, subjects = partial(self._masked_answer, question, arrays), question.subjects
                 arrays = question.layout.split(np.zeros(question.size, np.float32))
-            return answer_securely(name, self.secure, request, payload, arrays, train, subjects, terms)
+            return answer_securely(name, self.secure, request, payload, arrays, train, subjects)
         if request.phase == "measure":
             return self._measured(request, arrays)
         if COUNT in request.options:
@@ -153,7 +135,7 @@ class Worker:
             initial = initial_arrays(self.task, request.seed, with_frozen=BASE not in request.options)
             return Reply(site=name, request=request, arrays=initial)
         if self.secure:
-            self.secure.check_clear(request.phase, is_private=PRIVACY in request.options)
+            self.secure.check_clear(request.phase)
             if request.phase == "train":
                 self.secure.policy().check_cohort(request.cohort)
         assert arrays is not None
@@ -167,8 +149,6 @@ class Worker:
                 metrics={name: value for name, value in evaluated.metrics.items() if name not in lacking},
                 sums=evaluated.sums,
             )
-        if PRIVACY in request.options:
-            return self._private(request).in_clear(request, arrays)
         result = self._train(request, arrays)
         update, rounder = self._in_clear(result), self.rounder(request)
         return Reply(
@@ -199,7 +179,11 @@ class Worker:
             return Reply(site=self.site.id, request=request)
         floors = self.secure.data_policy() if self.secure else DataPolicy()
         policy = self.secure.policy() if self.secure else SitePolicy()
-        with_numbers = bool(request.options.get(NUMBERS)) and not (policy.required or policy.privacy_required)
+        if policy.privacy_required:
+            from fl.rounds.private_site import readiness
+
+            return Reply(site=self.site.id, request=request, report=readiness(self.task, self.site, floors))
+        with_numbers = bool(request.options.get(NUMBERS)) and not policy.required
         said = Readiness(with_numbers=with_numbers).answer(self.task, self.site, floors)
         return Reply(site=self.site.id, request=request, report=said)
 

@@ -174,7 +174,7 @@ class Attempt:
             raise PolicyError("the server asks for an answer on other terms of privacy than all sites were told")
         state.headers, state.model = request.headers, request.model
         self.ledger.concern(config, model.subjects)
-        masked, side = self._masked(cohort, neighbours, model.train())
+        masked, side = self._masked(cohort, neighbours, model.train(), model.noise_key)
         message = MaskedInput(site=site, digest=vector_digest(masked), side=side, sharers=sharers_hash(sharers)).signed(
             self.identity, session_model_id(cohort.sid, state.model)
         )
@@ -191,12 +191,14 @@ class Attempt:
                 check_nonce(cohort.members[header.site], header)
         return {header.site: header for header in headers}
 
-    def _masked(self, cohort: Cohort, neighbours: frozenset[str], update: LocalUpdate) -> tuple[Vector, bytes]:
+    def _masked(
+        self, cohort: Cohort, neighbours: frozenset[str], update: LocalUpdate, key: bytes | None = None
+    ) -> tuple[Vector, bytes]:
         """The update and the side vector, quantised and masked."""
         state, site, config = self.state, self.identity.name, self.config
         if update.num_examples < 1:
             raise UpdateError(f"the update has {update.num_examples} examples behind it, at least one is needed")
-        steps = steps_of(config, self.random(32), cohort.thresholds)
+        steps = steps_of(config, key or self.random(32), cohort.thresholds)
         sent = masked_form(steps, update, config.ring, config.n_max)
         side = encode_side(
             config.metrics,

@@ -22,6 +22,9 @@ MAX_BYTES = 4 << 20
 MOST_METRICS = 1 << 17
 """Metrics of one round; some are histograms, a name a place."""
 
+OWN_APP = "flower app"
+"""The ``task`` of a private round whose sites run an app of their own."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RoundConfig:
@@ -69,9 +72,8 @@ class RoundConfig:
     max_dropout_fraction: float = 1.0
     """A cap on dropouts after keys were advertised, as a fraction of the sites."""
 
-    privacy: Literal["none", "site", "record"] = "none"
-    """Whose data the noise hides that sites add before they mask: ``record`` on the terms below. ``site`` is reserved,
-    and no site adds noise for it."""
+    privacy: Literal["none", "site", "record", "patient"] = "none"
+    """Whose data the noise hides that sites add before they mask, on the terms below; without them there is none."""
 
     profile: str = "standard"
     """Ring and trailer: see ``fl.secagg.profiles``."""
@@ -111,7 +113,7 @@ class RoundConfig:
             check_range("clips", clip, above=0, at_most=1e30)
         if len(set(self.metrics)) != len(self.metrics) or len(self.metrics) > MOST_METRICS:
             raise ConfigError(f"metrics must be at most {MOST_METRICS} different names")
-        if (self.privacy == "record") != (self.terms is not None):
+        if self.privacy not in ((self.terms.protects,) if self.terms else ("none", "site")):
             raise ConfigError(f"privacy is {self.privacy}, which does not fit its terms")
         if self.terms and (self.weight_cap or self.l2_clip or self.ring.ring_bits != 32):
             raise ConfigError("a sum with noise has neither weights nor an l2_clip, and a ring of 32 bits")

@@ -32,6 +32,9 @@ class LocalModel:
     terms: Terms | None = None
     """The terms of privacy on which ``train`` answers, and pays; they must be those of the proposal."""
 
+    noise_key: bytes | None = dataclasses.field(default=None, repr=False)
+    """32 secret bytes for the noise of this one vector; without them the session draws some."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Reply:

@@ -63,4 +63,4 @@ def noisy_sites(terms: Terms, limits: Thresholds) -> int:
         >>> noisy_sites(terms, thresholds(10, most_dropouts=terms.max_dropouts))
         6
     """
-    return limits.n - limits.corrupt - limits.max_dropouts if terms.mode == "distributed" else 1
+    return limits.honest_survivors if terms.mode == "distributed" else 1

@@ -34,6 +34,11 @@ class Thresholds:
     min_aggregate: int
     """min_agg: how many inputs a sum covers at least."""
 
+    @property
+    def honest_survivors(self) -> int:
+        """How many honest sites are in a sum at least: all that drop may be honest ones."""
+        return self.n - self.corrupt - self.max_dropouts
+
 
 def thresholds(n: int, *, max_dropout_fraction: float = 1.0, most_dropouts: int | None = None) -> Thresholds:
     """The thresholds of a session.

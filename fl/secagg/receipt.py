@@ -11,7 +11,8 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fl.secagg.config import RoundConfig, config_hash, decode_config
+from fl.config import to_dict
+from fl.secagg.config import OWN_APP, RoundConfig, config_hash, decode_config
 from fl.secagg.documents import sign_document, text_of, verify_document
 from fl.secagg.errors import ConsistencyError, MessageError
 from fl.secagg.identity import Identity, fingerprint
@@ -70,6 +71,12 @@ class Findings:
             f"It follows that each honest site's update was revealed only inside a sum with at least {honest} honest "
             f"updates, as long as at most {limits.corrupt} of the {limits.n} sites worked with the server.",
         ]
+        if terms := config.terms:
+            sentences.append(f"Proved: these sites agreed to noise for {terms.in_words()}, over the whole run.")
+            if config.task == OWN_APP and terms.protects != "site":
+                sentences.append(
+                    f"Not proved: that their app gave each {terms.protects} to clipped_sum once, on which that rests."
+                )
         if self.result is not None:
             sentences.append(f"Claimed by the server alone: the mean update has digest {self.result.hex()}.")
         sentences.append(
@@ -93,6 +100,7 @@ class Findings:
             "agreed": list(self.agreed),
             "model": self.model.hex(),
             "result": self.result.hex() if self.result else None,
+            "privacy": to_dict(self.config.terms) if self.config.terms else None,
             "sentences": self.in_words(),
         }
 

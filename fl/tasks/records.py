@@ -7,13 +7,18 @@ same kind, over the records that a site keeps for evaluation.
 Each record goes through the model alone (``torch.func.vmap``), as a batch of one. What would let records meet all the
 same is refused: layers that look at the whole batch, and buffers that one batch leaves to the next.
 
-Shape letters: B records at once, P trained parameters, M metrics.
+Where patients are hidden, a record counts as one over the number of its patient's. Cutting comes before that mean, so
+that neither a patient nor any part of their records moves the sum by more than 1.
+
+Shape letters: N records, B records at once, P trained parameters, M metrics.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
+import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -21,15 +26,23 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
-from torch.utils.data import Dataset, Subset
+from torch.utils.data import Dataset, Subset, TensorDataset
 
-from fl.arrays import F64, Arrays
+from fl import disclosure
+from fl.arrays import F64, I64, Arrays
 from fl.errors import TaskError
-from fl.tasks import batches, memory, parameters
+from fl.privacy.noise import cut
+from fl.tasks import batches, loop, memory, parameters, record_layers, shards
 from fl.tasks.base import Site, Task
 from fl.tasks.device import choose
 from fl.tasks.repeat import repeatable
 from fl.tasks.training import TrainingConfig
+
+Loss = Callable[[nn.Module, Any, Any], Tensor]
+"""Of a model, inputs and targets: as ``Task.loss``."""
+
+Piece = Callable[[tuple[Any, Any], Tensor], Tensor]
+"""The sum over some records with their weights, which are float64 and on the CPU."""
 
 AT_ONCE = 64
 """Most records in one sum of float32. Rounding moves the sum of two neighbours by up to ``B**2 * 2**-23``."""
@@ -49,7 +62,77 @@ class RecordSum:
     """Shape ``(P,)`` for gradients and ``(M,)`` for metrics."""
 
     num_examples: int
-    """How many records are in it."""
+    """How many records, or patients, are in it."""
+
+    names: tuple[str, ...] = ()
+    """The tensors whose gradients these are, in order."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Records:
+    """What is summed over."""
+
+    dataset: Dataset[Any]
+
+    owners_N: I64
+    """Who is hidden with each record, counted from 0 without gaps: the record itself, or its patient."""
+
+    @classmethod
+    def of(cls, task: Task, site: Site, part: shards.Part, protects: str = "record") -> Records:
+        """A site's records for training or for evaluation.
+
+        Raises:
+            TaskError: If there are none to train on, or the task tells patients apart where the run doesn't hide them,
+                or the other way round.
+        """
+        task.check_private()
+        patients = task.patients(site, part)
+        check_unit(protects, has_patients=patients is not None)
+        dataset: Any = task.train_data(site) if part == "training" else task.evaluation_data(site)
+        number = batches.count(dataset, f"site {site.id}", part) if part == "training" else len(dataset)
+        if patients is None:
+            return cls(dataset, np.arange(number))
+        if np.shape(patients) != (number,):
+            raise TaskError(f"the task's method patients does not name one for each {part} example", public=True)
+        if part == "evaluation" and np.isin(patients, np.asarray(task.patients(site, "training"))).any():
+            raise TaskError(
+                "a patient has examples for training and for evaluation, and would count twice",
+                hint="divide them with fl.tasks.shards.divide(…, groups=…)",
+                public=True,
+            )
+        return cls(dataset, np.unique(patients, return_inverse=True)[1])
+
+    def __len__(self) -> int:
+        """How many are hidden."""
+        return int(self.owners_N.max(initial=-1)) + 1
+
+    def in_turn(self, turn: int, turns: int, seed: int) -> Records:
+        """One of so many equal parts, drawn from a secret seed; nobody is in two."""
+        is_in = np.random.default_rng(seed).permutation(len(self)) % turns == turn
+        places = np.flatnonzero(is_in[self.owners_N])
+        whole = self.dataset
+        part = TensorDataset(*whole[places]) if type(whole) is TensorDataset else Subset(whole, places.tolist())
+        return Records(part, np.unique(self.owners_N[places], return_inverse=True)[1])
+
+
+def check_unit(protects: str, *, has_patients: bool) -> None:
+    """Refuse to hide patients that nobody tells apart, or records alone that belong together.
+
+    Raises:
+        TaskError: Saying what to set.
+    """
+    if protects == "patient" and not has_patients:
+        raise TaskError(
+            'privacy.protects is "patient", and the task does not say whose each example is',
+            hint="set task.group, or write the task's method patients",
+            public=True,
+        )
+    if protects == "record" and has_patients:
+        raise TaskError(
+            "task.group divides a site's examples by how many people there are, which hangs on every record",
+            hint='set privacy.protects = "patient", or leave it out',
+            public=True,
+        )
 
 
 def trained(model: nn.Module) -> tuple[str, ...]:
@@ -59,7 +142,14 @@ def trained(model: nn.Module) -> tuple[str, ...]:
 
 
 def sum_gradients(
-    task: Task, arrays: Arrays, site: Site, training: TrainingConfig, *, clip: float, seed: int
+    task: Task,
+    arrays: Arrays,
+    site: Site,
+    training: TrainingConfig,
+    *,
+    clip: float,
+    seed: int,
+    records: Records | None = None,
 ) -> RecordSum:
     """The gradients of the loss at a model, one for each training record, each cut to length 1, and added.
 
@@ -69,7 +159,8 @@ def sum_gradients(
         site: Whose records.
         training: Device and threads; nothing else of it counts.
         clip: The length from which on a gradient counts as one; a shorter one counts in proportion.
-        seed: What a model draws while it trains, such as dropout, hangs on it.
+        seed: What a model draws while it trains, such as dropout, hangs on it. Nobody else may know it.
+        records: Which, if not each of the site's for itself.
 
     Raises:
         TaskError: If the model or the task lets one record into what is made of another, naming the layer; if the
@@ -80,33 +171,93 @@ def sum_gradients(
         one that counts for nothing, no longer than 1. A gradient that is not finite counts for nothing, and nobody is
         told.
     """
+    records = Records.of(task, site, "training") if records is None else records
+    with _prepared(task, arrays, records.dataset, training, seed) as (model, device):
+        names = _among(model, arrays)
+        return RecordSum(clipped_sum(model, task.loss, records, names, clip, device), len(records), names)
+
+
+def clipped_sum(
+    model: nn.Module, loss: Loss, records: Records, names: Sequence[str], clip: float, device: torch.device
+) -> F64:
+    """What ``sum_gradients`` adds up, of a model that ``check_model`` has passed, shape ``(P,)``."""
     if not clip >= SHORTEST_CLIP:
         raise ValueError(f"clip is {clip}, must be at least {SHORTEST_CLIP}")
+    if not names:
+        raise TaskError("none of the model's tensors is trained", hint="leave requires_grad on for some", public=True)
+    model.train()
+    tensors = {f"model.{name}": model.get_parameter(name).detach() for name in names}
+    module = _Loss(loss, model)
+    by_layers = device.type == "cpu" and getattr(loss, "__func__", None) is Task.loss and record_layers.knows(model)
+
+    def of_one(tensors: Mapping[str, Tensor], inputs: Any, targets: Any) -> Tensor:
+        one: Tensor = torch.func.functional_call(module, dict(tensors), batches.single((inputs, targets)))
+        return one
+
+    def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
+        with torch.autocast(device.type, enabled=False):
+            found = record_layers.gradients(model, names, *batch) if by_layers else None
+            if found is None:
+                of_each = torch.func.vmap(torch.func.grad(of_one), in_dims=(None, 0, 0), randomness="different")
+                with torch.no_grad():
+                    found = list(of_each(tensors, *batch).values())
+            return torch.cat(cut_and_add(found, clip, weights))
+
+    return _added(records, device, piece, sum(tensor.numel() for tensor in tensors.values()))
+
+
+def sum_of_tensors(
+    model: nn.Module, loss: Loss, inputs: Tensor, targets: Tensor, clip: float, patients: Any
+) -> RecordSum:
+    """As ``sum_gradients``, for a program without a task: see ``fl.flower.privacy.clipped_sum``."""
+    whose = np.arange(len(inputs)) if patients is None else np.asarray(patients)
+    if not 0 < len(inputs) == len(targets) or whose.shape != (len(inputs),):
+        raise TaskError("clipped_sum needs records, and one target and patient for each", public=True)
+    records, names = Records(TensorDataset(inputs, targets), np.unique(whose, return_inverse=True)[1]), trained(model)
+    with repeatable(secrets.randbits(63), inputs.device, torch.get_num_threads()):
+        check_model(loss, model, records.dataset)
+        return RecordSum(clipped_sum(model, loss, records, names, clip, inputs.device), len(records), names)
+
+
+def cut_update(
+    task: Task, arrays: Arrays, site: Site, training: TrainingConfig, *, clip: float, seed: int
+) -> RecordSum:
+    """A whole site as one record: the update of its training, over ``clip``, and no longer than 1.
+
+    A training that fails or diverges counts for nothing, and only the site's log says so: a server could send models
+    on which that hangs on the data.
+
+    Raises:
+        TaskError: If the site has no records, or the model has buffers that change, which noise would spoil.
+    """
     dataset = task.train_data(site)
-    num_examples = batches.count(dataset, f"site {site.id}", "training")
-    with _prepared(task, arrays, dataset, training, seed) as (model, device):
-        model.train()
-        names = trained(model)
-        weights = {f"model.{name}": model.get_parameter(name).detach() for name in names}
-        module = _Loss(task, model)
+    batches.count(dataset, f"site {site.id}", "training")
+    with _prepared(task, arrays, dataset, training, seed) as (model, _):
+        names = _among(model, arrays)
+    del model
+    try:
+        update = loop.train(task, arrays, site, training, seed=seed).update
+    except Exception as err:  # a user's task may raise anything
+        disclosure.tell(err)
+        return RecordSum(np.zeros(sum(arrays[name].size for name in names)), 1, names)
+    return RecordSum(cut(np.concatenate([update[name].ravel() for name in names]), clip), 1, names)
 
-        def loss(weights: Mapping[str, Tensor], inputs: Any, targets: Any) -> Tensor:
-            one: Tensor = torch.func.functional_call(module, dict(weights), batches.single((inputs, targets)))
-            return one
 
-        gradients = torch.func.vmap(torch.func.grad(loss), in_dims=(None, 0, 0), randomness="different")
-
-        def piece(batch: tuple[Any, Any]) -> Tensor:
-            with torch.autocast(device.type, enabled=False):
-                found = gradients(weights, *batch)
-            return torch.cat([it.flatten() for it in cut_and_add([found[name] for name in weights], clip)])
-
-        total = _added(dataset, device, piece, sum(weight.numel() for weight in weights.values()))
-    return RecordSum(total, num_examples)
+def _among(model: nn.Module, arrays: Arrays) -> tuple[str, ...]:
+    """Those of the arrays that are trained."""
+    is_trained = set(trained(model))
+    return tuple(name for name in arrays if name in is_trained)
 
 
 def sum_metrics(
-    task: Task, arrays: Arrays, site: Site, training: TrainingConfig, *, limits: Mapping[str, float]
+    task: Task,
+    arrays: Arrays,
+    site: Site,
+    training: TrainingConfig,
+    *,
+    limits: Mapping[str, float],
+    seed: int = 0,
+    records: Records | None = None,
 ) -> RecordSum:
     """Metrics of a model, one value for each evaluation record, each brought to the range from 0 to 1, and added.
 
@@ -116,14 +267,16 @@ def sum_metrics(
         site: Whose records.
         training: Device and threads.
         limits: The largest value of each metric; what is above it, or no number, counts as that much.
+        seed: As for ``sum_gradients``.
+        records: Likewise.
 
     Raises:
         TaskError: As ``sum_gradients`` does, and if the task does not measure one of the metrics on single records.
     """
-    dataset = task.evaluation_data(site)
-    if not len(dataset):  # type: ignore[arg-type]  # a site with one record trains on it
-        return RecordSum(np.zeros(len(limits)), 0)
-    with _prepared(task, arrays, dataset, training, 0) as (model, device):
+    records = Records.of(task, site, "evaluation") if records is None else records
+    if not (len(records) and limits):  # a site with one record trains on it
+        return RecordSum(np.zeros(len(limits)), len(records))
+    with _prepared(task, arrays, records.dataset, training, seed) as (model, device):
         model.eval()
 
         def measure(inputs: Any, targets: Any) -> list[Tensor]:
@@ -144,42 +297,49 @@ def sum_metrics(
         measured = torch.func.vmap(measure, randomness="different")
         most = torch.tensor(list(limits.values()), device=device)
 
-        def piece(batch: tuple[Any, Any]) -> Tensor:
+        def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
             with torch.no_grad(), torch.autocast(device.type, enabled=False):
                 values = torch.stack([value.float() for value in measured(*batch)], dim=1) / most
-            return values.nan_to_num(nan=1.0).clamp(0, 1).sum(0)
+            return weights @ values.nan_to_num(nan=1.0).clamp(0, 1).cpu().double()
 
-        total = _added(dataset, device, piece, len(limits))
-    return RecordSum(total, len(dataset))  # type: ignore[arg-type]
+        return RecordSum(_added(records, device, piece, len(limits)), len(records))
 
 
-def cut_and_add(gradients: Sequence[Tensor], clip: float) -> list[Tensor]:
+def cut_and_add(
+    gradients: Sequence[record_layers.Gradient], clip: float, weights: Tensor | None = None
+) -> list[Tensor]:
     """Cut each record's gradient to length ``FULL`` over all tensors, and add them up.
 
     Args:
-        gradients: Of each tensor, shape ``(B, …)``, float32; they are written over.
+        gradients: Of each tensor. They are left as they are: two may be the same memory.
         clip: See ``sum_gradients``.
+        weights: How much each record counts, at most 1, shape ``(B,)``.
     """
-    flat = [gradient.float().reshape(len(gradient), -1) for gradient in gradients]
+    # Factors are float64: there no square of a float32 is lost, and no setting of torch rounds a product.
+    parts = [
+        [factor.double() for factor in it] if isinstance(it, tuple) else [it.float().reshape(len(it), -1)]
+        for it in gradients
+    ]
     # torch adds a sum in pairs, a norm one by one: that would lose more than FULL allows in a large model.
-    lengths = torch.stack([part.square().sum(1) for part in flat]).sum(0).sqrt()
+    squares = [functools.reduce(torch.mul, ((factor * factor).sum(1) for factor in part)).float() for part in parts]
+    lengths = torch.stack(squares).sum(0).sqrt()
     is_finite = lengths.isfinite()
     if not bool(is_finite.all()):
-        for part in flat:
-            part[~is_finite] = 0.0
-    share = torch.where(is_finite, FULL / lengths.clamp(min=clip), 0.0).unsqueeze(1)
-    return [part.mul_(share).sum(0) for part in flat]
+        parts = [[torch.where(is_finite.unsqueeze(1), factor, 0.0) for factor in part] for part in parts]
+    share = torch.where(is_finite, FULL / lengths.clamp(min=clip), 0.0)
+    share = (share if weights is None else share * weights.to(share)).unsqueeze(1)
+    return [((first * share).T @ rest[0]).flatten() if rest else (first * share).sum(0) for first, *rest in parts]
 
 
 class _Loss(nn.Module):
     """A task's loss as a module, whose parameters can be given with each call."""
 
-    def __init__(self, task: Task, model: nn.Module) -> None:
+    def __init__(self, loss: Loss, model: nn.Module) -> None:
         super().__init__()
-        self._task, self.model = task, model
+        self._loss, self.model = loss, model
 
     def forward(self, inputs: Any, targets: Any) -> Tensor:
-        return self._task.loss(self.model, inputs, targets)
+        return self._loss(self.model, inputs, targets)
 
 
 @contextlib.contextmanager
@@ -187,50 +347,57 @@ def _prepared(
     task: Task, arrays: Arrays, dataset: Dataset[Any], training: TrainingConfig, seed: int
 ) -> Iterator[tuple[nn.Module, torch.device]]:
     """The model on its device, checked; everything that a result depends on is fixed meanwhile."""
-    task.check_private()
     device = choose(training.device)
     with repeatable(seed, device, training.cpu_threads), memory.explained(device):
-        model = task.model()
+        model = parameters.load_model(task, arrays)
         check_model(task, model, dataset)
-        parameters.set(model, arrays)
         torch.manual_seed(seed)  # what is random from here on doesn't hang on how the model was made
         yield model.to(device), device
 
 
-def check_model(task: Task, model: nn.Module, dataset: Dataset[Any]) -> None:
+def check_model(task: Task | Loss, model: nn.Module, dataset: Dataset[Any]) -> None:
     """Refuse a model in which records meet.
 
     Args:
-        task: Gives the loss.
-        model: On the CPU.
+        task: Gives the loss, or is it.
+        model: On the device of the records.
         dataset: Of whose first record only the shape is looked at.
 
     Raises:
         TaskError: Naming the layer.
     """
+    check_layers(model)
+    before = {name: buffer.clone() for name, buffer in model.named_buffers()}
+    if not before:
+        return
+    blank = batches.blank(next(batches.batches(Subset(dataset, [0]), 1)))
+    with torch.no_grad():
+        (task.loss if isinstance(task, Task) else task)(model, *blank)
+    for name, buffer in model.named_buffers():
+        if not torch.equal(buffer, before[name]):
+            layer = name.rpartition(".")[0]
+            raise _refused(model, layer, "keeps something of each batch for the next", "use a layer without a memory")
+
+
+def check_layers(model: nn.Module) -> None:
+    """What ``check_model`` refuses without a look at a record."""
     model.train()
     for name, module in model.named_modules():
         if isinstance(module, _BatchNorm) and module.training:
             raise _refused(model, name, "mixes records", "use GroupNorm")
     owners = dict[int, str]()
     for name, tensor in model.state_dict(keep_vars=True).items():
-        owner = owners.setdefault(tensor.untyped_storage().data_ptr(), name) if tensor.numel() else name
+        owner = (
+            owners.setdefault(tensor.untyped_storage().data_ptr(), name)
+            if tensor.numel() and tensor.requires_grad
+            else name
+        )
         if owner != name:
             raise TaskError(
                 f"the model's tensors {owner} and {name} share their memory, which a private round cannot bound",
                 hint="give each layer weights of its own",
                 public=True,
             )
-    before = {name: buffer.clone() for name, buffer in model.named_buffers()}
-    if not before:
-        return
-    blank = batches.blank(next(batches.batches(Subset(dataset, [0]), 1)))
-    with torch.no_grad():
-        task.loss(model, *blank)
-    for name, buffer in model.named_buffers():
-        if not torch.equal(buffer, before[name]):
-            layer = name.rpartition(".")[0]
-            raise _refused(model, layer, "keeps something of each batch for the next", "use a layer without a memory")
 
 
 def _refused(model: nn.Module, layer: str, what: str, hint: str) -> TaskError:
@@ -239,20 +406,17 @@ def _refused(model: nn.Module, layer: str, what: str, hint: str) -> TaskError:
     return TaskError(f"{name} {what}", hint=hint, public=True)
 
 
-def _added(dataset: Dataset[Any], device: torch.device, piece: Callable[[tuple[Any, Any]], Tensor], size: int) -> F64:
+def _added(records: Records, device: torch.device, piece: Piece, size: int) -> F64:
     """The sums of all pieces, added in float64."""
     micro_batches, total = memory.MicroBatches(AT_ONCE, device), np.zeros(size)
-    for batch in batches.batches(dataset, AT_ONCE):
-        total += _of_batch(batch, micro_batches, device, piece, size)
+    weights = torch.from_numpy(1 / np.bincount(records.owners_N)[records.owners_N])
+    for batch, some in zip(batches.batches(records.dataset, AT_ONCE), torch.split(weights, AT_ONCE), strict=True):
+        total += _of_batch(batch, some, micro_batches, device, piece, size)
     return total
 
 
 def _of_batch(
-    batch: Any,
-    micro_batches: memory.MicroBatches,
-    device: torch.device,
-    piece: Callable[[tuple[Any, Any]], Tensor],
-    size: int,
+    batch: Any, weights: Tensor, micro_batches: memory.MicroBatches, device: torch.device, piece: Piece, size: int
 ) -> F64:
     found: F64 = np.zeros(size)
 
@@ -260,16 +424,17 @@ def _of_batch(
         found.fill(0.0)
 
     def add(start: int, stop: int) -> None:
-        np.add(found, _apart(piece, batches.to(batches.piece(batch, start, stop), device)), out=found)
+        some = batches.to(batches.piece(batch, start, stop), device)
+        np.add(found, _apart(piece, some, weights[start:stop]), out=found)
 
     micro_batches.run(batches.size(batch), start=start, piece=add)
     return found
 
 
-def _apart(piece: Callable[[tuple[Any, Any]], Tensor], batch: tuple[Any, Any]) -> np.ndarray[Any, Any]:
+def _apart(piece: Piece, batch: tuple[Any, Any], weights: Tensor) -> np.ndarray[Any, Any]:
     """A piece's sum; an operation of the model that torch knows for whole batches only is the task's error."""
     try:
-        return piece(batch).detach().cpu().numpy()
+        return piece(batch, weights).detach().cpu().numpy()
     except RuntimeError as err:
         if memory.is_out_of_memory(err):
             raise

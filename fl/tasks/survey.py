@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 
 from fl import disclosure
-from fl.arrays import F64
+from fl.arrays import F64, I64
 from fl.errors import TaskError
 from fl.tasks import batches
 
@@ -46,6 +46,8 @@ class Survey:
     """How many examples the site has, for training and evaluation together."""
     people: int | None = None
     """How many groups they are of, where the run file says which rows belong together."""
+    groups: I64 | None = None
+    """Which of them each row is of, shape ``(N,)``."""
     columns: tuple[Column, ...] = ()
     values: Mapping[str, F64] = dataclasses.field(default_factory=dict)
     """Each column, shape ``(N,)``: NaN where a value is missing; of a category the place in its values, or beyond."""

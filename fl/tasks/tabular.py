@@ -241,7 +241,7 @@ class Tabular(Task):
         return {"mae": (outputs.squeeze(1) - targets).abs() * self.target_std}
 
     def check_private(self) -> None:
-        """Refuse columns that each site standardises or fills by its own rows, and a division that hangs on them.
+        """Refuse columns that each site standardises or fills by its own rows.
 
         Raises:
             TaskError: Naming the columns.
@@ -259,12 +259,14 @@ class Tabular(Task):
                 hint="leave it out, and fill what is empty; or set task.shares from what is publicly known",
                 public=True,
             )
-        if self.group is not None:
-            raise TaskError(
-                "task.group divides a site's rows by how many groups there are, which hangs on every record",
-                hint="leave it out",
-                public=True,
-            )
+
+    def patients(self, site: Site, part: shards.Part) -> I64 | None:
+        """What the site's rows of a part have in ``task.group``."""
+        if self.group is None:
+            return None
+        table, mine = self.read_table(site)
+        groups = table.keys(self.group)[mine]
+        return groups[shards.divide(len(mine), site, part, where=table.path, groups=groups)]
 
     def weighted_loss(self, model: nn.Module, inputs: Tensor, targets: Tensor, weights: Tensor) -> Tensor:
         """Cross entropy with weights; a number has no classes to weigh."""

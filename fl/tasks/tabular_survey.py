@@ -56,6 +56,7 @@ def survey(task: Tabular, site: Site) -> Survey:
     attempt(lambda: shards.divide(len(mine), site, "training", where=table.path, groups=groups))
     return Survey(
         rows=len(mine),
+        groups=groups,
         people=None if groups is None else len(np.unique(groups)),
         columns=columns,
         values={name: values[mine] for name, values in whole.items()},

@@ -110,7 +110,12 @@ def describe(client: Client, file: Path, config: RunConfig, *, as_json: bool, ht
 
 
 def say_without(found: Mapping[str, Any]) -> None:
-    """Name the sites that are not in an answer."""
+    """Name the sites that are not in an answer, and say what the others have paid for it."""
+    if promise := found.get("privacy"):
+        off = f", each off by about {found['noise']:.0f}" if "noise" in found else ""
+        console.say(f"the sites have paid {promise}; counts are of {found['protects']}s{off}")
+    if lost := [it["name"] for it in found.get("columns", ()) if promise and not {"mean", "values"} & it.keys()]:
+        console.say(f"nothing of {', '.join(lost)} stands out of the noise: raise privacy.question_epsilon")
     for site, reason in found["without"].items():
         console.say(f"without {site}: {reason}")
 

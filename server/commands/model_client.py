@@ -38,6 +38,8 @@ def evaluate(
     for said in found["models"]:
         metrics = said["metrics"]
         said["margins"] = {"accuracy": _margin(metrics["accuracy"], said["rows"])} if _is_share(metrics) else {}
+        for name, noise in said.get("noise", {}).items():
+            said["margins"][name] = math.hypot(said["margins"].get(name, 0.0), 1.96 * noise)
         said["worst_tenth"] = {name: worst_tenth(name, said["sites"]) for name in metrics if said["sites"]}
     return models, found
 

@@ -214,6 +214,7 @@ def show(
         ("state", run.row.words),
         ("sites", ", ".join(f"{key}={value}" for key, value in run.sites.items()) or "all"),
         ("started by", f"{run.row.submitted_by}, {_time(run.row.submitted_s)}"),
+        *_privacy(run.config, run.newest),
         *_used(run.usage),
         *([("files", str(files))] if files else []),
     ]
@@ -364,6 +365,15 @@ def _round_lines(entry: RoundRow) -> Iterator[str]:
         if found := entry.metrics.get(place):
             shown = ", ".join(f"{name} {words.decimals(value)}" for name, value in sorted(found.items()))
             yield f"round {entry.number}: {shown} at the {place}"
+
+
+def _privacy(config: Mapping[str, Any], newest: Mapping[str, Mapping[str, float | None]]) -> list[tuple[str, str]]:
+    if not config.get("privacy"):
+        return []
+    from fl.rounds.private import promise
+
+    told = newest.get("training", {}).get("epsilon")
+    return [("privacy", promise(config) + (f"; {told:.2f} so far" if told else ""))]
 
 
 def _used(amount: Amount) -> list[tuple[str, str]]:

@@ -68,6 +68,9 @@ LESSONS: Mapping[str, Lesson] = {
         and own["accuracy"] > other["accuracy"] - 0.15,
     ),
     "hostile-sites": Lesson({"run.rounds": 4}, {"strategy": {"name": "fedavg"}}, more("accuracy", 0.2)),
+    "private-hospitals": Lesson(
+        {"run.rounds": 20, "privacy.epsilon": 1}, {"privacy.mode": "local"}, more("accuracy", 0.1)
+    ),
     "secure-cohort": Lesson(
         {"run.rounds": 3, "population.sites": 7, "round.cohort": 6}, {"secagg.profile": "packed16"},
         lambda own, other: abs(own["accuracy"] - other["accuracy"]) < 0.05,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import json
 import logging
 import secrets
 import time
@@ -16,15 +18,20 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 
 from fl.arrays import F32, Layout, vector_of
-from fl.errors import ConfigError, RunError
+from fl.config import check_range
+from fl.errors import BudgetError, ConfigError, RunError
 from fl.files import write_atomic
 from fl.flower import records
 from fl.flower.grid import POLL_MAX_S, site_id
-from fl.flower.secagg.wire import RECORD, VECTOR, float32, is_training, model_of
+from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, model_of
+from fl.privacy.section import PrivacySection
+from fl.privacy.terms import Terms
+from fl.rounds import private
 from fl.rounds.config import SecAggSection
 from fl.rounds.credentials import Credentials
 from fl.rounds.secure import STRANGER
 from fl.secagg.aggregator import AggregatorSession
+from fl.secagg.config import OWN_APP
 from fl.secagg.driver import drive
 from fl.secagg.errors import RestartError, SecAggError
 from fl.secagg.masked_sum import RoundSum
@@ -44,6 +51,9 @@ class SecAggWorkflow:
         section: The settings, as in a run file's ``[secagg]``.
         attempts: How often a round is tried; sites that refused are left out of the next attempt.
         receipts: Where each round's receipt goes, ``round-<number>.json``; nowhere if it is not given.
+        privacy: Differential privacy, for sites with ``fl.flower.privacy.privacy_mod``.
+        rounds: How many there will be at most: the noise is made for them.
+        learning_rate: What the mean of the records' gradients is multiplied with; not for whole sites.
 
     Attributes:
         results: What each round revealed, in order.
@@ -57,7 +67,12 @@ class SecAggWorkflow:
         *,
         attempts: int = 3,
         receipts: Path | None = None,
+        privacy: PrivacySection | None = None,
+        rounds: int | None = None,
+        learning_rate: float = 0.5,
     ) -> None:
+        self.terms, self._learning_rate = _terms(privacy, rounds), learning_rate
+        self._answers, self._spent = 0, ""
         self.grid, self.credentials, self.section = grid, credentials, section or SecAggSection()
         self.attempts, self.receipts = attempts, receipts
         self.results: list[RoundSum] = []
@@ -86,10 +101,12 @@ class SecAggWorkflow:
 
         Raises:
             RunError: If no attempt comes to its end, with the reason of the last one.
+            BudgetError: If that is because the privacy budget is spent.
         """
         sites = self.sites()
         asked = {name: m for m in messages if (name := sites.get(m.metadata.dst_node_id)) is not None}
         self._round += 1
+        self._spent = ""
         for attempt in range(1, self.attempts + 1):
             if len(asked) < MIN_SITES:
                 raise RunError(f"{len(asked)} sites can take part, secure aggregation needs {MIN_SITES}")
@@ -108,8 +125,22 @@ class SecAggWorkflow:
                     self._round += 1
                 continue
             self._keep(result)
-            return RecordDict({name: _plus(model, result.mean_P), "metrics": _metrics(result)})
+            update_P, metrics = self._read(model, result)
+            return RecordDict({name: _plus(model, update_P), "metrics": metrics})
+        if self._spent:
+            raise BudgetError(f"the privacy budget is spent after {len(self.results)} rounds", hint=self._spent)
         raise RunError(f"secure aggregation failed {self.attempts} times: {reason}")
+
+    def _read(self, model: ArrayRecord, result: RoundSum) -> tuple[F32, MetricRecord]:
+        """The update in a sum, and its metrics."""
+        if self.terms is None:
+            return result.mean_P, _metrics(result)
+        side, layout = result.side, Layout.of(float32(model))
+        update_P, _ = private.read(
+            self.terms, layout, result.mean_P, side.num_examples, side.metrics, self._learning_rate
+        )
+        epsilon = self.terms.epsilon_after(min(self._answers, self.terms.answers))
+        return update_P, MetricRecord({"epsilon": epsilon, records.NUM_EXAMPLES: side.num_examples})
 
     def _session(self, model: ArrayRecord, sites: list[str], attempt: int) -> AggregatorSession:
         arrays = float32(model)
@@ -121,6 +152,9 @@ class SecAggWorkflow:
             round=self._round,
             attempt=attempt,
             sites=sites,
+            metrics=private.side_names(Layout.of(arrays)) if self.terms else None,
+            task=OWN_APP if self.terms else "",
+            terms=self.terms,
         )
 
     def _exchange(
@@ -128,6 +162,7 @@ class SecAggWorkflow:
     ) -> Iterator[tuple[str, bytes, Pieces | None]]:
         """One stage: replies as they land, one at a time in memory; a site that fails is named and left out."""
         self._stage = stage
+        self._answers += stage == "mask"
         waiting = self._push(asked, stage, attempt, payloads)
         ends = time.monotonic() + (timeout_s if stage == "mask" else min(timeout_s, self.section.stage_deadline_s))
         over = False
@@ -140,6 +175,8 @@ class SecAggWorkflow:
                     found = True
                     if (answer := _answer(reply, site)) is not None:
                         yield (site, *answer)
+                    else:
+                        self._spent = _spent(reply) or self._spent
             if waiting and not found and not over:
                 time.sleep(min(POLL_MAX_S, max(0.0, ends - time.monotonic())))
         if waiting:
@@ -153,6 +190,8 @@ class SecAggWorkflow:
         for site, payload in payloads.items():
             message = asked[site]
             facts = ConfigRecord({"round": self._round, "attempt": attempt, "stage": stage, "payload": payload})
+            if self.terms:
+                facts[TERMS] = json.dumps(private.option(self.terms, self._run))
             content = RecordDict({**message.content, RECORD: facts}) if stage == "mask" else RecordDict({RECORD: facts})
             metadata = message.metadata
             messages.append(
@@ -182,6 +221,9 @@ class SecureGrid(Grid):
         section: The settings, as in a run file's ``[secagg]``.
         evaluate_in_clear: Whether evaluation goes on as it does without secure aggregation.
         receipts: Where each round's receipt goes.
+        privacy: See ``SecAggWorkflow``.
+        rounds: Likewise.
+        learning_rate: Likewise.
     """
 
     def __init__(
@@ -192,15 +234,23 @@ class SecureGrid(Grid):
         *,
         evaluate_in_clear: bool = False,
         receipts: Path | None = None,
+        privacy: PrivacySection | None = None,
+        rounds: int | None = None,
+        learning_rate: float = 0.5,
     ) -> None:
+        if privacy and evaluate_in_clear:
+            raise ConfigError("evaluate_in_clear is set with privacy: those metrics are exact", hint="leave it out")
         self.grid, self.evaluate_in_clear = grid, evaluate_in_clear
-        self.workflow = SecAggWorkflow(grid, credentials, section, receipts=receipts)
+        self.workflow = SecAggWorkflow(
+            grid, credentials, section, receipts=receipts, privacy=privacy, rounds=rounds, learning_rate=learning_rate
+        )
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
         """Train with secure aggregation, and return one reply for all sites.
 
         Raises:
-            RunError: If no attempt comes to its end.
+            RunError: If no attempt comes to its end. Once a privacy budget is spent in mid-run there is no reply
+                instead, so that the strategy ends with its last model.
             ConfigError: If another message is to be sent, and evaluation in clear was not asked for.
         """
         messages = list(messages)
@@ -214,7 +264,13 @@ class SecureGrid(Grid):
             return self.grid.send_and_receive(messages, timeout=timeout)
         if False in training:
             raise ConfigError("train messages and others go out together, which secure aggregation cannot tell apart")
-        content = self.workflow.train(messages, timeout_s=float("inf") if timeout is None else timeout)
+        try:
+            content = self.workflow.train(messages, timeout_s=float("inf") if timeout is None else timeout)
+        except BudgetError as err:
+            if not self.workflow.results:
+                raise
+            log.warning("%s; the last model stands: %s", err.message, err.hint)
+            return []
         return [Message(content, reply_to=messages[0])]
 
     def get_node_ids(self) -> Iterable[int]:
@@ -246,6 +302,23 @@ class SecureGrid(Grid):
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """See ``Grid``."""
         return self.grid.pull_messages(message_ids)
+
+
+def _terms(privacy: PrivacySection | None, rounds: int | None) -> Terms | None:
+    if privacy is None:
+        return None
+    if rounds is None:
+        raise ConfigError("privacy needs to know for how many rounds the noise is", hint="rounds=60, as num_rounds")
+    check_range("rounds", rounds, at_least=1)
+    if privacy.mode == "central" or privacy.rounds_each:
+        raise ConfigError('privacy.rounds_each and the mode "central" are for run files', hint="leave them out")
+    return dataclasses.replace(privacy.terms(rounds), limits={})
+
+
+def _spent(reply: Message) -> str:
+    """What a site says whose privacy budget has no room."""
+    said = None if reply.has_error() else reply.content.config_records.get(RECORD)
+    return str(said.get("failure"))[:256] if said and said.get("code") == private.BUDGET_SPENT else ""
 
 
 def _answer(reply: Message, site: str) -> tuple[bytes, Pieces | None] | None:

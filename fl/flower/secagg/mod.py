@@ -14,9 +14,9 @@ from fl.arrays import Arrays, Layout
 from fl.errors import ConfigError, FLError
 from fl.flower import records
 from fl.flower.node import secure_site_of, site_of
-from fl.flower.secagg.wire import RECORD, VECTOR, float32, is_training, model_of
+from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, model_of
 from fl.rounds.port import Failure, Reply, Request
-from fl.rounds.secure_site import answer_securely
+from fl.rounds.secure_site import SecureSite, answer_securely
 from fl.rounds.site import NO_KEYS
 from fl.secagg.errors import SecAggError, UpdateError
 from fl.secagg.local import LocalUpdate
@@ -39,8 +39,28 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
     site, secure = site_of(context).id, secure_site_of(context)
     if not is_training(message.metadata.message_type):
         if secure:
-            secure.policy().check_clear(message.metadata.message_type)
+            secure.check_clear(message.metadata.message_type)
         return call_next(message, context)
+    if TERMS in message.content.config_records.get(RECORD, {}):
+        raise SecAggError(
+            "the server asks for noise, which secagg_mod does not add", hint="mods=[privacy_mod] in its place"
+        )
+    secure, request, payload, arrays = stage_of(message, context)
+    try:
+        reply = answer_securely(site, secure, request, payload, arrays, partial(_train, message, context, call_next))
+    except FLError as err:
+        failure = Failure(code="task_failed", reason=disclosure.tell(err))
+        reply = Reply(site=site, request=request, failure=failure)
+    return Message(content_of(reply), reply_to=message)
+
+
+def stage_of(message: Message, context: Context) -> tuple[SecureSite, Request, bytes, Arrays | None]:
+    """Take the protocol's part out of a message: who answers, what is asked, the server's message, and the model.
+
+    Raises:
+        SecAggError, ConfigError: As ``secagg_mod`` does.
+    """
+    secure = secure_site_of(context)
     asked = message.content.config_records.get(RECORD)
     if asked is None:
         raise SecAggError("the server asks for an update in clear", hint="its app has no SecureGrid")
@@ -52,14 +72,8 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
     payload = asked["payload"]
     del message.content[RECORD]
     arrays = float32(model_of(message.content, "the request")[1]) if request.stage == "mask" else None
-    train = partial(_train, message, context, call_next)
-    try:
-        assert isinstance(payload, bytes)
-        reply = answer_securely(site, secure, request, payload, arrays, train)
-    except FLError as err:
-        failure = Failure(code="task_failed", reason=disclosure.tell(err))
-        reply = Reply(site=site, request=request, failure=failure)
-    return Message(_content(reply), reply_to=message)
+    assert isinstance(payload, bytes)
+    return secure, request, payload, arrays
 
 
 def _train(message: Message, context: Context, call_next: ClientAppCallable, arrays: Arrays) -> LocalUpdate:
@@ -86,10 +100,10 @@ def _train(message: Message, context: Context, call_next: ClientAppCallable, arr
     )
 
 
-def _content(reply: Reply) -> RecordDict:
+def content_of(reply: Reply) -> RecordDict:
     """A site's reply: the protocol's message and the masked vector, and nothing else of the app's."""
     if reply.failure:
-        return RecordDict({RECORD: ConfigRecord({"failure": reply.failure.reason})})
+        return RecordDict({RECORD: ConfigRecord({"failure": reply.failure.reason, "code": reply.failure.code})})
     content = RecordDict({RECORD: ConfigRecord({"payload": reply.payload})})
     if isinstance(reply.vector, np.ndarray):
         content[VECTOR] = ArrayRecord({"vector": records.encode_array(reply.vector)})

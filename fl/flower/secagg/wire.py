@@ -14,6 +14,9 @@ RECORD = "fedfleet.secagg"
 VECTOR = "fedfleet.vector"
 """Name of the record with the masked vector."""
 
+TERMS = "privacy"
+"""Key in ``RECORD`` of a private round: the run and its terms, as JSON."""
+
 TRAIN = "train"
 """What the type of a message that asks for training begins with."""
 

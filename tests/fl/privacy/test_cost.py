@@ -45,7 +45,7 @@ def test_all_answers_of_a_run_together_cost_what_was_promised():
     cost = Cost.of(4.0, 1e-5, answers=63)
     assert epsilon_of(63 * cost.each, (1 - 0.001) * 1e-5) <= 4.0
     assert cost.each == pytest.approx(1 / (2 * cost.noise_multiplier**2))
-    assert cost.answers * cost.beta == pytest.approx(0.001 * 1e-5)
+    assert cost.answers * cost.beta <= 1e-8
 
 
 # ---- brute force: the exact distribution of a sum of sites' integers, moved by one record ----

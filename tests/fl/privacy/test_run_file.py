@@ -25,7 +25,7 @@ def test_epsilon_is_all_that_must_be_said():
         ({"epsilon": 51}, r"privacy.epsilon is 51.0, must be at most 50"),
         ({"epsilon": 4, "delta": 0.01}, r"privacy.delta is 0.01, must be at most 0.001"),
         ({"epsilon": 4, "clip": 0}, r"privacy.clip is 0.0, must be above 0"),
-        ({"epsilon": 4, "mode": "central"}, r"privacy.mode is 'central', which is none of its values"),
+        ({"epsilon": 4, "mode": "shared"}, r"privacy.mode is 'shared', which is none of its values"),
         ({"epsilon": 4, "spare_rounds": -1}, r"privacy.spare_rounds is -1, must be at least 0"),
         ({"epsilon": 4, "metric_limits": {"loss": "5"}}, r"privacy.metric_limits.loss is '5', must be a number"),
         ({"epsilon": 4, "metric_limits": {"loss": 0}}, r"privacy.metric_limits.loss is 0, must be above 0"),

@@ -184,8 +184,7 @@ def test_what_does_not_go_with_privacy_is_refused_by_name(tables, words):
         RunConfig.from_dict({name: table for name, table in tables.items() if table is not None})
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(900)
+@pytest.mark.variant
 def test_ten_private_sites_learn_digits(tmp_path):
     what = config(60, evaluation={"centre_every": 60})
     state = simulate(what, tmp_path / "run", sites=10)

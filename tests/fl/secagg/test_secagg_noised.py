@@ -10,12 +10,13 @@ import pytest
 
 from fl.errors import ConfigError
 from fl.privacy.terms import Terms
+from fl.secagg import noised
 from fl.secagg.errors import PolicyError, TooFewSurvivorsError
 from fl.secagg.local import LocalModel, LocalUpdate
 from tests.support.secagg.federation import Federation
 
 TERMS = Terms(epsilon=4.0, delta=1e-5, answers=63, mode="distributed", clip=0.5, limits={}, max_dropouts=1)
-PARAMETERS, SITES = 200_000, 10
+PARAMETERS, SITES = 1_000_000, 10
 
 
 class Private(Federation):
@@ -38,10 +39,23 @@ def test_a_sum_has_the_noise_that_its_terms_ask_for_though_some_sites_may_add_no
     result = federation.run({"mask": dropped})
     grid = TERMS.grid(PARAMETERS, sites=SITES, noisy_sites=6)  # without 3 that may lie, and 1 that may drop
     wanted = (TERMS.cost.noise_multiplier * grid.sensitivity / grid.scale) ** 2
-    # Of so many elements the variance is off by 1.6 % once in a million times.
-    assert result.mean_P.var() / wanted == pytest.approx(len(result.survivors) / 6, rel=0.016)
+    # Of so many elements the variance is off by 0.7 % once in a million times.
+    assert result.mean_P.var() / wanted == pytest.approx(len(result.survivors) / 6, rel=0.007)
     assert abs(result.mean_P.mean()) < 5 * math.sqrt(wanted * 10 / 6 / PARAMETERS)
     assert result.side.num_examples == 100 * len(result.survivors)
+
+
+@pytest.mark.variant
+def test_with_three_sites_that_add_no_noise_and_one_that_drops_there_is_just_enough(monkeypatch) -> None:
+    honest, lies = noised.noised, iter([True] * 3 + [False] * 6)
+    monkeypatch.setattr(
+        noised, "noised", lambda *given: np.zeros(PARAMETERS, np.uint32) if next(lies) else honest(*given)
+    )
+    result = private().run({"mask": ["site-0004"]})
+    grid = TERMS.grid(PARAMETERS, sites=SITES)
+    assert result.mean_P.var() == pytest.approx(
+        (TERMS.cost.noise_multiplier * grid.sensitivity / grid.scale) ** 2, rel=0.007
+    )
 
 
 def test_more_dropouts_than_the_noise_allows_for_end_the_round() -> None:
