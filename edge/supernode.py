@@ -11,7 +11,7 @@ import json
 import secrets
 
 from edge.home import Home, SiteFile
-from fl import processes
+from fl import forks, processes
 from fl.files import write_atomic
 from fl.processes import Group, Restart
 
@@ -73,7 +73,7 @@ def start(group: Group, home: Home, site: SiteFile, *, link_port: int, port: int
         *("--node-config", node_config(home, site)),
     ]
     log = home.path / "supernode.log"
-    group.start(SUPERNODE, argv, env=environment(home, site), log=log, restart=RESTART)
+    group.start(SUPERNODE, forks.shared(argv), env=environment(home, site), log=log, restart=RESTART)
 
 
 def environment(home: Home, site: SiteFile) -> dict[str, str]:

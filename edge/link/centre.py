@@ -34,7 +34,7 @@ class Answer:
 
 
 @dataclass(slots=True)
-class Centre:
+class CentreClient:
     """What the link can ask of the centre."""
 
     channel: Channel
@@ -167,3 +167,7 @@ class Centre:
 def is_final(answer: Answer) -> bool:
     """Whether asking again would bring the same answer."""
     return answer.status not in TRY_AGAIN and answer.status < 500
+
+
+Centre = CentreClient
+"""Its former name."""

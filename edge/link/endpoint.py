@@ -19,7 +19,7 @@ from typing import Any
 
 from edge import datagrams
 from edge import policy as rules
-from edge.link.centre import Answer, Centre, is_final
+from edge.link.centre import Answer, CentreClient, is_final
 from edge.link.channel import LostError
 from edge.link.files import Files
 from edge.link.outbox import GivenUpError, Outbox
@@ -55,7 +55,7 @@ class Endpoint:
         runner: Where the runner hears of mail; a path at which nobody listens is no error.
     """
 
-    def __init__(self, centre: Centre, outbox: Outbox, files: Files, status: Status, *, runner: Path) -> None:
+    def __init__(self, centre: CentreClient, outbox: Outbox, files: Files, status: Status, *, runner: Path) -> None:
         self._centre, self._outbox, self._files, self._status, self._runner = centre, outbox, files, status, runner
         self._answered: dict[str, asyncio.Event] = {}
         self._fetches: dict[tuple[str, bytes], asyncio.Task[Answer]] = {}
@@ -274,6 +274,7 @@ class Endpoint:
     async def _confirm(self, body: bytes) -> Answer:
         """Passed on at once, answered when the reply is there: the SuperNode's first look then finds it."""
         message_id = fleet.confirmed(body)
+        datagrams.send(self._runner, {"whole": message_id})
         try:
             answer = await self._centre.call("confirm-message-received", body, wait_s=2.0, timeout_s=5.0)
             if is_final(answer) and answer.status != 200:

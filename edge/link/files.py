@@ -21,7 +21,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from pathlib import Path
 
 from edge import datagrams
-from edge.link.centre import STALLED_S, Centre
+from edge.link.centre import STALLED_S, CentreClient
 from edge.link.channel import JITTER, LostError
 from fl.console import human_bytes
 from fl.digests import file_digest
@@ -47,7 +47,7 @@ class Files:
         runner: Where the runner hears that a model is not to be had.
     """
 
-    def __init__(self, directory: Path, centre: Centre, *, runner: Path) -> None:
+    def __init__(self, directory: Path, centre: CentreClient, *, runner: Path) -> None:
         self.directory, self._centre, self._runner = directory, centre, runner
         self._coming: dict[str, asyncio.Task[None]] = {}
         self._named_by: dict[str, str] = {}

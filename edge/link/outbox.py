@@ -36,7 +36,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from edge.link.centre import Answer, Centre, is_final
+from edge.link.centre import Answer, CentreClient, is_final
 from edge.link.channel import JITTER, LostError
 from edge.link.files import Files
 from fl.digests import is_intact
@@ -65,7 +65,7 @@ class GivenUpError(FLError):
 class OutgoingReply:
     """A reply in the outbox."""
 
-    head: fleet.Reply
+    head: fleet.ReplyHead
     announcement: bytes
     """The SuperNode's ``push-messages``, which the SuperLink gets as it is."""
     directory: Path
@@ -99,7 +99,7 @@ class Outbox:
     """
 
     def __init__(
-        self, directory: Path, centre: Centre, files: Files, *, limit_bytes: int, tell: Callable[[str], None]
+        self, directory: Path, centre: CentreClient, files: Files, *, limit_bytes: int, tell: Callable[[str], None]
     ) -> None:
         self.directory, self._files = directory, files
         self.waiting: dict[str, OutgoingReply] = {}
@@ -383,5 +383,5 @@ def _pause_s(failures: int) -> float:
     return min(LONGEST_PAUSE_S, 0.2 * 2.0 ** min(failures, 8)) * JITTER.uniform(0.5, 1)
 
 
-def _head(announcement: bytes) -> fleet.Reply:
+def _head(announcement: bytes) -> fleet.ReplyHead:
     return fleet.reply(fleet.parse("push-messages", announcement, fleet.METHODS))

@@ -18,7 +18,7 @@ from edge import probe
 from edge.datagrams import Mailbox
 from edge.home import Home, split_address
 from edge.link import trust
-from edge.link.centre import Centre
+from edge.link.centre import CentreClient
 from edge.link.channel import Channel
 from edge.link.endpoint import Endpoint
 from edge.link.files import Files
@@ -79,7 +79,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     site = home.site()
     channel = Channel(home, site, tell=log.info)
     limits = Limits(PolicyFile(home.policy), home.usage)
-    centre = Centre(channel, NodeKey(home.node_key), limits)
+    centre = CentreClient(channel, NodeKey(home.node_key), limits)
     files = Files(home.files, centre, runner=home.runner_socket)
     outbox = Outbox(home.outbox, centre, files, limit_bytes=site.outbox_mib * MIB, tell=log.info)
     status = Status(home, site, centre, outbox, facts=await asyncio.to_thread(probe.facts, home.path))

@@ -13,7 +13,7 @@ from typing import Any
 from edge import devices
 from edge.home import Home, SiteFile
 from edge.link import certificate
-from edge.link.centre import Centre
+from edge.link.centre import CentreClient
 from edge.link.channel import LostError
 from edge.link.outbox import Outbox
 from fl.errors import FLError
@@ -40,7 +40,13 @@ class Status:
     """
 
     def __init__(
-        self, home: Home, site: SiteFile, centre: Centre, outbox: Outbox, *, facts: Mapping[str, Any] | None = None
+        self,
+        home: Home,
+        site: SiteFile,
+        centre: CentreClient,
+        outbox: Outbox,
+        *,
+        facts: Mapping[str, Any] | None = None,
     ) -> None:
         self.home, self.site, self.centre, self.outbox = home, site, centre, outbox
         self._facts = dict(facts or {})

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from edge.home import Home
-from edge.link.centre import Centre
+from edge.link.centre import CentreClient
 from edge.link.channel import LostError
 from fl.errors import FLError
 from fl.files import write_atomic
@@ -18,7 +18,7 @@ LOOK_EVERY_S = 1.0
 AGAIN_S = 60.0
 
 
-async def follow(home: Home, centre: Centre, *, tell: Callable[[str], None]) -> None:
+async def follow(home: Home, centre: CentreClient, *, tell: Callable[[str], None]) -> None:
     """Fetch a newer roster whenever the centre says that it has one, until cancelled."""
     asked = _version(home)
     while True:

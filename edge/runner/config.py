@@ -12,8 +12,7 @@ from fl.config import check_range
 from fl.errors import ConfigError
 from fl.processes import python
 
-# Every optimiser of torch imports torch._dynamo when it is made, which takes longer than importing torch.
-PRELOAD = ("torch", "torch._dynamo", "fl.flower.client_app")
+PRELOAD = ("torch", "fl.flower.client_app")
 MESSAGE_LIFE_S = 12 * 3600.0
 
 

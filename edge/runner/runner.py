@@ -106,6 +106,8 @@ class Runner:
         self._mailbox = Mailbox(home.runner_socket)
         self._executor = executor
         self._is_told = False
+        self._hears_whole = False
+        """Whether the link wakes us when the SuperNode has all of a message, so that we need not ask so often."""
         self._last_run: int | None = None
         """Of the message that the link gave the SuperNode last."""
         self._missing = "", ""
@@ -145,7 +147,7 @@ class Runner:
 
     def _pause_s(self) -> float:
         if time.monotonic() < self._soon_until:
-            return SOON_S
+            return ALONE_S if self._hears_whole else SOON_S
         return TOLD_S if self._is_told else ALONE_S
 
     def _sleep(self, pause_s: float) -> None:
@@ -158,6 +160,7 @@ class Runner:
         """Take in what the link says: which message it gave to the SuperNode, in order."""
         for note in self._mailbox.receive():
             self._is_told = True
+            self._hears_whole |= "whole" in note
             if "mail" in note:
                 self._last_run = note.get("run")
                 self._soon_until = time.monotonic() + AFTER_MAIL_S
@@ -269,11 +272,11 @@ class Runner:
         writer = parcel.Writer(self._received)
         clientapp.write_input(writer, task, context)
         for object_id in self._api.pieces(task):
-            delay_s = 0.01
+            delay_s = 0.1 if self._hears_whole else 0.01
             while (piece := self._api.pull(task, object_id)) is None:
                 self._beat()
+                select.select([self._mailbox.fileno()], [], [], delay_s)
                 self._check_wanted(task)
-                time.sleep(delay_s)
                 delay_s = min(1.2 * delay_s, 0.5)  # a fifth of the time so far
             writer.add(clientapp.OBJECT + object_id, piece)
             self._beat()

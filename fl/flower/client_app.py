@@ -30,7 +30,7 @@ def handle(message: Message, context: Context) -> Message:
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
     reply = _answer(message, context)
     digest, kind = files.leave(reply) if records.takes_files(message.content) else ("", "")
-    answer = Message(records.encode_reply(reply, kind), reply_to=message)
+    answer = Message(records.encode_reply(reply, kind, brief=records.wants_brief(message.content)), reply_to=message)
     answer.metadata.group_id = with_file(message.metadata.group_id, digest)
     return answer
 
@@ -51,4 +51,6 @@ def _answer(message: Message, context: Context) -> Reply:
         # What a run file says came from the centre; a module of one's own may have raised anything.
         reason = err.message if isinstance(err, ConfigError) else disclosure.tell(err)
         return Reply(site=site.id, request=job.request, failure=Failure(code="task_failed", reason=reason))
-    return Worker(task, training, site, secure_site_of(context)).answer(job.request, arrays, payload)
+    rounder = files.rounder(records.rounding_in(message.content))
+    worker = Worker(task, training, site, secure_site_of(context), rounder=lambda request: rounder)
+    return worker.answer(job.request, arrays, payload)

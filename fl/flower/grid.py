@@ -253,7 +253,7 @@ class GridSites:
         if landed.error:
             return _failed(site, request, *landed.error)
         try:
-            content, arrays = landed.content()
+            content, arrays = landed.content(only="reply")
             if kind := content.config_records["reply"].get(records.FILE):
                 if file is None:
                     raise wire.ReplyLostError("its file is not here")

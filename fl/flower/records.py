@@ -33,6 +33,8 @@ NUM_EXAMPLES = "num-examples"
 LAYOUT, ROUNDING = "layout", "rounding"
 FILES, FILE = "files", "file"
 """In a request: arrays travel as files. In a reply: what its file is."""
+BRIEF = "brief"
+"""In a request: the reply may be one record, ``reply``. Each record costs four calls on its way, however small."""
 PACK_BYTES = 4 << 20
 """Most that a pack of several arrays holds: one chunk of Flower's."""
 
@@ -73,7 +75,7 @@ def encode_job(
     """
     request = ConfigRecord({"job": json.dumps(dataclasses.asdict(job))})
     if files:
-        request[FILES] = True
+        request[FILES] = request[BRIEF] = True
     if rounding:
         request[ROUNDING] = json.dumps(dataclasses.asdict(rounding))
     content = RecordDict({"request": request})
@@ -121,12 +123,18 @@ def takes_files(content: RecordDict) -> bool:
     return bool(request is not None and request.get(FILES))
 
 
-def encode_reply(reply: Reply, file: str = "") -> RecordDict:
+def wants_brief(content: RecordDict) -> bool:
+    """Whether a request came from a centre that reads a reply of one record."""
+    return takes_files(content) and BRIEF in content.config_records["request"]
+
+
+def encode_reply(reply: Reply, file: str = "", *, brief: bool = False) -> RecordDict:
     """A site's reply as the content of a message.
 
     Args:
         reply: The reply.
         file: What lies beside it, if its arrays or its vector do.
+        brief: Put all but arrays into one record.
     """
     facts: dict[str, str] = {"report": json.dumps(dict(reply.report))}
     if reply.failure:
@@ -137,12 +145,18 @@ def encode_reply(reply: Reply, file: str = "") -> RecordDict:
     if packed is not None:
         facts[LAYOUT] = packed.layout
     content = RecordDict({"reply": ConfigRecord(dict(facts))})
-    content["metrics"] = MetricRecord({**reply.metrics, NUM_EXAMPLES: reply.num_examples})
-    if reply.sums:
-        content["sums"] = MetricRecord(dict(reply.sums))
+    metrics = {**reply.metrics, NUM_EXAMPLES: reply.num_examples}
+    if brief:
+        content.config_records["reply"].update(
+            {BRIEF: json.dumps([metrics, dict(reply.sums)]), "payload": reply.payload}
+        )
+    else:
+        content["metrics"] = MetricRecord(metrics)
+        if reply.sums:
+            content["sums"] = MetricRecord(dict(reply.sums))
     if packed is not None:
         content["update"] = packed.packs
-    if reply.payload:
+    if reply.payload and not brief:
         content["secagg"] = ConfigRecord({"payload": reply.payload})
     if isinstance(reply.vector, np.ndarray) and not file:
         content["vector"] = ArrayRecord({"vector": encode_array(reply.vector)})
@@ -168,9 +182,10 @@ def decode_reply(
     """
     try:
         facts = content.config_records["reply"]
-        metrics = {name: float(np.asarray(value)) for name, value in content.metric_records["metrics"].items()}
+        tables = content.metric_records
+        said = json.loads(str(facts[BRIEF])) if BRIEF in facts else (tables["metrics"], tables.get("sums", {}))
+        metrics, sums = ({str(name): float(np.asarray(value)) for name, value in dict(it).items()} for it in said)
         num_examples = int(metrics.pop(NUM_EXAMPLES))
-        sums = {name: float(np.asarray(value)) for name, value in content.metric_records.get("sums", {}).items()}
         report: Mapping[str, Any] = json.loads(str(facts["report"]))
         if update is None and (record := content.array_records.get("update")) is not None:
             update = _arrays(record, layout_in(content, "reply"))
@@ -179,7 +194,7 @@ def decode_reply(
         failure = None
         if "failure_code" in facts:
             failure = Failure(code=str(facts["failure_code"]), reason=str(facts["failure_reason"]))
-    except (KeyError, TypeError, ValueError, MalformedRecordError) as err:
+    except (KeyError, TypeError, ValueError, OverflowError, RecursionError, MalformedRecordError) as err:
         return malformed(site, request, err)
     return Reply(
         site=site,
@@ -217,7 +232,7 @@ def without_header(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _payload(content: RecordDict) -> bytes:
-    record = content.config_records.get("secagg")
+    record = content.config_records.get("secagg", content.config_records.get("reply"))
     payload = record.get("payload") if record is not None else None
     return payload if isinstance(payload, bytes) else b""
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -53,8 +55,8 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
     began = time.monotonic()
     config = run_config(sites=sites, rounds=rounds, seed=seed, secagg=secagg)
     data = ShardsConfig(task=TASK, split=SPLIT, seed=seed)
-    federation_config = FederationConfig(home=home, sites=sites, data=data)
-    with ending_politely():
+    federation_config = FederationConfig(home=home, sites=sites, data=data, shares_imports=True)
+    with ending_politely(), _centrally_meanwhile(config) as central:
         with contextlib.ExitStack() as ends:
             with console.busy("still starting"):
                 federation = ends.enter_context(LocalFederation(federation_config, say=console.say))
@@ -63,10 +65,11 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
             seen = "the sum of the updates and nothing else" if secagg else "each site's update"
             console.say(f"run {journal.name}: {rounds} rounds, {EPOCHS} epochs each at every site")
             console.say(f"the server sees {seen}")
+            trained = central()
             state = _watch(federation, journal)
         console.say("all processes are ended; training centrally on all data, for comparison")
         with console.busy("training centrally"):
-            reference = centrally(config)
+            reference = trained.result()
     return summary(journal, state, reference, report.write(journal), seconds=time.monotonic() - began)
 
 
@@ -94,14 +97,30 @@ def run_config(*, sites: int, rounds: int, seed: int, secagg: bool) -> RunConfig
     return load(RunConfig, tables)
 
 
-def centrally(config: RunConfig) -> Mapping[str, float]:
+@contextlib.contextmanager
+def _centrally_meanwhile(config: RunConfig) -> Iterator[Callable[[], Future[Mapping[str, float]]]]:
+    """Gives what begins central training in a thread, for the core that rounds leave idle; it ends with the block."""
+    is_over = threading.Event()
+
+    def go_on(done: int, whole: int) -> None:
+        if is_over.is_set():
+            raise CancelledError
+
+    with ThreadPoolExecutor(1) as thread:
+        try:
+            yield lambda: thread.submit(centrally, config, go_on)
+        finally:
+            is_over.set()
+
+
+def centrally(config: RunConfig, tell: Callable[[int, int], None] | None = None) -> Mapping[str, float]:
     """What the same model reaches on the centre's data when it sees every example as often, all in one place."""
     from fl.tasks import registry
     from fl.tasks.loop import centralised
 
     task = registry.create(TASK, {})
     epochs = config.run.rounds * config.training.epochs
-    return centralised(task, config.training, epochs=epochs, seed=config.run.seed).metrics
+    return centralised(task, config.training, epochs=epochs, seed=config.run.seed, progress=tell).metrics
 
 
 def summary(

@@ -100,7 +100,7 @@ class Node:
                 return
         raise RefusedError(f"object {object_id[:16]} belongs to no message of site {self.site}")
 
-    def check_reply(self, reply: fleet.Reply) -> Delivery:
+    def check_reply(self, reply: fleet.ReplyHead) -> Delivery:
         """The message that a reply answers.
 
         Raises:

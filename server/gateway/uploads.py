@@ -58,7 +58,7 @@ class Uploads:
         self._config, self._superlink, self._nodes, self._counters = config, superlink, nodes, counters
         self._notices, self._spool = notices, spool
 
-    async def announce(self, node: Node, call: link.FleetCall, reply: fleet.Reply) -> tuple[int, bytes]:
+    async def announce(self, node: Node, call: link.FleetCall, reply: fleet.ReplyHead) -> tuple[int, bytes]:
         """Pass the head of a reply on.
 
         Returns:

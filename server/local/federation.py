@@ -19,6 +19,7 @@ import contextlib
 import dataclasses
 import os
 import shutil
+import tempfile
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -27,13 +28,14 @@ from typing import TYPE_CHECKING, Any
 
 import tomli_w
 
-from fl import ports
+from fl import forks, ports
 from fl.config import check_range
 from fl.console import human_seconds
 from fl.errors import BusyError
 from fl.files import write_atomic
+from fl.flower.wire.names import PROGRAMS
 from fl.link.token import JoinToken
-from fl.processes import Group, Restart, python
+from fl.processes import Group, Restart, environment, python
 from fl.rounds.names import Numbered
 from server.home import Home
 from server.local import shards
@@ -50,6 +52,11 @@ if TYPE_CHECKING:
     from fl.flower.wire.control import Control
 
 READY_WITHIN_S = 300.0
+SHARED = (*PROGRAMS, "torch")
+"""Libraries only: modules of ours read their surroundings, and make random generators, when they are imported."""
+ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+"""Threads don't survive a fork; tasks ask for theirs afterwards."""
+LONGEST_SOCKET = 107
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +77,9 @@ class FederationConfig:
 
     node_config: Mapping[str, bool | int | float | str] = dataclasses.field(default_factory=dict)
     """What apps find in ``context.node_config`` besides, at every site."""
+
+    shares_imports: bool = False
+    """Whether processes are forks of one that has their libraries (``fl.forks``); ``ps`` shows those under its name."""
 
     def __post_init__(self) -> None:
         check_range("sites", self.sites, at_least=1, at_most=256)
@@ -191,6 +201,8 @@ class LocalFederation:
         self.runs.mkdir(exist_ok=True)
         self._group = ends.enter_context(Group(grace_s=GRACE_S, hold=[lock.fileno()]))
         self._group.erase(home / FEDERATION)
+        if self.config.shares_imports:
+            self._start_forks(ends)
         names = list(Numbered(self.config.sites))
         joining = self._found(f"{supervisor.HOST}:{port}", names)
         for number, name in enumerate(names):
@@ -213,6 +225,17 @@ class LocalFederation:
     def as_dict(self) -> dict[str, object]:
         """How to reach the federation, and what it is, as in ``federation.json``."""
         return self._facts
+
+    def _start_forks(self, ends: contextlib.ExitStack) -> None:
+        path = Path(tempfile.mkdtemp(prefix="fedfleet-")) / "forks"  # a home's path may be too long for a socket
+        self._group.erase(path.parent)
+        if len(os.fsencode(path)) > LONGEST_SOCKET:
+            return
+        os.environ[forks.VARIABLE] = str(path)
+        ends.callback(os.environ.pop, forks.VARIABLE)
+        env = environment(home=self.server.superlink / "flower", extra=ONE_THREAD)
+        self._group.start("fork server", forks.server(SHARED), env=env, log=self.home / "forks.log")
+        self._wait(path.exists, "the start of the fork server", tick_s=0.01)
 
     def _found(self, address: str, names: list[str]) -> dict[str, JoinToken]:
         """Make the centre of this life, and a join token for each site."""

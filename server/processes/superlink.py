@@ -18,7 +18,7 @@ import urllib.request
 from collections.abc import Mapping
 from pathlib import Path
 
-from fl import processes
+from fl import forks, ports, processes
 from fl.files import write_atomic
 from fl.processes import Group, Restart
 from server.flower import requeue
@@ -95,7 +95,7 @@ def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Ma
         *("--root-certificates", str(files.ca)),
         *("--superexec-auth-secret-file", str(files.executor_secret)),
     ]
-    group.start(EXECUTOR, argv, env=env, log=home / "executor.log", restart=RESTART)
+    group.start(EXECUTOR, forks.shared(argv), env=env, log=home / "executor.log", restart=RESTART)
 
 
 def _with_own_serverapp(home: Path, path: str) -> Mapping[str, str]:
@@ -111,12 +111,16 @@ def _own_program(home: Path, name: str) -> str:
     """Write a program that takes the place of Flower's; nothing on a disk from which nothing is started."""
     program = home.resolve() / "bin" / name
     program.parent.mkdir(mode=0o700, exist_ok=True)
-    write_atomic(program, PROGRAM.format(python=shlex.quote(sys.executable), does=PROGRAMS[name]), mode=0o700)
+    write_atomic(
+        program, PROGRAM.format(python=shlex.join(forks.shared([sys.executable])), does=PROGRAMS[name]), mode=0o700
+    )
     return str(program) if os.access(program, os.X_OK) else ""
 
 
 def is_healthy(port: int, ca: Path) -> bool:
     """Whether the SuperLink on this port answers, with a certificate of this authority."""
+    if not ports.accepts_connections(HOST, port):  # asked often while it starts, and much cheaper
+        return False
     context = ssl.create_default_context(cafile=str(ca))
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     try:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from fl import ports, processes
+from fl import forks, ports, processes
 from fl.errors import FLError, InputError
 from fl.flower.mail import VARIABLE as GATEWAY_SOCKET
 from fl.flower.wire.control import Control
@@ -85,7 +85,7 @@ def start_control_room(group: Group, home: Home) -> None:
     group.erase(facts)
     argv = python("server.control_room", "--home", str(home.path))
     env = processes.environment(home=home.superlink / "flower")
-    group.start(CONTROL_ROOM, argv, env=env, log=logs(home)[CONTROL_ROOM], restart=ROOM_RESTART)
+    group.start(CONTROL_ROOM, forks.shared(argv), env=env, log=logs(home)[CONTROL_ROOM], restart=ROOM_RESTART)
 
 
 def wait_for_control_room(group: Group, home: Home, *, say: Callable[[str], None]) -> str:

@@ -43,5 +43,5 @@ def let_go(given: Mapping[str, str], number: int) -> None:
     os.environ.update({"OMP_NUM_THREADS": str(number)} | dict(given))
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(number)
-    if threadpoolctl is not None:
+    if threadpoolctl is not None and number > 1:  # it searches all loaded libraries, which have one thread already
         threadpoolctl.threadpool_limits(number)

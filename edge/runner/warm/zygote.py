@@ -29,6 +29,7 @@ from edge.runner import clientapp
 from edge.runner.config import Limits
 from edge.runner.warm import limits, threads
 from edge.runner.warm.channel import Channel
+from fl.forks import spare_exit
 
 MOST_MODULES = 6000
 
@@ -50,6 +51,7 @@ class Zygote:
     def serve(self) -> None:
         """Do what is ordered, one thing after the other."""
         limits.adopt_orphans()
+        spare_exit()
         gc.freeze()  # a collection would write to, and so copy, every page that is shared
         orders: dict[str, Callable[[dict[str, Any], list[int]], None]] = {
             "import": self._import,
@@ -79,9 +81,11 @@ class Zygote:
         self._children[pid] = os.pidfd_open(pid)
 
     def _import(self, order: dict[str, Any], _: list[int]) -> None:
+        gc.disable()  # imports make many objects and little garbage
         import_all(order["modules"])
-        gc.collect()
+        spare_exit()
         gc.freeze()
+        gc.enable()
         self._control.send({"imported": True} | facts())
 
     def _fork_app(self, order: dict[str, Any], files: list[int]) -> None:
@@ -204,12 +208,18 @@ def _live_as_app(order: dict[str, Any], control: int, given: Mapping[str, str]) 
     channel.send({"alive": os.getpid()})
     try:
         clientapp.load(order["reference"], directory)
+        if order["reference"] != clientapp.OURS and _uses_torch(directory):
+            import_all(["torch._dynamo"])  # as each of torch's optimisers does when it is made, which takes seconds
         import_all(order["modules"])
         channel.send({"ready": True, "generators": generators(sys.modules.values(), directory)} | facts())
     except BaseException as err:
         channel.send({"ready": False, "reason": f"{type(err).__name__}: {err}"[:1000]})
         return
     Zygote(channel, given).serve()
+
+
+def _uses_torch(directory: Path) -> bool:
+    return "torch" in sys.modules and any(b"torch" in path.read_bytes() for path in directory.rglob("*.py"))
 
 
 def _live_as_task(order: dict[str, Any], result: int, given: Mapping[str, str]) -> None:

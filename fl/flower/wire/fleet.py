@@ -236,7 +236,7 @@ def fab_digest(body: bytes) -> str:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Reply:
+class ReplyHead:
     """The head of a reply, as a node announces it."""
 
     message_id: str
@@ -247,7 +247,7 @@ class Reply:
     """Ids of its objects, SHA-256 of their contents: children first, the message itself last."""
 
 
-def reply(request: Any) -> Reply:
+def reply(request: Any) -> ReplyHead:
     """The one reply that a ``push-messages`` announces.
 
     Raises:
@@ -261,7 +261,7 @@ def reply(request: Any) -> Reply:
     objects = tuple(object_ids(request.message_object_trees[0]))
     if not all(len(object_id) == 64 and HEX.issuperset(object_id) for object_id in objects):
         raise RefusedError("push-messages: an object's id is no SHA-256")
-    return Reply(metadata.message_id, metadata.reply_to_message_id, metadata.run_id, metadata.src_node_id, objects)
+    return ReplyHead(metadata.message_id, metadata.reply_to_message_id, metadata.run_id, metadata.src_node_id, objects)
 
 
 HEX = frozenset("0123456789abcdef")
@@ -359,3 +359,7 @@ def _varint(value: int) -> bytes:
         value >>= 7
     pieces.append(value)
     return bytes(pieces)
+
+
+Reply = ReplyHead
+"""Its former name."""

@@ -137,14 +137,21 @@ class Landed:
             return True  # it is gone: ``content`` will say so
         return True
 
-    def content(self) -> tuple[RecordDict, dict[str, LandedArrays]]:
+    def content(self, only: str = "") -> tuple[RecordDict, dict[str, LandedArrays]]:
         """Its records without arrays, and its array records by name, to be pulled piece by piece.
+
+        Args:
+            only: What to call the record of a reply that has no other, which saves asking for its name.
 
         Raises:
             ReplyLostError: If pieces are missing.
             ValueError: If it is not laid out as Flower does.
         """
         (content_tree,) = self.tree.children
+        if only and len(content_tree.children) == 1 and not content_tree.children[0].children:
+            one = content_tree.children[0].object_id
+            record: Any = inflate_object_from_contents(one, {one: self.pull(one)})
+            return RecordDict({only: record}), {}
         names = json.loads(get_object_body(self.pull(content_tree.object_id), RecordDict))
         records, arrays = RecordDict(), {}
         trees = {tree.object_id: tree for tree in content_tree.children}

@@ -95,6 +95,7 @@ PRIVATE: Mapping[str, str] = {
     "flwr.supercore.control:ControlHttpClient.StopRun": "(self, request)",
     "flwr.supercore.control:ControlHttpClient.StreamLogs": "(self, request)",
     "flwr.supercore.control:ControlHttpClient.UnregisterNode": "(self, request)",
+    "flwr.supercore.corestate.sql_corestate:SqlCoreState._cleanup_expired_task_tokens": "(self)",
     "flwr.supercore.error:FlowerError.from_json": "(value)",
     "flwr.supercore.fab:Fab": "(hash_str, content, verifications)",
     "flwr.supercore.inflatable.inflatable_object:InflatableObject": "object_id deflate",

@@ -2,12 +2,18 @@
 
 Each of its nine layers (flwr 1.41) starts a task and a stream for every request, also where it then looks at the path
 and passes the request on: more work than all that the request asks for. What a layer does, it does as before.
+
+And before most questions about a run it looks for tasks whose heartbeat is overdue, with two ``UPDATE`` statements that
+take the database's one lock for writing. They are overdue after 30 s or more, so one look a second finds them as well.
 """
 
 from __future__ import annotations
 
+import gc
 import importlib
+import math
 import os
+import time
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
@@ -17,10 +23,14 @@ Scope = MutableMapping[str, Any]
 App = Callable[[Scope, Any, Any], Awaitable[None]]
 Needs = Callable[[Scope], bool]
 
+SWEEP_EVERY_S = 1.0
+
 
 def main() -> None:
     """Be ``flower-superlink``, with the arguments of this process."""
     spare_layers()
+    spare_sweeps()
+    gc.freeze()  # what is imported stays, and need not be searched for garbage again and again
     flower_superlink()
 
 
@@ -29,6 +39,20 @@ def spare_layers() -> None:
     module: Any = importlib.import_module("flwr.superlink.main")
     layers = module._get_middleware
     module._get_middleware = lambda: [_Layer.of(layer) for layer in layers()]
+
+
+def spare_sweeps() -> None:
+    """Have Flower look for overdue tasks once in ``SWEEP_EVERY_S`` at most."""
+    state: Any = importlib.import_module("flwr.supercore.corestate.sql_corestate").SqlCoreState
+    sweep, swept_at = state._cleanup_expired_task_tokens, -math.inf
+
+    def when_due(self: Any) -> None:
+        nonlocal swept_at
+        if time.monotonic() - swept_at >= SWEEP_EVERY_S:
+            sweep(self)
+            swept_at = time.monotonic()
+
+    state._cleanup_expired_task_tokens = when_due
 
 
 def _under(path: str, plugin: str = "") -> Needs:

@@ -1,10 +1,15 @@
 """Models and updates as files: whole or not at all, each byte once, the file before its reply."""
 
 import asyncio
+import errno
 import hashlib
+import os
 import random
 
+import pytest
+
 from edge.datagrams import Mailbox
+from fl.flower.wire import messages
 from tests.support.link.file_centre import FileCentre
 from tests.support.link.fleet_centre import reply_to
 from tests.support.link.wires import Line
@@ -153,4 +158,68 @@ def test_a_budget_that_is_spent_in_the_middle_of_a_file_ends_it_there_until_ther
             assert centre.came("m" * 64, CONTENT)
             assert centre.counters.total.up_bytes == len(CONTENT)
 
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("policy", "up_bytes", "words", "is_for_now"),
+    [
+        ("mib_per_day = 5", 3 * MIB, "6.0 MiB would have to travel, and limits.mib_per_day is 5", False),
+        ("mib_per_day = 7", 3 * MIB, "6.0 MiB would have to travel, and 5.0 are left of limits.mib_per_day", True),
+        ("upload_mbit_per_s = 100", 1 << 55, "of disk, and", False),
+    ],
+)
+def test_a_round_that_would_not_fit_is_refused_before_a_byte_of_it(tmp_path, policy, up_bytes, words, is_for_now):
+    async def scenario():
+        centre = FileCentre(tmp_path / "files")
+        async with world(tmp_path, centre=centre) as it:
+            it.home.policy.write_text(f"[limits]\n{policy}\n")
+            it.status.centre.limits.count(up=2 * MIB)
+            centre.post_model(CONTENT, up_bytes)
+            pulling = asyncio.create_task(SuperNode(it).pull())
+            await until(lambda: centre.replies)
+            (reply,) = centre.replies.values()
+            reason, until_s = messages.until(reply.error.reason)
+            assert words in reason
+            assert (until_s is not None) == is_for_now
+            assert centre.counters.total.down_bytes == 0
+            centre.post([b"small"])
+            await pulling
+
+    asyncio.run(scenario())
+
+
+def test_a_model_that_is_here_neither_travels_nor_counts_again(tmp_path):
+    async def scenario():
+        centre = FileCentre(tmp_path / "files")
+        async with world(tmp_path, centre=centre) as it:
+            it.home.policy.write_text("[limits]\nmib_per_day = 4\n")
+            for _ in range(2):
+                centre.post_model(CONTENT)
+                await SuperNode(it).pull()
+                await until((it.home.files / DIGEST).exists)
+            assert not centre.replies
+            assert centre.counters.total.down_bytes == len(CONTENT)
+
+    asyncio.run(scenario())
+
+
+def test_a_disk_that_fills_up_under_a_model_is_said_without_a_path(tmp_path, monkeypatch):
+    def full(descriptor, piece):
+        if len(piece) >= MIB:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return write(descriptor, piece)
+
+    async def scenario():
+        centre = FileCentre(tmp_path / "files")
+        async with world(tmp_path, centre=centre) as it:
+            runner, notes = Mailbox(it.home.runner_socket), []
+            centre.post_model(CONTENT)
+            await SuperNode(it).pull()
+            await until(lambda: notes.extend(runner.receive()) or any("missing" in note for note in notes))
+            assert {"missing": DIGEST, "reason": "the site's disk does not take it"} in notes
+            runner.close()
+
+    write = os.write
+    monkeypatch.setattr(os, "write", full)
     asyncio.run(scenario())

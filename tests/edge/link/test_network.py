@@ -15,7 +15,8 @@ import pytest
 
 from edge.link import outbox
 from fl import ports
-from tests.support.link.fleet_centre import FleetCentre
+from tests.support.link.file_centre import FileCentre
+from tests.support.link.fleet_centre import FleetCentre, reply_to
 from tests.support.link.netns import Wire, needs_namespaces
 from tests.support.link.world import World, make_home, read, serving, until
 
@@ -26,9 +27,9 @@ KIB, COUNT = 64, 16
 
 
 @contextlib.asynccontextmanager
-async def site_behind(wire, tmp_path):
+async def site_behind(wire, tmp_path, centre=None):
     """A centre here, and a link in the wire's namespace."""
-    centre = FleetCentre()
+    centre = centre or FleetCentre()
     home, authority, site = make_home(tmp_path / "site", [f"{wire.here}:1"], longest_backoff_s=2.0)
     async with serving(centre, authority, host=wire.here) as (server, port):
         text = home.site_file.read_text().replace(f"{wire.here}:1", f"{wire.here}:{port}")
@@ -57,6 +58,10 @@ async def link_of(it):
 async def work(it, kib=KIB, count=COUNT):
     """A SuperNode in the namespace takes a message and hands its reply over; the reply's id."""
     it.centre.post([os.urandom(kib * 1024)])
+    return await hand_over(it, kib, count)
+
+
+async def hand_over(it, kib, count):
     argv = [*it.line.prefix, sys.executable, "-m", "tests.support.link.handover"]
     process = await asyncio.create_subprocess_exec(
         *argv, str(it.home.path), str(it.port), str(kib), str(count), stdout=asyncio.subprocess.PIPE
@@ -163,5 +168,30 @@ def test_a_dead_line_is_noticed_and_a_new_one_used_at_once(tmp_path):
                 began, before = time.monotonic(), len(it.centre.hellos)
                 await until(lambda: len(it.centre.hellos) > before, 60)
                 told("found again", began, it)
+
+    asyncio.run(scenario())
+
+
+def test_files_cross_a_bad_line_and_go_on_at_the_byte_after_a_long_partition(tmp_path):
+    async def scenario():
+        centre, content = FileCentre(tmp_path / "files"), os.urandom(600 * 1024)
+        with Wire(loss=0.05, delay_s=0.04, bits_per_s=1_000_000) as wire:
+            async with site_behind(wire, tmp_path, centre) as it:
+                it.home.policy.write_text("[limits]\nupload_mbit_per_s = 1\n")
+                message_id, digest = centre.post_model(content)
+                reply = reply_to(message_id, [])[0].messages_list[0].metadata.message_id
+                (it.home.files / "up" / f"{reply}.{digest}").write_bytes(content)
+                working = asyncio.create_task(hand_over(it, 0, 0))
+                await until(lambda: centre.counters.total.up_bytes > 100_000, 120)
+                wire.cut()
+                cut_at = time.monotonic()
+                await until(lambda: "no answer in time" in read(it.home.status)["waits_for"], 90)
+                await asyncio.sleep(max(0.0, cut_at + PARTITION_S - time.monotonic()))
+                assert not centre.came(message_id, content)
+                wire.mend()
+                await until(lambda: centre.is_whole(reply) and (it.home.files / digest).exists(), 180)
+                assert await working == reply
+                assert centre.came(message_id, content)
+                assert centre.counters.total.up_bytes == len(content), "a byte was taken twice"
 
     asyncio.run(scenario())

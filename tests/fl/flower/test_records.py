@@ -181,3 +181,15 @@ def test_each_error_code_of_flower_has_its_word() -> None:
 )
 def test_a_site_is_known_by_its_name_if_that_can_name_a_file(name: str, expected: str) -> None:
     assert site_id(name, 12) == expected
+
+
+def test_a_brief_reply_is_one_record_and_says_the_same() -> None:
+    request = Request(phase="evaluate", round=1, attempt=1, seed=1)
+    numbers = {"metrics": {"loss": float("inf"), "third": 1 / 3}, "sums": {"a/b": 2.0}}
+    reply = Reply(site="a", request=request, num_examples=7, payload=b"\0\xff", **numbers)
+    content = records.encode_reply(reply, brief=True)
+    assert list(content) == ["reply"]
+    assert records.decode_reply("a", request, content) == reply
+    for wrong in ("", "3", "[{}, {}]", '[{"num-examples": Infinity}, {}]', '[{"num-examples": 1}, [2]]'):
+        content["reply"][records.BRIEF] = wrong
+        assert records.decode_reply("a", request, content).failure.code == "malformed"

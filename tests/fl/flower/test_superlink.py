@@ -47,3 +47,13 @@ def test_every_request_is_answered_as_by_flowers_own(module):
 def test_the_layers_that_are_spared_are_there(module):
     names = {layer.cls.__name__ for layer in module._get_middleware()}
     assert superlink.NEEDS.keys() - names <= {"RuntimeTracingMiddleware"}  # which flwr 1.42 has no more
+
+
+def test_overdue_tasks_are_looked_for_again_after_a_while(monkeypatch):
+    state, looks = importlib.import_module("flwr.supercore.corestate.sql_corestate").SqlCoreState, []
+    monkeypatch.setattr(state, "_cleanup_expired_task_tokens", looks.append)
+    superlink.spare_sweeps()
+    for number, every_s in enumerate((3600, 3600, 0)):
+        monkeypatch.setattr(superlink, "SWEEP_EVERY_S", every_s)
+        state._cleanup_expired_task_tokens(number)
+    assert looks == [0, 2]

@@ -137,3 +137,13 @@ def test_the_files_of_a_run_go_an_hour_after_its_serverapp(files):
         os.utime(files.directory / run, (before, before))
     files.sweep(lambda run: run == 7)
     assert [path.parent.name for path in left(files)] == ["7"]
+
+
+def test_a_site_has_one_file_for_a_message_and_none_for_that_of_another_site(files):
+    for other in (b"a", b"b"):
+        bring(files, node(), ask(digest=hashlib.sha256(other).hexdigest(), size_bytes=1), other)
+    bring(files, node(), ask(digest="0" * 64), CONTENT[:100])
+    bring(files, node(), ask())
+    with pytest.raises(RefusedError, match="not delivered to site paris"):
+        bring(files, Node("paris", 5, b""), ask(digest="1" * 64))
+    assert [path.name for path in left(files)] == [f"{MESSAGE}.{DIGEST}"]

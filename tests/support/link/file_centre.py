@@ -5,7 +5,7 @@ import hashlib
 from flwr.proto import message_pb2
 
 from fl.errors import RefusedError
-from fl.flower.wire.messages import with_file
+from fl.flower.wire.messages import with_file, with_sizes
 from fl.link import link_pb2 as link
 from server.gateway import files
 from server.gateway.counters import Counters
@@ -32,12 +32,12 @@ class FileCentre(FleetCentre):
         self.order = []
         """What came: ``file`` and the names of calls."""
 
-    def post_model(self, content):
+    def post_model(self, content, up_bytes=0):
         """Put a message into the node's mail that names a model; returns its id and the model's digest."""
         digest = hashlib.sha256(content).hexdigest()
         message_id = self.post([b"small", digest.encode()])
         message, _ = self.mail[-1]
-        message.metadata.group_id = with_file("1", digest)
+        message.metadata.group_id = with_file(with_sizes("1", len(content), up_bytes), digest)
         (self.files.directory / str(RUN)).mkdir(exist_ok=True)
         (self.files.directory / str(RUN) / digest).write_bytes(content)
         self.expect(message_id, message)

@@ -1,0 +1,45 @@
+"""A program that is forked behaves as one that was started."""
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+
+import pytest
+
+from fl import forks
+from tests.support.waiting import wait_until
+
+PROGRAM = """
+import os, signal, sys
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+print("wave" in sys.modules, sys.argv[1], os.environ["WORD"], os.getcwd(), os.getpgrp(), flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize(
+    ("is_served", "how", "status"), [(True, signal.SIGTERM, 7), (True, signal.SIGKILL, -9), (False, signal.SIGTERM, 7)]
+)
+def test_it_has_its_own_surroundings_and_ends_with_its_stand_in(tmp_path, monkeypatch, is_served, how, status):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    with tempfile.TemporaryDirectory() as directory:
+        monkeypatch.setenv(forks.VARIABLE, f"{directory}/socket")
+        server = subprocess.Popen(forks.server(["wave", "no_such_module"]))
+        try:
+            wait_until(lambda: os.listdir(directory), 30)
+            if not is_served:
+                server.kill()
+                server.wait()
+            monkeypatch.setenv("WORD", "later")
+            argv = forks.shared([sys.executable, "-P", "program.py", "one"])
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            with subprocess.Popen(argv, cwd=tmp_path, process_group=0, **pipes) as program:
+                assert program.stdout.readline() == f"{is_served} one later {tmp_path} {program.pid}\n"
+                program.send_signal(how)
+                assert program.stdout.read() == ""  # nobody is left who could write
+            assert program.returncode == status
+        finally:
+            server.kill()
+            server.wait()
