@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -222,13 +223,14 @@ class Text(Task):
 
 
 def _texts(table: tables.Table, column: str, rows: I64) -> list[str]:
-    """As they are written, with the same line ends whatever saved the file."""
+    """As they are written, with the same line ends and accents whatever saved the file."""
     values = table.texts(column).take(rows).to_pylist()
     for row, value in zip(rows, values, strict=True):
         if isinstance(value, list | dict | bytes):
             what = f"holds a {type(value).__name__}"
             raise table.refused(column, int(row), what, "which is no text", "holds no text")
-    return [it.replace("\r\n", "\n") if isinstance(it, str) else tables.as_text(it) or "" for it in values]
+    texts = (value if isinstance(value, str) else tables.as_text(value) or "" for value in values)
+    return [unicodedata.normalize("NFC", text).replace("\r\n", "\n") for text in texts]
 
 
 def _require() -> None:

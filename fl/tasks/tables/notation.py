@@ -1,6 +1,6 @@
 """Numbers as people write them: 81.5, 81,5, 1.234,5, 1'234.50, 11 250.
 
-One file has one notation. Most numbers show which: 81,5 has a decimal comma, 1.234,5 too. What 11.250 is nobody can
+A column has one notation. Most numbers show which: 81,5 has a decimal comma, 1.234,5 too. What 11.250 is nobody can
 tell unless another number of the file does.
 """
 

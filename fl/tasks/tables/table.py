@@ -63,7 +63,7 @@ class Table:
         """How the file was read and what was left out: ``semicolon, decimal comma, cp1252; 2 title rows left out``."""
         form = list(self._form)
         if any(notation.has_marks(texts) for texts in self._texts.values()):
-            form.insert(1, MARKS[self._decimal])
+            form.insert(1, "decimal point or comma by column" if self._is_mixed else MARKS[self._decimal])
         return "; ".join([", ".join(form), *(f"{what} left out" for what in self._left_out)])
 
     def row(self, place: int) -> int:
@@ -81,7 +81,7 @@ class Table:
         values = self._columns[column]
         if column in self._texts or pa.types.is_string(values.type):
             texts = self._texts.get(column, values)
-            array, wrong = notation.parse(texts, self._decimal)
+            array, wrong = notation.parse(texts, self._mark_of(column, texts))
             if wrong is not None:
                 raise self._no_number(column, wrong, texts[wrong].as_py())
         else:
@@ -229,23 +229,43 @@ class Table:
         return {name: notation.trimmed(self._columns[name]) for name in are_texts}
 
     @functools.cached_property
+    def _marks(self) -> set[notation.Mark]:
+        """The decimal marks of the columns whose numbers tell theirs."""
+        return {mark for texts in self._texts.values() if (mark := notation.decimal_mark([texts]))}
+
+    @property
+    def _is_mixed(self) -> bool:
+        """Whether columns differ, as when they were pasted from two programs."""
+        return len(self._marks) > 1
+
+    @functools.cached_property
     def _decimal(self) -> notation.Mark:
-        if mark := notation.decimal_mark(self._texts.values()) or self._given:
+        if mark := next(iter(self._marks), self._given):
             return mark
         for column, texts in self._texts.items():
-            place = notation.doubtful(texts, besides=self._usual)
-            if place is not None:
-                text = texts[place].as_py()
-                whole, split = text.replace(".", "").replace(",", ""), text.replace(",", ".").rstrip("0")
-                raise self.refused(
-                    column,
-                    place,
-                    f"holds {text!r}",
-                    f"which is {whole} or {split}",
-                    "holds a number that can be read with thousands or with decimals",
-                    hint="save it without separators of thousands, or set task.decimal to what separates decimals",
-                )
+            self._refuse_doubtful(column, texts, besides=self._usual)
         return self._usual or "."
+
+    def _mark_of(self, column: str, texts: Any) -> notation.Mark:
+        if not self._is_mixed:
+            return self._decimal
+        if self._given and notation.doubtful(texts, besides=None) is not None:
+            return self._given
+        self._refuse_doubtful(column, texts, besides=None)  # one slip of the hand must not decide what 11.250 is
+        return notation.decimal_mark([texts]) or "."
+
+    def _refuse_doubtful(self, column: str, texts: Any, *, besides: notation.Mark | None) -> None:
+        if (place := notation.doubtful(texts, besides=besides)) is not None:
+            text = texts[place].as_py()
+            whole, split = text.replace(".", "").replace(",", ""), text.replace(",", ".").rstrip("0")
+            raise self.refused(
+                column,
+                place,
+                f"holds {text!r}",
+                f"which is {whole} or {split}",
+                "holds a number that can be read with thousands or with decimals",
+                hint="save it without separators of thousands, or set task.decimal to what separates decimals",
+            )
 
     def _cast(self, column: str, values: Any) -> F64:
         import pyarrow as pa

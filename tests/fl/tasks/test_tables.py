@@ -319,3 +319,13 @@ def test_a_file_that_is_parsed_in_pieces_loses_no_row(tmp_path, monkeypatch, enc
     np.testing.assert_equal(table.numbers("weight"), np.insert(np.arange(400) + 0.5, 200, np.nan))
     assert table.texts("note").to_pylist()[3:] == ["ä"] * 398
     assert table.read_as.endswith("1 title row left out; 1 comment line left out; 1 empty row left out")
+
+
+def test_columns_may_differ_in_their_decimal_mark_where_no_number_is_in_doubt(tmp_path):
+    (tmp_path / "t.csv").write_text("age;crp;cells\n53.0;85,2;11.250\n6.1e1;7;9.5\n")
+    names = ["age", "crp", "cells"]
+    table = tables.open_table(tmp_path / "t.csv", names, numbers=names)
+    assert [table.numbers(name).tolist() for name in names[:2]] == [[53, 61], [85.2, 7]]
+    assert table.read_as == "semicolon, decimal point or comma by column, utf-8"
+    with pytest.raises(TaskError, match=r"which is 11250 or 11\.25"):
+        table.numbers("cells")
