@@ -72,21 +72,29 @@ def run(
         bool, typer.Option("--resume/--fresh", help="Go on with an unfinished run, or begin anew.")
     ] = True,
     as_json: AsJson = False,
+    run_config: Annotated[
+        list[str] | None,
+        typer.Option(
+            "-c", "--run-config", metavar="KEY=VALUE", help="As with flwr run: values, or a TOML file of them."
+        ),
+    ] = None,
+    stream: Annotated[bool, typer.Option("--stream", hidden=True, help="As with flwr run; always so.")] = False,
 ) -> None:
     """Run a scenario or any Flower app on simulated sites; or run a journal's configuration again.
 
     What was interrupted goes on where it stood. A complete run is run again, in a new directory, and compared with the
     first to the bit. A Flower app has rounds of its own, so there is no journal: it prints and saves what it does.
     """
+    from fl.overrides import parse_overrides
     from simulations.commands import sources
 
+    changes = {**parse_overrides(run_config or []), **sources.settings(options or [])}
     if sources.is_app(what):
         from simulations.commands.flower_app import run_app
 
         others = {"--out": out, "--mode": mode, "--exact": exact or None, "--fresh": None if resume else True}
         if wrong := [name for name, value in others.items() if value is not None]:
             raise ConfigError(f"{wrong[0]} is for scenarios, and {what} is a Flower app", hint=f"leave out {wrong[0]}")
-        changes = sources.settings(options or [])
         run_app(
             Path(what),
             changes,
@@ -101,7 +109,6 @@ def run(
         raise ConfigError("--backend is for Flower apps", hint="--mode chooses how the sites of a scenario are trained")
     source = sources.find(what)
     source = dataclasses.replace(source, scenario=source.scenario.unswept())
-    changes = sources.settings(options or [])
     engine = {"engine.mode": mode.value if mode else None, "engine.workers": workers}
     given = {"run.seed": seed, "population.sites": sites, **engine}
     changes |= {key: value for key, value in given.items() if value is not None}

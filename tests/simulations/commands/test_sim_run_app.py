@@ -21,6 +21,13 @@ def test_an_app_is_run_as_it_is(capsys):
     assert "40 answered, 0 of them with an error" in out
 
 
+def test_the_run_config_is_changed_in_the_words_of_flwr_run(tmp_path, capsys):
+    (tmp_path / "more.toml").write_text("rounds = 3\n")
+    for words in (["-c", "rounds=3 pause-s=0", "--stream"], ["--run-config", str(tmp_path / "more.toml")]):
+        assert cli.run(["sim", "run", MEAN, "--sites", "2", "--workers", "1", *words]) == 0
+        assert "6 answered" in capsys.readouterr().out
+
+
 def test_a_program_gets_json_and_nothing_of_what_the_app_prints(capsys):
     assert cli.run(["sim", "run", MEAN, "--sites", "4", "--json"]) == 0
     told = capsys.readouterr()
