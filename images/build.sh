@@ -6,7 +6,7 @@
 # BASE                   base image; `own` makes one from Debian's mirror, where no container registry can be reached
 # PYTHON                 makes the wheels; its version is the base's (default .venv/bin/python)
 # ARCH                   amd64 or arm64 (default: this machine's); another is built by its own programs, which qemu runs
-# SOURCE_DATE_EPOCH      the time that is written into the image; the last commit's if not given
+# SOURCE_DATE_EPOCH      the time that is written into the image; 1 January 2026 if not given
 # UNPACKED=1             don't compress layers: larger, and faster where it is only carried to this machine's cluster
 # FEDFLEET_CACHE         where results go: images/NAME.tar, NAME.digest, NAME.sbom.json (default ~/.cache/fedfleet); with
 #                        -ARCH behind NAME, where that is not this machine's
@@ -21,7 +21,7 @@ case $name in
 server) file=server extras=postgres ;;
 site) file=site extras=k8s ;;
 site-torch) file=site extras=k8s,torch ;;
-site-cuda) file=site-cuda extras=k8s,torch ;;
+site-cuda) file=site-cuda extras=k8s,torch,text ;;
 site-jetson) file=site-jetson extras=k8s ;;
 *) say "server, site, site-torch, site-cuda or site-jetson, not '$name'"; exit 2 ;;
 esac

@@ -8,8 +8,8 @@ SUFFIX=
 OWN_BASE=localhost/debian:bookworm-python$SUFFIX
 PYTHON=${PYTHON:-$root/.venv/bin/python}
 LAYERS_MB=${LAYERS_MB:-30000}
-# The time of the last commit stands for the time of the build, so that equal sources make equal images.
-EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct 2>/dev/null || echo 1767225600)}
+# One time for all builds: equal sources make equal images, and two releases share the layer of their dependencies.
+EPOCH=${SOURCE_DATE_EPOCH:-1767225600}
 # Without a daemon, without privileges that a container would need, with a store of our own.
 BUILDAH=(buildah --root "$CACHE/buildah/root" --runroot "$CACHE/buildah/run" --storage-driver overlay)
 export BUILDAH_ISOLATION=chroot
