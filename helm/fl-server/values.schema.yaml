@@ -72,6 +72,7 @@ properties:
         properties:
           existingSecret: {type: string, default: "", description: "Its name; empty: none."}
           key: {type: string, default: client-secret, description: "Its key."}
+          caKey: {type: string, default: "", description: "Its key with the authorities (PEM) that vouch for the provider's certificate; empty: the public ones."}
           cidrs: {type: array, items: {type: string}, default: ["0.0.0.0/0", "::/0"], description: "Where the identity provider is, for the NetworkPolicy; its port comes from `settings.oidc.issuer`."}
       ingress:
         type: object

@@ -111,6 +111,8 @@ control:
     existingSecret: ""
     # Its key.
     key: "client-secret"
+    # Its key with the authorities (PEM) that vouch for the provider's certificate; empty: the public ones.
+    caKey: ""
     # Where the identity provider is, for the NetworkPolicy; its port comes from `settings.oidc.issuer`.
     cidrs: ["0.0.0.0/0", "::/0"]
   # The dashboard through an Ingress controller, which ends HTTPS and speaks HTTPS to the control room.

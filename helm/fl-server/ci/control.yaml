@@ -4,10 +4,11 @@ rosterAuthority: {keyHere: true}
 control:
   enabled: true
   port: 443
-  oidc: {existingSecret: oidc, key: secret, cidrs: [198.51.100.7/32]}
+  oidc: {existingSecret: oidc, key: secret, caKey: ca.crt, cidrs: [198.51.100.7/32]}
   ingress: {enabled: true, className: nginx, host: control.example.org, tlsSecret: control, annotations: {example.org/note: control}}
   gatewayApi: {enabled: true, parentRefs: [{name: edge, namespace: infra, sectionName: https}], host: control.example.org, caConfigMap: fl-authority}
 settings:
+  oidc: {issuer: "https://idp.example.org:8443", client_id: fedfleet}
   notify:
     - email: {to: [night@example.org], sender: fl@example.org, server: "smtp.example.org:587", user: fl, password_file: /run/fedfleet/notify-smtp}
     - webhook: {url: "https://alerts.example.org/fl", secret_file: /run/fedfleet/notify-webhook}

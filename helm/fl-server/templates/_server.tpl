@@ -20,6 +20,9 @@
 {{- if $v.monitoring.tokenSecret.existingSecret -}}
 {{- $_ := set $toml "access" (dict "metrics_token_file" "/run/fedfleet/metrics.token") -}}
 {{- end -}}
+{{- if $v.control.oidc.caKey -}}
+{{- $_ := set $toml "oidc" (dict "ca_file" "/run/fedfleet/oidc-ca.pem") -}}
+{{- end -}}
 {{- $toml = mergeOverwrite $toml (deepCopy $v.settings) -}}
 {{- regexReplaceAll "(?m) = (-?[0-9]+)[.]0$" (toToml $toml) " = ${1}" | trim -}}
 {{- end }}
@@ -102,6 +105,9 @@ longer serves v1alpha2; BackendTLSPolicy is v1 since 1.4. Rendered without a clu
 {{- end -}}
 {{- if and .Values.ingress.enabled (not .Values.ingress.host) }}{{ fail "ingress.host is empty: the name under which sites reach the gateway" }}{{ end -}}
 {{- $control := .Values.control -}}
+{{- if and $control.oidc.caKey (not (and $control.oidc.existingSecret .Values.settings.oidc)) -}}
+{{- fail "control.oidc.caKey needs control.oidc.existingSecret, whose key it is, and settings.oidc" -}}
+{{- end -}}
 {{- $monitoring := .Values.monitoring -}}
 {{- if not $control.enabled -}}
 {{- if or $control.ingress.enabled $control.gatewayApi.enabled $monitoring.serviceMonitor.enabled -}}
@@ -133,6 +139,7 @@ longer serves v1alpha2; BackendTLSPolicy is v1 since 1.4. Rendered without a clu
 {{- $found := list -}}
 {{- with .Values.store }}{{ if .existingSecret }}{{ $found = append $found (dict "secret" .existingSecret "key" .key "file" "store.url") }}{{ end }}{{ end -}}
 {{- with .Values.monitoring.tokenSecret }}{{ if .existingSecret }}{{ $found = append $found (dict "secret" .existingSecret "key" .key "file" "metrics.token") }}{{ end }}{{ end -}}
+{{- with .Values.control.oidc }}{{ if .caKey }}{{ $found = append $found (dict "secret" .existingSecret "key" .caKey "file" "oidc-ca.pem") }}{{ end }}{{ end -}}
 {{- $notify := .Values.notify -}}
 {{- range $key := $notify.keys }}{{ $found = append $found (dict "secret" $notify.existingSecret "key" $key "file" (printf "notify-%s" $key)) }}{{ end -}}
 {{- toJson $found -}}
