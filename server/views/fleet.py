@@ -213,6 +213,14 @@ def counts(session: Session, now_s: float) -> tuple[dict[str, int], dict[str, in
     return _counted(tallies, unsettled, 1), _counted(tallies, unsettled, 2)
 
 
+def needy(session: Session, now_s: float) -> tuple[Count[str], dict[str, int]]:
+    """How many red or yellow sites there are by condition, and how many sites by level."""
+    tallies, unsettled = look(session, now_s)
+    tallies.update(map(standing_of, unsettled))
+    unwell = {standing: sites for standing, sites in tallies.items() if standing.endswith(("bad", "warn"))}
+    return Count(_counted(unwell, (), 1)), _counted(tallies, (), 2)
+
+
 def worst(session: Session, now_s: float, *, most: int, visible: Visible = None) -> list[SiteRow]:
     """The sites that need somebody, red ones first, as many as are wanted."""
     tallies, rows = look(session, now_s, visible=visible)

@@ -284,13 +284,13 @@ def _words(run: Run, now_s: float) -> tuple[str, str]:
         case "queued" if run.start_s > now_s:
             return f"starts in {span(run.start_s - now_s)}", ""
         case "queued":
-            return f"waits for a place since {since}{why}", ""
+            return f"waits for a place, {since} so far{why}", ""
         case "starting":
-            return f"starting since {since}{why}", ""
+            return f"starting for {since}{why}", ""
         case "running" if run.rounds_wanted:
             return f"round {min(run.rounds_done + 1, run.rounds_wanted)} of {run.rounds_wanted}", ""
         case "running":
-            return f"running since {since}", ""
+            return f"running for {since}", ""
         case "interrupted":
             return f"interrupted {ago(now_s - run.changed_s)}, resumes by itself{why}", ""
         case "failed":
@@ -301,7 +301,7 @@ def _words(run: Run, now_s: float) -> tuple[str, str]:
             took = f" in {span(run.finished_s - run.submitted_s)}" if run.finished_s else ""
             return f"{rounds if run.rounds_wanted or run.kind == 'app' else 'sites have answered'}{took}", ""
         case _:
-            return f"{run.state} since {since}{why}", ""
+            return f"{run.state} for {since}{why}", ""
 
 
 def _newest(number: int) -> Any:

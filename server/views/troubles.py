@@ -97,7 +97,7 @@ def status(session: Session, now_s: float, *, visible: Visible = None, most: int
         visible: Projects whose runs may be seen.
         most: Sites, and runs, that are named.
     """
-    conditions, levels = fleet.counts(session, now_s)
+    conditions, levels = fleet.needy(session, now_s)
     rows = fleet.worst(session, now_s, most=most, visible=visible)
     active = restrict(select(Run).where(Run.state.in_(sorted(ACTIVE))), visible).order_by(Run.number.desc())
     running = session.scalars(active.limit(most)).all()
@@ -192,18 +192,18 @@ SAID = {
 """What is said of one site of a kind, and of several, worst first."""
 
 
-def _sentence(now_s: float, found: Sequence[Trouble], conditions: dict[str, int], sites: int, running: int) -> str:
+def _sentence(now_s: float, found: Sequence[Trouble], conditions: Mapping[str, int], sites: int, running: int) -> str:
     """All of it in one sentence: sites by what is wrong, then runs by name."""
     if not found:
         runs = f", {running} run{'s' if running != 1 else ''} under way" if running else ""
         return f"All is well: {sites} site{'s' if sites != 1 else ''}{runs}."
-    kinds = Count(one.kind for one in found)
+    kinds = Count[str]()  # of all sites, not only of those that are named
+    for condition, number in conditions.items():
+        kinds[condition if condition in SAID else "noted"] += number
     parts: list[str] = []
     for kind, (one, several) in SAID.items():
-        if not kinds[kind]:
+        if not (number := kinds[kind]):
             continue
-        # Those that are not named count, too, unless some of a kind are no trouble.
-        number = max(kinds[kind], conditions.get(kind, 0)) if kind not in ("invited", "noted") else kinds[kind]
         noun = "" if parts else " site" if number == 1 else " sites"
         starts = [trouble.since_s for trouble in found if trouble.kind == kind and trouble.since_s]
         since = f" since {clock(min(starts), now_s)}" if starts and kind in ("away", "failing") else ""

@@ -183,12 +183,12 @@ def _said(spans: Sequence[Span], now_s: float) -> str:
         why = f": {one.reason}" if one.reason else ""
         text = {
             "landed": f"answered after {took}",
-            "asked": f"no answer yet, since {took}",
+            "asked": f"no answer after {took}",
             "late": f"answered too late, after {took}",
             "missing": f"no answer within {took}",
             "waits": "left alone for now",
         }.get(outcome, f"failed after {took}")
-        said.append(f"{phase} {text}{why}")
+        said.append(f"{phase}: {text}{why}")
     return "; ".join(said)
 
 

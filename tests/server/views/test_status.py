@@ -153,3 +153,15 @@ def test_a_thousand_sites_away_are_one_sentence_and_a_hundred_rows(store):
     found = now(store)
     assert found.sentence.startswith("1000 sites are away since ")
     assert (len(found.troubles), found.more) == (100, 900)
+
+
+def test_the_sentence_counts_sites_for_which_the_list_has_no_room(store, journal):
+    with store.write() as session:
+        session.add_all([rooms.a_site(f"away-{number}", seen_s=1.0) for number in range(3)])
+        session.add(rooms.a_site("turin", report=SiteReport(given_up=("its file was damaged",)).to_json()))
+    play(store, journal, 1, 5, failing=["oslo"])
+    with store.read() as session:
+        found = status(session, time.time(), most=2)
+    assert {trouble.kind for trouble in found.troubles} == {"away"}
+    assert found.sentence.startswith("3 sites are away")
+    assert found.sentence.endswith(", 1 fails, 1 should be looked at.")
