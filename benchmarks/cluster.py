@@ -18,11 +18,12 @@ from typing import Any
 import tomli_w
 
 from benchmarks._table import Row, main
-from tests.support.cluster.built import load_images
+from tests.support.cluster.built import VERSION, load_images
 from tests.support.cluster.centre import Centre
 from tests.support.cluster.kube import CACHE, OUTER, Kube, script
 from tests.support.cluster.rights import RIGHTS, SYSTEM, TASKS
 from tests.support.cluster.sites import Fleet
+from tests.support.cluster.ssh_hosts import HostFleet
 from tests.support.runner import Site
 from tests.support.supernode import app_of
 
@@ -101,6 +102,30 @@ def site(quick: bool) -> list[Row]:
     ]
 
 
+def bare_host(quick: bool) -> list[Row]:
+    """All of ``fl fleet apply`` for a host that has SSH and a cluster with the images, and nothing of the fleet."""
+    kube, (server, _, task_image) = _cluster("server", "site", "site-torch")
+    with tempfile.TemporaryDirectory() as folder:
+        centre = Centre(kube, Path(folder), server)
+        fleet = HostFleet(kube, centre, Path(folder), VERSION, task_image, names=("oslo",))
+        try:
+            centre.start()
+            fleet.open()
+            fleet.write()
+            took_s = []
+            for _ in range(2):
+                began = time.monotonic()
+                status, said = fleet.fl("apply", "fleet.yaml")
+                took_s.append(time.monotonic() - began)
+                assert status == 0, said
+            assert centre.api("/api/v1/sites/oslo").json()["row"]["condition"] == "ready"
+        finally:
+            fleet.close()
+            centre.close()
+    again = f"{took_s[1]:.1f} s with nothing to do"
+    return [Row("bare_host_ready_s", took_s[0], "s", again, "3 s of it are soak", "≤ 60 s", took_s[0] <= 60)]
+
+
 def image_mb(quick: bool) -> list[Row]:
     """What a node fetches of an image (compressed), and what it takes on its disk."""
     rows = []
@@ -122,4 +147,4 @@ def _cluster(*names: str) -> tuple[Kube, list[str]]:
 
 
 if __name__ == "__main__":
-    main(str(__doc__), [task_start, site, image_mb])
+    main(str(__doc__), [task_start, site, bare_host, image_mb])

@@ -42,7 +42,7 @@ def server_image(kube):
 @pytest.fixture(scope="session")
 def centre(kube, server_image, tmp_path_factory):
     """The centre in the cluster."""
-    made = Centre(kube, tmp_path_factory.mktemp("centre"), server_image)
+    made = Centre(kube, tmp_path_factory.mktemp("centre"), server_image, approval="operator")
     try:
         made.start()
         yield made
@@ -58,6 +58,8 @@ def fleet(kube, centre, tmp_path_factory):
         for site in SITES:
             made.invite(site)
             made.install(site)
+        for site in SITES:
+            centre.approve(site)
         made.wait_ready(*SITES)
         yield made
     finally:

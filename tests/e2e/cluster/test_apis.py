@@ -59,9 +59,8 @@ stringData: {{url: "{postgres.database()}"}}
             "storage": {"accessMode": "ReadWriteMany"}, "store": {"existingSecret": "postgres"},
             "control": {"api": {"enabled": True, "autoscaling": {"minReplicas": pods}, "resources": SMALL}},
         }))  # fmt: skip
-        preset = ROOT / "helm/fl-server/presets/values-kubernetes-1.20.yaml"
         chart = ROOT / "helm/fl-server"
-        helm("upgrade", "--install", "fl-server", chart, "-n", NAMESPACE, "-f", preset, "-f", file)
+        helm("upgrade", "--install", "fl-server", chart, "-n", NAMESPACE, "-f", file)
 
     def ready(self):
         """Names of API pods that are ready."""

@@ -2,6 +2,8 @@
 
 import json
 import os
+import re
+import shlex
 import signal
 import subprocess
 
@@ -62,10 +64,25 @@ def finished(fleet, centre, run, rounds):
     assert f"run completed: {rounds} " in text, f"{text}\n{centre.tell()}\n{fleet.kube.describe(*fleet.namespaces)}"
 
 
-def test_a_fleet_file_becomes_a_federation(fleet, centre):
+def test_hosts_have_no_internet(fleet):
+    for host in fleet.hosts.values():
+        assert host.file("/etc/resolv.conf").read_text() == ""
+        assert "default" not in hosts.run("ip", "-n", host.netns, "route").stdout
+
+
+def test_a_fleet_file_becomes_a_federation_once_its_sites_are_let_in(fleet, centre):
     (fleet.folder / "smoke.toml").write_text(SMOKE)
     fleet.write(smoke="smoke.toml")
-    status, said = fleet.fl("apply", "fleet.yaml")
+    rollout, log = fleet.start("apply", "fleet.yaml"), fleet.folder / "fleet.log"
+    for name in NAMES:
+        asks = re.compile(rf"{name} waits for approval: keys \S+, as the site says itself: (.*)\n")
+        found = fleet.kube.wait(
+            lambda asks=asks: asks.search(log.read_text()) or rollout.poll() is not None, f"{name} asks", 400
+        )
+        assert found is not True, log.read_text() + fleet.worker_log() + fleet.kube.describe(*fleet.namespaces)
+        assert [status for status, _ in history(name)] == ["deployed"]  # Helm waits for nothing, and undoes nothing
+        hosts.run(*shlex.split(found[1]), input="")
+    status, said = rollout.wait(300), log.read_text()
     assert status == 0, said + fleet.kube.describe(*fleet.namespaces)
     for name in NAMES:
         assert [status for status, _ in history(name)] == ["deployed"]
@@ -77,7 +94,7 @@ def test_a_fleet_file_becomes_a_federation(fleet, centre):
 
 
 def test_an_image_that_cannot_be_had_stops_at_the_canary_and_goes_back(fleet):
-    fleet.write(release_s=40, image={"digest": f"sha256:{0:064}", "pullPolicy": "Never"})
+    fleet.write(release_s=20, image={"digest": f"sha256:{0:064}", "pullPolicy": "Never"})
     status, said = fleet.fl("apply", "fleet.yaml")
     assert status == 1, said
     assert [status for status, _ in history("oslo")][-1] == "deployed", history("oslo")

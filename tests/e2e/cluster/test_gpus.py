@@ -14,7 +14,7 @@ from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
 from edge.runner.pods.spec import Owner, Wanted
 from fl.config import load
-from tests.support.charts import manifests, of_kind, tools
+from tests.support.charts import NEWEST, manifests, of_kind, tools
 from tests.support.cluster.kube import KUBECONFIG
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -85,7 +85,7 @@ def test_the_runner_sees_gpus_with_the_right_that_its_chart_gives(cluster, tmp_p
         return watch.found().offered
 
     assert found() is None
-    (role,) = of_kind(manifests("fl-site", "minimal", "1.20.2", "--set", "gpu.count=1"), "ClusterRole")
+    (role,) = of_kind(manifests("fl-site", "minimal", NEWEST, "--set", "gpu.count=1"), "ClusterRole")
     name = role["metadata"]["name"] = f"{NAMESPACE}-nodes"
     binding = {"apiVersion": role["apiVersion"], "kind": "ClusterRoleBinding", "metadata": role["metadata"],
                "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": name},

@@ -49,6 +49,14 @@ def train(message, context):
     hoard = [b"x" * 2**20 for _ in range(4000)]
     return reply(message, n=len(hoard))
 """
+WRITER = """
+import pathlib, tempfile, time
+@app.train()
+def train(message, context):
+    print("begun", flush=True)
+    pathlib.Path(tempfile.gettempdir(), "large").write_bytes(b"x" * 100 * 2**20)
+    time.sleep(600)
+"""
 SECAGG = """
 import pathlib
 @app.train()
@@ -223,6 +231,14 @@ def test_a_task_that_needs_more_memory_than_its_pod_has_is_answered_in_words(mak
     site.deliver(app_of(GREEDY))
     reason = reason_of(site.node.take(180))
     assert "memory ran out" in reason
+
+
+@pytest.mark.variant
+def test_a_task_that_overfills_its_volume_fails_once_with_those_words(make_site):
+    site = make_site(scratch_mib=64)
+    site.deliver(app_of(WRITER))
+    assert "wrote more than the site allows (scratch_mib)" in reason_of(site.node.take(180))
+    assert site.log.read_text().count("the task started in the new pod") == 1
 
 
 @pytest.mark.variant

@@ -65,7 +65,7 @@ def test_a_drained_node_gets_its_sites_back(fleet):
     fleet.kube.patch("Node", "n1", {"spec": {"unschedulable": True}})
     try:
         for site in SITES:
-            evict = {"apiVersion": "policy/v1beta1", "kind": "Eviction"}
+            evict = {"apiVersion": "policy/v1", "kind": "Eviction"}
             name, namespace = fleet.pod(site)["metadata"]["name"], f"fl-system-{site}"
             body = evict | {"metadata": {"name": name, "namespace": namespace}}
             fleet.kube.core.create_namespaced_pod_eviction(name, namespace, body)

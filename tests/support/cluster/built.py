@@ -1,22 +1,106 @@
-"""Images of this source, in the cluster."""
+"""Images of this source, in the cluster: ``python -m tests.support.cluster.built NAME…`` makes them.
 
+``images/build.sh`` takes minutes, so it runs only when recipe or dependencies have changed. The sources as they are now
+go over its image as one more layer, which takes seconds.
+"""
+
+import compileall
+import functools
+import hashlib
+import io
+import json
 import os
+import py_compile
+import shutil
+import sys
+import tarfile
+import tempfile
 import tomllib
+from pathlib import Path
 
 from tests.support.cluster.kube import CACHE, ROOT, script
 
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+BUILT, TESTED = CACHE / "images", CACHE / "images/tested"
+PACKAGES = ("fl", "server", "edge", "simulations")
+INSTALLED = f"opt/fedfleet/lib/python3.{sys.version_info.minor}/site-packages"
 
 
 def image(name):
     """An image of the cluster by its digest, as a chart names it."""
-    digest = (CACHE / "images" / f"{name}.digest").read_text().strip()
-    return f"localhost/fl-{name}@{digest}"
+    return f"localhost/fl-{name}@{(TESTED / f'{name}.digest').read_text()}"
 
 
 def load_images(*names):
-    """Build images, unless their sources have not changed, and put them into the cluster."""
+    """Make images, and put them into the cluster."""
     for name in names if not os.environ.get("FEDFLEET_KEEP_IMAGES") else ():
-        script("images/build.sh", name, BASE="own", UNPACKED="1")
-    script("images.sh", *(str(CACHE / "images" / f"{name}.tar") for name in names))
+        make(name)
+    script("images.sh", *(str(TESTED / f"{name}.tar") for name in names))
     return [image(name) for name in names]
+
+
+def make(name):
+    """An image's archive and digest, in ``TESTED``."""
+    TESTED.mkdir(parents=True, exist_ok=True)
+    noted = TESTED / f"{name}.recipe"
+    if not noted.exists() or noted.read_text() != recipe():
+        script("images/build.sh", name, BASE="own", UNPACKED="1")
+        noted.write_text(recipe())
+    (TESTED / f"{name}.digest").write_text(_add_layer(BUILT / f"{name}.tar", _sources(), TESTED / f"{name}.tar"))
+
+
+def recipe():
+    """A digest of what images are made of, our sources apart."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    files = [ROOT / "constraints.txt", *sorted(path for path in (ROOT / "images").iterdir() if path.is_file())]
+    return hashlib.sha256(json.dumps([project, *(file.read_text() for file in files)]).encode()).hexdigest()
+
+
+@functools.cache
+def _sources():
+    """A layer that replaces our packages."""
+    layer = io.BytesIO()
+    with tempfile.TemporaryDirectory() as folder, tarfile.open(fileobj=layer, mode="w") as tar:
+        for package in PACKAGES:
+            copy, there = Path(folder, package), f"{INSTALLED}/{package}"
+            shutil.copytree(ROOT / package, copy, ignore=shutil.ignore_patterns("__pycache__"))
+            unchecked = py_compile.PycInvalidationMode.UNCHECKED_HASH
+            assert compileall.compile_dir(copy, ddir=f"/{there}", quiet=1, invalidation_mode=unchecked)
+            (copy / ".wh..wh..opq").touch()  # hides what lower layers have in this folder
+            tar.add(copy, there, filter=lambda member: member.replace(mtime=0, mode=0o755))
+    return layer.getvalue()
+
+
+def _add_layer(source, layer, target):
+    """Write an OCI archive with one more layer. Returns its digest."""
+    with tarfile.open(source) as old, tarfile.open(target, "w") as new:
+
+        def path(described):
+            return f"blobs/{described['digest'].replace(':', '/')}"
+
+        def add(data, name=""):
+            described = {"digest": f"sha256:{hashlib.sha256(data).hexdigest()}", "size": len(data)}
+            member = tarfile.TarInfo(name or path(described))
+            member.size = len(data)
+            new.addfile(member, io.BytesIO(data))
+            return described
+
+        index = json.load(old.extractfile("index.json"))
+        (entry,) = index["manifests"]
+        manifest = json.load(old.extractfile(path(entry)))
+        config = json.load(old.extractfile(path(manifest["config"])))
+        for name in ("oci-layout", *map(path, manifest["layers"])):
+            new.addfile(old.getmember(name), old.extractfile(name))
+        added = add(layer)
+        config["rootfs"]["diff_ids"].append(added["digest"])
+        config["history"].append({"created_by": "the sources under test"})
+        manifest["layers"].append({"mediaType": "application/vnd.oci.image.layer.v1.tar", **added})
+        manifest["config"] |= add(json.dumps(config).encode())
+        entry |= add(json.dumps(manifest).encode())
+        add(json.dumps(index).encode(), "index.json")
+    return entry["digest"]
+
+
+if __name__ == "__main__":
+    for wanted in sys.argv[1:]:
+        make(wanted)

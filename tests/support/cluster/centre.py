@@ -8,9 +8,11 @@ import subprocess
 import httpx
 import yaml
 
-from fl import processes
-from tests.support.cluster.kube import INNER, ROOT, STATE
+from fl import ports, processes
+from tests.support import identity_provider as idp
+from tests.support.cluster.kube import INNER, OUTER, ROOT, STATE
 from tests.support.cluster.sites import by_digest, helm
+from tests.support.post import Certificate
 
 NAMESPACE = "fl-centre"
 NODE_PORT = 30443
@@ -26,26 +28,33 @@ class Centre:
         kube: The cluster.
         directory: For files.
         image: The centre's image, by digest.
+        approval: Who lets new sites in.
     """
 
     gateway = f"{INNER}:{NODE_PORT}"
 
-    def __init__(self, kube, directory, image):
+    def __init__(self, kube, directory, image, approval="automatic"):
         self.kube, self.directory, self.image = kube, directory, image
         self.ca, self.token = directory / "centre.ca", directory / "centre.token"
-        self.url = ""
+        self.url, self.approval = "", approval
+        self.provider_port = ports.free_port()
         self._volume = STATE / "volumes/centre"
 
     def values(self, **more):
+        oidc = {"issuer": f"https://{OUTER}:{self.provider_port}", "client_id": idp.CLIENT}
         return {
             "addresses": [self.gateway],
             "image": by_digest(self.image),
             "service": {"type": "NodePort", "nodePort": NODE_PORT},
-            "enrolment": {"approval": "automatic"},
+            "enrolment": {"approval": self.approval},
             "rosterAuthority": {"keyHere": True},
             "resources": {"requests": {"cpu": "200m", "memory": "512Mi"}, "limits": {"memory": "2Gi"}},
             # People reach the control room through its Service: its certificate is made for that address.
-            "settings": {"control": {"public_url": self.url}} if self.url else {},
+            "settings": {
+                "control": {"public_url": self.url or "https://localhost"},
+                "oidc": {**oidc, "roles": {"fl-admins": "admin"}},
+            },
+            "control": {"oidc": {"existingSecret": "oidc", "caKey": "ca.crt", "cidrs": [f"{OUTER}/32"]}},
             **more,
         }
 
@@ -53,9 +62,8 @@ class Centre:
         """Install or upgrade the chart."""
         file = self.directory / "centre.yaml"
         file.write_text(yaml.safe_dump(self.values(**more)))
-        preset = ROOT / "helm/fl-server/presets/values-kubernetes-1.20.yaml"
         chart = ROOT / "helm/fl-server"
-        return helm("upgrade", "--install", "fl-server", chart, "-n", NAMESPACE, "-f", preset, "-f", file, *options)
+        return helm("upgrade", "--install", "fl-server", chart, "-n", NAMESPACE, "-f", file, *options)
 
     def start(self):
         """Install it, wait until it is ready, and make an operator."""
@@ -76,12 +84,14 @@ spec:
 ---
 apiVersion: v1
 kind: Namespace
-metadata: {{name: {NAMESPACE}}}
+metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: restricted}}}}
 """)
-        # The address of its Service is known once the chart is there; the first pod has hardly begun by then.
+        # The address of its Service is known once the chart is there; the first pod cannot begin without the Secret.
         self.install()
         self.url = f"https://{self.address('fl-server')}:8444"
         self.install()
+        given = {"client-secret": idp.SECRET, "ca.crt": Certificate(self.directory, OUTER).ca_file.read_text()}
+        self.kube.core.create_namespaced_secret(NAMESPACE, {"metadata": {"name": "oidc"}, "stringData": given})
         self.wait_ready()
         # Ready is the gateway; the control room comes a moment later.
         file = f"{HOME}/control/authorities.pem"
@@ -97,12 +107,12 @@ metadata: {{name: {NAMESPACE}}}
         """Options of ``fl`` by which it asks this centre."""
         return ["--server", self.url, "--token-file", str(self.token), "--ca", str(self.ca)]
 
-    def api(self, path, **more):
+    def api(self, path, method="GET", **more):
         """What the control room answers."""
         headers = {"Authorization": f"Bearer {self.token.read_text().strip()}"}
         trust = ssl.create_default_context(cafile=str(self.ca))
         with httpx.Client(verify=trust, headers=headers, timeout=20) as client:
-            return client.get(f"{self.url}{path}", **more)
+            return client.request(method, f"{self.url}{path}", **more)
 
     def _answers(self):
         try:
@@ -139,6 +149,16 @@ metadata: {{name: {NAMESPACE}}}
     def invite(self, site):
         """A join token."""
         return self.inside("fl", "site", "add", site).strip().splitlines()[-1]
+
+    def approve(self, site):
+        """Let a site in as soon as it asks."""
+
+        def asking():
+            found = self.api(f"/api/v1/sites/{site}").json()
+            return found.get("is_waiting") and found["fingerprint"]
+
+        fingerprint = self.kube.wait(asking, f"{site} asks to be let in", 240, [f"fl-system-{site}"])
+        self.api(f"/api/v1/sites/{site}/approve", "POST", json={"fingerprint": fingerprint}).raise_for_status()
 
     def start_run(self, file, log):
         """Submit a run file and follow it; the process."""

@@ -38,7 +38,7 @@ run controller-manager "$KUBERNETES/kube-controller-manager" --kubeconfig=pki/co
 run scheduler "$KUBERNETES/kube-scheduler" --kubeconfig=pki/scheduler.kubeconfig --leader-elect=false \
     --bind-address=127.0.0.1
 run kubelet "$KUBERNETES/kubelet" --config=kubelet.yaml --kubeconfig=pki/kubelet.kubeconfig \
-    --container-runtime=remote --container-runtime-endpoint="unix://$STATE/containerd/containerd.sock" \
+    --container-runtime-endpoint="unix://$STATE/containerd/containerd.sock" \
     --image-service-endpoint="unix://$STATE/containerd/containerd.sock" --root-dir="$STATE/kubelet" \
     --hostname-override="$NODE" --node-ip="$INNER" --cert-dir="$STATE/kubelet-pki" --register-node=true
 run proxy "$KUBERNETES/kube-proxy" --kubeconfig=pki/proxy.kubeconfig --proxy-mode=iptables \

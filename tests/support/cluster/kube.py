@@ -1,6 +1,5 @@
 """The test cluster as tests see it: objects in and out as plain data, waits that tell on failure what they saw."""
 
-import base64
 import json
 import os
 import subprocess
@@ -137,13 +136,11 @@ class Kube:
 
     def account_kubeconfig(self, account, namespace, path):
         """A kubeconfig with a ServiceAccount's token, as a pod of it has one."""
-        found = self.wait(lambda: self.get("ServiceAccount", account, namespace), f"account {account}")
-        secret = self.wait(
-            lambda: (self.get("ServiceAccount", account, namespace) or found).get("secrets"), f"token of {account}"
-        )[0]["name"]
-        data = self.wait(lambda: (self.get("Secret", secret, namespace) or {}).get("data"), "the token's Secret")
+        self.wait(lambda: self.get("ServiceAccount", account, namespace), f"account {account}")
+        asked = {"spec": {"audiences": [], "expirationSeconds": 7200}}
+        token = self.core.create_namespaced_service_account_token(account, namespace, asked).status.token
         text = json.loads(KUBECONFIG.read_text())
-        text["users"][0]["user"] = {"token": base64.b64decode(data["token"]).decode()}
+        text["users"][0]["user"] = {"token": token}
         path.touch(mode=0o600)
         path.write_text(json.dumps(text))
         return path

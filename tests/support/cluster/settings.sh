@@ -1,7 +1,8 @@
 # Names and places of the test cluster; sourced by the scripts beside it.
 # FEDFLEET_CACHE: what outlives the cluster (binaries, Debian roots, images). FEDFLEET_CLUSTER: what does not.
 CACHE=${FEDFLEET_CACHE:-$HOME/.cache/fedfleet}
-KUBERNETES=$CACHE/kubernetes-1.20.2/bin
+KUBERNETES_VERSION=1.34.3   # from 1.35 on, kubelet refuses control groups of version 1
+KUBERNETES=$CACHE/kubernetes-$KUBERNETES_VERSION/bin
 STATE=${FEDFLEET_CLUSTER:-/var/lib/fedfleet-cluster}
 NODE=n1
 CGROUP=fedfleet-e2e

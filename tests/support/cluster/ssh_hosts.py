@@ -9,8 +9,9 @@ import yaml
 
 from edge.fleet import bundle
 from helm.tools import program
+from tests.support.cluster.built import TESTED
 from tests.support.cluster.centre import HOME, NAMESPACE
-from tests.support.cluster.kube import CACHE, KUBECONFIG, ROOT, STATE
+from tests.support.cluster.kube import INNER, KUBECONFIG, ROOT, STATE
 from tests.support.cluster.sites import by_digest
 from tests.support.fleet import hosts
 
@@ -20,7 +21,7 @@ FL = str(ROOT / ".venv/bin/fl")
 
 
 class HostFleet:
-    """Three hosts, their bundle and their fleet file. Each host's site has a namespace of the one cluster.
+    """Hosts without an internet, their bundle and their fleet file. Each site has a namespace of the one cluster.
 
     Args:
         kube: The cluster.
@@ -28,11 +29,12 @@ class HostFleet:
         folder: For files.
         version: Of the release.
         task_image: What tasks run in; it is in the cluster.
+        names: Of the sites; the first is the canary.
     """
 
-    def __init__(self, kube, centre, folder, version, task_image):
+    def __init__(self, kube, centre, folder, version, task_image, names=NAMES):
         self.kube, self.centre, self.folder, self.version = kube, centre, folder, version
-        self._task_image = task_image
+        self._task_image, self._names = task_image, names
         self._done = contextlib.ExitStack()
         self.hosts = {}
 
@@ -46,12 +48,15 @@ class HostFleet:
         self._done.callback(hosts.run, "sysctl", "-qw", f"net.ipv4.ip_forward={forwards}")
         hosts.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
         net = self._done.enter_context(hosts.Net(self.folder))
-        self.hosts = dict(zip(NAMES, net.add(len(NAMES)), strict=True))
+        self.hosts = dict(zip(self._names, net.add(len(self._names)), strict=True))
         for host in self.hosts.values():
             for name, path in (("kubectl", program("kubectl")), ("ctr", shutil.which("ctr"))):
                 shutil.copy(path, host.root / "usr/local/bin" / name)
             shutil.copy(KUBECONFIG, host.file(AT_HOST))
             host.file(AT_HOST).chmod(0o600)
+            # It has no name server, and no way but to the node.
+            hosts.run("ip", "-n", host.netns, "route", "del", "default")
+            hosts.run("ip", "-n", host.netns, "route", "add", INNER, "via", f"{net.prefix}.1")
             # Its containerd is the node's.
             (host.root / "run/containerd").mkdir()
             hosts.run("mount", "--bind", STATE / "containerd", host.root / "run/containerd")
@@ -71,7 +76,7 @@ class HostFleet:
             "version": hosts.run(program(), "version", "--template", "{{.Version}}").stdout,
             "binary": str(program()),
         }
-        image = {"reference": f"registry.test/fl-site:{self.version}", "archive": str(CACHE / "images/site.tar"),
+        image = {"reference": f"registry.test/fl-site:{self.version}", "archive": str(TESTED / "site.tar"),
                  "value": "image"}  # fmt: skip
         source = {"version": self.version, "chart": str(chart), "images": [image], "helm": helm}
         (self.folder / "bundle.yaml").write_text(yaml.safe_dump(source))
@@ -136,7 +141,7 @@ class HostFleet:
 
     @property
     def namespaces(self):
-        return [f"fl-{kind}-{name}" for name in NAMES for kind in ("system", "tasks")]
+        return [f"fl-{kind}-{name}" for name in self._names for kind in ("system", "tasks")]
 
     def close(self):
         """End the hosts and take away what is left in the cluster."""

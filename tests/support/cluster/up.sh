@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Start a genuine Kubernetes 1.20.2 of one node: etcd, the control plane, kubelet, kube-proxy and containerd.
+# Start a genuine Kubernetes of one node: etcd, the control plane, kubelet, kube-proxy and containerd.
 #
 # All of it lives in namespaces of its own (processes, mounts, network), whose first process is one that down.sh ends:
 # with it go the pods, the mounts and the network. Idempotent: a cluster that answers is left as it is.
@@ -66,7 +66,7 @@ ip route replace "$SERVICES" via "$INNER"
 for _ in $(seq 240); do
     kill -0 "$(cat "$STATE/pid")" 2>/dev/null || break
     # A namespace gets its default account a moment after the node is ready; pods need it.
-    if is_ready && kube /api/v1/namespaces/default/serviceaccounts/default | jq -e .secrets >/dev/null 2>&1; then
+    if is_ready && kube /api/v1/namespaces/default/serviceaccounts/default | jq -e .metadata.uid >/dev/null 2>&1; then
         bash "$here/images.sh"
         say "is up: KUBECONFIG=$STATE/pki/admin.kubeconfig"
         exit 0

@@ -75,25 +75,29 @@ def modules():
 
 
 @contextlib.contextmanager
-def serving(house, back, *, port=None, **changes):
-    """A provider like that of a house, on loopback; its issuer.
+def serving(house, back, *, port=None, host="127.0.0.1", pem=None, **changes):
+    """A provider like that of a house; its issuer.
 
     Args:
         house: One of ``HOUSES``.
         back: Where it may send the browser to.
         port: To take up again one that was there before, with other keys.
+        host: Where it listens.
+        pem: A file with its key and certificate, for HTTPS.
         changes: Of what the house is like.
     """
     port = port or ports.free_port()
     key = ECKey.generate_key("P-256", {"use": "sig", "alg": "ES256"})
     key.ensure_kid()
     given = {"port": port, "modules": str(modules()), "client": CLIENT, "secret": SECRET, "back": back}
+    issuer = f"{'https' if pem else 'http'}://{host}:{port}"
+    given |= {"issuer": issuer, "host": host, "pem": pem and str(pem)}
     given |= {**HOUSES[house], "keys": [key.as_dict(private=True)], **changes}
     words = ["node", str(HERE / "server.mjs"), json.dumps(given)]
     process = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
         assert process.stdout.readline() == "ready\n", process.stderr.read()
-        yield f"http://127.0.0.1:{port}"
+        yield issuer
     finally:
         process.terminate()
         process.communicate()

@@ -1,14 +1,16 @@
-// A certified OpenID Connect provider (npm's oidc-provider) on loopback, for tests: node server.mjs CONFIGURATION
+// A certified OpenID Connect provider (npm's oidc-provider) for tests: node server.mjs CONFIGURATION
 //
 // The configuration, JSON, says what the house's real provider is like: port, scopes that it lists, scopes that the
 // client may ask for, claims of who signs in, and by which scope each is given. Whoever comes is signed in and consents.
+import { readFileSync } from "node:fs";
+import http from "node:http";
+import https from "node:https";
 import { pathToFileURL } from "node:url";
 
 const given = JSON.parse(process.argv[2]);
 const { default: Provider } = await import(pathToFileURL(`${given.modules}/oidc-provider/lib/index.js`));
-const issuer = `http://127.0.0.1:${given.port}`;
 
-const provider = new Provider(issuer, {
+const provider = new Provider(given.issuer, {
   clients: [
     {
       client_id: given.client,
@@ -40,4 +42,6 @@ provider.use(async (context, next) => {
   context.respond = false;
 });
 
-provider.listen(given.port, "127.0.0.1", () => console.log("ready"));
+const pem = given.pem && readFileSync(given.pem);
+const server = pem ? https.createServer({ key: pem, cert: pem }) : http.createServer();
+server.on("request", provider.callback()).listen(given.port, given.host, () => console.log("ready"));

@@ -18,4 +18,6 @@ evictionHard: {nodefs.available: "1%", memory.available: "50Mi"}
 configMapAndSecretChangeDetectionStrategy: Watch
 volumePluginDir: "@STATE@/kubelet/plugins"
 protectKernelDefaults: false
+# A volume that is too full is found within seconds, and not a minute or two later.
+volumeStatsAggPeriod: 5s
 maxPods: 60
