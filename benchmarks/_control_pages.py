@@ -16,20 +16,14 @@ HTML = {"accept": "text/html"}
 
 
 def fleet_page_ms(quick: bool) -> Iterable[Row]:
-    """The fleet with 1,000 sites: what is wrong, and the first page of the table."""
-    with room(1000, 20 if quick else 200, 100) as (made, client):
-        _install(made)
-        value, size, none = _took(client, "/", quick)
-    met = value <= FLEET_MS and size <= FLEET_KB * 1000
-    yield Row(
-        "fleet_page_ms",
-        value,
-        "ms",
-        none,
-        f"{size / 1000:.0f} KB of HTML",
-        f"≤ {FLEET_MS:.0f} ms and ≤ {FLEET_KB:.0f} KB with 1,000 sites",
-        met,
-    )
+    """The fleet with 1,000 and 10,000 sites: what is wrong, and the first page of the table."""
+    for sites, name in ((1000, "fleet_page_ms"), (10_000, "fleet_page_ms_10000")):
+        with room(sites, 20 if quick else 200, 100) as (made, client):
+            _install(made)
+            value, size, none = _took(client, "/", quick)
+        target = f"≤ {FLEET_MS:.0f} ms and ≤ {FLEET_KB:.0f} KB with {sites:,} sites"
+        met = value <= FLEET_MS and size <= FLEET_KB * 1000
+        yield Row(name, value, "ms", none, f"{size / 1000:.0f} KB of HTML", target, met)
 
 
 def run_page_ms(quick: bool) -> Iterable[Row]:
@@ -67,4 +61,5 @@ def _took(client: Any, path: str, quick: bool) -> tuple[float, int, str]:
         assert answer.status_code == (404 if asked == "/sites/none" else 200), answer.text
         times[asked] = statistics.median(took)
         sizes.append(len(answer.content))
-    return times[path], sizes[0], f"{times['/sites/none']:.1f} ms for a page that shows nothing"
+    value, none = times.values()
+    return value, sizes[0], f"{value / none:.0f} times a page that shows nothing"

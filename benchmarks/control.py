@@ -6,11 +6,22 @@ python -m benchmarks.control [--quick] [--json] [NAME …]
 from __future__ import annotations
 
 from benchmarks._control_api import ingest_events_s, metrics_ms, run_show_ratio, sites_page_ratio, viewers_cpu
+from benchmarks._control_centre import change_seen_s, refusals
 from benchmarks._control_pages import fleet_page_ms, run_page_ms
 from benchmarks._table import main
 
 if __name__ == "__main__":
     main(
         str(__doc__),
-        [fleet_page_ms, run_page_ms, sites_page_ratio, run_show_ratio, ingest_events_s, viewers_cpu, metrics_ms],
+        [
+            refusals,  # first: the memory of a child counts from that of its parent
+            change_seen_s,
+            fleet_page_ms,
+            run_page_ms,
+            sites_page_ratio,
+            run_show_ratio,
+            ingest_events_s,
+            viewers_cpu,
+            metrics_ms,
+        ],
     )
