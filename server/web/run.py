@@ -13,6 +13,8 @@ from fastapi.responses import Response
 
 from fl.errors import FLError, InputError
 from fl.report import charts, words
+from fl.report.noise import evened
+from fl.rounds.private import promise
 from server.api.context import context_of
 from server.views import runs as views
 from server.views.page import find_run
@@ -71,6 +73,7 @@ def show_run(request: Request, name: str, before: str = "", round: str = "") -> 
         "run.html",
         current,
         run=found,
+        promise=promise(found.config),
         cards=_cards(found.newest),
         charts=curve_charts(curves),
         rounds=table,
@@ -150,6 +153,8 @@ def curve_charts(curves: Mapping[str, Sequence[tuple[float | None, ...]]]) -> li
             charts.Series(place, words.PLACES[place], [points.get(at) for at in columns])
             for place, points in lines.items()
         ]
+        if "training/epsilon" in curves:
+            series += evened(series)
         if series:
             drawn.append(charts.lines(name, columns, series, functools.partial(words.metric, name)))
     return drawn
