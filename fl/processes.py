@@ -312,9 +312,8 @@ def environment(*, home: Path, threads: int | None = None, extra: Mapping[str, s
     env["FLWR_TELEMETRY_ENABLED"] = "0"
     env["FLWR_DISABLE_UPDATE_CHECK"] = "1"
     env["FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION"] = "1"
-    # Half of Flower's default: a message waits a quarter of a second for its process on average. Each look
-    # costs the server several milliseconds, so much less would keep a small machine busy doing nothing.
-    env["FLWR_SUPEREXEC_TASK_POLL_INTERVAL"] = "0.5"
+    # Only the start of a run waits for such a look, and each costs SuperLink several milliseconds.
+    env["FLWR_SUPEREXEC_TASK_POLL_INTERVAL"] = "1"
     env["PYTHONUNBUFFERED"] = "1"
     env["NO_PROXY"] = env["no_proxy"] = without_proxy(env)
     if threads is not None:

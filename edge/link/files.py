@@ -131,18 +131,22 @@ class Files:
         )
         size = None
         try:
-            async with self._centre.channel.calling() as stub, contextlib.aclosing(_pieces(stub, ask)) as pieces:
+            async with (
+                self._centre.channel.calling() as stub,
+                contextlib.aclosing(_pieces(stub, ask)) as pieces,
+                file.appending() as append,
+            ):
                 async for piece in pieces:
                     if piece.HasField("state"):
                         if piece.state.refusal:
                             raise RefusedError(piece.state.refusal)
                         size = piece.state.size_bytes
                     if piece.data:
-                        await asyncio.to_thread(file.write, piece.data)
+                        await append(piece.data)
                         limits.count(down=len(piece.data))
                         await limits.down.take(len(piece.data))
                         if limits.closed():
-                            return file.size_bytes == size
+                            break
         except LostError:
             return False
         except RefusedError:

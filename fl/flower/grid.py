@@ -45,7 +45,7 @@ MESSAGE_TYPE: Mapping[Phase, str] = {
 }
 
 POLL_MIN_S, POLL_MAX_S = 0.1, 0.5
-TOLD_MIN_S, TOLD_MAX_S = 0.5, 2.0
+TOLD_S = 2.0
 """The same while the gateway says when a reply is whole: it does not hear of lost sites."""
 
 LOST = ("message_lost", "reply_lost")
@@ -95,6 +95,7 @@ class GridSites:
         self._models: dict[str, str] = {}
         """Digests of the models that lie beside outstanding messages."""
         self._landed: list[wire.Landed] = []
+        self._look_at = 0.0
         run_id = grid.run.run_id if wire.can_stream(grid) else 0
         self._line = GatewayLine.from_environment(run_id)
         self._shelf = Shelf(self._line, run_id)
@@ -198,16 +199,17 @@ class GridSites:
         end = time.monotonic() + timeout_s
         pause_s, found = 0.0, False
         while True:
-            for reply in self._pass():
-                found = True
-                yield reply
+            if self._unreachable or not self._line.is_open or time.monotonic() >= self._look_at:
+                for reply in self._pass():
+                    found = True
+                    yield reply
+                self._look_at = time.monotonic() + TOLD_S
             left_s = end - time.monotonic()
             if found or left_s <= 0:
                 return
-            least_s, most_s = (TOLD_MIN_S, TOLD_MAX_S) if self._line.is_open else (POLL_MIN_S, POLL_MAX_S)
-            pause_s = min(most_s, max(least_s, pause_s * 1.5))
+            pause_s = min(POLL_MAX_S, max(POLL_MIN_S, pause_s * 1.5))
             if self._line.wait(min(pause_s, left_s)):
-                pause_s = 0.0
+                pause_s = self._look_at = 0.0
 
     def _pass(self) -> Iterator[Reply]:
         """One look at everything that is outstanding."""

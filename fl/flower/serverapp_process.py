@@ -7,6 +7,7 @@ a ``flwr-serverapp`` that calls ``main`` (``server.processes.superlink``).
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Iterable
@@ -32,6 +33,8 @@ LINK_WITHIN_S = 10.0
 
 def main() -> None:
     """Run the ServerApp that the command line asks for."""
+    # Flower uploads what is logged, and httpx would log that upload: five requests a second, for ever.
+    logging.getLogger("httpx").setLevel(logging.WARNING)
     run_process(_run)
 
 

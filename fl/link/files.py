@@ -6,11 +6,13 @@ it ended. So a file that has its name is whole and is what its digest says, and 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import os
 import re
 import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 from fl.errors import RefusedError
@@ -92,6 +94,33 @@ class GrowingFile:
                     view = view[written:]
             except OSError as err:
                 raise storage_error(self.path, err) from err
+
+    @contextlib.asynccontextmanager
+    async def appending(
+        self, count: Callable[[int], None] = lambda size_bytes: None
+    ) -> AsyncIterator[Callable[[bytes], Awaitable[None]]]:
+        """``write`` for an event loop: a piece is written and hashed while the next comes, the last before the end.
+
+        Args:
+            count: Told the size of each piece once it is written.
+        """
+        writing: asyncio.Future[None] | None = None
+
+        async def write(piece: bytes) -> None:
+            await asyncio.to_thread(self.write, piece)
+            count(len(piece))
+
+        async def append(piece: bytes) -> None:
+            nonlocal writing
+            if writing:
+                await asyncio.shield(writing)
+            writing = asyncio.create_task(write(piece))
+
+        try:
+            yield append
+        finally:
+            if writing:
+                await asyncio.shield(writing)
 
     def finish(self) -> None:
         """Give it its name, durably.

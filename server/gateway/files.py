@@ -143,11 +143,12 @@ class Files:
     ) -> None:
         if growing.size_bytes != ask.offset:
             raise OvertakenError
-        async for piece in pieces:
-            if growing.size_bytes + len(piece) > ask.size_bytes:
-                raise RefusedError(f"a file of {ask.size_bytes} bytes has more than that")
-            await asyncio.to_thread(growing.write, piece)
-            self._counters.add(node.site, delivery.run_id, up=len(piece))
+        came_bytes = ask.offset
+        async with growing.appending(lambda size: self._counters.add(node.site, delivery.run_id, up=size)) as append:
+            async for piece in pieces:
+                if (came_bytes := came_bytes + len(piece)) > ask.size_bytes:
+                    raise RefusedError(f"a file of {ask.size_bytes} bytes has more than that")
+                await append(piece)
         if growing.size_bytes == ask.size_bytes:
             await asyncio.to_thread(growing.finish)
 
