@@ -18,16 +18,17 @@ GB = 1e9
 
 
 def exchange_ratio(quick: bool) -> list[Row]:
-    """One step of training at two sites with a model of 50 MB (10 MB when quick), both ways by turns in one run.
+    """One step of training at two sites with a model of 100 MB (10 MB when quick), both ways by turns in one run.
 
-    With 100 MB SuperLink's database can be locked for so long that the run ends.
+    On a busy machine SuperLink's database can be locked for so long that the run ends. ``superlink_share`` is the most
+    that a gateway between ServerApp and SuperLink could save a Flower app, if it cost nothing itself.
     """
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
         federation = FederationConfig(home=Path(name) / "home", sites=SITES)
         with LocalFederation(federation, say=lambda line: print(line, file=sys.stderr)) as running:
             out = Path(name) / "out.json"
             config = {"out": str(out), "home": str(federation.home), "sites": SITES}
-            config |= {"hidden": 5_000 if quick else 25_000, "phases": 1 if quick else 2}
+            config |= {"hidden": 5_000 if quick else 48_000, "phases": 1 if quick else 2}
             running.control.start_run(fab.from_directory(APP), config)
             found = _wait(out, running.poll)
 
@@ -38,7 +39,13 @@ def exchange_ratio(quick: bool) -> list[Row]:
     ours, theirs = median("files", "s"), median("messages", "s")
     work, their_work = median("files", "cpu_s"), median("messages", "cpu_s")
     gateway = median("files", "gateway_cpu_s") / (2 * SITES * found["bytes"] / GB)
+    share = 100 * median("messages", "superlink_cpu_s") / their_work
+    task_mib, allowed_mib = found["task_bytes"] / 2**20, 3 * found["bytes"] / 2**20 + 250
     return [
+        Row("superlink_share", share, "% of the work through SuperLink", "–", "–", "–", True),
+        Row(
+            "task_peak_mib", task_mib, "MiB", "–", "–", f"≤ {allowed_mib:.0f} (3 models + 250)", task_mib <= allowed_mib
+        ),
         Row(
             "exchange_ratio",
             ours / theirs,

@@ -9,7 +9,7 @@ from pathlib import Path
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
-from fl.arrays import ArrayFile, FileArrays, Layout
+from fl.arrays import ArrayFile, FileArrays, Layout, write_arrays
 from fl.flower.client_app import app as client  # noqa: F401  # what the sites run
 from fl.flower.grid import GridSites
 from fl.rounds.port import Request
@@ -24,7 +24,8 @@ def main(grid: Grid, context: Context) -> None:
     config = context.run_config
     home, out = str(config["home"]), Path(str(config["out"]))
     task = {"name": "digits", "network": "cnn", "hidden": int(config["hidden"])}
-    sites = GridSites(grid, task, {"epochs": 1, "max_batches": 1})
+    digests = {}
+    sites = GridSites(grid, task, {"epochs": 1, "max_batches": 1}, digest_of=digests.get)
     while len(names := sites.online()) < int(config["sites"]):
         time.sleep(0.2)
     takers = sites._shelf.takers
@@ -34,7 +35,10 @@ def main(grid: Grid, context: Context) -> None:
         spool(path, reply.arrays, None)
     found = {"bytes": path.stat().st_size, "files": [], "messages": []}
     for number in range(2 * int(config["phases"]) + 1):
-        way = ("messages", "files")[number % 2]
+        way = "files" if number % 2 or not number else "messages"
+        with ArrayFile(path) as before:  # another one each time, or sites would have it already
+            path = path.with_name(f"model-{number}.safetensors")
+            digests[path] = write_arrays(path, before.layout, [before.vector_P * 0.99])
         sites._shelf.takers = takers if way == "files" else lambda nodes: ()
         cpu, began = _cpu_s(home), time.monotonic()
         with ArrayFile(path) as model:
@@ -43,6 +47,7 @@ def main(grid: Grid, context: Context) -> None:
                 there = out.with_name(f"{reply.site}.safetensors")
                 if isinstance(reply.arrays, FileArrays):
                     reply.arrays.move_to(there)
+                    found["task_bytes"] = reply.report["peak_memory_bytes"]
                 else:
                     spool(there, reply.arrays, Layout.of(reply.arrays), algorithm="crc32")
         took_s, after = time.monotonic() - began, _cpu_s(home)
@@ -61,8 +66,8 @@ def _replies(sites: GridSites, number: int):
 
 
 def _cpu_s(home: str) -> dict[str, float]:
-    """Processor seconds of all processes of a federation so far, and of its gateway."""
-    found = {"cpu_s": 0.0, "gateway_cpu_s": 0.0}
+    """Processor seconds of all processes of a federation so far, of its gateway, and of SuperLink."""
+    found = {"cpu_s": 0.0, "gateway_cpu_s": 0.0, "superlink_cpu_s": 0.0}
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             argv = (entry / "cmdline").read_bytes()
@@ -71,4 +76,5 @@ def _cpu_s(home: str) -> dict[str, float]:
                 spent_s = sum(map(int, times)) / TICKS
                 found["cpu_s"] += spent_s
                 found["gateway_cpu_s"] += spent_s if b"server\0gateway" in argv else 0.0
+                found["superlink_cpu_s"] += spent_s if b"flower-superlink" in argv else 0.0
     return found

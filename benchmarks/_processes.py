@@ -1,0 +1,56 @@
+"""Memory and processor time of all that a benchmark has started."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+CENTRAL = {
+    "SuperLink": "flower-superlink",
+    "gateway": "server gateway",
+    "ServerApp": "flwr-serverapp",
+    "control room": "server.control_room",
+}
+PARTS = CENTRAL | {"link": "edge.link"}
+"""What stands in the command line of each."""
+
+
+def descendants(pid: int) -> Iterator[int]:
+    """The children of a process, and theirs."""
+    with contextlib.suppress(OSError):
+        for path in Path(f"/proc/{pid}/task").glob("*/children"):
+            for child in map(int, path.read_text().split()):
+                yield child
+                yield from descendants(child)
+
+
+class Watch:
+    """The most that was seen at any ``look``."""
+
+    def __init__(self) -> None:
+        self.peak_mib = Counter[str]()
+        """By part: resident memory with mapped files, as the kernel remembers its peak."""
+        self.all_mib = 0
+        """Of all processes at once, without files; what forks share counts in each."""
+
+    def look(self) -> None:
+        all_mib = 0
+        for pid in descendants(os.getpid()):
+            with contextlib.suppress(OSError, IndexError):
+                status = Path(f"/proc/{pid}/status").read_text()
+                argv = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
+                peak, now = (int(status.split(key)[1].split()[0]) // 1024 for key in ("VmHWM:", "RssAnon:"))
+                all_mib += now
+                self.peak_mib |= Counter({part: peak for part, words in PARTS.items() if words in argv})
+        self.all_mib = max(self.all_mib, all_mib)
+
+
+def cpu_s(pid: int) -> float:
+    """Seconds of cores that a process has used, with the children that it has waited for; 0 if it is gone."""
+    with contextlib.suppress(OSError):
+        ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]
+        return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+    return 0.0

@@ -1,0 +1,44 @@
+"""The exchange of ``../sizes`` in the simulator of NVIDIA FLARE 2.9: ``exchange.py job DIRECTORY BYTES``.
+
+The sites' first answer has the model's size. Each notes when the two models after that came.
+"""
+
+import sys
+import time
+from pathlib import Path
+
+import numpy as np
+
+TENSORS = 50
+
+
+def job(directory: str, size_bytes: str) -> None:
+    from nvflare.app_common.np.recipes.fedavg import NumpyFedAvgRecipe
+    from nvflare.recipe import SimEnv
+
+    recipe = NumpyFedAvgRecipe(
+        model=[0.0], min_clients=2, num_rounds=3, train_script=__file__, train_args=f"site {directory} {size_bytes}"
+    )
+    recipe.execute(SimEnv(num_clients=2, num_threads=2, workspace_root=f"{directory}/workspace"))
+
+
+def site(directory: str, size_bytes: str) -> None:
+    import nvflare.client as flare
+
+    flare.init()
+    while flare.is_running():
+        model, params = flare.receive(), {"numpy_key": np.zeros(1, np.float32)}
+        if model.current_round == 0:
+            params |= {f"layer{it}": np.ones(int(size_bytes) // 4 // TENSORS, np.float32) for it in range(TENSORS)}
+        else:
+            with (Path(directory) / f"{flare.get_site_name()}.times").open("a") as file:
+                print(time.monotonic(), file=file)
+            assert sum(array.nbytes for array in model.params.values()) >= int(size_bytes)
+        if model.current_round == 1:
+            params = {name: array + np.float32(1) for name, array in model.params.items()}
+        flare.send(flare.FLModel(params=params, meta={"NUM_STEPS_CURRENT_ROUND": 1}))
+        del model, params
+
+
+if __name__ == "__main__":
+    {"job": job, "site": site}[sys.argv[1]](*sys.argv[2:])

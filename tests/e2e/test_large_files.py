@@ -1,0 +1,89 @@
+"""Each process is killed in the middle of a file, and the run ends with the model of a simulation, to the bit.
+
+The model has 20 MB and updates 16 bits; FEDFLEET_MODEL_MB=200 takes a larger one.
+"""
+
+import contextlib
+import json
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from fl.rounds.config import RunConfig
+from fl.rounds.journal import load_state
+from simulations import simulate
+from tests.support.up import Up, fl, processes_of
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.federation, pytest.mark.chaos, pytest.mark.timeout(900)]
+
+SIZE = int(os.environ.get("FEDFLEET_MODEL_MB", "20")) * 10**6
+RUN_FILE = f"""
+[run]
+rounds = 3
+[task]
+name = "digits"
+network = "mlp"
+hidden = {SIZE // 300}
+[training]
+max_batches = 1
+learning_rate = 0.0001
+[round]
+min_online = 1
+encoding = "bfloat16"
+attempts = 5
+deadline_s = 600
+[evaluation]
+sites_every = 0
+"""
+
+
+def test_each_process_is_killed_in_the_middle_of_a_file(tmp_path):
+    home, file = tmp_path / "home", tmp_path / "run.toml"
+    site = home / "sites" / "site-1"
+    down, up = (site / "files", "*.part"), (home / "server" / "files", "*/*.part")
+    file.write_text(RUN_FILE)
+
+    def sizes(way):
+        with contextlib.suppress(FileNotFoundError):
+            return {path: path.stat().st_size for path in way[0].glob(way[1])}
+        return {}
+
+    def kill(words, way, number):
+        """Once a file of that round has grown; what is there of a file never shrinks."""
+        wait_until(lambda: (journal / "events.jsonl").exists() and number in load_state(journal).rounds, 240)
+        before = sizes(way)
+
+        def has_grown():
+            grown = [size - before.get(path, 0) for path, size in sizes(way).items()]
+            assert min(grown, default=0) >= 0, "a file was begun anew"
+            return max(grown, default=0) > SIZE / 12
+
+        wait_until(has_grown, 240, tick_s=0.02)
+        os.kill(min(pid for pid, argv in processes_of(home).items() if words in argv), signal.SIGKILL)
+
+    federation = Up(home, "--sites", "1", "--task", "digits")
+    try:
+        rate = 8 * SIZE / 10**6 / 4  # four seconds for a file
+        (site / "policy.toml").write_text(f"[limits]\ndownload_mbit_per_s = {rate}\nupload_mbit_per_s = {rate / 2}\n")
+        journal = Path(json.loads(fl("run", "start", file, "--detach", "--json", home=home).stdout)["journal"])
+        for way in (down, up):
+            kill("edge.link", way, 1)
+            kill("server gateway", way, 1)
+        kill("edge.runner", down, 2)
+        kill("flower-superlink", up, 2)
+        kill("flower-supernode", up, 2)
+        kill("flwr-serverapp", down, 3)
+        wait_until(lambda: load_state(journal).status in ("completed", "failed"), 300)
+    finally:
+        federation.end()
+    state = load_state(journal)
+    assert (state.status, state.sessions) == ("completed", 2)
+    assert state.rounds[3].landed["site-1"].size_bytes == 2 * state.initialised.parameters
+    assert json.loads((site / "usage.json").read_text())["down_bytes"] < 3.05 * SIZE
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / "site-1").symlink_to(site / "data")
+    calm = simulate(RunConfig.from_file(file), tmp_path / "calm", sites=1, data=tmp_path / "data", exact=True)
+    assert state.model_digest == calm.model_digest
