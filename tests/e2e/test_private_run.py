@@ -6,7 +6,9 @@ import pytest
 from sqlalchemy import select
 
 from fl.privacy.ledger import FILE, Ledger
+from fl.rounds.config import RunConfig
 from fl.rounds.journal import load_state
+from server.commands import data_client, model_client, run_client
 from server.store import Store
 from server.store.tables import Metric
 from tests.support.control_room import Room
@@ -14,7 +16,7 @@ from tests.support.control_room import Room
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
 
-def test_real_sites_pay_for_what_a_run_learns_of_their_records(tmp_path):
+def test_real_sites_pay_for_what_a_run_learns_of_their_records(tmp_path, capsys):
     room = Room(tmp_path, sites=4)
     try:
         for mode in ("distributed", "local"):
@@ -34,8 +36,17 @@ def test_real_sites_pay_for_what_a_run_learns_of_their_records(tmp_path):
             with Store(room.home.store).read() as session:
                 shown = session.scalars(select(Metric.value).where(Metric.name == "epsilon")).all()
             assert told in shown
+            with room.client() as client:
+                run_client.show(client, name, as_json=False)
+                _, found = model_client.evaluate(client, [f"{name}@2"])
+                assert found["models"][0]["margins"]["loss"] > 0
+                asked = RunConfig.from_dict({**config, "measure": {"question": "statistics"}})
+                data_client.describe(client, tmp_path / "run.toml", asked, as_json=False)
+            said = capsys.readouterr()
+            assert "ε ≤ 4 at δ = 1e-5 for each record" in said.out
+            assert "the sites have paid ε ≤ 1 " in said.err
         for path in room.folder.glob("site-*/**/" + FILE):
-            assert [run.answers for run in Ledger(path).read().runs.values()] == [2, 2]
+            assert [run.answers for run in Ledger(path).read().runs.values()] == [2, 1, 1] * 2
         assert len(list(room.folder.glob("site-*/**/" + FILE))) == 4
     finally:
         room.end()
