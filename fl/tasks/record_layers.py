@@ -17,6 +17,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.grad import conv2d_weight
 
+from fl.tasks.base import Task
+from fl.tasks.tabular import Tabular
+
 Gradient = Tensor | tuple[Tensor, Tensor]
 """Of one tensor, for each record: shape ``(B, …)``; or ``(B, O)`` and ``(B, I)``, whose outer products it is."""
 
@@ -31,6 +34,27 @@ _DIMENSIONS: dict[type[nn.Module], int | None] = {
 def knows(model: nn.Module) -> bool:
     """Whether a model is a row of these layers, each as torch made it."""
     return type(model) is nn.Sequential and _is_plain(model) and all(map(_is_known, model))
+
+
+def is_cross_entropy(loss: Any) -> bool:
+    """Whether a loss is a task's method that is known to be plain cross entropy."""
+    written = getattr(loss, "__func__", None)
+    return written is Task.loss or (written is Tabular.loss and bool(loss.__self__.classes))
+
+
+def metrics(task: Task, model: Any, inputs: Any, targets: Any) -> dict[str, Tensor]:
+    """Each record's metrics, shape ``(B,)``; none unless layers, shapes, loss and metrics are all known."""
+    is_ours = getattr(task.record_metrics, "__func__", None) in (Task.record_metrics, Tabular.record_metrics)
+    if not (is_ours and is_cross_entropy(task.loss) and knows(model) and isinstance(inputs, Tensor)):
+        return {}
+    values = inputs
+    for layer in model:
+        if _DIMENSIONS[type(layer)] not in (None, values.dim()):
+            return {}
+        values = layer(values)
+    if values.dim() != 2 or targets.dim() != 1:
+        return {}
+    return {"loss": functional.cross_entropy(values, targets, reduction="none"), **task.record_metrics(values, targets)}
 
 
 def gradients(model: Any, names: Sequence[str], inputs: Any, targets: Any) -> list[Gradient] | None:
@@ -58,7 +82,7 @@ def _of_weight(layer: Any, inputs: Tensor, back: Tensor) -> Gradient:
     if isinstance(layer, nn.Linear):
         return back, inputs
     if isinstance(layer, nn.GroupNorm):
-        return _by_channel(functional.group_norm(inputs, layer.num_groups, eps=layer.eps) * back)
+        return _by_channel(functional.group_norm(inputs, layer.num_groups, eps=layer.eps).mul_(back))
     number, (outputs, *rest) = len(inputs), layer.weight.shape
     found: Tensor = conv2d_weight(  # type: ignore[no-untyped-call]  # a group of channels a record
         inputs.flatten(0, 1)[None],

@@ -4,8 +4,9 @@ A site takes no steps of its own here. For each record the gradient of the loss 
 and all of them are added; so one record, whatever is in it, moves the sum by no more than that. Metrics are sums of the
 same kind, over the records that a site keeps for evaluation.
 
-Each record goes through the model alone (``torch.func.vmap``), as a batch of one. What would let records meet all the
-same is refused: layers that look at the whole batch, and buffers that one batch leaves to the next.
+Each record goes through the model alone (``torch.func.vmap``), as a batch of one, unless ``record_layers`` knows that
+its layers keep records apart. What would let records meet all the same
+is refused: layers that look at the whole batch, and buffers that one batch leaves to the next.
 
 Where patients are hidden, a record counts as one over the number of its patient's. Cutting comes before that mean, so
 that neither a patient nor any part of their records moves the sum by more than 1.
@@ -188,7 +189,7 @@ def clipped_sum(
     model.train()
     tensors = {f"model.{name}": model.get_parameter(name).detach() for name in names}
     module = _Loss(loss, model)
-    by_layers = device.type == "cpu" and getattr(loss, "__func__", None) is Task.loss and record_layers.knows(model)
+    by_layers = device.type == "cpu" and record_layers.is_cross_entropy(loss) and record_layers.knows(model)
 
     def of_one(tensors: Mapping[str, Tensor], inputs: Any, targets: Any) -> Tensor:
         one: Tensor = torch.func.functional_call(module, dict(tensors), batches.single((inputs, targets)))
@@ -299,7 +300,9 @@ def sum_metrics(
 
         def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
             with torch.no_grad(), torch.autocast(device.type, enabled=False):
-                values = torch.stack([value.float() for value in measured(*batch)], dim=1) / most
+                known = record_layers.metrics(task, model, *batch)
+                each = [known[name] for name in limits] if known.keys() >= limits.keys() else measured(*batch)
+                values = torch.stack([value.float() for value in each], dim=1) / most
             return weights @ values.nan_to_num(nan=1.0).clamp(0, 1).cpu().double()
 
         return RecordSum(_added(records, device, piece, len(limits)), len(records))

@@ -122,6 +122,18 @@ def test_one_backward_pass_gives_what_each_record_alone_does(task, monkeypatch):
     assert np.allclose(at_once, summed(task, inputs, targets), atol=1e-4)
 
 
+@pytest.mark.variant
+def test_metrics_of_a_batch_are_those_of_each_record_alone(monkeypatch):
+    def measure():
+        return records.sum_metrics(
+            Digits(), initial_arrays(Digits(), 1), SITE, CPU, limits={"loss": 2.3, "accuracy": 1.0}
+        ).vector
+
+    at_once = measure()
+    monkeypatch.setattr(record_layers, "knows", lambda model: False)
+    assert at_once == pytest.approx(measure())
+
+
 def test_a_layer_with_a_hook_that_could_mix_records_gets_them_one_by_one():
     model = LINEAR.model()
     model[1].register_forward_hook(lambda layer, inputs, outputs: outputs - outputs.mean(0))
