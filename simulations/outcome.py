@@ -123,6 +123,9 @@ def figures_of(records: Sequence[Record], *, is_timed: bool) -> dict[str, float]
     last = state.rounds.get(state.committed_rounds)
     if last and last.committed:
         figures |= last.committed.metrics
+        before = state.rounds.get(last.number - 1)
+        if "epsilon" in figures and before and "sites" in before.evaluated:
+            figures |= before.evaluated["sites"].metrics  # sites of a private run measure the model that comes to them
         for place in ("sites", "centre"):
             if place in last.evaluated:
                 figures |= last.evaluated[place].metrics

@@ -110,13 +110,14 @@ def simulate(
     config = scenario.run_config() if isinstance(what, Scenario) else what
     task = registry.create(config.task["name"], options(config.task), search_path=search_path)
     world, task = build(scenario, task)
-    if config.privacy and config.privacy.protects != "site" and not config.measure:
-        task.check_private()
     import_torch()  # not before the scenario is known to be one
     folding, worker, cohort, at_once = folding_for(config.strategy, search_path), Worker, None, False
     if config.privacy:
+        from fl.tasks.records import check_task
         from simulations import private
 
+        if not config.measure:
+            check_task(task, config.task, config.privacy.protects)
         worker = private.SeededWorker
         at_once = private.is_one_batch(scenario, folding, is_timed=world.is_timed, exact=exact)
         if not (noise or at_once):

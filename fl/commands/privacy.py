@@ -130,7 +130,7 @@ def _rows(facts: dict[str, Any], found: Plan, alone: Plan | None, evaluated: int
     if facts["initial_model_is_outside"]:
         rows.append(("not protected", "records behind run.initial_model"))
     if found.ratio > GOOD_RATIO:
-        better = f"{found.enough_examples:,} {unit}s or {found.few_parameters:,} trained parameters"
+        better = f"{found.enough_examples:,} {unit}s a round or {found.few_parameters:,} trained parameters"
         rows.append(("to do better", f"{better} make the ratio {GOOD_RATIO}"))
     if tried := facts.get("tried"):
         for name, value in tried["with_noise"].items():
@@ -157,17 +157,14 @@ def _read(file: Path, sites: int) -> tuple[RunConfig, PrivacySection]:
 def _parameters(config: RunConfig, file: Path, unit: str) -> int:
     """How many are trained. What sites would refuse is refused here, as far as that takes no data."""
     from fl.rounds.config import options
+    from fl.tasks.extras import import_torch
     from fl.tasks.registry import create
 
     task = create(config.task["name"], options(config.task), search_path=file.parent)
-    model = task.model()
-    from fl.tasks import records
+    import_torch()
+    from fl.tasks.records import check_task
 
-    records.check_layers(model)
-    if unit != "site":
-        task.check_private()
-    if ":" not in config.task["name"]:
-        records.check_unit(unit, has_patients="group" in config.task)
+    model = check_task(task, config.task, unit)
     return sum(tensor.numel() for tensor in model.parameters() if tensor.requires_grad)
 
 

@@ -116,6 +116,21 @@ class Records:
         return Records(part, np.unique(self.owners_N[places], return_inverse=True)[1])
 
 
+def check_task(task: Task, table: Mapping[str, Any], protects: str) -> nn.Module:
+    """Refuse what every site would of a task and its ``[task]`` table, as far as that takes no data. Returns a model.
+
+    Raises:
+        TaskError: Naming the layer or the option.
+    """
+    if protects != "site":
+        task.check_private()
+    if ":" not in table["name"]:
+        check_unit(protects, has_patients=table.get("group") is not None)
+    model = task.model()
+    check_layers(model)
+    return model
+
+
 def check_unit(protects: str, *, has_patients: bool) -> None:
     """Refuse to hide patients that nobody tells apart, or records alone that belong together.
 
@@ -192,16 +207,17 @@ def clipped_sum(
     by_layers = device.type == "cpu" and record_layers.is_cross_entropy(loss) and record_layers.knows(model)
 
     def of_one(tensors: Mapping[str, Tensor], inputs: Any, targets: Any) -> Tensor:
-        one: Tensor = torch.func.functional_call(module, dict(tensors), batches.single((inputs, targets)))
+        one: Tensor = torch.func.functional_call(module, dict(tensors), (inputs, targets))
         return one
+
+    of_each = _OfEach(lambda *record: list(torch.func.grad(of_one)(tensors, *record).values()))
 
     def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
         with torch.autocast(device.type, enabled=False):
             found = record_layers.gradients(model, names, *batch) if by_layers else None
             if found is None:
-                of_each = torch.func.vmap(torch.func.grad(of_one), in_dims=(None, 0, 0), randomness="different")
                 with torch.no_grad():
-                    found = list(of_each(tensors, *batch).values())
+                    found = list(of_each(*batch))
             return torch.cat(cut_and_add(found, clip, weights))
 
     return _added(records, device, piece, sum(tensor.numel() for tensor in tensors.values()))
@@ -281,7 +297,7 @@ def sum_metrics(
         model.eval()
 
         def measure(inputs: Any, targets: Any) -> list[Tensor]:
-            batch = batches.single((inputs, targets))
+            batch = (inputs, targets)
             found = {"loss": task.loss(model, *batch)}
             if limits.keys() - found.keys():
                 found |= task.record_metrics(batches.detached(model(batch[0])), batch[1])
@@ -295,7 +311,7 @@ def sum_metrics(
                     )
             return [found[name].reshape(()) for name in limits]
 
-        measured = torch.func.vmap(measure, randomness="different")
+        measured = _OfEach(measure)
         most = torch.tensor(list(limits.values()), device=device)
 
         def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
@@ -332,6 +348,43 @@ def cut_and_add(
     share = torch.where(is_finite, FULL / lengths.clamp(min=clip), 0.0)
     share = (share if weights is None else share * weights.to(share)).unsqueeze(1)
     return [((first * share).T @ rest[0]).flatten() if rest else (first * share).sum(0) for first, *rest in parts]
+
+
+class _OfEach:
+    """A function of a batch of one, for each record: by ``vmap``, or in a loop where the model branches on values."""
+
+    def __init__(self, of_one: Callable[[Any, Any], list[Tensor]]) -> None:
+        self._of_one = of_one
+        self._nothing: list[Tensor] | None = None
+
+    def __call__(self, *batch: Any) -> list[Tensor]:
+        if self._nothing is None:
+            try:
+                return list(
+                    torch.func.vmap(lambda *one: self._of_one(*batches.single(one)), randomness="different")(*batch)
+                )
+            except RuntimeError as err:
+                if memory.is_out_of_memory(err):
+                    raise
+            # A model that fails on an empty record is broken, and that may be told.
+            self._nothing = [
+                torch.full_like(it.float(), torch.nan)
+                for it in self._of_one(*batches.blank(batches.piece(batch, 0, 1)))
+            ]
+        each = (
+            self._alone(batches.piece(batch, place, place + 1)) or self._nothing for place in range(batches.size(batch))
+        )
+        return [torch.stack(parts) for parts in zip(*each, strict=True)]
+
+    def _alone(self, record: Any) -> list[Tensor] | None:
+        """Nothing if the model fails on it: a server could send one that fails on a certain record only."""
+        try:
+            return self._of_one(*record)
+        except Exception as err:  # a user's model may raise anything
+            if memory.is_out_of_memory(err):
+                raise
+            disclosure.tell(err)
+            return None
 
 
 class _Loss(nn.Module):

@@ -10,11 +10,13 @@ import pytest
 
 from fl.arrays import ArrayFile
 from fl.cli import main
-from fl.errors import ConfigError
+from fl.errors import ConfigError, TaskError
 from fl.privacy.audit import Audit
 from fl.privacy.cost import epsilon_of, rho_of
 from fl.privacy.terms import Terms
+from fl.rounds import events
 from fl.rounds.checkpoint import model_path
+from fl.rounds.journal import read
 from fl.rounds.private import terms_of
 from fl.tasks import records
 from simulations import Scenario, simulate
@@ -22,6 +24,7 @@ from simulations.audit import audit
 from simulations.faults import FaultConfig
 from simulations.population import PopulationConfig
 from tests.fl.rounds.test_private import config
+from tests.simulations.test_scenarios_shipped import scenario
 
 RUN = '[task]\nname = "digits"\nnetwork = "linear"\n[run]\nrounds = 2\n[secagg]\n[privacy]\nepsilon = 4.0\n'
 
@@ -79,6 +82,23 @@ def test_what_would_get_around_a_centres_noise_is_refused(tmp_path, tables, word
     with pytest.raises(ConfigError, match=words):
         simulate(config(mode="central", **tables), tmp_path / "run")
     assert not (tmp_path / "run").exists()
+
+
+def test_what_every_site_would_refuse_is_refused_before_the_run(tmp_path):
+    with pytest.raises(TaskError, match="does not say whose each example is"):
+        simulate(config(privacy={"epsilon": 4, "protects": "patient"}), tmp_path / "run")
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize(("name", "mode"), [("secure-cohort", "distributed"), ("hospital-hours", "local")])
+def test_a_private_run_goes_on_without_sites_that_drop_or_whose_owners_allow_no_work(tmp_path, name, mode):
+    changes = {"run.rounds": 3, "training": {}, "sweep": {}, "privacy": {"epsilon": 4, "mode": mode, "max_dropouts": 2}}
+    state = simulate(scenario(name).changed(changes), tmp_path / "run")
+    assert state.rounds[3].committed.metrics["epsilon"] <= 4
+    assert any(
+        isinstance(it.event, events.SiteWaits) or getattr(it.event, "dropped", ()) for it in read(tmp_path / "run")
+    )
 
 
 def test_an_audit_finds_noise_that_is_too_small_by_half_and_none_that_is_right():

@@ -186,3 +186,18 @@ def test_a_metric_that_is_none_of_single_records_is_named():
 
     with pytest.raises(TaskError, match="names accuracy, which the task Own does not measure on single records"):
         records.sum_metrics(Own(), initial_arrays(Own(), 1), SITE, CPU, limits=LIMITS)
+
+
+@pytest.mark.variant
+def test_a_model_that_branches_on_values_is_taken_and_a_record_that_it_fails_on_counts_for_nothing():
+    class Choosy(nn.Module):
+        def forward(self, values):
+            if values.abs().max() > 1e3:
+                raise ValueError("too large")
+            return values
+
+    inputs, targets = examples(20).tensors
+    large, blank = inputs.clone(), inputs.clone()
+    large[3], blank[3] = 1e9, float("nan")
+    found = gradients(Given(data=TensorDataset(large, targets), layers=(Choosy(),)))
+    assert np.allclose(found, gradients(Given(data=TensorDataset(blank, targets))), atol=1e-5)
