@@ -67,7 +67,7 @@ def _sources():
             unchecked = py_compile.PycInvalidationMode.UNCHECKED_HASH
             assert compileall.compile_dir(copy, ddir=f"/{there}", quiet=1, invalidation_mode=unchecked)
             (copy / ".wh..wh..opq").touch()  # hides what lower layers have in this folder
-            tar.add(copy, there, filter=lambda member: member.replace(mtime=0, mode=0o755))
+            tar.add(copy, there, filter=lambda member: member.replace(mtime=0, mode=0o755, deep=False))
     return layer.getvalue()
 
 
