@@ -151,7 +151,7 @@ def encode_reply(reply: Reply, file: str = "", *, brief: bool = False) -> Record
             {BRIEF: json.dumps([metrics, dict(reply.sums)]), "payload": reply.payload}
         )
     else:
-        content["metrics"] = MetricRecord(metrics)
+        content["metrics"] = MetricRecord(dict(metrics))
         if reply.sums:
             content["sums"] = MetricRecord(dict(reply.sums))
     if packed is not None:

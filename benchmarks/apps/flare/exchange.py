@@ -32,7 +32,7 @@ def site(directory: str, size_bytes: str) -> None:
             params |= {f"layer{it}": np.ones(int(size_bytes) // 4 // TENSORS, np.float32) for it in range(TENSORS)}
         else:
             with (Path(directory) / f"{flare.get_site_name()}.times").open("a") as file:
-                print(time.monotonic(), file=file)
+                file.write(f"{time.monotonic()}\n")
             assert sum(array.nbytes for array in model.params.values()) >= int(size_bytes)
         if model.current_round == 1:
             params = {name: array + np.float32(1) for name, array in model.params.items()}
