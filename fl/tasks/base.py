@@ -148,7 +148,7 @@ class Task(abc.ABC):
         """Train a model in place for one round; a task that writes this method does without the built-in loop.
 
         Whether ``training`` is obeyed, and whether a round repeats to the bit, is then up to it. Evaluation still uses
-        ``loss`` and ``metrics``; so does a round with ``[privacy]``, which never calls this.
+        ``loss`` and ``metrics``; so does a round whose ``[privacy]`` protects records or patients, instead of this.
 
         Args:
             model: With the global parameters, on the device, in training mode.

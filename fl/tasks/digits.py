@@ -45,6 +45,10 @@ class Digits(Task):
     hidden: int = 64
     """Width of the hidden layer."""
 
+    centred: bool = False
+    """Whether each image's own mean is taken off it. With ``[privacy]`` less of a gradient's length is then spent on
+    what all digits have in common."""
+
     def __post_init__(self) -> None:
         check_range("task.hidden", self.hidden, at_least=1)
 
@@ -71,17 +75,17 @@ class Digits(Task):
 
     def train_data(self, site: Site) -> Dataset[Any]:
         """Four fifths of the site's digits."""
-        return _dataset(*_at_site(site, part="training"))
+        return _dataset(*_at_site(site, part="training"), self.centred)
 
     def evaluation_data(self, site: Site) -> Dataset[Any]:
         """The other fifth of the site's digits."""
-        return _dataset(*_at_site(site, part="evaluation"))
+        return _dataset(*_at_site(site, part="evaluation"), self.centred)
 
     def centre_data(self) -> Dataset[Any]:
         """The 359 digits that no site has."""
         held_out, _ = _division()
         images, labels = _all()
-        return _dataset(images[held_out], labels[held_out])
+        return _dataset(images[held_out], labels[held_out], self.centred)
 
     def labels(self, source: Path | None) -> I64:
         """The digits of the pool; there is no other source."""
@@ -162,8 +166,10 @@ def _read(site: Site, path: Path) -> tuple[F32, I64]:
     return images.astype(np.float32), labels.astype(np.int64)
 
 
-def _dataset(images: F32, labels: I64) -> Dataset[Any]:
+def _dataset(images: F32, labels: I64, centred: bool) -> Dataset[Any]:
     import torch
     from torch.utils.data import TensorDataset
 
+    if centred:
+        images = images - images.mean((1, 2), keepdims=True)
     return TensorDataset(torch.from_numpy(images[:, None] / 16), torch.from_numpy(labels))
