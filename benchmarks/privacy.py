@@ -11,6 +11,7 @@ from __future__ import annotations
 import copy
 import functools
 import importlib.util
+import itertools
 import os
 import tempfile
 import time
@@ -121,20 +122,28 @@ def simulated(quick: bool) -> Iterator[Row]:
 
 
 def accuracy(quick: bool) -> Iterator[Row]:
-    """A linear model of digits after 60 rounds at 10 sites, over seeds; the simulator's short way has the same noise."""
+    """A linear model of digits after 60 rounds at 10 sites, over seeds, on the simulator's short way."""
     seeds = range(1, 2 if quick else 6)
-    for epsilon, wanted in TARGETS.items():
+    for centred, (epsilon, wanted) in itertools.product((True,) if quick else (True, False), TARGETS.items()):
         began_s = time.process_time()
-        found = [_run(60, epsilon, seed, exact=False) for seed in seeds]
+        found = [_run(60, epsilon, seed, exact=False, centred=centred) for seed in seeds]
         each_s = (time.process_time() - began_s) / len(found)
         mean = float(np.mean(found))
         words = f"± {np.std(found):.3f} over {len(found)} seeds, {each_s:.0f} s of CPU each"
-        yield Row(f"accuracy at ε = {epsilon:g}", mean, "", "", words, f"≥ {wanted}", mean >= wanted)
+        yield Row(
+            f"accuracy at ε = {epsilon:g}, {'centred' if centred else 'raw'} pixels",
+            mean,
+            "",
+            "",
+            words,
+            f"≥ {wanted}",
+            mean >= wanted,
+        )
 
 
-def _run(number: int, epsilon: float | None, seed: int = 1, *, exact: bool = True) -> float:
+def _run(number: int, epsilon: float | None, seed: int = 1, *, exact: bool = True, centred: bool = True) -> float:
     tables: dict[str, Any] = {
-        "task": {"name": "digits", "network": "linear"},
+        "task": {"name": "digits", "network": "linear", "centred": centred},
         "run": {"rounds": number, "seed": seed},
         "training": {"learning_rate": 1.0 if epsilon else 0.05, "device": "cpu"},
         "strategy": {"name": "fedavgm", "server_momentum": 0.9},
