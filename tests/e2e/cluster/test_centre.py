@@ -55,6 +55,7 @@ def test_helm_test_proves_centre_and_site(centre, fleet):
     assert said.count("Phase:          Succeeded") == 2, said
 
 
+@pytest.mark.variant
 def test_an_upgrade_and_a_rollback_of_the_centre_during_a_run_lose_no_round(centre, fleet):
     run = fleet.start_run(5)
     for number, change in enumerate((lambda: centre.install(podAnnotations={"example.org/upgrade": "1"}),

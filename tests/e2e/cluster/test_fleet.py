@@ -93,6 +93,7 @@ def test_a_fleet_file_becomes_a_federation_once_its_sites_are_let_in(fleet, cent
     assert fleet.fl("plan", "fleet.yaml")[0] == 0
 
 
+@pytest.mark.variant
 def test_an_image_that_cannot_be_had_stops_at_the_canary_and_goes_back(fleet):
     fleet.write(release_s=20, image={"digest": f"sha256:{0:064}", "pullPolicy": "Never"})
     status, said = fleet.fl("apply", "fleet.yaml")
@@ -104,6 +105,7 @@ def test_an_image_that_cannot_be_had_stops_at_the_canary_and_goes_back(fleet):
     assert f"{0:064}" not in json.dumps(pod)
 
 
+@pytest.mark.variant
 def test_a_helm_that_is_killed_in_the_middle_is_recovered(fleet):
     fleet.write(podAnnotations={"example.org/release": "2"})
     rollout = fleet.start("apply", "fleet.yaml")
@@ -116,6 +118,7 @@ def test_a_helm_that_is_killed_in_the_middle_is_recovered(fleet):
     assert history("oslo")[-1] == ("deployed", "Rollback"), history("oslo")
 
 
+@pytest.mark.variant
 def test_an_upgrade_of_all_sites_during_a_run_loses_no_round(fleet, centre):
     run = run_with_all(fleet, centre, 8)
     log = fleet.folder / "run.log"

@@ -238,7 +238,7 @@ def test_a_task_that_overfills_its_volume_fails_once_with_those_words(make_site)
     site = make_site(scratch_mib=64)
     site.deliver(app_of(WRITER))
     assert "wrote more than the site allows (scratch_mib)" in reason_of(site.node.take(180))
-    assert site.log.read_text().count("the task started in the new pod") == 1
+    assert "started anew" not in site.log.read_text()
 
 
 @pytest.mark.variant
