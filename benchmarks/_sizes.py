@@ -58,12 +58,13 @@ def central_memory(quick: bool) -> list[Row]:
             each = ", ".join(f"{part} {idle.memory.peak_mib[part]} {mib:+}" for part, mib in over.items())
             most, took_s = max(over.values()), found.seconds(events.RoundOpened, events.RoundCommitted)
             unit = f"MiB over idle; the round took {took_s:.0f} s"
+            print(f"{size // MB} MB: {each} {unit}", file=sys.stderr)
             rows.append(Row(f"central_memory_{size // MB}_mb", most, unit, each, "0", "≤ 250", most <= 250))
     return rows
 
 
 def line_share(quick: bool) -> list[Row]:
-    """A new model to one site and to eight: from the question to the last answer, so hashed and synced at each."""
+    """A new model to one site and to eight: from the question to the last answer, so hashed and stored at each."""
     rows, most = [], 2 if quick else 8
     with _federation(most, shares_imports=True) as (running, _):
         for sites, size, target in ((1, 600 * MB, 60), (most, 250 * MB, 80)):

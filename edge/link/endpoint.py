@@ -39,6 +39,7 @@ SMALL_BYTES, LARGE_BYTES = 8 * MIB, 2048 * MIB
 HOLD_S = 24.0
 """Longest that an answer is held: Flower's client waits 30 s."""
 CONFIRM_S = 20.0
+ACTIVATIONS = 8
 HEARTBEAT_S = 3.0
 """Flower waits 5 s for the answer to a heartbeat."""
 PASSED_ON = ("flwr-package-name", "flwr-package-version", "flwr-component-name")
@@ -132,7 +133,12 @@ class Endpoint:
         holds = {"fedfleet-holds": ",".join(self._outbox.holds())} if self._outbox.waiting else {}
         self._status.run_id, self._mail = 0, None
         self._answered.clear()
-        return await self._centre.call("activate-node", body, wait_s=HOLD_S - 10, timeout_s=10.0, headers=holds)
+        for _ in range(ACTIVATIONS):  # a centre that starts is ready in a moment, and Flower's own pauses double
+            answer = await self._centre.call("activate-node", body, wait_s=HOLD_S - 10, timeout_s=10.0, headers=holds)
+            if answer.status != 503:
+                break
+            await asyncio.sleep(0.5)
+        return answer
 
     async def _heartbeat(self, body: bytes) -> Answer:
         """Passed on if that is possible at once; a partition is no reason for the SuperNode to worry."""

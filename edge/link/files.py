@@ -108,7 +108,7 @@ class Files:
         try:
             while not await self._fetch_on(file):
                 await asyncio.sleep(JITTER.uniform(0.05, 0.2))
-            await asyncio.to_thread(file.finish)
+            await asyncio.to_thread(file.finish, durable=False)  # the next life of the link hashes it anew
         finally:
             file.close()
         log.info("the model %s is here, %d bytes", digest[:16], file.size_bytes)

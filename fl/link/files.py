@@ -122,8 +122,8 @@ class GrowingFile:
             if writing:
                 await asyncio.shield(writing)
 
-    def finish(self) -> None:
-        """Give it its name, durably.
+    def finish(self, *, durable: bool = True) -> None:
+        """Give it its name; if ``durable``, once the disk has it.
 
         Raises:
             DamagedError: If it is not what its digest says.
@@ -137,9 +137,11 @@ class GrowingFile:
                     raise DamagedError(
                         f"the file that came is {self._hash.hexdigest()[:16]}…, its name is {self.digest[:16]}…"
                     )
-                os.fsync(descriptor)
+                if durable:
+                    os.fsync(descriptor)
                 self._part.rename(self.path)
-                sync_directory(self.path.parent)
+                if durable:
+                    sync_directory(self.path.parent)
             except OSError as err:
                 raise storage_error(self.path, err) from err
 

@@ -215,6 +215,7 @@ class LocalFederation:
         step("SuperLink and gateway answer")
         with contextlib.closing(Registrar(self.server)) as registrar:
             flower_nodes.unregister_unknown(registrar.registry, self.control)
+            registrar.apply()  # who joined before SuperLink answered would wait for the gateway's next look
         supervisor.start_control_room(self._group, self.server)
         self._wait(lambda: self._all_online(names), "bringing all sites online", tick_s=0.3)
         step("all sites are online")
