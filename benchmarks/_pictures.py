@@ -19,7 +19,7 @@ SIZE = 64
 
 def pictures(quick: bool) -> list[Row]:
     """5,000 photos of 320 × 240 pixels, half of them JPEG and half PNG, as a site's task reads them."""
-    number, turns = (500, 3) if quick else (5000, 5)
+    number, turns = (500, 3) if quick else (5000, 3)
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
         _write(root, number)
