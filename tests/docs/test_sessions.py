@@ -1,12 +1,22 @@
-"""What the documentation shows behind a prompt is what is printed today. See ``tests/support/sessions.py``."""
+"""The documentation's commands work from an installed package, as shown. See ``tests/support/sessions.py``."""
+
+import http.server
+import importlib.util
+import os
+import re
+import shutil
+import threading
 
 import pytest
 
 from fl import ports
 from fl.rounds.config import RunConfig
+from helm.tools import NoHelmError, program
 from simulations import simulate
 from tests.support import pages
-from tests.support.sessions import Session, compared, steps
+from tests.support.fleet import made
+from tests.support.installed import installed
+from tests.support.sessions import Session, compared, is_for_here, steps
 
 CENTRE = ["docs/how-to/enrol-and-revoke-sites.md", "docs/how-to/run-a-centre.md"]
 FEDERATION = [
@@ -22,6 +32,11 @@ REPORTS = ["docs/how-to/read-a-report.md", "docs/how-to/read-a-simulation.md"]
 ALONE = ["docs/how-to/sign-in.md", "docs/how-to/write-a-task.md", "docs/how-to/run-a-site.md"]
 RARE = "docs/how-to/metrics-and-learning-rates.md"
 TABLES = "docs/how-to/tabular-data.md"
+QUESTIONS = ["docs/how-to/ask-about-data.md", "docs/how-to/judge-a-model.md"]
+WATCHED = ["docs/how-to/be-told.md", "docs/how-to/watch-with-prometheus.md"]
+BUNDLES = ["docs/how-to/air-gap-bundle.md", "docs/tutorials/roll-out-a-fleet.md"]
+CHARTS = ["docs/how-to/install-a-site-on-kubernetes.md", "docs/how-to/install-the-centre-on-kubernetes.md"]
+TEXT = "docs/tutorials/fine-tune-a-language-model.md"
 
 PATIENTS = """\
 Sepsis, ward 7;;;;;;
@@ -36,12 +51,34 @@ patient_id;age;crp;ward;admitted;ventilated;sepsis
 
 
 @pytest.fixture
-def session(tmp_path, monkeypatch):
-    """A directory to type in, with an address for the centre of the pages."""
-    here = f"127.0.0.1:{ports.free_port()}"
-    opened = Session(tmp_path, monkeypatch, {"fl.example.org:8443": here})
+def session(request, tmp_path, tmp_path_factory, monkeypatch):
+    """A directory to type in, with addresses for the centre of the pages; tests that take long install the package."""
+    gateway, control, api = (f"127.0.0.1:{ports.free_port()}" for _ in range(3))
+    takes_long = {"slow", "federation"} & {mark.name for mark in request.node.iter_markers()}
+    programs = installed(tmp_path_factory.getbasetemp()) if takes_long else None
+    opened = Session(tmp_path, monkeypatch, {"fl.example.org:8443": gateway}, programs)
+    opened.names |= {"fl.example.org:8444": control, "127.0.0.1:8444": control, "0.0.0.0:8445": api}
     yield opened
     opened.end()
+
+
+also_installed = pytest.mark.parametrize("where", ["clone", pytest.param("package", marks=pytest.mark.slow)])
+
+
+@pytest.fixture
+def helm(session, monkeypatch):
+    try:
+        monkeypatch.setenv("PATH", f"{os.environ['PATH']}{os.pathsep}{program().parent}")
+    except NoHelmError as err:
+        pytest.skip(str(err))
+
+
+def listen_here(session, more=""):
+    """Have the centre listen where the session's commands look for it."""
+    gateway, control = (session.names[f"fl.example.org:{port}"] for port in (8443, 8444))
+    file = session.directory / ".fedfleet/server/server.toml"
+    tables = f'[gateway]\nlisten = ["{gateway}"]\n[control]\nlisten = "{control}"\n'
+    file.write_text(file.read_text().partition("[gateway]")[0] + tables + more)
 
 
 def test_words_are_compared_and_figures_are_not():
@@ -53,24 +90,18 @@ def test_words_are_compared_and_figures_are_not():
     assert compared("…\nkey 12ab-34cd of …\n", "a\nb\nkey 99ff-0000 of berlin\n") == {"12ab-34cd": "99ff-0000"}
 
 
-def test_every_page_with_a_prompt_is_typed():
-    assert {page for page in pages.pages() if any(steps(page))} == {
-        *CENTRE,
-        *FEDERATION,
-        *REPORTS,
-        *ALONE,
-        RARE,
-        "docs/tutorials/fine-tune-a-language-model.md",
-        TABLES,
-    }
+def test_every_page_with_a_command_is_typed():
+    typed = {*CENTRE, *FEDERATION, *REPORTS, *ALONE, *QUESTIONS, *WATCHED, *BUNDLES, RARE, TABLES, TEXT}
+    assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
 
 
 def test_people_sign_in_as_the_page_says(session):
     session.type("fl server init --address fl.example.org:8443 --roster-key-here")
-    session.follow("docs/how-to/sign-in.md")
+    session.follow("docs/how-to/sign-in.md", without=["fl run list"])
 
 
-def test_a_task_is_written_and_checked_as_the_page_says(session, capsys):
+@also_installed
+def test_a_task_is_written_and_checked_as_the_page_says(session, where):
     page = "docs/how-to/write-a-task.md"
     task, data, *_ = pages.fences(page, "python")
     (session.directory / "wards.py").write_text(task)
@@ -80,37 +111,43 @@ def test_a_task_is_written_and_checked_as_the_page_says(session, capsys):
     session.follow(page)
 
 
-def test_a_table_is_checked_as_the_page_says(session):
+def write_ward(session):
     (session.directory / "run.toml").write_text(pages.fences(TABLES, "toml")[0])
     (session.directory / "ward-7").mkdir()
     (session.directory / "ward-7" / "patients.csv").write_text(PATIENTS)
     session.names["/data/ward-7"] = "ward-7"
-    session.follow(TABLES)
 
 
-@pytest.mark.variant
+def test_a_table_is_checked_as_the_page_says(session):
+    write_ward(session)
+    session.follow(TABLES, without=["fl up", "fl run"])
+
+
+@pytest.mark.slow
 def test_a_rare_class_is_found_as_the_page_says(session):
-    (session.directory / "examples").symlink_to(pages.ROOT / "examples")
+    session.copy("rare_class")
     session.follow(RARE)
 
 
-def test_a_policy_allows_what_the_page_says(session):
+@also_installed
+def test_a_policy_allows_what_the_page_says(session, where):
     page = "docs/how-to/run-a-site.md"
     site, policy = pages.fences(page, "toml")
     home = session.directory / ".fedfleet/site"
     home.mkdir(parents=True)
     (home / "site.toml").write_text(site)
     (home / "policy.toml").write_text(policy)
-    session.follow(page, without=["fl site status"])
+    session.follow(page, without=["fl site join", "fl site run", "fl site status"])
 
 
 @pytest.mark.variant
-def test_runs_are_drawn_as_the_pages_say(session):
+@also_installed
+def test_runs_are_drawn_as_the_pages_say(session, where):
     for directory, seed in {"digits": 1, "sweep/one": 1, "sweep/two": 2}.items():
         tables = {"task": {"name": "digits", "network": "mlp"}, "run": {"name": "digits", "rounds": 1, "seed": seed}}
         simulate(RunConfig.from_dict(tables), session.directory / "runs" / directory, sites=3)
     for page in REPORTS:
-        session.follow(page)
+        session.follow(page, without=["fl run export"])
 
 
 @pytest.mark.federation
@@ -120,15 +157,13 @@ def test_a_centre_does_what_its_pages_say(session):
     enrol, run = CENTRE
 
     def start():
-        gateway = f'[gateway]\nlisten = ["{session.places["fl.example.org:8443"]}"]\n'
-        file = session.directory / ".fedfleet/server/server.toml"
-        file.write_text(file.read_text().partition("[gateway]")[0] + gateway + '[control]\nlisten = "127.0.0.1:0"\n')
+        listen_here(session)
         session.start("fl server up", until="sites reach it")
 
     def work():
         session.start("fl site run", until="")
         (session.directory / "run.toml").write_text('[task]\nname = "digits"\n[run]\nname = "digits"\n')
-        session.follow(run, without=["fl server up"])
+        session.follow(run, without=["fl server up", "fl server api"])
 
     session.follow(
         enrol,
@@ -141,18 +176,19 @@ def test_a_centre_does_what_its_pages_say(session):
 @pytest.mark.timeout(900)
 def test_a_federation_on_this_computer_does_what_the_tutorials_say(session):
     """A run, one that is killed and resumed, simulations, a Flower app, and secure aggregation."""
-    (session.directory / "examples").symlink_to(pages.ROOT / "examples")
+    session.copy("digits", "flower_app", "secagg_app")
     (session.directory / "clinics.toml").write_text(pages.fences("docs/tutorials/simulate.md", "toml")[0])
     (session.directory / "hidden.toml").write_text(pages.fences("docs/how-to/secure-aggregation.md", "toml")[0])
-    session.start(next(pages.typed(FEDERATION[0])), until="ready at")
     for page in FEDERATION:
         session.follow(page)
+    shown = "20261218-184034"
+    session.python(pages.fences(FEDERATION[0], "python")[0].replace(shown, session.names[shown]))
 
 
 @pytest.mark.slow
 def test_strategies_compare_as_the_page_says(session):
     page = "docs/how-to/choose-a-strategy.md"
-    (session.directory / "examples").symlink_to(pages.ROOT / "examples")
+    session.copy("digits")
     (code,) = pages.fences(page, "python")
     shown = next(text for text in pages.fences(page, "") if text.startswith("fedavg "))
     (session.directory / "compare.py").write_text(code)
@@ -160,3 +196,91 @@ def test_strategies_compare_as_the_page_says(session):
     assert [line.split()[0] for line in printed.splitlines()] == [line.split()[0] for line in shown.splitlines()]
     for then, now in zip(shown.splitlines(), printed.splitlines(), strict=True):
         assert float(now.split()[1]) == pytest.approx(float(then.split()[1]), abs=0.05)
+
+
+@pytest.mark.federation
+@pytest.mark.timeout(900)
+def test_tables_are_learned_from_asked_about_and_their_model_judged_as_the_pages_say(session):
+    write_ward(session)
+    session.copy("tabular")
+    session.follow(TABLES)
+    (run,) = (session.directory / ".fedfleet/runs").iterdir()
+    session.names |= {"20261126-121541-digits": run.name, " 12 ": " 1 ", " run.toml": " examples/tabular/run.toml"}
+    mlflow = [] if importlib.util.find_spec("mlflow") else ["fl run export 20261126-121541-digits --to mlflow"]
+    session.follow(REPORTS[0], without=["fl report", *mlflow])
+    (gate,) = (text for _, name, text in pages.blocks(QUESTIONS[1]) if name == "gate.toml")
+    (session.directory / "gate.toml").write_text(gate)
+    session.prepare("fl model promote 1 production")
+    for page in QUESTIONS:
+        session.follow(page)
+
+
+@pytest.fixture
+def collector():
+    """An address that traces may be sent to."""
+    with http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        yield f"127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+@pytest.mark.federation
+@pytest.mark.timeout(600)
+def test_a_centre_is_watched_signed_in_to_and_joined_as_the_pages_say(postgres, collector, session, monkeypatch):
+    monkeypatch.setenv("FEDFLEET_STORE_URL", postgres.database())
+    session.names |= {"127.0.0.1:4318": collector, "authorities.pem": ".fedfleet/server/control/authorities.pem"}
+    session.prepare(f"fl server init --address {session.places['fl.example.org:8443']} --roster-key-here")
+    listen_here(session, pages.fences(WATCHED[1], "toml")[0].replace("/etc/fedfleet", session.names["/etc/fedfleet"]))
+    for page in WATCHED:
+        session.follow(page)
+    session.beside[-1].until("the control room is at")
+    session.follow("docs/how-to/sign-in.md")
+    session.follow(CENTRE[1], without=["fl server up", "fl site", "fl run", "fl server backup", "fl server restore"])
+
+    def approve():
+        joining = session.beside[-1]
+        session.prepare(re.search(r"fl site approve berlin --fingerprint [\w-]+", joining.log.read_text())[0])
+        joining.process.wait(60)
+
+    status = session.names["fl site status"] = f"fl site status --home {session.names['/var/lib/fedfleet']}"
+    session.prepare("fl site add berlin --out token.txt")
+    session.follow(
+        "docs/how-to/run-a-site.md",
+        without=["fl site policy"],
+        waiting={"fl site join @token.txt --home /var/lib/fedfleet": "--fingerprint"},
+        before={
+            "fl site run --home /var/lib/fedfleet": approve,
+            "fl site status": lambda: session.prepare(f"until {status} | grep 'waits for *nothing'; do sleep 1; done"),
+        },
+    )
+
+
+@pytest.mark.slow
+def test_a_bundle_is_built_as_the_pages_say(session, helm):
+    """Chart and signature are real; what is downloaded for hosts is any file."""
+    files = made.bundle_source(session.directory / "files").parent
+    shutil.copy(files / "fl-site.tar", files / "k3s-airgap-images-amd64.tar.zst")
+    (session.directory / "bundle.yaml").write_text(pages.fences(BUNDLES[0], "yaml")[0])
+    session.prepare("ssh-keygen -q -t ed25519 -N '' -f .ssh/fleet", "echo fleet $(< .ssh/fleet.pub) > allowed_signers")
+    for page in BUNDLES:
+        session.follow(page)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", CHARTS)
+def test_helm_renders_what_a_page_has_it_install(session, helm, page):
+    line = " && ".join(command for command, _ in steps(page) if command.startswith(("chart=", "helm upgrade")))
+    for shown, here in {"upgrade --install": "template", "64-hexadecimal-digits": "ab" * 32, "…": "ab" * 32}.items():
+        line = line.replace(shown, here)
+    assert "kind: Deployment" in session.prepare(line)
+
+
+@pytest.mark.federation
+@pytest.mark.timeout(1200)
+def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
+    """It fetches MiniLM from Hugging Face."""
+    session.copy("text")
+    session.follow(TEXT)
+    assert session.python(pages.fences(TEXT, "python")[0]) == "asyncio\n"
+    assert (session.directory / "adapter/adapter_model.safetensors").is_file()
+    session.prepare("fl sim check examples/text/scenario.toml")

@@ -2,14 +2,11 @@
 
 import os
 import shutil
-import subprocess
-import sys
-import sysconfig
-import venv
 from pathlib import Path
 
 import pytest
 
+from tests.support.installed import installed, run
 from tests.support.pages import ROOT
 from tests.support.sessions import Beside
 
@@ -29,39 +26,9 @@ print(simulate(scenario, Path("run")).status, Client.__module__)
 """
 
 
-def run(*argv, **options):
-    done = subprocess.run([str(word) for word in argv], capture_output=True, text=True, timeout=300, **options)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture
 def install(tmp_path_factory):
-    """The programs of an environment with the package, made of the source archive; dependencies are this one's."""
-    place = tmp_path_factory.mktemp("install")
-    files = run("git", "ls-files", "-co", "--exclude-standard", "--", ":!tests", cwd=ROOT).splitlines()
-    for name in files:
-        if (ROOT / name).is_file():
-            (place / "source" / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(ROOT / name, place / "source" / name)
-    build = "from setuptools import build_meta as b; b.build_{}({!r})"
-    run(sys.executable, "-c", build.format("sdist", str(place)), cwd=place / "source")
-    (archive,) = place.glob("*.tar.gz")
-    shutil.unpack_archive(archive, place / "archive", filter="data")
-    (unpacked,) = (place / "archive").iterdir()
-    run(sys.executable, "-c", build.format("wheel", str(place)), cwd=unpacked)
-
-    venv.create(place / "venv")
-    python = place / "venv" / "bin" / "python"
-    packages = Path(run(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))").strip())
-    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
-    run(sys.executable, "-m", "pip", "--python", python, "install", "--no-deps", "--no-index", *place.glob("*.whl"))
-    programs = Path(sys.executable).parent
-    for program in (*programs.glob("flwr*"), *programs.glob("flower-*")):
-        text = program.read_text().split("\n", 1)[1]
-        (python.parent / program.name).write_text(f"#!{python}\n{text}")
-        (python.parent / program.name).chmod(0o755)
-    return python.parent
+    return installed(tmp_path_factory.getbasetemp())
 
 
 @pytest.fixture
