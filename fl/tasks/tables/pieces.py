@@ -6,7 +6,9 @@ as much time as parsing. The memory of one piece serves the next.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +16,10 @@ import numpy as np
 
 from fl.arrays import F64
 
-PIECE_BYTES = 8 << 20
-"""More than title rows and header may have."""
+PIECE_BYTES = 4 << 20
+"""As much as title rows and header may have."""
+
+AHEAD = 2
 
 
 def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
@@ -30,9 +34,8 @@ def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
     numbers: dict[str, F64] = {}
     others: dict[str, list[Any]] = {}
     gapped, rows, done_bytes = set[str](), 0, 0
-    for piece in _pieces(path):
-        table = parser(pa.BufferReader(piece), not done_bytes)
-        start, rows, done_bytes = rows, rows + table.num_rows, done_bytes + len(piece)
+    for table, size_bytes in _parsed(path, parser):
+        start, rows, done_bytes = rows, rows + table.num_rows, done_bytes + size_bytes
         expected = int(1.25 * rows * max(1, path.stat().st_size / done_bytes))  # what stays unused takes no memory
         for name, column in zip(table.column_names, table.columns, strict=True):
             if not pa.types.is_float64(column.type):
@@ -48,6 +51,20 @@ def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
                 gapped.add(name)
     whole = {name: pa.array(values[:rows], from_pandas=name in gapped) for name, values in numbers.items()}
     return pa.table(whole | {name: pa.chunked_array(blocks, table[name].type) for name, blocks in others.items()})
+
+
+def _parsed(path: Path, parser: Callable[[Any, bool], Any]) -> Iterator[tuple[Any, int]]:
+    """Each piece as a table, and its size; the next ones are parsed meanwhile, so that no core waits for a copy."""
+    import pyarrow as pa
+
+    with ThreadPoolExecutor(AHEAD) as threads:
+        begun: deque[tuple[Future[Any], int]] = deque()
+        for piece in _pieces(path):
+            begun.append((threads.submit(parser, pa.BufferReader(piece), not begun), len(piece)))
+            if len(begun) > AHEAD:
+                table, size_bytes = begun.popleft()
+                yield table.result(), size_bytes
+        yield from ((table.result(), size_bytes) for table, size_bytes in begun)
 
 
 def _pieces(path: Path) -> Iterator[Any]:
