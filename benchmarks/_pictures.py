@@ -15,6 +15,8 @@ from fl.tasks import Site, create
 
 CLASSES = ("ill", "well")
 SIZE = 64
+DIFFERENT = 100
+"""The other files are copies: encoding them would take longer than all that is measured."""
 
 
 def pictures(quick: bool) -> list[Row]:
@@ -46,10 +48,12 @@ def _write(root: Path, number: int) -> None:
     random = np.random.default_rng(1)
     for label in CLASSES:
         (root / label).mkdir()
-    for place in range(number):
+    paths = [root / CLASSES[place % 2] / f"{place:05}.{'jpg' if place % 4 < 2 else 'png'}" for place in range(number)]
+    for path in paths[:DIFFERENT]:
         coarse = Image.fromarray(random.integers(0, 256, (12, 16, 3)).astype(np.uint8))
-        path = root / CLASSES[place % 2] / f"{place:05}.{'jpg' if place % 4 < 2 else 'png'}"
         coarse.resize((320, 240), Image.Resampling.BICUBIC).save(path)
+    for earlier, path in zip(paths, paths[DIFFERENT:], strict=False):
+        path.write_bytes(earlier.read_bytes())
 
 
 def _ours(root: Path) -> None:

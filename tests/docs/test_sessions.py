@@ -95,7 +95,8 @@ def test_every_page_with_a_command_is_typed():
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
 
 
-def test_people_sign_in_as_the_page_says(session):
+@also_installed
+def test_people_sign_in_as_the_page_says(session, where):
     session.type("fl server init --address fl.example.org:8443 --roster-key-here")
     session.follow("docs/how-to/sign-in.md", without=["fl run list"])
 
@@ -234,7 +235,7 @@ def test_a_centre_is_watched_signed_in_to_and_joined_as_the_pages_say(postgres, 
     for page in WATCHED:
         session.follow(page)
     session.beside[-1].until("the control room is at")
-    session.follow("docs/how-to/sign-in.md")
+    session.follow("docs/how-to/sign-in.md", without=["fl audit list"])  # the page has that of a centre at rest
     session.follow(CENTRE[1], without=["fl server up", "fl site", "fl run", "fl server backup", "fl server restore"])
 
     def approve():

@@ -200,6 +200,8 @@ def test_a_run_goes_on_to_the_bit_and_is_the_same_under_masks(place, tmp_path):
 
 def test_a_private_run_puts_its_noise_on_the_adapters_alone(place, tmp_path):
     tables = {"task": {"name": "text", **options(place, **CLASSIFY)}, "run": {"rounds": 1}, "population": {"sites": 3}}
-    state = simulate(Scenario.from_dict(tables | {"privacy": {"epsilon": 8.0}}), tmp_path / "run", exact=True)
+    state = simulate(
+        Scenario.from_dict(tables | {"privacy": {"epsilon": 8.0}, "secagg": {}}), tmp_path / "run", exact=True
+    )
     assert len(state.round(1).closed.survivors) == 3
     assert state.initialised.parameters == 2 * 2 * 32 * 8 + 2 * 32  # two adapters in each of two layers, and the head
