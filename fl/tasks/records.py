@@ -48,6 +48,9 @@ Piece = Callable[[tuple[Any, Any], Tensor], Tensor]
 AT_ONCE = 64
 """Most records in one sum of float32. Rounding moves the sum of two neighbours by up to ``B**2 * 2**-23``."""
 
+LARGE_RECORD = 2048
+"""Values of an input from which on a CPU takes fewer records at once, so that they stay in its cache."""
+
 FULL = 1 - 2**-10
 """The length to which a longer gradient is cut: 1, less what rounding can add."""
 
@@ -483,6 +486,9 @@ def _of_batch(
         some = batches.to(batches.piece(batch, start, stop), device)
         np.add(found, _apart(piece, some, weights[start:stop]), out=found)
 
+    values = batch[0][0].numel() if isinstance(batch[0], Tensor) else 0
+    if device.type == "cpu" and values >= LARGE_RECORD:
+        micro_batches.size = min(micro_batches.size, AT_ONCE // 4)
     micro_batches.run(batches.size(batch), start=start, piece=add)
     return found
 
