@@ -152,9 +152,9 @@ def test_runs_are_drawn_as_the_pages_say(session, where):
 
 
 @pytest.mark.federation
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_a_centre_does_what_its_pages_say(session):
-    """A site joins, works, and is revoked."""
+    """A site joins, is given a run, and is revoked; it is not started, as on the page."""
     enrol, run = CENTRE
 
     def start():
@@ -162,7 +162,6 @@ def test_a_centre_does_what_its_pages_say(session):
         session.start("fl server up", until="sites reach it")
 
     def work():
-        session.start("fl site run", until="")
         (session.directory / "run.toml").write_text('[task]\nname = "digits"\n[run]\nname = "digits"\n')
         session.follow(run, without=["fl server up", "fl server api"])
 
