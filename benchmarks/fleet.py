@@ -182,7 +182,7 @@ def ready_host(fleet: Fleet, net: hosts.Net) -> tuple[hosts.Host, dict[str, obje
     (folder / "history").write_text(json.dumps(state["revisions"]["fl-site"]))
     (folder / "nodes").write_text(listed({"kind": "Node", "metadata": {"name": "edge"}, "status": status}))
     (folder / "pods").write_text(listed({"kind": "Pod", "metadata": {"name": "fl-site-1"}, "status": pod}))
-    (folder / "identity").write_text(listed({"kind": "Secret", "metadata": {"name": "fl-site-identity"}}))
+    (folder / "identity").write_text(listed(state["objects"]["secret/fl-site-identity"]))
     (folder / "namespace").write_text(listed({"kind": "Namespace", "metadata": {"name": "fl-system"}}))
     rows = [f"{name} t {digest} 1 MiB linux/amd64 -" for name, digest in state["images"].items()]
     (folder / "images").write_text("\n".join(["REF TYPE DIGEST SIZE PLATFORMS LABELS", *rows]) + "\n")
