@@ -21,6 +21,7 @@ from edge.fleet.inventory import hosts, inventory_text, ssh_config
 from edge.fleet.wanted import wanted
 from fl.configfiles import parse_toml
 from fl.errors import ConfigError
+from fl.report import boards
 from fl.report.export import table_csv
 from fl.yaml_files import dump_yaml
 from server.processes.combined_log import CombinedLog
@@ -140,6 +141,19 @@ def test_prometheus_reads_the_name_that_a_task_gave_its_metric(room, name):
     families = text_string_to_metric_families(room.client().get("/metrics").text)
     found = [sample for family in families for sample in family.samples if sample.name == "fedfleet_run_metric"]
     assert [(sample.labels["metric"], sample.value) for sample in found] == [(name, 0.5)]
+
+
+@pytest.mark.variant
+@settings(seeded, max_examples=10)
+@given(st.sets(TEXT, min_size=1))
+@example({*ODD, "F1 (macro)"})
+def test_tensorboard_reads_the_names_of_metrics(tmp_path_factory, names):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    folder, scalars = tmp_path_factory.mktemp("board"), [boards.Scalar(1, 1.0, f"{name}/sites", 0.5) for name in names]
+    run = boards.Drawn(name="run", id="1", began_s=1.0, status="completed", settings={}, tags={}, scalars=scalars)
+    boards.to_tensorboard(run, folder)
+    assert set(EventAccumulator(str(folder)).Reload().Tags()["scalars"]) == {one.tag for one in scalars}
 
 
 @pytest.fixture(scope="module")
