@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import json
 import multiprocessing
 import os
@@ -31,6 +32,7 @@ from edge.fleet.centre import Seen
 from edge.fleet.rollout import Rollout
 from edge.fleet.session import Session, open_fleet
 from edge.fleet.state import begin
+from edge.fleet.tools import BLOBS
 from fl.errors import UnreachableError
 from tests.support.fleet import hosts, made
 
@@ -318,7 +320,12 @@ def upload_ratio(quick: bool) -> list[Row]:
         session = open_fleet(fleet.folder / "fleet.yaml", home=fleet.folder / "home")
         image = next(iter(session.wanted.values())).images[0]
         import_stub(image.reference, image.digest)  # only the transfer is measured
-        upload_s = sending(session)
+        blob, sent_s = host.file(f"{BLOBS}/{hashlib.sha256(big.read_bytes()).hexdigest()}"), []
+        for _ in scp_s:  # the best of as many tries
+            blob.unlink(missing_ok=True)
+            sent_s.append(sending(session))
+            assert blob.stat().st_size == size
+        upload_s = min(sent_s)
         again_s = sending(session)
     best = min(scp_s)
     ratio = upload_s / best

@@ -81,18 +81,17 @@ def _send(host: Host, source: str, sha256: str, size_bytes: int) -> None:
     if there > size_bytes:
         _shell(host, f"rm -f {part}")
         there = 0
-    digest = ""
     if there < size_bytes:
         if type(host.connector).__name__ == "SSHConnector":
-            digest = _over_ssh(host, Path(source), part, there, has_aes=int(has_aes) > 0)
+            _over_ssh(host, Path(source), part, there, has_aes=int(has_aes) > 0)
         elif not host.put_file(source, part, **_privileges(host)):
             raise TransferError(f"could not put {source}")
-    return _keep(host, part, target, sha256, digest)
+    return _keep(host, part, target, sha256)
 
 
-def _keep(host: Host, part: str, target: str, sha256: str, digest: str = "") -> None:
+def _keep(host: Host, part: str, target: str, sha256: str) -> None:
     """Give what arrived its name, if it is what it shall be."""
-    fits = f"[ {digest} = {sha256} ]" if digest else f'[ "$({{ {HASH}; }} < {part} | cut -c1-64)" = {sha256} ]'
+    fits = f'[ "$({{ {HASH}; }} < {part} | cut -c1-64)" = {sha256} ]'
     # What does not fit its digest is of no use for a resumed transfer either.
     check = f"{fits} && sync {part} && mv {part} {target}"
     output = _shell(host, f"{{ {check}; }} || {{ rm -f {part}; echo mismatch; }}", timeout_s=CHECK_TIMEOUT_S)
@@ -132,14 +131,13 @@ def _faster_cipher(*words: str) -> tuple[str, ...]:
     return ("-o", f"Ciphers={','.join(ciphers)}") if ciphers else ()
 
 
-def _over_ssh(host: Host, source: Path, part: str, offset: int, *, has_aes: bool) -> str:
-    """The rest of a file, appended at the host; the digest of all of it, if it all came this time."""
+def _over_ssh(host: Host, source: Path, part: str, offset: int, *, has_aes: bool) -> None:
+    """The rest of a file, appended at the host."""
     program, *words = ssh_words(host)
     if has_aes:
         words = [*_faster_cipher(program, *words), *words]
     become = "sudo -n " if host.data.get("_sudo") else ""
-    # A whole file is hashed while it arrives; of a resumed one, only the host has the beginning.
-    line = f"cat >> {part}" if offset else f"tee {part} | {{ {HASH}; }}"
+    line = f"cat >> {part}"
     with source.open("rb") as file:
         file.seek(offset)
         process = subprocess.Popen(
@@ -150,7 +148,7 @@ def _over_ssh(host: Host, source: Path, part: str, offset: int, *, has_aes: bool
         )
         try:
             _watch(process, file, source.name)
-            out, err = process.communicate()
+            _, err = process.communicate()
         finally:
             if process.poll() is None:
                 process.kill()
@@ -158,7 +156,6 @@ def _over_ssh(host: Host, source: Path, part: str, offset: int, *, has_aes: bool
     if process.returncode != 0:
         said = err.decode(errors="replace").strip().splitlines()
         raise TransferError(f"{source.name} broke off: {said[-1] if said else f'ssh ended with {process.returncode}'}")
-    return "" if offset else out.decode()[:64]
 
 
 def _watch(process: Any, file: IO[bytes], name: str) -> None:
