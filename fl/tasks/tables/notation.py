@@ -99,3 +99,8 @@ def _count(texts: Any, pattern: str) -> int:
     from pyarrow import compute
 
     return int(compute.sum(compute.match_substring_regex(texts, pattern)).as_py() or 0)
+
+
+def is_usual(texts: Any, mark: Mark) -> bool:
+    """Whether at least half of a column's values have a mark."""
+    return bool(2 * _count(texts, f"[{mark}]") >= len(texts) - texts.null_count)

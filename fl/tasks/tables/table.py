@@ -229,18 +229,22 @@ class Table:
         return {name: notation.trimmed(self._columns[name]) for name in are_texts}
 
     @functools.cached_property
-    def _marks(self) -> set[notation.Mark]:
+    def _marks(self) -> dict[str, notation.Mark]:
         """The decimal marks of the columns whose numbers tell theirs."""
-        return {mark for texts in self._texts.values() if (mark := notation.decimal_mark([texts]))}
+        return {name: mark for name, texts in self._texts.items() if (mark := notation.decimal_mark([texts]))}
 
-    @property
+    @functools.cached_property
     def _is_mixed(self) -> bool:
-        """Whether columns differ, as when they were pasted from two programs."""
-        return len(self._marks) > 1
+        """Whether columns differ, as when they were pasted from two programs; a mark in few numbers is a slip."""
+        if len({*self._marks.values()}) < 2:
+            return False
+        return len({mark for name, mark in self._marks.items() if notation.is_usual(self._texts[name], mark)}) > 1
 
     @functools.cached_property
     def _decimal(self) -> notation.Mark:
-        if mark := next(iter(self._marks), self._given):
+        marks = {*self._marks.values()}
+        told = notation.decimal_mark(self._texts.values()) if len(marks) > 1 else next(iter(marks), None)
+        if mark := told or self._given:
             return mark
         for column, texts in self._texts.items():
             self._refuse_doubtful(column, texts, besides=self._usual)
