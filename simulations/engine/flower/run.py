@@ -80,8 +80,11 @@ def _has_xla() -> bool:
 
     JAX starts them with its first array, which many apps make when they are imported, and TensorFlow does the same.
     """
-    names = (comm.read_text() for comm in Path("/proc/self/task").glob("*/comm"))
-    return any(name.startswith("tf_") for name in names)
+    for comm in Path("/proc/self/task").glob("*/comm"):
+        with contextlib.suppress(OSError):  # a thread that has just ended
+            if comm.read_bytes().startswith(b"tf_"):
+                return True
+    return False
 
 
 def _serve(app: App, grid: Grid, run: Run, seed: int) -> Context:

@@ -11,10 +11,12 @@ asked, answered = queue.Queue(), queue.Queue()
 
 def compute():
     Path(f"/proc/self/task/{threading.get_native_id()}/comm").write_text("tf_XLAEigen")
+    answered.put("named")
     for _ in range(4):
         answered.put(asked.get() + 1)
 
 threading.Thread(target=compute, daemon=True).start()
+answered.get()
 
 @app.train()
 def train(message, context):
