@@ -63,6 +63,7 @@ benchmarks: $(INSTALLED)  ## the numbers of the README, measured side by side
 	$(BIN)/python -m benchmarks.privacy
 	$(BIN)/python -m benchmarks.simulation
 	$(BIN)/python -m benchmarks.equal_time
+	$(BIN)/python -m benchmarks.commands
 	$(BIN)/python -m benchmarks.link
 	$(BIN)/python -m benchmarks.models
 	$(BIN)/python -m benchmarks.control

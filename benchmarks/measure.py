@@ -1,6 +1,6 @@
 """Statistics of all sites' tables: at real sites beside NVIDIA FLARE, and at 500 simulated ones beside pandas.
 
-FLARE is measured if FLARE_PYTHON names a Python with the packages nvflare and pandas.
+FLARE is measured if FEDFLEET_FLARE_PYTHON names a Python with the packages nvflare and pandas.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def deployed(quick: bool) -> Iterator[Row]:
 
 
 def _flare(folder: Path) -> str:
-    python = os.environ.get("FLARE_PYTHON")
+    python = os.environ.get("FEDFLEET_FLARE_PYTHON")
     if not python:
         return "not measured"
     shutil.copy(Path(__file__).with_name("_flare_statistics.py"), folder / "tables.py")

@@ -38,7 +38,7 @@ def test_no_path_of_somebodys_machine_is_in_a_page(page):
 def test_every_figure_names_a_benchmark_that_there_is():
     page, missing = pages.read("docs/reference/performance.md"), []
     for section in page.split("\n## ")[1:]:
-        script = pages.ROOT / "benchmarks" / f"{re.search(r'benchmarks.([a-z]+)', section)[1]}.py"
+        script = pages.ROOT / "benchmarks" / f"{re.search(r'benchmarks.([a-z_]+)', section)[1]}.py"
         files = [
             script,
             *(script.with_name(f"{part}.py") for part in re.findall(r"benchmarks.(_\w+)", script.read_text())),

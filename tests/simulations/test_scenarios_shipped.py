@@ -89,8 +89,8 @@ def outcome_of(run: Scenario, directory: Path) -> Outcome:
     return outcome
 
 
-def test_eleven_scenarios_ship_and_each_has_its_lesson() -> None:
-    assert len(shipped()) == 11
+def test_twelve_scenarios_ship_and_each_has_its_lesson() -> None:
+    assert len(shipped()) == 12
     assert LESSONS.keys() == shipped().keys()
 
 

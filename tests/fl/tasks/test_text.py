@@ -20,7 +20,7 @@ from fl.tasks.loop import evaluate, initial_arrays, train
 from simulations import Scenario, simulate
 from tests.support.pages import ROOT
 
-pytestmark = pytest.mark.variant  # transformers takes seconds to import
+pytestmark = pytest.mark.slow  # transformers takes ten seconds to import
 
 WORDS = ["<unk>", "</s>", "fever", "cough", "calm", "sleeps", "the", "patient", "then", "doctor", "home"]
 ROWS = [
