@@ -276,6 +276,7 @@ def test_helm_renders_what_a_page_has_it_install(session, helm, page):
 
 
 @pytest.mark.federation
+@pytest.mark.variant
 @pytest.mark.timeout(1200)
 def test_a_language_model_is_fine_tuned_as_the_tutorial_says(session):
     """It fetches MiniLM from Hugging Face."""

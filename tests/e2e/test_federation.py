@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from fl.rounds.journal import load_state
 from tests.support.pages import ROOT
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
@@ -104,14 +105,11 @@ def test_a_run_file_is_run_and_recorded(running, tmp_path):
 
 
 def test_a_stopped_run_is_resumed_where_it_ended(running, tmp_path):
-    (tmp_path / "run.toml").write_text(RUN_FILE.format(rounds=15))
+    (tmp_path / "run.toml").write_text(RUN_FILE.format(rounds=30))
     started = json.loads(fl("run", "start", tmp_path / "run.toml", "--detach", "--json", home=running.home).stdout)
 
-    def rounds():
-        found = json.loads(fl("run", "show", started["run"], "--json", home=running.home).stdout)["rounds"]
-        return [entry for entry in found if entry["training"]]
-
-    wait_until(rounds, timeout_s=200, tick_s=1)
+    # Not by fl run show: a command takes as long to start as several rounds.
+    wait_until(lambda: load_state(Path(started["journal"])).committed_rounds, timeout_s=200)
     stopped = fl("run", "stop", started["run"], home=running.home)
     assert stopped.returncode == 0, stopped.stderr
     shown = json.loads(fl("run", "show", started["run"], "--json", home=running.home).stdout)
