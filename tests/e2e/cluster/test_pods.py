@@ -354,5 +354,6 @@ def test_a_cluster_that_holds_nobody_back_is_refused(make_site, monkeypatch):
     site = make_site(start=False)
     with pytest.raises(AssertionError, match="the runner did not start"):
         site.start(within_s=15)
+    site.process.wait(120)  # a busy machine has not come to the refusal by then
     assert "its RBAC is off, and rights hold nobody back" in site.log.read_text()
     assert "hint: microk8s enable rbac" in site.log.read_text()
