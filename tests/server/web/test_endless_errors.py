@@ -33,11 +33,13 @@ def journal(tmp_path_factory):
     tracemalloc.start()
     try:
         state = run(directory, sites, run_config(ROUNDS, journal={"keep_models": 1}))
-        kept_bytes, _ = tracemalloc.get_traced_memory()
+        kept = tracemalloc.take_snapshot().statistics("filename")
     finally:
         tracemalloc.stop()
         logging.disable(logging.NOTSET)
     assert state.committed_rounds == ROUNDS
+    # pathlib interns names; when Python makes its table of those anew, that counts with all of earlier tests in it.
+    kept_bytes = sum(it.size for it in kept if "pathlib" not in it.traceback[0].filename)
     assert kept_bytes < ROUNDS * 8192  # a page of memory or two for each round, as without errors
     return directory
 
