@@ -47,7 +47,7 @@ columns = {json.dumps(NAMES[1:])}
 
 def tables(quick: bool) -> list[Row]:
     """A million rows of 20 columns, with semicolons and decimal commas, half of them whole numbers."""
-    rows, turns = (100_000, 3) if quick else (1_000_000, 5)
+    rows, turns = (100_000, 3) if quick else (1_000_000, 15)
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "table.csv"
         _write(path, rows)

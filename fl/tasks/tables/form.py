@@ -71,7 +71,9 @@ def form_of(path: Path, columns: Sequence[str], separator: str, words: Sequence[
     with open_bytes(path) as file:
         encoding, has_quotes = encoding_of(file, [*columns, *words])
     with open_bytes(path) as file:
-        start = file.read(_HEAD)
+        start = file.read(_HEAD // 32)
+        if start.decode(encoding, errors="ignore").count("\n") <= _SAMPLE_ROWS + header.TITLE_ROWS:
+            start += file.read(_HEAD - len(start))
     text = start.decode(encoding, errors="ignore")
     lines = _LINE_END.split(text, maxsplit=_SAMPLE_ROWS + header.TITLE_ROWS)
     if len(lines) == 1 and len(start) == _HEAD:

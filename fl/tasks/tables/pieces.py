@@ -19,7 +19,7 @@ from fl.arrays import F64
 PIECE_BYTES = 4 << 20
 """As much as title rows and header may have."""
 
-AHEAD = 2
+MOST_THREADS = 8
 
 
 def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
@@ -33,12 +33,12 @@ def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
 
     numbers: dict[str, F64] = {}
     others: dict[str, list[Any]] = {}
-    gapped, rows, done_bytes = set[str](), 0, 0
+    gapped, rows, done_bytes, all_bytes = set[str](), 0, 0, path.stat().st_size
     for table, size_bytes in _parsed(path, parser):
         start, rows, done_bytes = rows, rows + table.num_rows, done_bytes + size_bytes
-        expected = int(1.25 * rows * max(1, path.stat().st_size / done_bytes))  # what stays unused takes no memory
+        expected = int(1.25 * rows * max(1, all_bytes / done_bytes))  # what stays unused takes no memory
         for name, column in zip(table.column_names, table.columns, strict=True):
-            if not pa.types.is_float64(column.type):
+            if column.type not in (pa.float64(), pa.int32()):
                 others.setdefault(name, []).extend(column.chunks)
                 continue
             if len(filled := numbers.setdefault(name, np.empty(0))) < rows:
@@ -57,11 +57,12 @@ def _parsed(path: Path, parser: Callable[[Any, bool], Any]) -> Iterator[tuple[An
     """Each piece as a table, and its size; the next ones are parsed meanwhile, so that no core waits for a copy."""
     import pyarrow as pa
 
-    with ThreadPoolExecutor(AHEAD) as threads:
+    ahead = min(pa.cpu_count(), MOST_THREADS)
+    with ThreadPoolExecutor(ahead) as threads:
         begun: deque[tuple[Future[Any], int]] = deque()
         for piece in _pieces(path):
             begun.append((threads.submit(parser, pa.BufferReader(piece), not begun), len(piece)))
-            if len(begun) > AHEAD:
+            if len(begun) > ahead:
                 table, size_bytes = begun.popleft()
                 yield table.result(), size_bytes
         yield from ((table.result(), size_bytes) for table, size_bytes in begun)

@@ -6,7 +6,7 @@ What parses it is ``pyarrow``: numbers straight to numbers where they are writte
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -36,12 +36,14 @@ def read(
     usual: notation.Mark | None = "." if form.separator == "," else None
     mark, kind = _plain_numbers(form, [places[name] for name in numbers], decimal, usual)
     parser = _Parser(path, form, places)
-    plain_numbers = parser.parse(numbers, kind, mark) if kind else None
+    kinds = dict.fromkeys(numbers, kind) if kind else {}
+    whole = {name: "int32" for name in kinds if mark and _begins_whole(form, places[name])}  # parsed a fifth faster
+    plain_numbers = (whole and parser.parse(kinds | whole, mark)) or (kinds and parser.parse(kinds, mark))
     told = [SEPARATORS.get(form.separator, repr(form.separator))]
     if plain_numbers and mark:
         told.append(MARKS[mark])
     told.append("utf-8 with a mark" if form.encoding == "utf-8-sig" else form.encoding)
-    table = plain_numbers or parser.parse()
+    table = plain_numbers or parser.parse({})
     passed_over = {"title row": form.title_rows, "comment line": parser.comments}
     left_out = [f"{number} {what}{'s' * (number > 1)}" for what, number in passed_over.items() if number]
     return Table(path, table, numbers=numbers, form=told, left_out=left_out, decimal=decimal, usual=usual)
@@ -53,7 +55,7 @@ def _plain_numbers(
     """How ``pyarrow`` can parse the numbers by itself: the decimal mark and a type; no type where it can't."""
     import pyarrow as pa
 
-    fields = [row[place] for row in form.rows for place in places if place < len(row)]
+    fields = [row[place] for row in form.rows for place in places if place < len(row) and not row[place].isdecimal()]
     texts = notation.trimmed(pa.array(fields, pa.string()))
     if not notation.has_marks(texts):
         return None, "int64"  # a mark further down ends the attempt
@@ -61,6 +63,10 @@ def _plain_numbers(
     if mark is None and usual and notation.doubtful(texts, besides=usual) is None:
         mark = usual
     return (mark, "float64") if mark else (None, None)
+
+
+def _begins_whole(form: Form, place: int) -> bool:
+    return all(row[place].isdecimal() and len(row[place]) < 9 for row in form.rows if place < len(row))
 
 
 class _Parser:
@@ -73,20 +79,18 @@ class _Parser:
         self._is_uneven = False
         self.comments = 0
 
-    def parse(
-        self, numbers: Sequence[str] = (), kind: str = "float64", decimal: notation.Mark | None = None
-    ) -> dict[str, Any]:
-        """The columns, those of ``numbers`` as numbers; none at all if one of these holds something else."""
+    def parse(self, numbers: Mapping[str, str], decimal: notation.Mark | None = None) -> dict[str, Any]:
+        """The columns, those of ``numbers`` in the type named there; none at all if one holds something else."""
         import pyarrow as pa
 
         types = {str(place): pa.string() for place in self._places.values()}
-        types |= {str(self._places[name]): getattr(pa, kind)() for name in numbers}
+        types |= {str(self._places[name]): getattr(pa, kind)() for name, kind in numbers.items()}
         try:
             table = self._run(types, decimal)
         except pa.ArrowInvalid:
             if self._is_uneven and self._evened is None:
                 self._evened, self.comments = evened.columns(self._path, self._form, list(self._places.values()))
-                return self.parse(numbers, kind, decimal)
+                return self.parse(numbers, decimal)
             if numbers:
                 return {}
             raise
@@ -105,10 +109,11 @@ class _Parser:
         else:
             places, lines_above, encoding = list(self._places.values()), 0, "utf-8"
 
-        def parse(source: Any, is_first: bool = True) -> Any:
+        def parse(source: Any, is_first: bool = True, *, use_threads: bool = False) -> Any:
             return arrow.read_csv(
                 source,
                 read_options=arrow.ReadOptions(
+                    use_threads=use_threads,
                     block_size=max(1 << 22 if has_quotes else 1 << 20, 16 * widest, 16 * sum(map(len, form.names))),
                     skip_rows=lines_above if is_first else 0,
                     column_names=[str(place) for place in places],
@@ -134,7 +139,7 @@ class _Parser:
         if not has_quotes and not is_gzip(self._path) and self._path.stat().st_size > pieces.PIECE_BYTES:
             return pieces.parse(self._path, parse)
         with pa.input_stream(str(self._path), compression="gzip" if is_gzip(self._path) else None) as source:
-            return parse(source)
+            return parse(source, use_threads=True)
 
     def _judge(self, row: Any) -> str:
         """Pass over a line that is no row; stop at a row with too many or too few fields."""

@@ -321,6 +321,16 @@ def test_a_file_that_is_parsed_in_pieces_loses_no_row(tmp_path, monkeypatch, enc
     assert table.read_as.endswith("1 title row left out; 1 comment line left out; 1 empty row left out")
 
 
+@pytest.mark.parametrize(("text", "number"), [("7,5", 7.5), ("5000000000", 5e9), ("n/a", np.nan), ("-3", -3)])
+@pytest.mark.parametrize("piece_bytes", [200, 1 << 20])
+def test_a_column_that_begins_with_whole_numbers_may_go_on_otherwise(tmp_path, monkeypatch, text, number, piece_bytes):
+    monkeypatch.setattr("fl.tasks.tables.pieces.PIECE_BYTES", piece_bytes)
+    (tmp_path / "t.csv").write_text("age;crp\n" + "53;85,2\n" * 500 + f"# a remark\n{text};1,5\n")
+    table = tables.open_table(tmp_path / "t.csv", ["age", "crp"], numbers=["age", "crp"])
+    np.testing.assert_equal(table.numbers("age"), [53] * 500 + [number])
+    assert table.read_as == "semicolon, decimal comma, utf-8; 1 comment line left out"
+
+
 def test_columns_may_differ_in_their_decimal_mark_where_no_number_is_in_doubt(tmp_path):
     (tmp_path / "t.csv").write_text("age;crp;cells\n53.0;85,2;11.250\n6.1e1;7;9.5\n")
     names = ["age", "crp", "cells"]
