@@ -30,16 +30,9 @@ from pydantic import TypeAdapter
 
 from fl.errors import ConfigError, InputError, UnreachableError
 from fl.files import read_secret
+from server import views
 from server.client.errors import errors_of, refusal
 from server.client.events import Event, events_of
-from server.views.fleet import Fleet, SiteDetail
-from server.views.models import AliasRow, AuditRow, ModelRow, NewToken, UserRow
-from server.views.page import Page
-from server.views.queue import Queued
-from server.views.rounds import RoundRow, Timeline
-from server.views.runs import Compared, RunDetail, RunRow
-from server.views.troubles import Status
-from server.views.usage import UsageRow
 
 T = TypeVar("T")
 
@@ -169,33 +162,33 @@ class Client:
         """Who asks."""
         return self._get(Me, "/me")
 
-    def status(self) -> Status:
+    def status(self) -> views.troubles.Status:
         """How everything is: one sentence, and what is wrong, worst first."""
-        return self._get(Status, "/status")
+        return self._get(views.troubles.Status, "/status")
 
-    def fleet(self, **wanted: Any) -> Fleet:
+    def fleet(self, **wanted: Any) -> views.fleet.Fleet:
         """The sites; ``wanted`` as the API's ``/sites`` takes it."""
-        return self._get(Fleet, "/sites", **wanted)
+        return self._get(views.fleet.Fleet, "/sites", **wanted)
 
-    def site(self, site: str) -> SiteDetail:
+    def site(self, site: str) -> views.fleet.SiteDetail:
         """One site."""
-        return self._get(SiteDetail, f"/sites/{_part(site)}")
+        return self._get(views.fleet.SiteDetail, f"/sites/{_part(site)}")
 
-    def runs(self, *, limit: int | None = None, **wanted: Any) -> list[RunRow]:
+    def runs(self, *, limit: int | None = None, **wanted: Any) -> list[views.runs.RunRow]:
         """The runs, the newest first, of all pages; ``wanted`` as ``/runs`` takes it."""
-        return self._pages(RunRow, "/runs", limit, **wanted)
+        return self._pages(views.runs.RunRow, "/runs", limit, **wanted)
 
-    def run(self, name: str) -> RunDetail:
+    def run(self, name: str) -> views.runs.RunDetail:
         """One run."""
-        return self._get(RunDetail, f"/runs/{_part(name)}")
+        return self._get(views.runs.RunDetail, f"/runs/{_part(name)}")
 
-    def rounds(self, name: str, *, limit: int | None = None) -> list[RoundRow]:
+    def rounds(self, name: str, *, limit: int | None = None) -> list[views.rounds.RoundRow]:
         """The rounds of a run, the newest first."""
-        return self._pages(RoundRow, f"/runs/{_part(name)}/rounds", limit)
+        return self._pages(views.rounds.RoundRow, f"/runs/{_part(name)}/rounds", limit)
 
-    def timeline(self, name: str, **wanted: Any) -> Timeline:
+    def timeline(self, name: str, **wanted: Any) -> views.rounds.Timeline:
         """Who did what when."""
-        return self._get(Timeline, f"/runs/{_part(name)}/timeline", **wanted)
+        return self._get(views.rounds.Timeline, f"/runs/{_part(name)}/timeline", **wanted)
 
     def curves(self, name: str) -> dict[str, list[tuple[int, float | None]]]:
         """Metrics over the rounds, by ``place/metric``."""
@@ -205,29 +198,29 @@ class Client:
         """What sites have answered, of a run that asks about their data."""
         return self._get(dict[str, Any], f"/runs/{_part(name)}/measured")
 
-    def queue(self) -> tuple[Queued, ...]:
+    def queue(self) -> tuple[views.queue.Queued, ...]:
         """The runs that wait, in the order in which they start."""
-        return self._get(tuple[Queued, ...], "/queue")
+        return self._get(tuple[views.queue.Queued, ...], "/queue")
 
-    def compare(self, names: Sequence[str]) -> Compared:
+    def compare(self, names: Sequence[str]) -> views.runs.Compared:
         """Runs side by side."""
-        return self._get(Compared, "/compare", run=list(names))
+        return self._get(views.runs.Compared, "/compare", run=list(names))
 
-    def usage(self, **wanted: Any) -> tuple[UsageRow, ...]:
+    def usage(self, **wanted: Any) -> tuple[views.usage.UsageRow, ...]:
         """What was used; ``wanted`` as ``/usage`` takes it."""
-        return self._get(tuple[UsageRow, ...], "/usage", **wanted)
+        return self._get(tuple[views.usage.UsageRow, ...], "/usage", **wanted)
 
     def log(self, name: str, *, after: float = 0.0) -> Log:
         """What a run's ServerApp printed."""
         return self._get(Log, f"/runs/{_part(name)}/log", after=after)
 
-    def models(self, *, limit: int | None = None, **wanted: Any) -> list[ModelRow]:
+    def models(self, *, limit: int | None = None, **wanted: Any) -> list[views.models.ModelRow]:
         """The models that are kept."""
-        return self._pages(ModelRow, "/models", limit, **wanted)
+        return self._pages(views.models.ModelRow, "/models", limit, **wanted)
 
-    def model(self, reference: str) -> ModelRow:
+    def model(self, reference: str) -> views.models.ModelRow:
         """A model by its number or name."""
-        return self._get(ModelRow, f"/models/{_part(reference)}")
+        return self._get(views.models.ModelRow, f"/models/{_part(reference)}")
 
     def download(self, reference: str) -> Iterator[bytes]:
         """A model's file, in pieces."""
@@ -235,17 +228,17 @@ class Client:
             self._check(answer)
             yield from answer.iter_bytes(1 << 20)
 
-    def aliases(self) -> tuple[AliasRow, ...]:
+    def aliases(self) -> tuple[views.models.AliasRow, ...]:
         """The names of models."""
-        return self._get(tuple[AliasRow, ...], "/aliases")
+        return self._get(tuple[views.models.AliasRow, ...], "/aliases")
 
-    def users(self) -> tuple[UserRow, ...]:
+    def users(self) -> tuple[views.models.UserRow, ...]:
         """Everybody who may sign in."""
-        return self._get(tuple[UserRow, ...], "/users")
+        return self._get(tuple[views.models.UserRow, ...], "/users")
 
-    def audit(self, *, limit: int | None = None, **wanted: Any) -> list[AuditRow]:
+    def audit(self, *, limit: int | None = None, **wanted: Any) -> list[views.models.AuditRow]:
         """Changes, the newest first."""
-        return self._pages(AuditRow, "/audit", limit, **wanted)
+        return self._pages(views.models.AuditRow, "/audit", limit, **wanted)
 
     def verify_audit(self, expect: str | None = None) -> Verified:
         """Whether the audit holds."""
@@ -316,10 +309,10 @@ class Client:
         """``disable`` or ``enable`` a user."""
         self._change("POST", f"/users/{_part(name)}/{what}")
 
-    def add_token(self, user: str, name: str, days: float) -> NewToken:
+    def add_token(self, user: str, name: str, days: float) -> views.models.NewToken:
         """Make an access token."""
         made = self._change("POST", f"/users/{_part(user)}/tokens", {"name": name, "days": days})
-        return NewToken(made["token"], made["user"], made["name"], made["expires_s"])
+        return views.models.NewToken(made["token"], made["user"], made["name"], made["expires_s"])
 
     def revoke_token(self, user: str, id: str) -> None:
         """End an access token."""
@@ -337,7 +330,7 @@ class Client:
         after = ""
         while limit is None or len(found) < limit:
             size = min(1000, limit - len(found)) if limit is not None else 1000
-            page = self._get(Page[kind], path, **params, limit=size, **({"after": after} if after else {}))  # type: ignore[valid-type]
+            page = self._get(views.page.Page[kind], path, **params, limit=size, **({"after": after} if after else {}))  # type: ignore[valid-type]
             found += page.items
             if page.next is None:
                 break

@@ -17,7 +17,6 @@ from fl.errors import BusyError, ConfigError, RunError, UnreachableError
 from fl.metrics import last_not_finite
 from fl.report import words
 from server.commands import first_round
-from server.scheduler.flower_apps import FILES
 from server.scheduler.states import FINISHED
 from server.views.run_log import readable
 
@@ -441,6 +440,8 @@ def _rounds(run: RunRow, journals: Path) -> dict[str, Any]:
 
 def _files(run: RunRow, journals: Path | None) -> Path | None:
     """Where a Flower app's ServerApp wrote files, if it did."""
+    from server.scheduler.flower_apps import FILES
+
     folder = journals / run.name / FILES if journals and run.kind == "app" else None
     return folder if folder and folder.is_dir() and any(folder.iterdir()) else None
 

@@ -39,10 +39,14 @@ PROGRAMS = {
 from fl.flower.wire.superlink import main
 main()""",
     "flwr-serverapp": """\
+import gc
 from fl.flower.wire.lease import held
 
+gc.disable()
 with held():
     from fl.flower.serverapp_process import main
+gc.freeze()
+gc.enable()
 main()""",
 }
 """Programs of Flower's that we start in another way."""

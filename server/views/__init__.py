@@ -4,3 +4,18 @@ They read the store and change nothing; words and advice are made here, once, fo
 
 ``visible`` is which projects' runs somebody may see: names, or ``None`` for all. What is not visible is not there.
 """
+
+import importlib
+from typing import TYPE_CHECKING
+
+__all__ = ["fleet", "models", "page", "queue", "rounds", "runs", "troubles", "usage"]
+
+if TYPE_CHECKING:
+    from server.views import fleet, models, page, queue, rounds, runs, troubles, usage
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import a subject when the client first needs it: with it come the store's tables, half a second's work."""
+        if name not in __all__:
+            raise AttributeError(name)
+        return importlib.import_module(f"{__name__}.{name}")
