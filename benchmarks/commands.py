@@ -34,16 +34,19 @@ def first_words(quick: bool) -> list[Row]:
 
 
 def second_message(quick: bool) -> list[Row]:
-    """At the slower of two real sites, from taking the message to having handed in the reply."""
+    """At the slower of two real sites, from taking the message to having handed in the reply.
+
+    The median of the second message and four more; its way from the ServerApp, who still uploads it, is in that time.
+    """
     from fl.simulation import simulate_app
 
     with _group() as (group, directory):
         home = directory / "home"
         _up(group, home, 2)
-        argv = [*FL, "run", "start", str(APP), "-c", "rounds=2", "--home", str(home)]
+        argv = [*FL, "run", "start", str(APP), "-c", "rounds=6", "--home", str(home)]
         subprocess.run(argv, check=True, capture_output=True, timeout=300)
         logs = (re.findall(r"([\d.]+) s in all", log.read_text()) for log in (home / "sites").rglob("runner.log"))
-        second_s = max(float(times[1]) for times in logs)
+        second_s = max(statistics.median(map(float, times[1:])) for times in logs)
     _, warm = (simulate_app(APP, sites=2, run_config={"rounds": 2}, workers=1) for _ in range(2))
     work_s = warm.seconds / warm.answered
     more_s, limit = second_s - work_s, f"{work_s:.2f} s: its work, inside one process"

@@ -35,6 +35,16 @@ def count(dataset: Dataset[Any], whose: str, purpose: str) -> int:
     return number
 
 
+def joined(first: Dataset[Any], second: Dataset[Any]) -> Dataset[Any]:
+    """One after the other; tensors stay tensors, of which a batch is taken at once."""
+    import torch
+    from torch.utils.data import ConcatDataset, TensorDataset
+
+    if type(first) is TensorDataset and type(second) is TensorDataset:
+        return TensorDataset(*map(torch.cat, zip(first.tensors, second.tensors, strict=True)))
+    return ConcatDataset([first, second])
+
+
 def num_batches(num_examples: int, batch_size: int, at_most: int | None = None) -> int:
     """How many batches one pass makes; the last may be smaller."""
     whole = math.ceil(num_examples / batch_size)

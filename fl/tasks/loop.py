@@ -234,15 +234,13 @@ def centralised(
         ConfigError: If ``training.device`` is not in this machine.
     """
     arrays = initial_arrays(task, seed)
-    from torch.utils.data import ConcatDataset
-
     whole = site or Site("centre")
     centre = task.centre_data()
     evaluation = task.evaluation_data(whole) if centre is None else centre
 
     def read() -> Dataset[Any]:
         own = task.train_data(whole)
-        return own if centre is None else ConcatDataset([own, task.evaluation_data(whole)])
+        return own if centre is None else batches.joined(own, task.evaluation_data(whole))
 
     training = dataclasses.replace(training, epochs=epochs)
     if training.class_weights == "balanced":

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from fl import console
+from fl import console, forks, garbage
 from server.processes.discovery import choose_home
 
 ROUNDS = 4
@@ -42,6 +42,8 @@ def demo(
     with console.busy("still loading"):
         from server.commands.demo_run import run_demo
     result = run_demo(sites=sites, rounds=rounds, seed=seed, home=home, secagg=not no_secagg)
+    garbage.leave_at_exit()
+    forks.spare_exit()
     if as_json:
         console.print_json(result)
     else:

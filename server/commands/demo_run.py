@@ -32,11 +32,9 @@ from server.local import FederationConfig, LocalFederation
 from server.local.shards import ShardsConfig
 
 TASK = "digits"
-EPOCHS = 10
-# Small steps: sites that are unlike train for long before they are averaged.
-TRAINING = {"epochs": EPOCHS, "learning_rate": 0.02, "batch_size": 16}
-# Sites differ in their labels, as real ones do, and plain averaging still copes. Over the seeds 1 to 5 it ends 0 to 1.1
-# points below central training, 0.7 in the mean; one of the centre's 359 digits is 0.28 points.
+EPOCHS = 6
+TRAINING = {"epochs": EPOCHS, "learning_rate": 0.05, "batch_size": 32}
+# Sites differ in their labels, as real ones do, and plain averaging still copes.
 SPLIT = SplitConfig(kind="dirichlet", alpha=3.0, minimum=50)
 SHOWN_EVERY_S = 1.0
 TICK_S = 0.2
