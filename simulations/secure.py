@@ -69,19 +69,20 @@ class SideBySide(Sequential):
         if not is_worth or cores == 1 or multiprocessing.current_process().daemon:
             yield from super().execute(jobs, model)
             return
+        workers = 2 * cores  # a site waits for the disk with each entry in its ledger
         fork, pipes = multiprocessing.get_context("fork"), list[Connection]()
         with contextlib.ExitStack() as ends:
-            for core in range(cores):
+            for first in range(workers):
                 here, there = fork.Pipe()
                 pipes.append(ends.enter_context(here))
-                child = fork.Process(target=self._answer, args=(jobs[core::cores], there, pipes), daemon=True)
+                child = fork.Process(target=self._answer, args=(jobs[first::workers], there, pipes), daemon=True)
                 child.start()
                 there.close()
                 ends.callback(child.join)
                 ends.callback(child.kill)
             for place, job in enumerate(jobs):
                 try:
-                    reply, memory = pipes[place % cores].recv()
+                    reply, memory = pipes[place % workers].recv()
                 except (EOFError, OSError) as err:
                     raise ProcessError(f"the process that simulated {job.site.id} died", hint="out of memory?") from err
                 self._memory(job).clear()

@@ -47,6 +47,8 @@ RESULT, RECEIPT = "measured.json", "vote-receipt.json"
 OLD_SITE = "runs a release of fedfleet that cannot answer questions about data"
 LINGER_S = 20.0
 """How long the others are waited for once half of the sites have answered, where somebody waits for the result."""
+FEW_DROPOUTS = 0.05
+"""What the first attempt of a large cohort allows for: 500 sites then mask with 122 others each, not with 372."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -396,12 +398,14 @@ class Measuring:
         state = self._journal.state
         assert state.created is not None
         assert state.created_at is not None
-        largest = profile_named("standard").q_max(len(sites))
+        section, ring = self._config.secagg, profile_named("standard")
+        is_free_to_repeat = attempt == 1 < self._config.round.attempts and not self._config.privacy
+        if is_free_to_repeat and len(sites) > ring.sparse_above:
+            section = dataclasses.replace(section, max_dropout_fraction=min(section.max_dropout_fraction, FEW_DROPOUTS))
+        largest = ring.q_max(len(sites))
         nothing_P: F32 = np.zeros(question.size, np.float32)
         return self._credentials.session(
-            dataclasses.replace(
-                self._config.secagg, profile="standard", clip=float(largest), l2_clip=0.0, weight_cap=0
-            ),
+            dataclasses.replace(section, profile="standard", clip=float(largest), l2_clip=0.0, weight_cap=0),
             question.layout,
             nothing_P,
             # For the sites a run of its own, and another one after a restart: they reveal once for each.

@@ -35,6 +35,7 @@ from fl.secagg.messages import (
     Survivors,
     agreement_context,
     ordered_names,
+    remembered,
 )
 from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import Vector
@@ -83,7 +84,7 @@ class Attempt:
         """Roster, policy and attempt hold: make fresh keys and sign them for this configuration."""
         state, site = self.state, self.identity.name
         config = decode_config(request.config)
-        roster = read_roster(request.roster, authority=self.authority)
+        roster = _roster_in(request.roster, self.authority)
         digest = roster_hash(request.roster)
         check_newer(roster, digest, seen_version=self.ledger.roster_version, seen_digest=self.ledger.roster_digest)
         roster.check_time(self.now_s)
@@ -135,6 +136,7 @@ class Attempt:
                 ciphertexts.append(bytes(keys.CIPHERTEXT_BYTES))
                 continue
             secret = keys.exchange(channel, cohort.members[other].channel_key, other)
+            state.channels[other] = bytearray(secret)
             ciphertexts.append(keys.seal_share(secret, suite, cohort.sid, site, other, self_share, key_share))
         header = SharesHeader(
             site=site,
@@ -160,7 +162,9 @@ class Attempt:
             headers, pieces(request.ciphertexts, keys.CIPHERTEXT_BYTES, len(headers)), strict=True
         ):
             if dealer != site:
-                secret = keys.exchange(channel, cohort.members[dealer].channel_key, dealer)
+                kept = state.channels.pop(dealer, bytearray())  # a session that an older release sealed has none
+                secret = bytes(kept) or keys.exchange(channel, cohort.members[dealer].channel_key, dealer)
+                kept[:] = bytes(len(kept))
                 shares = keys.open_share(secret, config.suite, cohort.sid, dealer, site, ciphertext)
                 state.shares[dealer] = bytearray(b"".join(shares))
         neighbours = Neighbours(config, cohort, headers).of(site)
@@ -300,7 +304,7 @@ class Attempt:
     @property
     def roster(self) -> Roster:
         """The roster that came with it."""
-        self._roster = self._roster or read_roster(self.state.roster, authority=self.authority)
+        self._roster = self._roster or _roster_in(self.state.roster, self.authority)
         return self._roster
 
     @property
@@ -310,7 +314,7 @@ class Attempt:
         return self._cohort
 
     def _read_cohort(self, messages: tuple[bytes, ...], *, check: bool) -> Cohort:
-        return read_cohort(self.config, config_hash(self.state.config), self.roster, messages, check=check)
+        return _cohort_in(self.state.config, self.state.roster, self.authority, messages, check)
 
     def _sharers(self) -> tuple[str, ...]:
         return tuple(SharesHeader.decode(header).site for header in self.state.headers)
@@ -324,3 +328,13 @@ class Attempt:
             sharers_hash(self._sharers()),
             state.survivors,
         )
+
+
+@remembered(1)
+def _roster_in(data: bytes, authority: bytes) -> Roster:
+    return read_roster(data, authority=authority)
+
+
+@remembered(1)
+def _cohort_in(config: bytes, roster: bytes, authority: bytes, messages: tuple[bytes, ...], check: bool) -> Cohort:
+    return read_cohort(decode_config(config), config_hash(config), _roster_in(roster, authority), messages, check=check)

@@ -22,12 +22,14 @@ import dataclasses
 import functools
 import itertools
 import typing
-from collections.abc import Sequence
-from typing import Any, ClassVar, Self
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, Self, TypeVar
 
 from fl.secagg.encoding import PROTOCOL, H, as_bytes, dec, dec_site, dec_text, enc
 from fl.secagg.errors import DuplicateError, MessageError
 from fl.secagg.identity import SIGNATURE_BYTES, Identity, verify
+
+T = TypeVar("T")
 
 STAGES = ("advertise", "share", "mask", "agree", "unmask")
 """The stages R0 to R4, in order."""
@@ -145,18 +147,32 @@ class PublicMessage(SignedMessage):
         _checked(self, public, context)
 
 
-@functools.lru_cache(maxsize=REMEMBERED)
+_forgetters: list[Callable[[], None]] = []
+
+
+def remembered(most: int) -> Callable[[Callable[..., T]], functools._lru_cache_wrapper[T]]:
+    """Keep so many results of a function of public bytes, until ``forget_public``."""
+
+    def keep(function: Callable[..., T]) -> functools._lru_cache_wrapper[T]:
+        kept = functools.lru_cache(maxsize=most)(function)
+        _forgetters.append(kept.cache_clear)
+        return kept
+
+    return keep
+
+
+@remembered(REMEMBERED)
 def _decoded(cls: type[PublicMessage], data: bytes) -> PublicMessage:
     return super(PublicMessage, cls).decode(data)
 
 
-_checked = functools.lru_cache(maxsize=REMEMBERED)(SignedMessage.check)
+_checked = remembered(REMEMBERED)(SignedMessage.check)
 
 
 def forget_public() -> None:
     """Have the next site in this process read and check everything itself, as one that has its own does."""
-    _decoded.cache_clear()
-    _checked.cache_clear()
+    for forget in _forgetters:
+        forget()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -50,12 +50,15 @@ class SiteState:
     nonce: bytearray = dataclasses.field(default_factory=bytearray, repr=False)
     shares: dict[str, bytearray] = dataclasses.field(default_factory=dict, repr=False)
     """What each dealer dealt to this site: share of the self mask, then of the mask key."""
+    channels: dict[str, bytearray] = dataclasses.field(default_factory=dict, repr=False)
+    """The secret that ``channel_private`` has with each site, from sealing its shares until its own are opened."""
 
     def erase(self) -> None:
         """Overwrite the secrets and end the session."""
-        for secret in (self.mask_private, self.channel_private, self.self_secret, self.nonce, *self.shares.values()):
+        own = (self.mask_private, self.channel_private, self.self_secret, self.nonce)
+        for secret in (*own, *self.shares.values(), *self.channels.values()):
             secret[:] = bytes(len(secret))
-        self.shares = {}
+        self.shares, self.channels = {}, {}
         self.stage = OVER
 
     def encode(self) -> bytes:
@@ -81,8 +84,9 @@ class SiteState:
         values |= {name: bytearray.fromhex(document[name]) for name in secrets}
         values |= {name: bytes.fromhex(document[name]) for name in ("config", "roster", "advertisement", "model")}
         values |= {name: tuple(bytes.fromhex(item) for item in document[name]) for name in ("keys", "headers")}
-        shares = {dealer: bytearray.fromhex(share) for dealer, share in document["shares"].items()}
-        return cls(**values, shares=shares)
+        for name in ("shares", "channels"):
+            values[name] = {site: bytearray.fromhex(secret) for site, secret in document.get(name, {}).items()}
+        return cls(**values)
 
     def share_of(self, dealer: str, *, of_self_mask: bool) -> bytes:
         """One of a dealer's two shares."""

@@ -18,6 +18,7 @@ from fl.rounds.checkpoint import model_path
 from fl.rounds.journal import load_state, read
 from fl.rounds.measure import OLD_SITE, RECEIPT
 from fl.rounds.port import Failure, Reply
+from fl.secagg import profiles
 from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import read_roster
 from fl.tasks.loop import evaluate
@@ -70,6 +71,29 @@ def test_the_masked_answer_is_all_that_the_server_learns(tmp_path, hospitals):
     assert len(vectors) == 3
     for vector in vectors:  # counts of a table are mostly 0; masked, no value is more frequent than others
         assert len(np.unique(vector)) > 0.99 * len(vector)
+
+
+@pytest.mark.parametrize(("attempts", "needed"), [(3, 2), (1, 1)])
+def test_a_large_cohort_allows_for_few_dropouts_first_if_it_can_try_again(
+    tmp_path, hospitals, monkeypatch, attempts, needed
+):
+    ring = dataclasses.replace(profiles.profile_named("standard"), sparse_above=12, graph_bits=1)
+    monkeypatch.setitem(profiles.PROFILES, "standard", ring)
+    asks = tables("statistics") | {"round": {"attempts": attempts}}
+    config, sites, credentials = measuring(tmp_path, asks, hospitals(*[10] * 13)[1], secure=True)
+    worker = sites.workers["site-2"]
+
+    class Lost:
+        def answer(self, request, *rest):
+            if request.stage != "mask":
+                return worker.answer(request, *rest)
+            return Reply(site="site-2", request=request, failure=Failure(code="site_lost", reason="is away"))
+
+    sites.workers["site-2"] = Lost()
+    serve(tmp_path / "run", config, sites, credentials)
+    said = answer(tmp_path / "run")
+    assert (said["rows"], list(said["without"])) == (120, ["site-2"])
+    assert sites.seen[-1].request.attempt == needed
 
 
 def test_two_sites_are_too_few_for_a_masked_answer_and_are_not_asked_in_clear(tmp_path, hospitals):

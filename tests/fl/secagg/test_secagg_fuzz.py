@@ -73,6 +73,7 @@ def secrets_of(federation: Federation) -> list[bytes]:
     for site in federation.sites.values():
         state = site._attempt.state
         found += [bytes(item) for item in (state.mask_private, state.channel_private, state.self_secret) if item]
+        found += map(bytes, state.channels.values())
         found += [bytes(share[:33]) for share in state.shares.values()]
     return found
 
