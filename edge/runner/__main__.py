@@ -15,10 +15,12 @@ given = threads.hold_back()
 # An app that asks at its import whether there is a GPU is answered by the driver's management library; the driver
 # itself, once asked, could not be used after a fork.
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
+# Each task's tensors are fresh memory: torch asks for huge pages for those of 2 MB and more, where the kernel has them.
+if os.path.isdir("/sys/kernel/mm/transparent_hugepage"):
+    os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 
 from edge.home import SiteFile  # noqa: E402
 from edge.runner.config import Limits, RunnerArguments, parse  # noqa: E402
-from edge.runner.runner import Runner  # noqa: E402
 from edge.runner.warm.channel import Channel  # noqa: E402
 from edge.runner.warm.executor import Executor  # noqa: E402
 from edge.runner.warm.zygote import serve_beside  # noqa: E402
@@ -46,6 +48,7 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
     from edge.runner.pods.cluster import Cluster
     from edge.runner.pods.config import PodConfig
     from edge.runner.pods.executor import PodExecutor
+    from edge.runner.runner import Runner
 
     config, home = PodConfig.from_file(pods), arguments.home.path
     executor = PodExecutor(
@@ -69,6 +72,8 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
 
 
 def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
+    from edge.runner.runner import Runner  # after the fork: with it comes a web framework, which no task needs
+
     zygotes = Zygotes(base, arguments.preload, site.warm_apps, console.say)
     executor = Executor(
         zygotes, base, Limits.of(site), threads.wanted(given, site.threads), folders=arguments.home.path / "runs"

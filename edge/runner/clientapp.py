@@ -23,10 +23,10 @@ from fl import disclosure
 from fl.arrays import ArrayFile
 from fl.errors import TaskError
 from fl.flower import files, records
-from fl.flower.wire import bundles, messages, moved
+from fl.flower.wire import messages, moved
 from fl.flower.wire.apps import LoadError, clientapp_of, load_object
 from fl.flower.wire.messages import CRASHED
-from fl.flower.wire.runtime import Task
+from fl.flower.wire.task import Task
 
 OBJECT = "object/"
 OURS = "fl.flower.client_app:app"
@@ -74,6 +74,8 @@ def unpack(content: bytes, digest: str, apps: Path) -> App:
     Raises:
         AppError: If the bundle is not the one that the digest means, or no Flower app, or the disk is full.
     """
+    from fl.flower.wire import bundles  # 20 MB that a task's process does without
+
     directory = apps / digest
     if not directory.is_dir():
         if hashlib.sha256(content).hexdigest() != digest:

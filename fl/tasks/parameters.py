@@ -62,9 +62,11 @@ def travelling(task: Task, model: nn.Module, seed: int) -> dict[str, F32]:
 
 def update(model: nn.Module, arrays: Arrays) -> dict[str, F32]:
     """How far a model has moved from the arrays that were put into it, in their layout."""
-    moved = get(model, dict.fromkeys(arrays))
-    for name, after in moved.items():
-        np.subtract(after, np.asarray(arrays[name], np.float32), out=after)
+    names, moved = dict.fromkeys(arrays), dict[str, F32]()
+    for name, tensor in _floating(model).items():
+        if name in names:
+            after = tensor.detach().float().cpu().numpy()
+            moved[name] = np.subtract(after, np.asarray(arrays[name], np.float32), out=np.empty_like(after))
     return moved | {base.entry: np.empty(0, np.float32)} if (base := base_of(arrays)) else moved
 
 

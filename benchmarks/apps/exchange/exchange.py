@@ -10,7 +10,6 @@ from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
 from fl.arrays import ArrayFile, FileArrays, Layout, write_arrays
-from fl.flower.client_app import app as client  # noqa: F401  # what the sites run
 from fl.flower.grid import GridSites
 from fl.rounds.port import Request
 from fl.rounds.spool import spool
