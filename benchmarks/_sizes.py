@@ -18,6 +18,7 @@ from pathlib import Path
 
 from benchmarks._processes import PARTS, Watch
 from benchmarks._table import Row
+from fl.link.files import GrowingFile
 from fl.rounds import events
 from fl.rounds.config import RunConfig
 from fl.rounds.journal import Journal, load_state, read
@@ -72,8 +73,10 @@ def line_share(quick: bool) -> list[Row]:
             found = _run(running, size, train=1, evaluate=sites)
             rate = sites * size / found.seconds(events.EvaluationOpened, events.EvaluationLanded)
             line = _tls_bytes_per_s(running.home / f"tls-{sites}", size)
+            stored = _tls_bytes_per_s(running.home / f"stored-{sites}", sites * size, is_stored=True)
             share, unit, limit = 100 * rate / line, f"%: {rate / MB:.0f} MB/s", f"TLS 1.3: {line / MB:.0f} MB/s"
-            rows.append(Row(f"line_share_{sites}", share, unit, "–", limit, f"≥ {target}", share >= target))
+            bare = f"that stream, hashed and stored: {100 * stored / line:.0f} %"
+            rows.append(Row(f"line_share_{sites}", share, unit, bare, limit, f"≥ {target}", share >= target))
     return rows
 
 
@@ -123,7 +126,8 @@ def _run(running: LocalFederation, size_bytes: int, *, train: int | float = 1.0,
     running.control.start_run(fab.from_directory(APP), {"journal": str(directory)})
     while load_state(directory).status not in ("completed", "failed") and time.monotonic() < ends_at:
         running.poll()
-        memory.look()
+        if not evaluate:  # where the line is measured, looking would take a share of the cores
+            memory.look()
         time.sleep(0.2)
     records = list(read(directory))
     failed = [record.event for record in records if isinstance(record.event, events.ReplyFailed)]
@@ -133,8 +137,8 @@ def _run(running: LocalFederation, size_bytes: int, *, train: int | float = 1.0,
     return Measured(records, memory)
 
 
-def _tls_bytes_per_s(keys: Path, size_bytes: int) -> float:
-    """One stream on loopback, from memory to memory."""
+def _tls_bytes_per_s(keys: Path, size_bytes: int, *, is_stored: bool = False) -> float:
+    """One stream on loopback, from memory to memory; or to a file with its SHA-256, which a site cannot do without."""
     files, piece = certificates.create(keys), bytearray(MB)
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cafile=files.ca)
     server.load_cert_chain(files.certificate, files.key)
@@ -149,6 +153,20 @@ def _tls_bytes_per_s(keys: Path, size_bytes: int) -> float:
         sending, room = thread.submit(send, listening), bytearray(MB)
         with client.wrap_socket(socket.create_connection(listening.getsockname()), server_hostname="127.0.0.1") as line:
             began = time.perf_counter()
-            came = sum(iter(lambda: line.recv_into(room), 0))
+            came = _store(line, keys / "file") if is_stored else sum(iter(lambda: line.recv_into(room), 0))
         sending.result()
     return came / (time.perf_counter() - began)
+
+
+def _store(line: socket.socket, path: Path) -> int:
+    """All that comes, each piece written while the next one is read. Returns its bytes."""
+    with (
+        contextlib.closing(GrowingFile(path, "")) as file,
+        line.makefile("rb") as stream,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        written = thread.submit(file.write, b"")
+        while piece := stream.read(MB):
+            written.result()
+            written = thread.submit(file.write, piece)
+    return file.size_bytes

@@ -86,6 +86,7 @@ class Files:
 
     async def _fetch(self, digest: str) -> None:
         path = self.directory / digest
+        self._forget(path)  # first, so that disk and page cache never hold three
         for tries_left in reversed(range(TRIES)):
             try:
                 await self._fetch_whole(path, digest)
@@ -141,10 +142,10 @@ class Files:
                         if piece.state.refusal:
                             raise RefusedError(piece.state.refusal)
                         size = piece.state.size_bytes
-                    if piece.data:
-                        await append(piece.data)
-                        limits.count(down=len(piece.data))
-                        await limits.down.take(len(piece.data))
+                    if data := piece.data:  # each look at the field copies it
+                        await append(data)
+                        limits.count(down=len(data))
+                        await limits.down.take(len(data))
                         if limits.closed():
                             break
         except LostError:

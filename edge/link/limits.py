@@ -164,7 +164,7 @@ class Limits:
         self._up += up
         self._down += down
         late = time.monotonic() - self._wrote_at > WRITE_EVERY_S
-        if late or self._up + self._down > WRITE_EVERY_BYTES:
+        if late or (self._up + self._down > WRITE_EVERY_BYTES and self.policy.now().limits.mib_per_day is not None):
             self.flush()
 
     def flush(self) -> None:

@@ -21,6 +21,7 @@ from fl.files import storage_error, sync_directory
 PIECE_BYTES = 1 << 20
 """Largest piece in which a file travels."""
 READ_BYTES = 1 << 20
+BEHIND_BYTES = 8 << 20
 
 DIGEST = re.compile(r"[0-9a-f]{64}")
 """SHA-256 in hexadecimal."""
@@ -59,13 +60,15 @@ class GrowingFile:
     Args:
         path: Its name once it is whole; the directory must exist.
         digest: SHA-256 of the whole, in hexadecimal.
+        writes_behind: Have the disk work while the file grows, so that a durable ``finish`` hardly waits.
 
     Raises:
         StorageError: If the disk refuses, here and in every method.
     """
 
-    def __init__(self, path: Path, digest: str) -> None:
+    def __init__(self, path: Path, digest: str, *, writes_behind: bool = False) -> None:
         self.path, self.digest = path, digest
+        self._writes_behind, self._behind_bytes = writes_behind, 0
         self._part, self._hash = part_of(path), hashlib.sha256()
         self._lock = threading.Lock()
         self.size_bytes = 0
@@ -92,6 +95,10 @@ class GrowingFile:
                     self._hash.update(view[:written])
                     self.size_bytes += written
                     view = view[written:]
+                if self._writes_behind and self.size_bytes - self._behind_bytes >= BEHIND_BYTES:
+                    # Linux begins to write these pages, and keeps them because they are not written yet.
+                    os.posix_fadvise(self._descriptor(), self._behind_bytes, 0, os.POSIX_FADV_DONTNEED)
+                    self._behind_bytes = self.size_bytes
             except OSError as err:
                 raise storage_error(self.path, err) from err
 

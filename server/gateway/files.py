@@ -113,7 +113,7 @@ class Files:
         try:
             path.parent.mkdir(mode=0o700, exist_ok=True)
             self._drop_others(delivery, path)
-            growing = await asyncio.to_thread(GrowingFile, path, ask.digest)
+            growing = await asyncio.to_thread(GrowingFile, path, ask.digest, writes_behind=True)
             if (before := self._growing.get(path)) is not None:
                 before.close()
             self._growing[path] = growing

@@ -14,6 +14,7 @@ from typing import Any
 
 from grpc import aio
 
+from fl import garbage
 from fl.errors import BusyError, FLError, RefusedError, StorageError
 from fl.flower.wire.database import Undelivered, release
 from fl.link import link_pb2_grpc
@@ -185,6 +186,7 @@ def run(home: Home) -> None:
     """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger("httpx").setLevel(logging.WARNING)
+    garbage.reuse_buffers()
     with Registrar(home) as registrar:
         asyncio.run(_serve(home, registrar))
 
