@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
+import json
+import re
+import shutil
+import ssl
+from pathlib import Path
+
+import httpx
 import pytest
 from sqlalchemy import select
 
@@ -12,41 +19,70 @@ from server.commands import data_client, model_client, run_client
 from server.store import Store
 from server.store.tables import Metric
 from tests.support.control_room import Room
+from tests.support.up import fl
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
 
-def test_real_sites_pay_for_what_a_run_learns_of_their_records(tmp_path, capsys):
-    room = Room(tmp_path, sites=4)
-    try:
-        for mode in ("distributed", "local"):
-            config = {
-                "run": {"name": mode, "rounds": 2},
-                "task": {"name": "digits", "network": "linear"},
-                "training": {"learning_rate": 0.5},
-                "round": {"min_online": 4, "quorum": 1.0},
-                "privacy": {"epsilon": 4.0, "mode": mode},
-                **({"secagg": {}} if mode == "distributed" else {}),
-            }
-            with room.client() as client:
-                name = client.start_run(config=config)
-                room.wait(lambda name=name, client=client: client.run(name).row.state == "completed", mode)
-            told = load_state(room.home.runs / name).rounds[2].committed.metrics["epsilon"]
-            assert 0 < told < 4
-            with Store(room.home.store).read() as session:
-                shown = session.scalars(select(Metric.value).where(Metric.name == "epsilon")).all()
-            assert told in shown
-            with room.client() as client:
-                run_client.show(client, name, as_json=False)
-                _, found = model_client.evaluate(client, [f"{name}@2"])
-                assert found["models"][0]["margins"]["loss"] > 0
-                asked = RunConfig.from_dict({**config, "measure": {"question": "statistics"}})
-                data_client.describe(client, tmp_path / "run.toml", asked, as_json=False)
-            said = capsys.readouterr()
-            assert "ε ≤ 4 at δ = 1e-5 for each record" in said.out
-            assert "the sites have paid ε ≤ 1 " in said.err
-        for path in room.folder.glob("site-*/**/" + FILE):
-            assert [run.answers for run in Ledger(path).read().runs.values()] == [2, 1, 1] * 2
-        assert len(list(room.folder.glob("site-*/**/" + FILE))) == 4
-    finally:
-        room.end()
+@pytest.fixture(scope="module")
+def room(tmp_path_factory):
+    running = Room(tmp_path_factory.mktemp("private"), sites=4)
+    yield running
+    running.end()
+
+
+def get(room, path):
+    facts = json.loads((room.home.path / "control.json").read_text())
+    headers, verify = {"Authorization": f"Bearer {facts['token']}"}, ssl.create_default_context(cafile=facts["ca"])
+    return httpx.get(facts["url"] + path, headers=headers, verify=verify, trust_env=False).raise_for_status().text
+
+
+def test_real_sites_pay_for_what_a_run_learns_of_their_records(room, tmp_path, capsys):
+    for mode in ("distributed", "local"):
+        config = {
+            "run": {"name": mode, "rounds": 2},
+            "task": {"name": "digits", "network": "linear"},
+            "training": {"learning_rate": 0.5},
+            "round": {"min_online": 4, "quorum": 1.0},
+            "privacy": {"epsilon": 4.0, "mode": mode},
+            **({"secagg": {}} if mode == "distributed" else {}),
+        }
+        with room.client() as client:
+            name = client.start_run(config=config)
+            room.wait(lambda name=name: re.search(f'metric="epsilon".*{name}', get(room, "/metrics")), "ε in /metrics")
+            room.wait(lambda name=name, client=client: client.run(name).row.state == "completed", mode)
+        told = load_state(room.home.runs / name).rounds[2].committed.metrics["epsilon"]
+        assert 0 < told < 4
+        with Store(room.home.store).read() as session:
+            shown = session.scalars(select(Metric.value).where(Metric.name == "epsilon")).all()
+        assert told in shown
+        assert "ε" in get(room, f"/runs/{name}")
+        with room.client() as client:
+            run_client.show(client, name, as_json=False)
+            _, found = model_client.evaluate(client, [f"{name}@2"])
+            assert found["models"][0]["margins"]["loss"] > 0
+            asked = RunConfig.from_dict({**config, "measure": {"question": "statistics"}})
+            data_client.describe(client, tmp_path / "run.toml", asked, as_json=False)
+        said = capsys.readouterr()
+        assert "ε ≤ 4 at δ = 1e-5 for each record" in said.out
+        assert "the sites have paid ε ≤ 1 " in said.err
+    for path in room.folder.glob("site-*/**/" + FILE):
+        assert [run.answers for run in Ledger(path).read().runs.values()][-6:] == [2, 1, 1] * 2
+    assert len(list(room.folder.glob("site-*/**/" + FILE))) == 4
+
+
+def test_a_flower_app_with_the_mod_pays_at_real_sites(room, tmp_path):
+    app = shutil.copytree(Path(__file__).parents[2] / "examples" / "secagg_app", tmp_path / "app")
+    client, server = app / "secagg_app" / "client.py", app / "secagg_app" / "server.py"
+    client.write_text(
+        client.read_text().replace("secagg import", "privacy import").replace("secagg_mod", "privacy_mod")
+    )
+    terms = 'privacy=PrivacySection(epsilon=2.0, protects="site"), rounds=2'
+    text = server.read_text().replace('SecAggSection(clip=5.0, metrics=("loss",))', terms)
+    text = text.replace("FedAvg(", "FedAvg(min_train_nodes=4, min_available_nodes=4, ")
+    server.write_text(f"from fl.flower.privacy import PrivacySection\n{text}")
+    done = fl("run", "start", str(app), "-c", "rounds=2", home=room.home.path)
+    assert "the line has slope" in done.stdout, done.stderr
+    assert "'epsilon'" in done.stdout
+    ledgers = [Ledger(path).read() for path in room.folder.glob("site-*/**/" + FILE)]
+    assert [list(ledger.runs.values())[-1].answers for ledger in ledgers] == [2] * 4

@@ -320,11 +320,12 @@ def test_evaluation_in_clear_has_to_be_asked_for(tmp_path: Path) -> None:
     assert found.evaluate_metrics_clientapp[1]["loss"] == 1.0
 
 
-def test_a_site_that_requires_secure_aggregation_does_not_evaluate_in_clear(tmp_path: Path) -> None:
+@pytest.mark.parametrize("table", ["secagg", "privacy"])
+def test_a_site_that_requires_masks_or_noise_does_not_evaluate_in_clear(tmp_path: Path, table: str) -> None:
     sites = Sites(client(), tmp_path / "keys")
-    (tmp_path / "keys" / "site-1" / "policy.toml").write_text("[secagg]\nrequired = true\n")
+    (tmp_path / "keys" / "site-1" / "policy.toml").write_text(f"[{table}]\nrequired = true\n")
     asked = Message(RecordDict(), 1, "evaluate")
-    with pytest.raises(PolicyError, match=r"secagg\.required = True"):
+    with pytest.raises(PolicyError, match=rf"{table}\.required"):
         sites.app(asked, sites.contexts[1])
     assert not sites.app(asked, sites.contexts[2]).has_error()
 
