@@ -97,7 +97,8 @@ def follow(client: Client, name: str, journals: Path | None, *, follow: bool, as
     """
     row = _patiently(lambda: client.run(name).row)
     if follow and row.kind == "app":
-        row = _print_log(client, name, sys.stderr.write if as_json else sys.stdout.write)
+        stream = sys.stderr if as_json else sys.stdout
+        row = _print_log(client, name, lambda text: stream.write(text if stream.isatty() else readable(text)))
         if files := _files(row, journals):
             console.say(f"the app's files are in {files}")
     elif follow:
