@@ -22,7 +22,7 @@ from collections.abc import Generator, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from urllib.parse import urlsplit
 
 import httpx
@@ -370,3 +370,12 @@ def _part(name: str) -> str:
 def server_url() -> str | None:
     """The control room that the environment names (``FEDFLEET_SERVER``)."""
     return os.environ.get("FEDFLEET_SERVER") or None
+
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """``NewToken``, for programs that take it from here; see ``server.views``."""
+        if name != "NewToken":
+            raise AttributeError(name)
+        return views.models.NewToken
