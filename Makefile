@@ -33,7 +33,7 @@ demo: $(INSTALLED)  ## a real federation on this computer: three sites learn han
 
 test: $(INSTALLED)  ## the fast suite, in under 3 minutes
 	@echo "==> pytest (without make: .venv/bin/pytest)"
-	@$(BIN)/pytest -q -n 2 --dist worksteal
+	@$(BIN)/pytest -q -n 3 --dist worksteal
 
 test-all:  ## everything that this machine can run, as CI does
 	@bash .ci/run

@@ -149,6 +149,11 @@ def first_sentence(cls: type, field: str) -> str | None:
 
 def field_docs(cls: type) -> dict[str, str]:
     """The docstring under each field of a config class, for hints and for the reference page."""
+    return dict(_field_docs(cls))
+
+
+@functools.cache
+def _field_docs(cls: type) -> dict[str, str]:
     import ast
     import inspect
     import textwrap

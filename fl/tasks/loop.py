@@ -346,7 +346,8 @@ class _Trainer:
         if batches.ends_with_one(num_examples, training.batch_size, training.max_batches):
             self._look_at_one(dataset, num_examples)
         takes_one = self.micro_batches.takes_one
-        torch.manual_seed(self._seed)  # what is random from here on doesn't hang on how the model was made
+        # What is random from here on doesn't hang on how the model was made. To seed GPUs torch formats a stack trace.
+        (torch.default_generator if self._device.type == "cpu" else torch).manual_seed(self._seed)
         order = torch.Generator().manual_seed(seeding.derive(self._seed, "order"))
         per_epoch = batches.num_batches(num_examples, training.batch_size, training.max_batches) - (not takes_one)
         seen: list[_Means] = []
