@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from fl.arrays import ArrayFile
 from fl.rounds import events
+from fl.rounds.checkpoint import model_path
 from fl.rounds.journal import read
 from tests.support.up import FL, Up, fl
 
@@ -66,3 +68,44 @@ def test_a_deployed_run_whose_survivors_chance_decided_is_simulated_to_the_bit(t
     refuted = parity("--data", str(swapped))
     assert refuted.returncode == 1, refuted.stdout + refuted.stderr
     assert json.loads(refuted.stdout)["parts_at"] == 1
+
+
+HEAD = """
+from fl.tasks.digits import Digits
+
+class Head(Digits):
+    def model(self):
+        model = super().model()
+        model[1].requires_grad_(False)
+        return model
+"""
+HEAD_RUN = """
+[run]
+rounds = 2
+[task]
+name = "head:Head"
+network = "mlp"
+[round]
+min_online = 3
+[evaluation]
+sites_every = 0
+"""
+
+
+def test_a_head_on_a_frozen_base_is_simulated_to_the_bit_and_the_same_under_masks_of_16_bits(tmp_path: Path) -> None:
+    home, journals = tmp_path / "home", []
+    (tmp_path / "head.py").write_text(HEAD)
+    federation = Up(home, "--sites", "3", "--task", "digits")
+    try:
+        for more in ("", '[secagg]\nprofile = "packed16"\nclip = 1.0\n'):
+            (tmp_path / "run.toml").write_text(HEAD_RUN + more)
+            done = fl("run", "start", tmp_path / "run.toml", "--json", home=home)
+            assert done.returncode == 0, done.stderr
+            journals.append(Path(json.loads(done.stdout)["journal"]))
+    finally:
+        federation.end()
+    with ArrayFile(model_path(journals[0], 2)) as plain, ArrayFile(model_path(journals[1], 2)) as masked:
+        assert plain.layout.size == 650
+        assert 0 < abs(plain.vector_P - masked.vector_P).max() < 1e-3
+    proved = subprocess.run([FL, "sim", "parity", journals[0], "--json"], capture_output=True, text=True, timeout=300)
+    assert json.loads(proved.stdout)["is_same"], proved.stderr
