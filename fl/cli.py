@@ -22,7 +22,7 @@ from typing import Annotated, Any, Literal
 import click
 import typer
 
-from fl import console, garbage
+from fl import console
 from fl.errors import FLError, InputError, StorageError
 
 # Dependencies neither phone home nor look for updates, in this process and in those that it starts.
@@ -166,8 +166,6 @@ def _copy(group: typer.Typer) -> typer.Typer:
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the command and leave with the status of its class of outcome."""
-    if arguments is None:  # the process is ours
-        garbage.collect_seldom()
     sys.exit(run(sys.argv[1:] if arguments is None else arguments))
 
 

@@ -10,7 +10,7 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
 
 
 def collect_seldom() -> None:
-    """Call it before the large imports."""
+    """Call it before the large imports. Not where a user's models are trained: dead ones could pile up."""
     gc.set_threshold(YOUNG)
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import tomli_w
 
-from fl import console, garbage
+from fl import console
 from fl.errors import ConfigError, RunError, SitesError
 from fl.files import write_atomic
 from fl.report import data
@@ -153,7 +153,6 @@ def ask(client: Client, config: RunConfig, *, beside: Path | None = None) -> dic
     Raises:
         RunError: If there is none.
     """
-    garbage.leave_at_exit()
     is_here = beside is not None and client.me().name == "local"
     name = client.start_run(config=config.to_dict(), priority=SOONER, **({"beside": str(beside)} if is_here else {}))
     with console.busy("asking the sites"):

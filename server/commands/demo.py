@@ -39,6 +39,7 @@ def demo(
     """
     home = choose_home(home)
     console.say(f"starting a SuperLink and {sites} sites in {home}")
+    garbage.collect_seldom()
     with console.busy("still loading"):
         from server.commands.demo_run import run_demo
     result = run_demo(sites=sites, rounds=rounds, seed=seed, home=home, secagg=not no_secagg)
