@@ -9,6 +9,7 @@ Shamir, How to share a secret, CACM 1979.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 
 PRIME = 2**256 + 297
@@ -18,6 +19,9 @@ COEFFICIENT_BYTES = 48
 
 REDUCE_EVERY = 16
 """Horner steps between reductions: x has at most 13 bits, so numbers stay below 500 bits."""
+
+MANY = 64
+"""Above this threshold shares are tabulated, which is faster; the protocol's test vectors have powers of x."""
 
 Random = Callable[[int], bytes]
 """A source of secret random bytes with the signature of ``os.urandom``."""
@@ -43,7 +47,25 @@ def split(secret: bytes, threshold: int, count: int, random: Random) -> list[byt
         for start in range(0, len(noise), COEFFICIENT_BYTES)
     ]
     coefficients.append(int.from_bytes(secret, "big"))
-    return [evaluate(coefficients, x, PRIME).to_bytes(SHARE_BYTES, "big") for x in range(1, count + 1)]
+    if threshold > MANY:
+        values = tabulate(coefficients, count, PRIME)
+    else:
+        values = [evaluate(coefficients, x, PRIME) for x in range(1, count + 1)]
+    return [value.to_bytes(SHARE_BYTES, "big") for value in values]
+
+
+def tabulate(differences: Sequence[int], count: int, prime: int) -> list[int]:
+    """A polynomial at 1 to ``count`` from its forward differences at 0, highest first, by additions alone.
+
+    It is the sum of ``d_k * comb(x, k)``. These are a basis of the polynomials as the powers of x are, so uniform
+    differences give a uniform polynomial whose value at 0 is ``d_0``.
+    """
+    column = [0] * (count + 1 - len(differences))
+    for step, difference in enumerate(differences, start=1):
+        column = list(itertools.accumulate(column, initial=difference))
+        if step % MANY == 0:
+            column = [value % prime for value in column]
+    return [value % prime for value in column[1:]]
 
 
 def evaluate(coefficients: Sequence[int], x: int, prime: int) -> int:

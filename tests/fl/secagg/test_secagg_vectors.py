@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import math
 from pathlib import Path
 
 import numpy as np
@@ -313,3 +315,16 @@ def test_a_second_implementation_agrees_with_the_wire_vectors() -> None:
 if __name__ == "__main__":
     VECTORS.parent.mkdir(exist_ok=True)
     VECTORS.write_text(json.dumps(play(), indent=1) + "\n")
+
+
+@pytest.mark.parametrize(("threshold", "count"), [(65, 65), (134, 200)])
+def test_many_shares_lie_on_a_polynomial_that_has_every_random_number_in_it(threshold, count):
+    secret, noise = bytes(range(32)), hashlib.shake_256(b"seed").digest(48 * (threshold - 1))
+    shares = dict(enumerate(shamir.split(secret, threshold, count, lambda size: noise[:size]), start=1))
+    differences = [int.from_bytes(it) for it in (secret, *(noise[at - 48 : at] for at in range(len(noise), 0, -48)))]
+    for x, share in shares.items():
+        assert int.from_bytes(share) == sum(d * math.comb(x, k) for k, d in enumerate(differences)) % shamir.PRIME
+    for held in (threshold, threshold - 1):
+        points = list(shares)[-held:]
+        factors = dict(zip(points, shamir.lagrange_at_zero(points), strict=True))
+        assert (shamir.combine({x: shares[x] for x in points}, factors) == differences[0]) == (held == threshold)
