@@ -97,7 +97,7 @@ def test_a_head_on_a_frozen_base_is_simulated_to_the_bit_and_the_same_under_mask
     (tmp_path / "head.py").write_text(HEAD)
     federation = Up(home, "--sites", "3", "--task", "digits")
     try:
-        for more in ("", '[secagg]\nprofile = "packed16"\nclip = 1.0\n'):
+        for more in ("", '[secagg]\nprofile = "packed16"\nclip = 1.0\nweight_cap = 400\n'):
             (tmp_path / "run.toml").write_text(HEAD_RUN + more)
             done = fl("run", "start", tmp_path / "run.toml", "--json", home=home)
             assert done.returncode == 0, done.stderr
