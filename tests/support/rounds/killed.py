@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import signal
@@ -43,6 +44,7 @@ def kill_at(step: int) -> None:
 
 def in_child(function: Callable[[], None]) -> multiprocessing.process.BaseProcess:
     child = FORK.Process(target=function)
+    gc.collect()  # here: a child that frees an earlier test's gRPC channel waits for a thread that it has not
     child.start()
     return child
 
