@@ -25,7 +25,7 @@ from fl.link.report import Refused, SiteReport
 VERSION = 1
 WRITE_EVERY_S, REPORT_EVERY_S, TICK_S = 30.0, 60.0, 1.0
 REFUSALS_KEPT, FAILURES_KEPT = 50, 10
-TOLD_AT_ONCE = ("state", "waits_for", "gateway", "refused", "message", "run_id", "clock", "certificate_ends_s")
+TOLD_AT_ONCE = ("state", "waits_for", "gateway", "refused", "failed", "message", "run_id", "clock", "outbox")
 
 
 class Status:
@@ -185,9 +185,7 @@ class Status:
         while True:
             self.centre.limits.flush()
             said = self.as_dict()
-            shape = json.dumps(
-                {key: said[key] for key in ("state", "waits_for", "gateway", "refused", "failed", "message", "run_id")}
-            )
+            shape = json.dumps([said[key] for key in TOLD_AT_ONCE])
             if shape != before or time.monotonic() - wrote_at > WRITE_EVERY_S:
                 with contextlib.suppress(FLError):  # a full disk is told by what waits for it
                     write_atomic(self.home.status, json.dumps(said, indent=2, ensure_ascii=False), mode=0o600)

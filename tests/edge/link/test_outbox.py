@@ -283,9 +283,13 @@ def test_the_status_tells_what_is_still_to_be_sent(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             it.centre.statuses["push-messages"] = 503
-            await SuperNode(it).reply(*reply_to("m" * 64, update(2)))
-            # The status may be written while the last of it comes; it is written again a second later.
-            await until(lambda: it.home.status.exists() and read(it.home.status)["outbox"]["bytes"] > 2 * 64 * KIB)
+            node, (request, contents) = SuperNode(it), reply_to("m" * 64, update(1))
+            session = (await node.announce(request)).session_id
+            array, message = contents.values()
+            await node.push_object(session, array)
+            await until(lambda: it.home.status.exists() and read(it.home.status)["outbox"]["bytes"] == len(array))
+            await node.push_object(session, message)  # too small to change the KiB in its words
+            await until(lambda: read(it.home.status)["outbox"]["bytes"] == size(contents), 15)
             assert "replies to reach" in read(it.home.status)["waits_for"]
 
     asyncio.run(scenario())
