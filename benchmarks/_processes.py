@@ -42,6 +42,7 @@ class Watch:
             with contextlib.suppress(OSError, IndexError):
                 status = Path(f"/proc/{pid}/status").read_text()
                 argv = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
+                argv += status.partition("\n")[0]  # its name: a fork has the command line of the fork server
                 peak, now = (int(status.split(key)[1].split()[0]) // 1024 for key in ("VmHWM:", "RssAnon:"))
                 all_mib += now
                 self.peak_mib |= Counter({part: peak for part, words in PARTS.items() if words in argv})

@@ -1,6 +1,6 @@
-"""Python programs as forks of one process that has imported their libraries: for a federation on one computer.
+"""Python programs as forks of one process that has imported their libraries: ServerApps, and all of ``fl demo``.
 
-Each site's processes would import Flower and torch, the largest part of what ``fl demo`` computes. Instead a group
+Importing Flower and torch takes longer than a question to the sites, and is most of what the demo computes. So one
 starts a *stand-in*, which hands its arguments, environment, directory, process group and standard streams to the
 server. That forks a *keeper*, which forks the program. The stand-in passes SIGTERM on and ends with the program's
 status; when it is killed, so is the program. Without a server it becomes the program itself.
@@ -16,20 +16,20 @@ import importlib
 import json
 import os
 import runpy
-import select
 import signal
 import socket
 import sys
+import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 VARIABLE = "FEDFLEET_FORK_SOCKET"
 LONGEST_BYTES = 1 << 20
 
 
-def shared(argv: Sequence[str]) -> list[str]:
+def shared(argv: Sequence[str], env: Mapping[str, str] = os.environ) -> list[str]:
     """The command that runs a script or ``fl.processes.python(…)`` as a fork; the same one if there is no server."""
-    return [sys.executable, "-I", "-S", __file__, "as", *argv] if VARIABLE in os.environ else list(argv)
+    return [sys.executable, "-I", "-S", __file__, "as", *argv] if VARIABLE in env else list(argv)
 
 
 def server(modules: Sequence[str]) -> list[str]:
@@ -44,10 +44,22 @@ def spare_exit() -> None:
             finalizer.atexit = False
 
 
+@contextlib.contextmanager
+def _address() -> Iterator[str]:
+    """As ``fl.files.socket_name``, which a stand-in cannot import."""
+    path, name = os.path.split(os.environ[VARIABLE])
+    directory = os.open(path, os.O_PATH)
+    try:
+        yield f"/proc/self/fd/{directory}/{name}"
+    finally:
+        os.close(directory)
+
+
 def _stand_in(argv: list[str]) -> None:
     line = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
-        line.connect(os.environ[VARIABLE])
+        with _address() as address:
+            line.connect(address)
         socket.send_fds(line, [json.dumps([argv, dict(os.environ), os.getcwd(), os.getpgrp()]).encode()], [0, 1, 2])
         signal.signal(signal.SIGTERM, lambda *_: line.send(b"."))
     except OSError:
@@ -61,7 +73,11 @@ def _stand_in(argv: list[str]) -> None:
 def _serve(modules: list[str]) -> socket.socket:
     """Returns in each keeper, with the line to its stand-in."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listening:
-        listening.bind(os.environ[VARIABLE])
+        os.fchmod(listening.fileno(), 0o600)
+        with _address() as address:
+            with contextlib.suppress(FileNotFoundError):
+                os.remove(address)
+            listening.bind(address)
         listening.listen(socket.SOMAXCONN)
         gc.disable()
         for name in modules:
@@ -94,20 +110,30 @@ def _keep(line: socket.socket) -> list[str]:
         line.close()
         return list(argv)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    ended = os.pidfd_open(pid)
+    threading.Thread(target=_pass_signals, args=(line, pid)).start()
+    status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with contextlib.suppress(OSError):
-        while ended not in select.select([line.fileno(), ended], [], [])[0] and line.recv(1):
-            os.kill(pid, signal.SIGTERM)
-    os.kill(pid, signal.SIGKILL)
-    with contextlib.suppress(OSError):
-        line.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+        line.send(b"%d" % status)
     os._exit(0)
+
+
+def _pass_signals(line: socket.socket, pid: int) -> None:
+    with contextlib.suppress(OSError):
+        while line.recv(1):
+            os.kill(pid, signal.SIGTERM)
+    with contextlib.suppress(OSError):
+        os.kill(pid, signal.SIGKILL)
 
 
 def _run(argv: list[str]) -> None:
     sys.argv = argv[2:] if argv[1:2] == ["-P"] else argv
-    if sys.argv[0] == "-m":
+    if is_module := sys.argv[0] == "-m":
         del sys.argv[0]
+    with contextlib.suppress(OSError), open("/proc/self/comm", "wb") as name:
+        name.write(os.fsencode(sys.argv[0].rpartition("/")[2]))
+    if chance := sys.modules.get("numpy.random"):
+        chance.seed()  # or each fork would draw the same; Python's own generator sees to that itself
+    if is_module:
         runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
     else:
         runpy.run_path(sys.argv[0], run_name="__main__")

@@ -19,7 +19,6 @@ import contextlib
 import dataclasses
 import os
 import shutil
-import tempfile
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -39,7 +38,7 @@ from fl.processes import Group, Restart, environment, python
 from fl.rounds.names import Numbered
 from server.home import Home
 from server.local import shards
-from server.processes import supervisor
+from server.processes import superlink, supervisor
 from server.processes.discovery import FEDERATION, GRACE_S, TICK_S, take, write_facts
 from server.registry import flower_nodes, join_tokens
 from server.registry.registrar import Registrar, init_home
@@ -56,7 +55,6 @@ SHARED = (*PROGRAMS, "torch")
 """Libraries only: modules of ours read their surroundings, and make random generators, when they are imported."""
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 """Threads don't survive a fork; tasks ask for theirs afterwards."""
-LONGEST_SOCKET = 107
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -228,14 +226,10 @@ class LocalFederation:
         return self._facts
 
     def _start_forks(self, ends: contextlib.ExitStack) -> None:
-        path = Path(tempfile.mkdtemp(prefix="fedfleet-")) / "forks"  # a home's path may be too long for a socket
-        self._group.erase(path.parent)
-        if len(os.fsencode(path)) > LONGEST_SOCKET:
-            return
+        env = environment(home=self.server.superlink / "flower", extra=ONE_THREAD)
+        path = superlink.start_forks(self._group, SHARED, home=self.home, env=env)
         os.environ[forks.VARIABLE] = str(path)
         ends.callback(os.environ.pop, forks.VARIABLE)
-        env = environment(home=self.server.superlink / "flower", extra=ONE_THREAD)
-        self._group.start("fork server", forks.server(SHARED), env=env, log=self.home / "forks.log")
         self._wait(path.exists, "the start of the fork server", tick_s=0.01)
 
     def _found(self, address: str, names: list[str]) -> dict[str, JoinToken]:

@@ -15,7 +15,7 @@ import ssl
 import sys
 import urllib.error
 import urllib.request
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from fl import forks, ports, processes
@@ -26,6 +26,7 @@ from server.flower.certificates import Files
 
 SUPERLINK = "superlink"
 EXECUTOR = "superlink executor"
+FORKS = "fork server"
 HOST = "127.0.0.1"
 PROGRAM = """\
 #!/bin/sh
@@ -50,6 +51,8 @@ gc.enable()
 main()""",
 }
 """Programs of Flower's that we start in another way."""
+SERVERAPP = ("fl.flower.serverapp_process", "fl.flower.server_app", "fl.rounds.private_measure")
+"""What the fork server imports for ServerApps."""
 DATABASE, LEDGER = "state.db", "ledger.db"
 # Flower ends a run whose ServerApp could not report for 60 s, so the SuperLink must be back well before.
 RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s=5)
@@ -71,7 +74,7 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
     """
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     argv = [
-        _own_program(home, "flower-superlink") or processes.program("flower-superlink"),
+        _own_program(home, "flower-superlink", os.environ) or processes.program("flower-superlink"),
         *("--host", HOST, "--port", str(port)),
         *("--isolation", "process"),
         *("--database", str(home / DATABASE)),
@@ -86,13 +89,23 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
     group.start(SUPERLINK, argv, env=env, log=home / "superlink.log", restart=RESTART)
 
 
+def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mapping[str, str]) -> Path:
+    """Start a fork server that imports these modules; returns where its socket will be."""
+    path = home.resolve() / "forks.sock"
+    path.unlink(missing_ok=True)
+    group.erase(path)
+    env = {**env, forks.VARIABLE: str(path)}
+    group.start(FORKS, forks.server(modules), env=env, log=home / "forks.log", restart=RESTART)
+    return path
+
+
 def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str, str]) -> None:
     """Start the SuperLink's executor, which starts the ServerApps; best once the SuperLink answers.
 
     Flower waits longer after each failed call, so an executor that starts too early starts its first task late.
     Arguments and errors are those of ``start``.
     """
-    env = {**env, **_with_own_serverapp(home, env["PATH"])}
+    env = {**env, **_with_own_serverapp(home, env)}
     argv = [
         processes.program("flower-superexec"),
         *("--runtime-api-address", f"{HOST}:{port}"),
@@ -102,21 +115,25 @@ def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Ma
     group.start(EXECUTOR, forks.shared(argv), env=env, log=home / "executor.log", restart=RESTART)
 
 
-def _with_own_serverapp(home: Path, path: str) -> Mapping[str, str]:
+def _with_own_serverapp(home: Path, env: Mapping[str, str]) -> Mapping[str, str]:
     """Write the program that the executor starts for each ServerApp, and say with which environment it finds it."""
     folders = home / "runs"  # Home.run_folders
     folders.mkdir(mode=0o700, exist_ok=True)
-    if not (program := _own_program(home, "flwr-serverapp")):
+    if not (program := _own_program(home, "flwr-serverapp", env)):
         return {}
-    return {"PATH": f"{Path(program).parent}{os.pathsep}{path}", "FEDFLEET_RUN_FOLDERS": str(folders.resolve())}
+    return {
+        "PATH": f"{Path(program).parent}{os.pathsep}{env['PATH']}",
+        "FEDFLEET_RUN_FOLDERS": str(folders.resolve()),
+        "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "0.05",  # our SuperLink holds its answer while there is no task
+    }
 
 
-def _own_program(home: Path, name: str) -> str:
+def _own_program(home: Path, name: str, env: Mapping[str, str]) -> str:
     """Write a program that takes the place of Flower's; nothing on a disk from which nothing is started."""
     program = home.resolve() / "bin" / name
     program.parent.mkdir(mode=0o700, exist_ok=True)
     write_atomic(
-        program, PROGRAM.format(python=shlex.join(forks.shared([sys.executable])), does=PROGRAMS[name]), mode=0o700
+        program, PROGRAM.format(python=shlex.join(forks.shared([sys.executable], env)), does=PROGRAMS[name]), mode=0o700
     )
     return str(program) if os.access(program, os.X_OK) else ""
 

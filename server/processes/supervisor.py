@@ -61,6 +61,8 @@ def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
     home.write_reach(f"{superlink.HOST}:{port}", files.ca)
     superlink.start(group, home=home.superlink, port=port, files=files, env=env)
     gateway.start(group, home=home.path, env=env)  # it starts as slowly as SuperLink, and waits for it
+    if forks.VARIABLE not in env:
+        env[forks.VARIABLE] = str(superlink.start_forks(group, superlink.SERVERAPP, home=home.superlink, env=env))
 
     def ready() -> bool:
         return superlink.is_healthy(port, files.ca) and gateway.is_ready(home.path)

@@ -5,10 +5,14 @@ and passes the request on: more work than all that the request asks for. What a 
 
 And before most questions about a run it looks for tasks whose heartbeat is overdue, with two ``UPDATE`` statements that
 take the database's one lock for writing. They are overdue after 30 s or more, so one look a second finds them as well.
+
+Its executor asks for tasks at intervals. Here the answer that there is none is held until a run is started, a second at
+most, so that a run begins at once and an idle centre is asked no more often.
 """
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import importlib
 import math
@@ -18,18 +22,22 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
 from flwr.superlink.cli.flower_superlink import flower_superlink
+from starlette.middleware import Middleware
 
 Scope = MutableMapping[str, Any]
 App = Callable[[Scope, Any, Any], Awaitable[None]]
 Needs = Callable[[Scope], bool]
 
 SWEEP_EVERY_S = 1.0
+HOLD_S = 1.0
+START_RUN, ACQUIRE_TASK = "/v1/control/start-run", "/v1/runtime/acquire-task"
 
 
 def main() -> None:
     """Be ``flower-superlink``, with the arguments of this process."""
     spare_layers()
     spare_sweeps()
+    hold_polls()
     gc.freeze()  # what is imported stays, and need not be searched for garbage again and again
     flower_superlink()
 
@@ -53,6 +61,34 @@ def spare_sweeps() -> None:
             swept_at = time.monotonic()
 
     state._cleanup_expired_task_tokens = when_due
+
+
+def hold_polls() -> None:
+    """Have the executor's questions for a task wait for a run."""
+    module: Any = importlib.import_module("flwr.superlink.main")
+    layers = module._get_middleware
+    module._get_middleware = lambda: [Middleware(_long_poll), *layers()]
+
+
+def _long_poll(app: App) -> App:
+    """The empty answer is held, not the question: no task is claimed for an executor that has died meanwhile."""
+    started = asyncio.Event()
+
+    async def layer(scope: Scope, receive: Any, send: Any) -> None:
+        async def held(message: Scope) -> None:
+            if (b"content-length", b"0") in message.get("headers", ()):
+                ends = [asyncio.ensure_future(it) for it in (started.wait(), receive())]  # or it has hung up
+                await asyncio.wait(ends, timeout=HOLD_S, return_when=asyncio.FIRST_COMPLETED)
+                for end in ends:
+                    end.cancel()
+                started.clear()
+            await send(message)
+
+        await app(scope, receive, held if scope.get("path") == ACQUIRE_TASK else send)
+        if scope.get("path") == START_RUN:
+            started.set()
+
+    return layer
 
 
 def _under(path: str, plugin: str = "") -> Needs:
