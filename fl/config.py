@@ -7,12 +7,14 @@ know, naming the key that was meant. ``to_dict`` is its inverse, so a resolved c
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import difflib
 import functools
 import itertools
 import math
 import re
+import sys
 import types
 import typing
 from collections.abc import Iterable, Mapping
@@ -51,7 +53,7 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
         ConfigError: On an unknown or missing key, a wrong type, or a value out of its range.
     """
     assert dataclasses.is_dataclass(cls)
-    hints = _type_hints(cls)
+    hints = type_hints(cls)
     fields = {field.name: field for field in dataclasses.fields(cls) if field.init}
     for key in values:
         if key not in fields:
@@ -178,9 +180,18 @@ def _field_docs(cls: type) -> dict[str, str]:
 
 
 @functools.cache
-def _type_hints(cls: type) -> dict[str, Any]:
+def type_hints(cls: type) -> dict[str, Any]:
     """What each key holds; remembered, because a journal is read an event a dataclass."""
     return get_type_hints(cls)
+
+
+def resolve_types() -> None:
+    """Remember ``type_hints`` of the dataclasses of ``fl`` that are imported, so that no fork has to find them."""
+    for module in [module for name, module in sys.modules.items() if name.startswith("fl.")]:
+        for cls in list(vars(module).values()):
+            if isinstance(cls, type) and dataclasses.is_dataclass(cls):
+                with contextlib.suppress(NameError):  # a type that only the type checker imports: no table has it
+                    type_hints(cls)
 
 
 def _convert(hint: Any, value: Any, name: str) -> Any:

@@ -16,7 +16,6 @@ from fl.errors import ConfigError, JournalError, StorageError
 from fl.files import dated
 from fl.rounds.config import RunConfig, options
 from fl.rounds.journal import Journal, load_state
-from fl.rounds.measure import RESULT
 from fl.rounds.private import check_deployed
 from fl.tasks import registry
 
@@ -79,11 +78,12 @@ def checked(config: RunConfig, beside: Path) -> RunConfig:
     """
     check_deployed(config)
     from fl.flower.folding import folding_for
-    from fl.rounds.secure import check_folding
 
     config = dataclasses.replace(config, task=_checked_task(config.task, beside))
     folding = folding_for(config.strategy, beside)
     if config.secagg:
+        from fl.rounds.secure import check_folding
+
         check_folding(folding, config.strategy["name"])
     if config.run.initial_model:
         model = (beside / config.run.initial_model).resolve()
@@ -163,6 +163,8 @@ def measured(directory: Path) -> dict[str, Any]:
         raise ConfigError(
             f"run {directory.name} has no answers of sites", hint="fl data describe RUN.toml asks for some"
         )
+    from fl.rounds.measure import RESULT
+
     data = (directory / RESULT).read_bytes()
     if hashlib.sha256(data).hexdigest() != event.digest:
         raise JournalError(f"{directory / RESULT} is damaged: its digest does not match the journal")

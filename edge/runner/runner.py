@@ -106,8 +106,8 @@ class Runner:
         self._mailbox = Mailbox(home.runner_socket)
         self._executor = executor
         self._is_told = False
-        self._hears_whole = False
-        """Whether the link wakes us when the SuperNode has all of a message, so that we need not ask so often."""
+        self._whole = ""
+        """The last message of which the link said that the SuperNode has all; such a link spares us asking often."""
         self._last_run: int | None = None
         """Of the message that the link gave the SuperNode last."""
         self._missing = "", ""
@@ -147,20 +147,27 @@ class Runner:
 
     def _pause_s(self) -> float:
         if time.monotonic() < self._soon_until:
-            return ALONE_S if self._hears_whole else SOON_S
+            return ALONE_S if self._whole else SOON_S
         return TOLD_S if self._is_told else ALONE_S
 
     def _sleep(self, pause_s: float) -> None:
-        wakes = self._executor.fileno()
-        select.select([self._mailbox.fileno(), *([] if wakes is None else [wakes])], [], [], pause_s)
-        self._executor.idle()
-        self._read_notes()
+        """Until a task may be there; that the SuperNode waits for mail, or has only begun to pull it, is no reason."""
+        wakes, whole, until = self._executor.fileno(), self._whole, time.monotonic() + pause_s
+        files = [self._mailbox.fileno(), *([] if wakes is None else [wakes])]
+        while True:
+            ready, _, _ = select.select(files, [], [], max(0.0, until - time.monotonic()))
+            self._executor.idle()
+            self._read_notes()
+            if ready != files[:1] or not whole or self._whole != whole:
+                return
+            if time.monotonic() < self._soon_until:
+                until = min(until, time.monotonic() + SOON_S)
 
     def _read_notes(self) -> None:
         """Take in what the link says: which message it gave to the SuperNode, in order."""
         for note in self._mailbox.receive():
             self._is_told = True
-            self._hears_whole |= "whole" in note
+            self._whole = note.get("whole", self._whole)
             if "mail" in note:
                 self._last_run = note.get("run")
                 self._soon_until = time.monotonic() + AFTER_MAIL_S
@@ -271,8 +278,10 @@ class Runner:
         """Write down what the task gets, as it comes in at the SuperNode."""
         writer = parcel.Writer(self._received)
         clientapp.write_input(writer, task, context)
+        if self._whole not in ("", task.message_id):  # the SuperNode gives no piece before it has all
+            select.select([self._mailbox.fileno()], [], [], ALONE_S)
         for object_id in self._api.pieces(task):
-            delay_s = 0.1 if self._hears_whole else 0.01
+            delay_s = 0.1 if self._whole else 0.01
             while (piece := self._api.pull(task, object_id)) is None:
                 self._beat()
                 select.select([self._mailbox.fileno()], [], [], delay_s)

@@ -222,9 +222,11 @@ class GridSites:
         if not wire.can_stream(self.grid):
             yield from self._pull_one_by_one()
             return
-        self._landed += wire.landed(self.grid, list(self._outstanding.keys() - {it.reply_to for it in self._landed}))
+        if unseen := self._outstanding.keys() - {it.reply_to for it in self._landed}:
+            self._landed += wire.landed(self.grid, list(unseen))
+        self._line.whole.intersection_update(self._outstanding)
         for landed in list(self._landed):
-            if landed.error or landed.is_whole():
+            if landed.error or landed.reply_to in self._line.whole or landed.is_whole():
                 self._landed.remove(landed)
                 self._models.pop(landed.reply_to, None)
                 file = None if landed.error else self._shelf.find(landed.reply_to, landed.file)

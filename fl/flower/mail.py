@@ -41,6 +41,9 @@ class GatewayLine:
         self._path, self._run_id = path, run_id
         self._socket: socket.socket | None = None
         self._again_at = float("-inf")
+        self._unread = b""
+        self.whole: set[str] = set()
+        """Messages whose replies are whole, as ``wait`` has heard; whoever takes a reply removes it."""
         self.most_bytes: int | None = None
         """The largest file that the gateway takes, as it last said with ``files``."""
 
@@ -78,11 +81,13 @@ class GatewayLine:
             return False
         try:
             connection.settimeout(max(timeout_s, 0.001))
-            if connection.recv(CHUNK_BYTES):  # each line says the same: look now
+            if came := connection.recv(CHUNK_BYTES):
+                *lines, self._unread = (self._unread + came).split(b"\n")
+                self.whole.update(json.loads(line)["landed"] for line in lines)
                 return True
         except TimeoutError:
             return False
-        except OSError:
+        except (OSError, ValueError, LookupError):
             pass
         self._lose()
         return False
@@ -117,7 +122,7 @@ class GatewayLine:
         """End the line."""
         if self._socket is not None:
             self._socket.close()
-            self._socket = None
+            self._socket, self._unread = None, b""
 
     def _send(self, note: dict[str, object]) -> None:
         connection = self._connection()

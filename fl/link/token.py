@@ -24,13 +24,14 @@ from google.protobuf.message import DecodeError
 
 from fl.config import check_site_name
 from fl.errors import ConfigError, InputError
+from fl.link.address import ADDRESS as ADDRESS
+from fl.link.address import check_address as check_address
 from fl.link.identity import Who, certificate_fingerprint, spki, who
 from fl.link.link_pb2 import JoinToken as Message
 
 PREFIX = "fl1."
 CHECK_BYTES = 4
 LONGEST = 16_384
-ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):(\d{1,5})")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,20 +151,6 @@ def decode(line: str) -> JoinToken:
         hint = "copy the whole line that fl site add printed, or ask the operator for another token"
         raise ConfigError("the join token is damaged", hint=hint) from err
     return token
-
-
-def check_address(address: str) -> str:
-    """A gateway's address, if it is ``host:port``; an IPv6 host stands in brackets.
-
-    Raises:
-        ConfigError: If it is not.
-    """
-    found = ADDRESS.fullmatch(address)
-    if not found or not 1 <= int(found[2]) <= 65_535:
-        raise ConfigError(
-            f"{address[:80]!r} is no address", hint="host:port, such as fl.example.org:443 or [2001:db8::1]:443"
-        )
-    return address
 
 
 def _check_parts(token: JoinToken) -> None:

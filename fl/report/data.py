@@ -8,7 +8,6 @@ from typing import Any
 from markupsafe import Markup
 
 from fl import __version__
-from fl.report import page
 
 MOST_VALUES = 12
 """Values of a category that are shown one by one."""
@@ -25,6 +24,8 @@ STYLE = """
 
 def render(found: Mapping[str, Any], title: str) -> str:
     """One HTML page that needs nothing else, of the answer to the question ``statistics``."""
+    from fl.report import page  # Jinja, which tables in a terminal do without
+
     style = page.asset("page.css") + STYLE
     return (
         page.environment()

@@ -25,6 +25,7 @@ import typing
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Self, TypeVar
 
+from fl.config import type_hints
 from fl.secagg.encoding import PROTOCOL, H, as_bytes, dec, dec_site, dec_text, enc
 from fl.secagg.errors import DuplicateError, MessageError
 from fl.secagg.identity import SIGNATURE_BYTES, Identity, verify
@@ -89,7 +90,7 @@ class Message:
 
 @functools.cache
 def _types(cls: Any) -> list[tuple[str, Any]]:
-    hints = typing.get_type_hints(cls)
+    hints = type_hints(cls)
     return [(field.name, hints[field.name]) for field in dataclasses.fields(cls)]
 
 

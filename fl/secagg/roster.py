@@ -210,6 +210,8 @@ def iso(seconds: float) -> str:
 
 
 def _seconds(text: Any) -> int:
+    if len(text) == len("2026-01-31T12:00:00Z") and text[4::3] == "--T::Z":  # a process's first strptime is slow
+        return int(datetime.datetime.fromisoformat(text).timestamp())
     return int(datetime.datetime.strptime(text, "%Y-%m-%dT%H:%M:%S%z").timestamp())
 
 

@@ -67,6 +67,14 @@ class Log:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class RunState:
+    """Where a run stands, and the same in a sentence."""
+
+    state: str
+    words: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Me:
     """Who asks."""
 
@@ -181,6 +189,11 @@ class Client:
     def run(self, name: str) -> views.runs.RunDetail:
         """One run."""
         return self._get(views.runs.RunDetail, f"/runs/{_part(name)}")
+
+    def run_state(self, name: str) -> RunState:
+        """Where a run stands; without the half second in which ``run`` imports what describes the rest."""
+        row = self._get(dict[str, Any], f"/runs/{_part(name)}")["row"]
+        return RunState(row["state"], row["words"])
 
     def rounds(self, name: str, *, limit: int | None = None) -> list[views.rounds.RoundRow]:
         """The rounds of a run, the newest first."""

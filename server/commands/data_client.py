@@ -16,7 +16,7 @@ from fl.files import write_atomic
 from fl.report import data
 from fl.rounds.config import MeasureSection, RunConfig, SecAggSection
 from server import journals
-from server.commands.run_client import wait
+from server.commands.run_client import last_state
 
 if TYPE_CHECKING:
     from server.client import Client
@@ -156,7 +156,7 @@ def ask(client: Client, config: RunConfig, *, beside: Path | None = None) -> dic
     is_here = beside is not None and client.me().name == "local"
     name = client.start_run(config=config.to_dict(), priority=SOONER, **({"beside": str(beside)} if is_here else {}))
     with console.busy("asking the sites"):
-        row = wait(client, name)
+        row = last_state(client, name)
     if row.state != "completed":
         raise RunError(f"the sites' answers did not come together: {row.words}", hint=f"fl run log {name}")
     return {"run": name, **client.measured(name)}

@@ -22,7 +22,7 @@ from server.views.run_log import readable
 
 if TYPE_CHECKING:
     from fl.rounds.config import RunConfig
-    from server.client import Client
+    from server.client import Client, RunState
     from server.views.rounds import RoundRow
     from server.views.runs import RunRow
     from server.views.usage import Amount
@@ -38,6 +38,7 @@ SILENCE_S = 10.0
 """After which somebody who waits is told what for."""
 
 T = TypeVar("T")
+Look = TypeVar("Look", "RunRow", "RunState")
 
 
 def start(
@@ -312,12 +313,12 @@ def _patiently(ask: Callable[[], T]) -> T:
             time.sleep(LOG_EVERY_S)
 
 
-def _looks(client: Client, name: str, *topics: str) -> Iterator[RunRow]:
+def _looks(client: Client, name: str, look: Callable[[], Look], *topics: str) -> Iterator[Look]:
     """A run as it is after each event about it, until it has ended."""
     # The first event comes at once; looking after each means that nothing between two looks is missed.
     with contextlib.closing(client.events(run=name, topic=list(topics))) as events:
         for _ in events:
-            row = _patiently(lambda: client.run(name).row)
+            row = _patiently(look)
             yield row
             if row.state in ENDED:
                 return
@@ -325,13 +326,19 @@ def _looks(client: Client, name: str, *topics: str) -> Iterator[RunRow]:
 
 def wait(client: Client, name: str) -> RunRow:
     """Wait until a run has ended, or is paused; returns it as it is then."""
-    return next(row for row in _looks(client, name, "run") if row.state in ENDED)
+    last_state(client, name)
+    return _patiently(lambda: client.run(name).row)
+
+
+def last_state(client: Client, name: str) -> RunState:
+    """Wait until a run has ended, or is paused; returns which."""
+    return next(row for row in _looks(client, name, lambda: client.run_state(name), "run") if row.state in ENDED)
 
 
 def _lines(client: Client, name: str) -> Iterator[tuple[RunRow, str]]:
     """What to say as a run goes on, each time with the run as it is; ends when it does."""
     said: set[str] = set()
-    for row in _looks(client, name, "run", "round", "metric"):
+    for row in _looks(client, name, lambda: client.run(name).row, "run", "round", "metric"):
         for entry in reversed(_patiently(lambda: client.rounds(name, limit=50))):
             for line in _round_lines(entry):
                 if line not in said:

@@ -123,6 +123,7 @@ class EventHub:
         """
         seen, again = self._start(since)
         event = self._join(asyncio.get_running_loop())
+        again_at = 0.0
         self.watching += 1
         try:
             yield Batch(self._id(seen), (), again)
@@ -134,7 +135,8 @@ class EventHub:
                     continue
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(event.wait(), heartbeat_s)
-                    await asyncio.sleep(TOGETHER_S)
+                    await asyncio.sleep(max(0.0, again_at - time.monotonic()))  # after a silence, at once
+                    again_at = time.monotonic() + TOGETHER_S
                     event = self._join(asyncio.get_running_loop())
                     continue
                 yield Batch(self._id(seen), ())

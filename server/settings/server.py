@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from fl.config import check_range
 from fl.errors import ConfigError
-from fl.link.token import check_address
+from fl.link.address import check_address
 from server.settings.gateway import GatewayConfig
 
 

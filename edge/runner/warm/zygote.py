@@ -29,6 +29,7 @@ from edge.runner import clientapp
 from edge.runner.config import Limits
 from edge.runner.warm import limits, threads
 from edge.runner.warm.channel import Channel
+from fl.config import resolve_types
 from fl.forks import spare_exit
 
 MOST_MODULES = 6000
@@ -83,6 +84,7 @@ class Zygote:
     def _import(self, order: dict[str, Any], _: list[int]) -> None:
         gc.disable()  # imports make many objects and little garbage
         import_all(order["modules"])
+        resolve_types()
         spare_exit()
         gc.freeze()
         gc.enable()
