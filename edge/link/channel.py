@@ -26,6 +26,7 @@ from edge.home import Home, SiteFile, split_address
 from edge.link.certificate import credentials
 from fl.errors import ConfigError, FLError, RefusedError, UnreachableError
 from fl.link import identity, link_pb2, link_pb2_grpc
+from fl.link.pieces import stub_of
 
 log = logging.getLogger(__name__)
 
@@ -213,7 +214,7 @@ class Channel:
             ConfigError: If a file of the site cannot be used.
         """
         channel = grpc.aio.secure_channel(target(address), credentials(self.home), options(self.site))
-        stub = link_pb2_grpc.LinkStub(channel)
+        stub = stub_of(channel)
         request = link_pb2.HelloRequest(
             version=importlib.metadata.version("fedfleet"),
             flower=importlib.metadata.version("flwr"),

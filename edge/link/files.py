@@ -29,6 +29,7 @@ from fl.errors import FLError, RefusedError, StorageError
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
 from fl.link.files import DAMAGED, DIGEST, FORBIDDEN, PIECE_BYTES, DamagedError, GrowingFile, part_of, size_of
+from fl.link.pieces import DataPiece, Piece
 
 log = logging.getLogger(__name__)
 
@@ -142,7 +143,7 @@ class Files:
                         if piece.state.refusal:
                             raise RefusedError(piece.state.refusal)
                         size = piece.state.size_bytes
-                    if data := piece.data:  # each look at the field copies it
+                    if data := piece.data:
                         await append(data)
                         limits.count(down=len(data))
                         await limits.down.take(len(data))
@@ -202,7 +203,7 @@ class Files:
         if not state.is_whole and not state.refusal:
             ask.offset = state.offset
             async with self._centre.channel.calling() as stub:
-                state = await stub.PutFile(self._read(path, ask), timeout=STALLED_S)
+                state = await stub.PutFile(self._read(path, ask), timeout=STALLED_S)  # type: ignore[arg-type]
         if state.status == DAMAGED and await asyncio.to_thread(file_digest, path) != digest:
             raise RefusedError("its file was damaged on this site's disk")
         if state.status == FORBIDDEN:
@@ -210,12 +211,13 @@ class Files:
         if state.refusal:
             log.info("a file is not taken now: %s", state.refusal)
         if state.is_whole:
-            path.unlink(missing_ok=True)
+            _discard(path)
         return state.is_whole
 
-    async def _read(self, path: Path, ask: link.FileAsk) -> AsyncIterator[link.FilePiece]:
+    async def _read(self, path: Path, ask: link.FileAsk) -> AsyncIterator[Piece]:
         """The rest of a file, for as long as the owner lets it travel."""
-        limits, piece = self._centre.limits, link.FilePiece(ask=ask)
+        limits = self._centre.limits
+        yield link.FilePiece(ask=ask)
         with path.open("rb", buffering=0) as file:
             file.seek(ask.offset)
             while not limits.closed():
@@ -224,16 +226,20 @@ class Files:
                     break
                 await limits.up.take(len(data))
                 limits.count(up=len(data))
-                piece.data = data
-                yield piece
-                piece = link.FilePiece()
-        if piece.HasField("ask"):
-            yield piece
+                yield DataPiece(data)
 
     def stop(self) -> None:
         """Fetch no more."""
         for task in self._coming.values():
             task.cancel()
+
+
+def _discard(path: Path) -> None:
+    """Its name goes now; its bytes go in a thread, which takes up to a second a gigabyte."""
+    with contextlib.suppress(FileNotFoundError):
+        file = path.open("rb")
+        path.unlink()
+        asyncio.get_running_loop().run_in_executor(None, file.close)
 
 
 async def _pieces(stub: link_pb2_grpc.LinkAsyncStub, ask: link.FileAsk) -> AsyncGenerator[link.FilePiece]:

@@ -34,6 +34,7 @@ from fl.link.files import (
     part_of,
     size_of,
 )
+from fl.link.pieces import DataPiece, Piece
 from server.gateway.counters import Counters
 from server.gateway.ledger import Delivery
 from server.gateway.nodes import Node
@@ -61,7 +62,7 @@ class Files:
         self._growing: dict[Path, GrowingFile] = {}
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
-    async def give(self, node: Node, ask: link.FileAsk) -> AsyncIterator[link.FilePiece]:
+    async def give(self, node: Node, ask: link.FileAsk) -> AsyncIterator[Piece]:
         """A file that a message names, from a byte on.
 
         Raises:
@@ -79,10 +80,10 @@ class Files:
             size, offset = os.fstat(descriptor).st_size, ask.offset
             state = link.FileState(offset=offset, size_bytes=size, status=200)
             yield link.FilePiece(state=state)
-            while data := await asyncio.to_thread(os.pread, descriptor, piece_bytes, offset):
+            while data := await _read(descriptor, piece_bytes, offset):
                 offset += len(data)
                 self._counters.add(node.site, delivery.run_id, down=len(data))
-                yield link.FilePiece(data=data)
+                yield DataPiece(data)
         finally:
             os.close(descriptor)
 
@@ -178,6 +179,15 @@ class Files:
                 os.utime(directory)
             elif directory.stat().st_mtime < time.time() - FORGOTTEN_S:
                 shutil.rmtree(directory, ignore_errors=True)
+
+
+async def _read(descriptor: int, size_bytes: int, offset: int) -> bytes:
+    """A piece; a thread waits for the disk unless the piece's end is in memory."""
+    try:
+        os.preadv(descriptor, [bytearray(1)], offset + size_bytes - 1, os.RWF_NOWAIT)
+    except OSError:
+        return await asyncio.to_thread(os.pread, descriptor, size_bytes, offset)
+    return os.pread(descriptor, size_bytes, offset)
 
 
 def refused(err: FLError) -> link.FileState:

@@ -18,6 +18,7 @@ from fl import garbage
 from fl.errors import BusyError, FLError, RefusedError, StorageError
 from fl.flower.wire.database import Undelivered, release
 from fl.link import link_pb2_grpc
+from fl.link.pieces import PieceInterceptor
 from server.gateway.admission import Admission
 from server.gateway.calls import Calls
 from server.gateway.counters import Counters
@@ -96,7 +97,7 @@ class Gateway:
             BusyError: If an address is taken.
             StorageError: If keys cannot be read.
         """
-        server = aio.server(options=_options(self._config))
+        server = aio.server(interceptors=[PieceInterceptor()], options=_options(self._config))
         versions = [importlib.metadata.version(name) for name in ("fedfleet", "flwr")]
         service = LinkService(self._config, self._admission, self._calls, self.counters, *versions)
         link_pb2_grpc.add_LinkServicer_to_server(service, server)

@@ -18,6 +18,7 @@ from fl.errors import FLError, RefusedError, StorageError
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc, report
 from fl.link.files import FORBIDDEN, UNAVAILABLE
+from fl.link.pieces import Piece
 from server.gateway import files
 from server.gateway.admission import TROUBLE, Admission, Context, abort, certificate
 from server.gateway.calls import Calls, NotReadyError
@@ -112,7 +113,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                     await abort(context, grpc.StatusCode.PERMISSION_DENIED, refusal)
                 yield link.AnswerPiece(head=link.AnswerHead(status=FORBIDDEN, refusal=refusal))
 
-    async def GetFile(self, request: link.FileAsk, context: Context) -> AsyncIterator[link.FilePiece]:
+    async def GetFile(self, request: link.FileAsk, context: Context) -> AsyncIterator[Piece]:  # type: ignore[override]
         """A model on its way down."""
         async with self._admission.admit(context) as (admitted, node):
             has_begun = False

@@ -50,6 +50,8 @@ def main(grid: Grid, context: Context) -> None:
                 else:
                     spool(there, reply.arrays, Layout.of(reply.arrays), algorithm="crc32")
         took_s, after = time.monotonic() - began, _cpu_s(home)
+        for site in names:  # as a run does when the round is committed
+            out.with_name(f"{site}.safetensors").unlink()
         if number:  # the first one starts processes
             found[way].append({"s": took_s, **{name: after[name] - cpu[name] for name in after}})
     out.with_suffix(".part").write_text(json.dumps(found))

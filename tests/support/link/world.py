@@ -21,6 +21,7 @@ from edge.link import process
 from fl import ports
 from fl.link import link_pb2_grpc
 from fl.link.certificates import private_pem
+from fl.link.pieces import PieceInterceptor
 from tests.support import centre as real
 from tests.support.link.fleet_centre import NODE_ID, FleetCentre, object_id
 
@@ -78,10 +79,11 @@ async def serving(centre, authority, *, port=0, host="127.0.0.1"):
     key = ec.generate_private_key(ec.SECP256R1())
     credentials = grpc.ssl_server_credentials([(private_pem(key), authority.issue(key))], authority.pem, True)
     server = grpc.aio.server(
+        interceptors=[PieceInterceptor()],
         options=[
             ("grpc.http2.min_ping_interval_without_data_ms", 5000),
             ("grpc.keepalive_permit_without_calls", 1),
-        ]
+        ],
     )
     link_pb2_grpc.add_LinkServicer_to_server(centre, server)
     bound = server.add_secure_port(f"{host}:{port}", credentials)

@@ -1,0 +1,75 @@
+"""``FilePiece`` on the wire without protobuf's copies of its bytes, a quarter of what gRPC costs for a file.
+
+The bytes on the wire are the same, so the other end may use the generated code.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Awaitable, Callable
+from typing import Any, cast
+
+import grpc
+
+from fl.link import link_pb2_grpc
+from fl.link.link_pb2 import FileAsk, FilePiece, FileState
+
+GET_FILE, PUT_FILE = "/fedfleet.link.v1.Link/GetFile", "/fedfleet.link.v1.Link/PutFile"
+SIZES, HEAD_BYTES = range(1 << 14, 1 << 21), 4
+"""Pieces whose length takes three bytes; protobuf sees to all others."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DataPiece:
+    """A ``FilePiece`` that has nothing but ``data``."""
+
+    data: bytes | memoryview
+
+    def HasField(self, name: str) -> bool:  # noqa: N802, protobuf's
+        """It has neither ``ask`` nor ``state``."""
+        return False
+
+
+Piece = FilePiece | DataPiece
+
+
+def encode(piece: Piece) -> bytes:
+    """What ``FilePiece.SerializeToString`` gives."""
+    if isinstance(piece, FilePiece):
+        return piece.SerializeToString()
+    if len(piece.data) in SIZES:
+        return _head(len(piece.data)) + piece.data
+    return FilePiece(data=bytes(piece.data)).SerializeToString()
+
+
+def decode(raw: bytes) -> Piece:
+    """What ``FilePiece.FromString`` gives."""
+    if (size := len(raw) - HEAD_BYTES) in SIZES and raw.startswith(_head(size)):
+        return DataPiece(memoryview(raw)[HEAD_BYTES:])
+    return FilePiece.FromString(raw)
+
+
+def _head(size: int) -> bytes:
+    """The field's tag, and its length in groups of seven bits."""
+    return bytes([FilePiece.DATA_FIELD_NUMBER << 3 | 2, size & 0x7F | 0x80, size >> 7 & 0x7F | 0x80, size >> 14])
+
+
+def stub_of(channel: grpc.aio.Channel) -> link_pb2_grpc.LinkAsyncStub:
+    """The generated stub, with these pieces."""
+    stub: Any = link_pb2_grpc.LinkStub(channel)
+    stub.GetFile = channel.unary_stream(GET_FILE, FileAsk.SerializeToString, decode)
+    stub.PutFile = channel.stream_unary(PUT_FILE, encode, FileState.FromString)
+    return cast("link_pb2_grpc.LinkAsyncStub", stub)
+
+
+class PieceInterceptor(grpc.aio.ServerInterceptor):
+    """Has a server's generated handlers use these pieces."""
+
+    async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
+        """The handler of a call."""
+        found = await continuation(handler_call_details)
+        if handler_call_details.method == GET_FILE:
+            return grpc.unary_stream_rpc_method_handler(found.unary_stream, FileAsk.FromString, encode)
+        if handler_call_details.method == PUT_FILE:
+            return grpc.stream_unary_rpc_method_handler(found.stream_unary, decode, FileState.SerializeToString)
+        return found
