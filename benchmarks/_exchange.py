@@ -28,7 +28,7 @@ def exchange_ratio(quick: bool) -> list[Row]:
         with LocalFederation(federation, say=lambda line: print(line, file=sys.stderr)) as running:
             out = Path(name) / "out.json"
             config = {"out": str(out), "home": str(federation.home), "sites": SITES}
-            config |= {"hidden": 5_000 if quick else 48_000, "phases": 1 if quick else 3}
+            config |= {"hidden": 5_000 if quick else 48_000, "phases": 1 if quick else 7}
             running.control.start_run(fab.from_directory(APP), config)
             found = _wait(out, running.poll)
 

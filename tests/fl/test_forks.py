@@ -1,6 +1,5 @@
 """A program that is forked behaves as one that was started."""
 
-import os
 import signal
 import subprocess
 import sys
@@ -19,6 +18,11 @@ sys.stdin.read()
 """
 
 
+def answer(code, directory):
+    (directory / "asked.py").write_text(code)
+    return subprocess.check_output(forks.shared([sys.executable, "-P", "asked.py"]), cwd=directory, text=True).strip()
+
+
 @pytest.mark.parametrize(
     ("is_served", "how", "status"), [(True, signal.SIGTERM, 7), (True, signal.SIGKILL, -9), (False, signal.SIGTERM, 7)]
 )
@@ -28,7 +32,7 @@ def test_it_has_its_own_surroundings_and_ends_with_its_stand_in(tmp_path, monkey
         monkeypatch.setenv(forks.VARIABLE, f"{directory}/socket")
         server = subprocess.Popen(forks.server(["wave", "no_such_module"]))
         try:
-            wait_until(lambda: os.listdir(directory), 30)
+            wait_until(lambda: answer("import sys; print('wave' in sys.modules)", tmp_path) == "True", 30)
             if not is_served:
                 server.kill()
                 server.wait()
@@ -43,3 +47,19 @@ def test_it_has_its_own_surroundings_and_ends_with_its_stand_in(tmp_path, monkey
         finally:
             server.kill()
             server.wait()
+
+
+def test_forks_have_their_own_name_and_random_numbers_in_a_deep_home_after_a_crash(tmp_path, monkeypatch):
+    path = tmp_path / ("deep" * 40) / "forks.sock"
+    path.parent.mkdir()
+    path.touch()
+    monkeypatch.setenv(forks.VARIABLE, str(path))
+    with subprocess.Popen(forks.server(["numpy.random"])) as server:
+        try:
+            wait_until(lambda: answer("print(open('/proc/self/comm').read())", tmp_path) == "asked.py", 30)
+            assert path.stat().st_mode & 0o777 == 0o600
+            for module in ("random", "numpy.random"):
+                draw = f"import {module}; print({module}.random())"
+                assert answer(draw, tmp_path) != answer(draw, tmp_path)
+        finally:
+            server.kill()

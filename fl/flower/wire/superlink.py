@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
 from flwr.superlink.cli.flower_superlink import flower_superlink
+from starlette.concurrency import run_in_threadpool
 from starlette.middleware import Middleware
 
 Scope = MutableMapping[str, Any]
@@ -31,12 +32,15 @@ Needs = Callable[[Scope], bool]
 SWEEP_EVERY_S = 1.0
 HOLD_S = 1.0
 START_RUN, ACQUIRE_TASK = "/v1/control/start-run", "/v1/runtime/acquire-task"
+LOOKUPS = {"get_protobuf_request", "VersionDependency", "get_linkstate", "get_runtime_state", "get_runtime_handlers"}
+"""What Flower's routes depend on that waits for nothing."""
 
 
 def main() -> None:
     """Be ``flower-superlink``, with the arguments of this process."""
     spare_layers()
     spare_sweeps()
+    spare_threads()
     hold_polls()
     gc.freeze()  # what is imported stays, and need not be searched for garbage again and again
     flower_superlink()
@@ -63,6 +67,18 @@ def spare_sweeps() -> None:
     state._cleanup_expired_task_tokens = when_due
 
 
+def spare_threads() -> None:
+    """Have FastAPI (0.138) call ``LOOKUPS`` at once, and not each in a thread, four times a request."""
+    module: Any = importlib.import_module("fastapi.dependencies.utils")
+
+    async def call(dependency: Callable[..., Any], /, **given: Any) -> Any:
+        if getattr(dependency, "__name__", type(dependency).__name__) in LOOKUPS:
+            return dependency(**given)
+        return await run_in_threadpool(dependency, **given)
+
+    module.run_in_threadpool = call
+
+
 def hold_polls() -> None:
     """Have the executor's questions for a task wait for a run."""
     module: Any = importlib.import_module("flwr.superlink.main")
@@ -77,7 +93,7 @@ def _long_poll(app: App) -> App:
     async def layer(scope: Scope, receive: Any, send: Any) -> None:
         async def held(message: Scope) -> None:
             if (b"content-length", b"0") in message.get("headers", ()):
-                ends = [asyncio.ensure_future(it) for it in (started.wait(), receive())]  # or it has hung up
+                ends = [asyncio.ensure_future(it) for it in (started.wait(), _hung_up(receive))]
                 await asyncio.wait(ends, timeout=HOLD_S, return_when=asyncio.FIRST_COMPLETED)
                 for end in ends:
                     end.cancel()
@@ -89,6 +105,11 @@ def _long_poll(app: App) -> App:
             started.set()
 
     return layer
+
+
+async def _hung_up(receive: Any) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        pass
 
 
 def _under(path: str, plugin: str = "") -> Needs:

@@ -1,9 +1,13 @@
 """SuperLink with fewer layers answers as Flower's own does."""
 
+import asyncio
 import importlib
 import re
 
+import httpx
 import pytest
+from fastapi.dependencies import utils
+from starlette.responses import Response
 from starlette.testclient import TestClient
 
 from fl.flower.wire import superlink
@@ -34,12 +38,15 @@ def module(monkeypatch):
     monkeypatch.setenv("FLWR_DATABASE", ":flwr-in-memory:")
     found = importlib.import_module("flwr.superlink.main")
     monkeypatch.setattr(found, "_get_middleware", found._get_middleware)  # taken back afterwards
+    monkeypatch.setattr(utils, "run_in_threadpool", utils.run_in_threadpool)
     return found
 
 
 def test_every_request_is_answered_as_by_flowers_own(module):
     plain = answers(module)
     superlink.spare_layers()
+    superlink.spare_threads()
+    superlink.hold_polls()
     assert answers(module) == plain
     assert {status for status, _, _ in plain} >= {200, 401, 404}
 
@@ -57,3 +64,29 @@ def test_overdue_tasks_are_looked_for_again_after_a_while(monkeypatch):
         monkeypatch.setattr(superlink, "SWEEP_EVERY_S", every_s)
         state._cleanup_expired_task_tokens(number)
     assert looks == [0, 2]
+
+
+def test_the_routes_of_the_long_poll_are_flowers(module):
+    with TestClient(module.create_app(), raise_server_exceptions=False) as client:
+        for path in (superlink.START_RUN, superlink.ACQUIRE_TASK):
+            assert client.get(path).status_code == 405
+
+
+def test_that_there_is_no_task_is_said_when_a_run_starts_and_a_task_is_given_at_once(monkeypatch):
+    def client(body):
+        return httpx.AsyncClient(
+            transport=httpx.ASGITransport(superlink._long_poll(Response(body))), base_url="http://it"
+        )
+
+    async def scenario():
+        async with client(b"") as idle, client(b"a task") as busy, asyncio.timeout(30):
+            assert (await busy.post(superlink.ACQUIRE_TASK)).content == b"a task"
+            for _ in range(2):
+                asking = asyncio.create_task(idle.post(superlink.ACQUIRE_TASK))
+                await asyncio.sleep(0.02)
+                assert not asking.done()
+                await idle.post(superlink.START_RUN)
+                assert (await asking).status_code == 200
+
+    monkeypatch.setattr(superlink, "HOLD_S", 3600)
+    asyncio.run(scenario())
