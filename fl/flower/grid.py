@@ -96,6 +96,8 @@ class GridSites:
         """Digests of the models that lie beside outstanding messages."""
         self._landed: list[wire.Landed] = []
         self._look_at = 0.0
+        self._doubt_at = 0.0
+        """When SuperLink is next asked about replies of which the gateway has said nothing."""
         run_id = grid.run.run_id if wire.can_stream(grid) else 0
         self._line = GatewayLine.from_environment(run_id)
         self._shelf = Shelf(self._line, run_id)
@@ -225,8 +227,10 @@ class GridSites:
         if unseen := self._outstanding.keys() - {it.reply_to for it in self._landed}:
             self._landed += wire.landed(self.grid, list(unseen))
         self._line.whole.intersection_update(self._outstanding)
+        if is_unsure := not self._line.whole or time.monotonic() >= self._doubt_at:
+            self._doubt_at = time.monotonic() + TOLD_S
         for landed in list(self._landed):
-            if landed.error or landed.reply_to in self._line.whole or landed.is_whole():
+            if landed.error or landed.reply_to in self._line.whole or (is_unsure and landed.is_whole()):
                 self._landed.remove(landed)
                 self._models.pop(landed.reply_to, None)
                 file = None if landed.error else self._shelf.find(landed.reply_to, landed.file)

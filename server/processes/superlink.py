@@ -51,7 +51,7 @@ gc.enable()
 main()""",
 }
 """Programs of Flower's that we start in another way."""
-SERVERAPP = ("fl.flower.serverapp_process", "fl.flower.server_app", "fl.rounds.private_measure")
+SERVERAPP = ("fl.flower.serverapp_process", "fl.flower.server_app", "fl.rounds.private_measure", "httpcore")
 """What the fork server imports for ServerApps."""
 DATABASE, LEDGER = "state.db", "ledger.db"
 # Flower ends a run whose ServerApp could not report for 60 s, so the SuperLink must be back well before.

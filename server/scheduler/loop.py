@@ -29,6 +29,7 @@ import dataclasses
 import hashlib
 import json
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -41,6 +42,7 @@ from fl.errors import BusyError, FLError, InputError, JournalError, UnreachableE
 from fl.flower.wire.control import Control
 from fl.rounds import events
 from fl.rounds.journal import Journal
+from fl.rounds.measure import RESULT
 from server.events.hub import EventHub
 from server.flower import runs
 from server.home import Home
@@ -57,7 +59,7 @@ from server.store.tables import Run
 
 log = logging.getLogger(__name__)
 
-TICK_S = 0.3
+TICK_S, GLANCE_S = 0.3, 0.02
 LOOK_EVERY_S = 1.0
 KILL_AFTER_S = 30.0
 """A ServerApp that was told to end, or whose run is over for Flower, gets so long to let go of the journal."""
@@ -71,6 +73,8 @@ class _Watched:
     """What is remembered of an active run, for as long as it is."""
 
     ingest: Ingest
+    answer: Path | None = None
+    """Where it will be, if the run is a question."""
     looked_s: float = 0.0
     busy_since_s: float | None = None
     """Since when its journal is held by somebody who should let go."""
@@ -129,7 +133,7 @@ class Controller:
     def run(self, ended: threading.Event) -> None:
         """Look again and again, until ``ended``; what goes wrong is said, and tried again."""
         while not ended.is_set():
-            self._poked.wait(TICK_S)
+            self._rest()
             self._poked.clear()
             try:
                 self.tick()
@@ -140,6 +144,15 @@ class Controller:
                 log.exception("the controller goes on after")
                 time.sleep(1.0)
         self._disconnect()
+
+    def _rest(self) -> None:
+        """Until the next tick is due, somebody pokes, or a question has its answer, for which somebody waits."""
+        awaited = [it.answer for it in self._watched.values() if it.answer and not os.path.exists(it.answer)]
+        until = time.monotonic() + TICK_S
+        while not self._poked.wait(GLANCE_S if awaited else TICK_S) and time.monotonic() < until:
+            if any(map(os.path.exists, awaited)):
+                self._poked.wait(GLANCE_S)  # the journal's last lines follow it
+                return
 
     def tick(self) -> None:
         """One look at everything.
@@ -341,9 +354,9 @@ class Controller:
     def _watch(self, run: Run) -> _Watched:
         watched = self._watched.get(run.number)
         if watched is None:
-            is_secure = bool(json.loads(run.config).get("secagg"))
-            ingest = Ingest(run.number, self._journal(run), run.lines, is_secure=is_secure)
-            watched = self._watched[run.number] = _Watched(ingest)
+            config, journal = json.loads(run.config), self._journal(run)
+            ingest = Ingest(run.number, journal, run.lines, is_secure=bool(config.get("secagg")))
+            watched = self._watched[run.number] = _Watched(ingest, journal / RESULT if config.get("measure") else None)
         return watched
 
     def _ingest(self, run: Run, watched: _Watched) -> None:
