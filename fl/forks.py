@@ -16,6 +16,7 @@ import importlib
 import json
 import os
 import runpy
+import select
 import signal
 import socket
 import sys
@@ -60,11 +61,17 @@ def _stand_in(argv: list[str]) -> None:
     try:
         with _address() as address:
             line.connect(address)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         socket.send_fds(line, [json.dumps([argv, dict(os.environ), os.getcwd(), os.getpgrp()]).encode()], [0, 1, 2])
-        signal.signal(signal.SIGTERM, lambda *_: line.send(b"."))
     except OSError:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         os.execv(argv[0], argv)  # noqa: S606, what ``shared`` was given
+    line.setblocking(False)
+    signal.set_wakeup_fd(line.fileno())  # a handler in Python would miss a signal that comes just before the wait
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     with contextlib.suppress(OSError):
+        select.select([line], [], [])
         status = int(line.recv(16) or 1)
         sys.exit(status if status >= 0 else 128 - status)
     sys.exit(1)

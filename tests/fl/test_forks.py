@@ -11,10 +11,11 @@ from fl import forks
 from tests.support.waiting import wait_until
 
 PROGRAM = """
-import os, signal, sys
+import os, select, signal, sys
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 print("wave" in sys.modules, sys.argv[1], os.environ["WORD"], os.getcwd(), os.getpgrp(), flush=True)
-sys.stdin.read()
+while not select.select([0], [], [], 0.05)[0]:  # Python misses a signal that comes just before it blocks
+    pass
 """
 
 
