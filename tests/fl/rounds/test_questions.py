@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from fl.rounds.questions import Statistics, grid, question_of
@@ -41,6 +41,7 @@ def summed(sites) -> dict:
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(NUMBERS, max_size=30), min_size=1, max_size=6))
+@example([[2e-14]])
 def test_any_division_of_rows_gives_numpys_answer(sites):
     said, values = summed(sites), np.array([value for site in sites for value in site], np.float64)
     (column,), known = said["columns"], values[~np.isnan(values)]
@@ -49,10 +50,10 @@ def test_any_division_of_rows_gives_numpys_answer(sites):
     if not len(known):
         assert "mean" not in column
         return
-    size = np.abs(known).max() + 1e-6
-    assert column["mean"] == pytest.approx(known.mean(), rel=1e-6, abs=1e-9 * size)
+    size, step = np.abs(known).max(), 2**-30  # to which each site rounds its sum
+    assert column["mean"] == pytest.approx(known.mean(), rel=1e-6, abs=1e-9 * size + step / 2)
     spread = known.std(ddof=1) if len(known) > 1 else 0.0
-    assert column["deviation"] == pytest.approx(spread, rel=1e-6, abs=1e-6 * size)
+    assert column["deviation"] == pytest.approx(spread, rel=1e-6, abs=1e-6 * size + 2 * step)
     for share, value in column["quantiles"].items():
         low, high = (np.quantile(known, float(share), method=how) for how in ("lower", "higher"))
         reach = 0.0151 * max(abs(low), abs(high)) + 1e-9
