@@ -152,9 +152,10 @@ class Runner:
 
     def _sleep(self, pause_s: float) -> None:
         """Until a task may be there; that the SuperNode waits for mail, or has only begun to pull it, is no reason."""
-        wakes, whole, until = self._executor.fileno(), self._whole, time.monotonic() + pause_s
-        files = [self._mailbox.fileno(), *([] if wakes is None else [wakes])]
+        whole, until = self._whole, time.monotonic() + pause_s
         while True:
+            wakes = self._executor.fileno()
+            files = [self._mailbox.fileno(), *([] if wakes is None else [wakes])]
             ready, _, _ = select.select(files, [], [], max(0.0, until - time.monotonic()))
             self._executor.idle()
             self._read_notes()

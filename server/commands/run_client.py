@@ -326,8 +326,7 @@ def _looks(client: Client, name: str, look: Callable[[], Look], *topics: str) ->
 
 def wait(client: Client, name: str) -> RunRow:
     """Wait until a run has ended, or is paused; returns it as it is then."""
-    last_state(client, name)
-    return _patiently(lambda: client.run(name).row)
+    return next(row for row in _looks(client, name, lambda: client.run(name).row, "run") if row.state in ENDED)
 
 
 def last_state(client: Client, name: str) -> RunState:
