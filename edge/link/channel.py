@@ -23,7 +23,7 @@ from typing import Any
 import grpc
 
 from edge.home import Home, SiteFile, split_address
-from edge.link.certificate import credentials
+from edge.link.certificate import credentials, ends_s
 from fl.errors import ConfigError, FLError, RefusedError, UnreachableError
 from fl.link import identity, link_pb2, link_pb2_grpc
 from fl.link.pieces import stub_of
@@ -67,6 +67,8 @@ class Connection:
     hello: link_pb2.HelloReply
     since_s: float
     lost: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    ends_s: float | None = None
+    """Wall time at which the certificate that it was made with runs out."""
 
 
 class Channel:
@@ -213,6 +215,7 @@ class Channel:
             UnreachableError: If nobody answers.
             ConfigError: If a file of the site cannot be used.
         """
+        until_s = ends_s(self.home)
         channel = grpc.aio.secure_channel(target(address), credentials(self.home), options(self.site))
         stub = stub_of(channel)
         request = link_pb2.HelloRequest(
@@ -239,7 +242,7 @@ class Channel:
             raise RefusedError(f"the centre (fedfleet {hello.version}) speaks another protocol, {hello.protocol}")
         self.last_contact_s = now_s
         self.clock_offset_s = hello.clock_s - (sent_s + now_s) / 2
-        return Connection(address, channel, stub, hello, now_s)
+        return Connection(address, channel, stub, hello, now_s, ends_s=until_s)
 
     @contextlib.asynccontextmanager
     async def calling(self, wait_s: float | None = None) -> AsyncIterator[link_pb2_grpc.LinkAsyncStub]:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from edge.link.certificate import read_key
+from edge.link.certificate import ends_s, read_key
 from edge.link.channel import JITTER, Channel
 from fl.errors import FLError
 from fl.files import write_atomic
@@ -14,6 +14,9 @@ from fl.link import identity, link_pb2
 from fl.link.bundle import check_certificates
 
 LOOK_EVERY_S = 1.0
+LONGEST_BACKOFF_S = 15.0
+QUIET_S = 60.0
+"""How long a site whose clock is ahead of the centre's waits at most before it asks again."""
 
 
 class Renewal:
@@ -26,6 +29,7 @@ class Renewal:
 
     def __init__(self, channel: Channel, *, tell: Callable[[str], None]) -> None:
         self._channel, self._tell = channel, tell
+        self._quiet_until = 0.0
 
     def due_s(self) -> float:
         """Wall time at which to renew."""
@@ -34,20 +38,32 @@ class Renewal:
 
     async def run(self) -> None:
         """Renew in time until cancelled."""
+        failures = 0
         while True:
-            # The wall clock may be set meanwhile, so it is looked at often instead of slept through.
             try:
-                late_s = time.time() - self.due_s()
-            except (OSError, ValueError):
-                late_s = -1.0
-            if late_s < 0:
-                await asyncio.sleep(min(LOOK_EVERY_S, max(0.2, -late_s)))
-                continue
-            try:
-                await self.renew()
+                if self._is_due():
+                    await self.renew()
+                else:
+                    await self._use_newest()
+                failures = 0
             except FLError as err:
                 self._tell(f"the certificate could not be renewed yet: {err.message}")
-                await asyncio.sleep(JITTER.uniform(5, 15))
+                await asyncio.sleep(min(LONGEST_BACKOFF_S, 2**failures - 1) * JITTER.uniform(0.5, 1))
+                failures += 1
+            # The wall clock may be set meanwhile, so it is looked at often instead of slept through.
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    def _is_due(self) -> bool:
+        try:
+            return time.monotonic() >= self._quiet_until and time.time() >= self.due_s()
+        except (OSError, ValueError):  # the channel says what is wrong with the file
+            return False
+
+    async def _use_newest(self) -> None:
+        """Replace a connection of an earlier certificate: the gateway refuses its calls once that has run out."""
+        now = self._channel.connection
+        if now is not None and ends_s(self._channel.home) not in (None, now.ends_s):
+            await self._channel.reconnect()
 
     async def renew(self) -> None:
         """Ask for a certificate for the same key, and use it.
@@ -63,6 +79,9 @@ class Renewal:
         public = identity.spki(key.public_key())
         check_certificates(made.transport_chain, made.authorities, site=self._channel.site.id, public=public)
         write_atomic(home.authorities, made.authorities, mode=0o600)
+        self._quiet_until = time.monotonic() + min(QUIET_S, made.renew_after_s)
+        if made.transport_chain == home.chain.read_bytes():  # not yet due by the centre's clock
+            return
         write_atomic(home.chain, made.transport_chain, mode=0o600)
         self._channel.renew_at_s = time.time() + max(1.0, made.renew_after_s)
         self._tell("the certificate was renewed")

@@ -62,5 +62,5 @@ def test_no_message_is_dropped_while_certificates_are_renewed_and_the_authority_
     registry.close()
     assert [facts for facts in rounds if facts["missing"] or facts["failed"]] == [], log
     assert len(rounds) > LIFE_S / 2
-    assert "refuses" not in log
+    assert "refuses" not in log, log
     assert log.count("the connection to the centre was lost") == 0, log

@@ -226,6 +226,38 @@ def test_a_certificate_is_renewed_at_two_thirds_of_its_life(tmp_path):
     asyncio.run(scenario())
 
 
+def test_a_site_that_asks_too_early_and_gets_the_same_certificate_waits_and_keeps_its_connection(tmp_path):
+    async def scenario():
+        async with world(tmp_path, start=False) as it:
+            aged(it, 5)
+            chain, issue = it.home.chain.read_bytes(), it.centre.issue
+            same = link_pb2.Certificates(transport_chain=chain, authorities=it.authority.pem, renew_after_s=0.5)
+            asked = []
+
+            def not_yet(csr):
+                asked.append(time.monotonic())
+                return same if asked[-1] < asked[0] + same.renew_after_s else issue(csr)
+
+            it.centre.issue = not_yet
+            async with link(it):
+                await until(lambda: it.home.chain.read_bytes() != chain and len(it.centre.hellos) > 1)
+                assert (it.centre.renewals, len(it.centre.hellos)) == (2, 2)
+
+    asyncio.run(scenario())
+
+
+def test_a_renewed_certificate_comes_into_use_though_the_first_connection_with_it_fails(tmp_path):
+    async def scenario():
+        async with world(tmp_path, start=False) as it:
+            aged(it, 5)
+            it.centre.busy_at_hello = 2
+            async with link(it):
+                await until(lambda: len(it.centre.hellos) == 3)
+                assert it.centre.renewals == 1
+
+    asyncio.run(scenario())
+
+
 def test_a_certificate_is_not_renewed_before(tmp_path):
     async def scenario():
         async with world(tmp_path, start=False) as it:

@@ -39,6 +39,8 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         """How often each object came whole."""
         self.bytes_in = 0
         self.denied = ""
+        self.busy_at_hello = 0
+        """Which hello fails, counted from 1."""
         self.state = "active"
         self.renew_after_s = 3600.0
         self.clock_offset_s = 0.0
@@ -97,6 +99,8 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
     async def Hello(self, request, context):
         await self._let_in(context)
         self.hellos.append(request)
+        if len(self.hellos) == self.busy_at_hello:
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many calls of this site are open")
         return link.HelloReply(
             version="0.1.0",
             flower="1.41.0",
