@@ -440,7 +440,7 @@ class Measuring:
                 yield reply
             if self._linger_s is not None and len(heard) >= max(self.quorum, len(asked) / 2):
                 window.end_after(self._linger_s)
-        for site in set(asked) - heard:
+        for site in sorted(set(asked) - heard):
             answers.without[site] = f"did not answer within {window.passed_s:.0f} s"
 
     def _leave_out(self, reply: Reply, failure: Failure, answers: Answers) -> None:

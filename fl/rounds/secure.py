@@ -248,7 +248,7 @@ class SecureCollecting:
         if sums:
             of_all = measures.values(asked, measures.unmasked(sums, side.num_examples))
             found |= {EVALUATION + name: value for name, value in of_all.items()}
-        return found | dict.fromkeys(lost, math.nan)
+        return found | dict.fromkeys(sorted(lost), math.nan)
 
     def _evaluates(self, number: int) -> bool:
         """Whether sites evaluate, in the course of a round, the model that it begins with."""

@@ -152,4 +152,4 @@ def test_an_app_of_flowers_deprecated_api_runs_at_sites_and_the_simulator_says_w
     assert "the mean is [1.5, 1.5, 1.5]" in fl("run", "start", LEGACY_APP, home=running.home).stdout
     done = subprocess.run([FL, "sim", "run", LEGACY_APP, "--sites", "2"], capture_output=True, text=True)
     assert done.returncode == 2
-    assert "legacy_app/server.py:5 uses flwr.server, of Flower's deprecated API" in done.stderr
+    assert "legacy_app/client.py:4 uses flwr.client, of Flower's deprecated API" in done.stderr

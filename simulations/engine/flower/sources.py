@@ -37,7 +37,7 @@ class Use:
 
 
 def own_modules(directory: Path, *names: str) -> dict[str, Path]:
-    """Modules below a directory that some modules import, themselves included, by name.
+    """Modules below a directory that some modules import, themselves included, sorted by name.
 
     Args:
         directory: The app's.
@@ -54,7 +54,7 @@ def own_modules(directory: Path, *names: str) -> dict[str, Path]:
             waiting.append(name.rpartition(".")[0])
         package = name if path.name == "__init__.py" else name.rpartition(".")[0]
         waiting += [imported for _, imported in _imports(_parse(path), package)]
-    return found
+    return dict(sorted(found.items()))
 
 
 def deprecated_use(path: Path) -> Use | None:

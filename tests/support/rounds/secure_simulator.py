@@ -85,7 +85,7 @@ class SecureSimulator(SiteSimulator):
         for name in sites:
             self._payloads[name, request.round, request.attempt, request.stage] = (payloads or {}).get(name, b"")
         answering = [name for name in sites if not self._is_at(self.sites[name].silent_at, request)]
-        for name in set(sites) - set(answering):
+        for name in sorted(set(sites) - set(answering)):
             self.sites[name].asked.append(request)
         super().ask(answering, request, model)
 

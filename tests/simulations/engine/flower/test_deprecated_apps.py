@@ -62,6 +62,12 @@ def test_relative_imports_are_followed_and_what_the_app_does_not_import_is_left_
         simulate_app(fine, sites=1)
 
 
+def test_of_several_uses_that_of_the_first_file_by_name_is_told(make_app):
+    old = "from flwr.client import NumPyClient"
+    with pytest.raises(InputError, match=r"written/b\.py:1"):
+        simulate_app(make_app("pass", "from written import c, b, d", b=old, c=old, d=old), sites=1)
+
+
 def test_objects_made_in_the_deprecated_way_are_refused(make_app):
     from flwr.app import Context
     from flwr.clientapp import ClientApp
