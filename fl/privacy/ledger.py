@@ -31,7 +31,7 @@ from fl.errors import ConfigError, RefusedError
 from fl.files import storage_error, sync_directory, write_atomic
 from fl.privacy.cost import epsilon_of
 
-FILE, HEAD = "privacy.jsonl", "privacy.head"
+FILE, HEAD, ANSWERS = "privacy.jsonl", "privacy.head", "privacy-answers"
 
 KEPT_ANSWERS = 8
 """Runs whose last answer is kept, the newest ones; another run's server that asks again pays again."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import functools
 import os
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -25,13 +26,14 @@ from edge.runner import clientapp, parcel  # noqa: E402
 from edge.runner.clientapp import AppError  # noqa: E402
 from edge.runner.config import PRELOAD, Limits  # noqa: E402
 from edge.runner.outcome import Outcome  # noqa: E402
-from edge.runner.pods import secagg_files  # noqa: E402
+from edge.runner.pods import paid_answers, secagg_files  # noqa: E402
 from edge.runner.pods.client import GivenUpError, OrphanedError, RunnerClient  # noqa: E402
 from edge.runner.warm.channel import Channel  # noqa: E402
 from edge.runner.warm.executor import Executor  # noqa: E402
 from edge.runner.warm.zygote import serve_beside  # noqa: E402
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from fl import console  # noqa: E402
+from fl.privacy.ledger import ANSWERS  # noqa: E402
 
 ALIVE_S = 2.0
 
@@ -80,6 +82,7 @@ class Agent:
             for name, path in (("bundle", bundle), ("secagg", borrowed), ("received", received)):
                 self._runner.fetch(number, name, path)
             before = secagg_files.unpack(borrowed, secagg)
+            self._borrow_paid(number, order.get("paid"), secagg)
             try:
                 app = clientapp.unpack(bundle.read_bytes(), order["digest"], self._work / "apps")
             except AppError as err:
@@ -88,14 +91,17 @@ class Agent:
                 outcome = executor.run(
                     app, received, answered, beat=lambda: self._beat(number), gpu_left_s=order["gpu_left_s"]
                 )
+            paid = paid_answers.newest(secagg) if "paid" in order else None  # an older runner takes none
             if not outcome.failure:
+                if paid:
+                    self._runner.bring(number, "paid", paid)
                 if secagg_files.changed(secagg, before, back):
                     self._runner.bring(number, "secagg", back)
                 if file.exists():
                     self._runner.bring(number, "file", file)
                 self._runner.bring(number, "answered", answered)
             said = {"failure": outcome.failure, "raised": outcome.raised, "passed_s": outcome.passed_s}
-            said |= {"peak_mib": outcome.peak_mib, "used_gpu": outcome.used_gpu}
+            said |= {"peak_mib": outcome.peak_mib, "used_gpu": outcome.used_gpu, "paid": paid.name if paid else ""}
             self._runner.tell(number, "outcome", said)
             console.say(f"task {number}: {outcome.failure or outcome.raised or 'answered'}; {outcome.passed_s:.2f} s")
         except OSError as err:
@@ -105,9 +111,20 @@ class Agent:
             executor.settle()
             for path in (received, answered, model, file, borrowed, back, bundle):
                 path.unlink(missing_ok=True)
+            (secagg / ANSWERS).unlink(missing_ok=True)
+            shutil.rmtree(self._work / ANSWERS, ignore_errors=True)
             for file in secagg.rglob("*") if secagg.is_dir() else ():
                 if file.is_file():
                     file.unlink()
+
+    def _borrow_paid(self, number: int, name: str | None, secagg: Path) -> None:
+        """Have the ledger keep its answers on the pod's disk, beginning with the one that the runner has."""
+        answers = self._work / ANSWERS
+        answers.mkdir(mode=0o700, exist_ok=True)
+        (secagg / ANSWERS).symlink_to(answers.absolute())
+        if name:
+            self._runner.fetch(number, "paid", answers / name)
+            os.utime(answers / name, (0, 0))  # too old to be brought back
 
     def _beat(self, number: int) -> None:
         if time.monotonic() > self._beat_at:

@@ -5,9 +5,11 @@
     GET  /v1/task                       waits up to 20 s; 200 an order, 204 nothing yet, 410 go away
     GET  /v1/task/N/{bundle,received,secagg}     the app, the message, the site's part in secure aggregation
     GET  /v1/task/N/model               the model that came beside the message, if the order says so
+    GET  /v1/task/N/paid                the last answer that privacy was paid for, if the order names one
     POST /v1/task/N/alive               200 go on, 410 give it up; every 2 s while a task runs
     PUT  /v1/task/N/{answered,secagg}   the reply; what secure aggregation has to remember
     PUT  /v1/task/N/file                the update or masked vector that goes beside the reply
+    PUT  /v1/task/N/paid                the answer that this task paid for; the outcome names it
     POST /v1/task/N/outcome             how it went: the last word about a task
 
 A pod sees its own tasks and nothing else: another's number is unknown to it. The certificate is made anew in each life

@@ -23,7 +23,7 @@ from edge.runner import parcel
 from edge.runner.clientapp import App
 from edge.runner.config import Limits
 from edge.runner.outcome import Outcome
-from edge.runner.pods import failures, secagg_files, spec
+from edge.runner.pods import failures, paid_answers, secagg_files, spec
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
@@ -209,6 +209,7 @@ class PodExecutor:
             outcome = self._attend(pod, job, beat, began)
             if job.outputs["secagg"].exists():
                 secagg_files.keep(job.outputs["secagg"], self._home / "secagg")
+                paid_answers.keep(job.outputs["paid"], (job.outcome or {}).get("paid"), self._home / "secagg")
         except BaseException as err:
             pod.seat.withdraw()
             if is_warm and isinstance(err, _LostError) and job.taken_at is None:
@@ -217,7 +218,7 @@ class PodExecutor:
             self._drop()
             raise
         finally:
-            for path in (job.outputs["secagg"], job.inputs["secagg"]):
+            for path in (job.outputs["secagg"], job.outputs["paid"], job.inputs["secagg"]):
                 path.unlink(missing_ok=True)
         assert job.taken_at is not None
         how = "warm" if is_warm else "new"
@@ -238,14 +239,17 @@ class PodExecutor:
         inputs = {"bundle": bundle, "received": received, "secagg": borrowed}
         if (model := parcel.file_beside(received)).exists():
             inputs["model"] = model
+        if paid := paid_answers.newest(self._home / "secagg"):
+            inputs["paid"] = paid
         return Job(
             number=next(self._numbers),
-            order=order | {"model": "model" in inputs},
+            order=order | {"model": "model" in inputs, "paid": paid.name if paid else ""},
             inputs=inputs,
             outputs={
                 "answered": answered,
                 "file": parcel.file_beside(answered),
                 "secagg": self._work / "secagg.in",
+                "paid": self._work / "paid.in",
             },
         )
 

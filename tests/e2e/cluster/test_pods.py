@@ -7,6 +7,7 @@ import pytest
 import tomli_w
 
 from edge.runner.pods.spec import SITE
+from fl.privacy.ledger import FILE, Ledger
 from tests.support.cluster.kube import KUBECONFIG, OUTER
 from tests.support.cluster.rights import RIGHTS, SYSTEM, TASKS
 from tests.support.runner import Site
@@ -70,6 +71,15 @@ def train(message, context):
     (home / "receipts" / "1-round-2.json").write_text("receipt")
     (home / "strange").write_text("left behind")
     return reply(message, **found)
+"""
+PAYS = """
+import os, pathlib
+from fl.privacy.ledger import FILE, Ledger, Payment
+@app.train()
+def train(message, context):
+    due = Payment(run="digits", round=1, rho=0.1, answers=9, terms="", question="the same")
+    told = Ledger(pathlib.Path("DIRECTORY") / FILE).pay(due, os.urandom(24 << 20))
+    return reply(message, told=told[:16].hex(), pod=os.uname().nodename)
 """
 
 
@@ -329,6 +339,20 @@ def test_keys_for_secure_aggregation_visit_the_pod_and_the_ledger_comes_back(mak
     # The next task in the same pod has what the site has now, and nothing that the former one left.
     (secagg / "identity.key").write_text("changed")
     assert answer_of(site.ask(app_of(SECAGG.replace("DIRECTORY", str(secagg)))))["key"] == "changed"
+
+
+@pytest.mark.variant
+def test_a_private_answer_larger_than_a_pods_home_is_paid_once_and_given_again_by_another_pod(make_site):
+    site = make_site()
+    secagg = site.home / "secagg"
+    secagg.mkdir()
+    answers = []
+    for app in ("one", "another", "another"):
+        site.deliver(app_of(PAYS.replace("DIRECTORY", str(secagg)) + f"# {app}\n"))
+        answers.append(answer_of(site.node.take(180)))
+    assert len({answer["pod"] for answer in answers}) == 2
+    assert len({answer["told"] for answer in answers}) == 1
+    assert Ledger(secagg / FILE).read().runs["digits"].answers == 1
 
 
 def test_the_runner_has_the_rights_that_it_needs_and_no_more(kube, rights):

@@ -17,7 +17,7 @@ import pytest
 from flwr.app import Message
 
 from edge.runner import clientapp, parcel
-from edge.runner.pods import failures, secagg_files, spec
+from edge.runner.pods import failures, paid_answers, secagg_files, spec
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Endpoint, Job
 from edge.runner.pods.spec import Owner, Wanted
@@ -467,6 +467,19 @@ def test_what_a_pod_paid_for_privacy_is_kept_and_nothing_of_it_is_taken_back(tmp
     with pytest.raises(StorageError, match="payments are missing"):
         secagg_files.keep(parcelled, home)
     assert Ledger(home / FILE).read().runs["digits"].answers == 2
+
+
+def test_the_last_paid_answer_of_a_pod_is_kept_under_an_answers_name_only_and_lent_for_a_day(tmp_path):
+    home, brought = tmp_path / "home", tmp_path / "brought"
+    home.mkdir()
+    assert paid_answers.newest(home) is None
+    for name in ("a" * 32, "b" * 32, "../identity.key", "", None):
+        brought.write_text(str(name))
+        paid_answers.keep(brought, name, home)
+    (kept,) = (path for path in home.rglob("*") if path.is_file())
+    assert (paid_answers.newest(home), kept.read_text()) == (kept, "b" * 32)
+    os.utime(kept, (0, time.time() - 25 * 3600))
+    assert paid_answers.newest(home) is None
 
 
 def test_a_pod_may_bring_a_ledger_and_receipts_and_nothing_else(tmp_path):
