@@ -110,11 +110,12 @@ class _Parser:
             places, lines_above, encoding = list(self._places.values()), 0, "utf-8"
 
         def parse(source: Any, is_first: bool = True, *, use_threads: bool = False) -> Any:
+            block_bytes = 1 << 20 if use_threads and not has_quotes else 5 << 20  # a piece is one block
             return arrow.read_csv(
                 source,
                 read_options=arrow.ReadOptions(
                     use_threads=use_threads,
-                    block_size=max(1 << 22 if has_quotes else 1 << 20, 16 * widest, 16 * sum(map(len, form.names))),
+                    block_size=max(block_bytes, 16 * widest, 16 * sum(map(len, form.names))),
                     skip_rows=lines_above if is_first else 0,
                     column_names=[str(place) for place in places],
                     encoding=encoding,
