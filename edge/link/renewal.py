@@ -72,7 +72,7 @@ class Renewal:
             FLError: If the centre or the disk says no; the old one stays in use.
         """
         home = self._channel.home
-        key = read_key(home.transport_key)
+        key, chain = read_key(home.transport_key), home.chain.read_bytes()
         request = link_pb2.CertificateRequest(transport_csr=identity.sign_request(key, self._channel.site.id))
         async with self._channel.calling(30.0) as stub:
             made = await stub.Renew(request, timeout=30)
@@ -80,7 +80,7 @@ class Renewal:
         check_certificates(made.transport_chain, made.authorities, site=self._channel.site.id, public=public)
         write_atomic(home.authorities, made.authorities, mode=0o600)
         self._quiet_until = time.monotonic() + min(QUIET_S, made.renew_after_s)
-        if made.transport_chain == home.chain.read_bytes():  # not yet due by the centre's clock
+        if made.transport_chain == chain:  # not yet due by the centre's clock
             return
         write_atomic(home.chain, made.transport_chain, mode=0o600)
         self._channel.renew_at_s = time.time() + max(1.0, made.renew_after_s)
