@@ -92,10 +92,10 @@ class _Counting:
         """The sum of all sites' counts, and nothing else."""
         from fl.secagg.driver import drive
         from fl.secagg.errors import SecAggError
-        from fl.secagg.roster import read_roster
 
         assert self._config.secagg
-        known = read_roster(credentials.roster, authority=credentials.authority).active()
+        credentials = credentials.newest()
+        known = credentials.sites()
         path = self._journal.round_directory(0) / "secagg-classes.safetensors"
         nothing_P = np.zeros(1, np.float32)
         write_arrays(path, LAYOUT, [nothing_P], durable=False)

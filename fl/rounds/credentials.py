@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,9 +15,10 @@ from fl.privacy.terms import Terms
 from fl.rounds.config import SecAggSection
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.config import RoundConfig, schema_hash
+from fl.secagg.errors import RosterError
 from fl.secagg.identity import Identity
 from fl.secagg.parameters import MIN_SITES
-from fl.secagg.roster import roster_hash
+from fl.secagg.roster import read_roster, roster_hash
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, load_roster, read_identity, read_public_key
 from fl.secagg.vectors import vector_digest
 
@@ -34,6 +36,9 @@ class Credentials:
     authority: bytes
     """The authority's public key."""
 
+    roster_file: Path | None = dataclasses.field(default=None, compare=False)
+    """Where newer rosters appear."""
+
     @classmethod
     def from_directory(cls, directory: Path) -> Credentials:
         """``aggregator.key``, ``roster.json`` and ``authority.pub`` of a directory.
@@ -44,7 +49,25 @@ class Credentials:
         """
         authority = read_public_key(str(directory / AUTHORITY))
         _, roster = load_roster(directory / ROSTER, authority)
-        return cls(identity=read_identity(directory / AGGREGATOR_KEY, "aggregator"), roster=roster, authority=authority)
+        identity = read_identity(directory / AGGREGATOR_KEY, "aggregator")
+        return cls(identity=identity, roster=roster, authority=authority, roster_file=directory / ROSTER)
+
+    def newest(self) -> Credentials:
+        """With the roster of the file, if the same authority has signed a newer one; else these.
+
+        Take it before an attempt's sites are chosen: sites join while a run goes on, and one that has seen a newer
+        roster in another run refuses the old one.
+        """
+        with contextlib.suppress(OSError, RosterError):
+            if self.roster_file and (data := self.roster_file.read_bytes()) != self.roster:
+                new, old = (read_roster(signed, authority=self.authority) for signed in (data, self.roster))
+                if new.version > old.version:
+                    return dataclasses.replace(self, roster=data)
+        return self
+
+    def sites(self) -> frozenset[str]:
+        """Those that the roster lets take part."""
+        return frozenset(read_roster(self.roster, authority=self.authority).active())
 
     def session(
         self,

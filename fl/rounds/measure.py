@@ -346,10 +346,10 @@ class Measuring:
         from fl.secagg.driver import drive
         from fl.secagg.errors import SecAggError
         from fl.secagg.parameters import MIN_SITES
-        from fl.secagg.roster import read_roster
 
         assert self._credentials
-        known = read_roster(self._credentials.roster, authority=self._credentials.authority).active()
+        self._credentials = self._credentials.newest()
+        known = self._credentials.sites()
         answers.without |= {site: STRANGER for site in sites if site not in known}
         because = ""
         for attempt in range(1, self._config.round.attempts + 1):

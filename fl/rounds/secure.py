@@ -37,7 +37,6 @@ from fl.secagg.driver import Course, drive
 from fl.secagg.errors import RestartError, SecAggError, TooFewSurvivorsError
 from fl.secagg.masked_sum import Fault, RoundSum
 from fl.secagg.parameters import MIN_SITES
-from fl.secagg.roster import read_roster
 from fl.secagg.sidevector import SideSum
 from fl.secagg.storage import ROSTER
 from fl.secagg.vectors import Pieces
@@ -84,11 +83,13 @@ class SecureCollecting:
         self.exchange, self.folding, self.config, self.section = exchange, folding, config, config.secagg
         self.credentials, self.journal = credentials, exchange.journal
         self.terms = private.terms_of(config)
-        self._known = frozenset(read_roster(credentials.roster, authority=credentials.authority).active())
+        self._known = credentials.sites()
         exchange.minimum = max(exchange.minimum, MIN_SITES)
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
-        """Those that refused an attempt at this round, and those that the roster does not have."""
+        """Those that refused an attempt at this round, and those that the newest roster does not have."""
+        if (newest := self.credentials.newest()) is not self.credentials:
+            self.credentials, self._known = newest, newest.sites()
         refused = self.journal.state.round(number).refused
         reasons = {site: refused[site].reason for site in sites if site in refused}
         return reasons | {site: STRANGER for site in sites if site not in self._known}

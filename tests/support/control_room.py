@@ -76,6 +76,8 @@ class Room:
         for name in names:
             self._start_site(name, join_tokens.invite(registry.enrolment, name).encode())
         registry.close()
+        if names:  # without one a secure run does not begin
+            self.wait((self.home.path / "secagg" / "roster.json").exists, "the first roster")
 
     def start(self) -> None:
         """Start the centre, and wait until its control room answers."""

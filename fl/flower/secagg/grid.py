@@ -36,7 +36,6 @@ from fl.secagg.driver import drive
 from fl.secagg.errors import RestartError, SecAggError
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.parameters import MIN_SITES
-from fl.secagg.roster import read_roster
 from fl.secagg.vectors import Pieces
 
 log = logging.getLogger(__name__)
@@ -76,18 +75,19 @@ class SecAggWorkflow:
         self.grid, self.credentials, self.section = grid, credentials, section or SecAggSection()
         self.attempts, self.receipts = attempts, receipts
         self.results: list[RoundSum] = []
-        self._roster = read_roster(credentials.roster, authority=credentials.authority)
+        self._known = credentials.sites()
         # A run may have several workflows, and each counts its own rounds.
         self._run = f"flower {grid.run.run_id} {secrets.token_hex(4)}"
         self._round, self._stage = 0, ""
 
     def sites(self) -> dict[int, str]:
         """The nodes that can take part, by node id: those whose registered name is on the roster."""
-        known = self._roster.active()
+        if (newest := self.credentials.newest()) is not self.credentials:
+            self.credentials, self._known = newest, newest.sites()
         names = {node.node_id: site_id(node.name, node.node_id) for node in self.grid.get_nodes()}
-        for stranger in sorted(set(names.values()) - set(known)):
+        for stranger in sorted(set(names.values()) - self._known):
             log.warning("%s takes no part: %s", stranger, STRANGER)
-        return {node_id: name for node_id, name in names.items() if name in known}
+        return {node_id: name for node_id, name in names.items() if name in self._known}
 
     def train(self, messages: Sequence[Message], *, timeout_s: float) -> RecordDict:
         """Have sites train, and learn the mean of what they made.

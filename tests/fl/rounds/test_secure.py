@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fl.arrays import ArrayFile
 from fl.errors import ConfigError, RunError, TooFewSitesError
@@ -21,10 +22,11 @@ from fl.rounds.engine import Engine
 from fl.rounds.journal import Journal, load_state, read
 from fl.rounds.port import Phase, Request
 from fl.rounds.site import Worker
+from fl.secagg.identity import Identity
 from fl.secagg.messages import STAGES
 from fl.secagg.profiles import profile_named
 from fl.secagg.receipt import verify_receipt
-from fl.secagg.roster import parse_roster
+from fl.secagg.roster import parse_roster, sign_roster
 from fl.tasks import registry
 from fl.tasks.base import Site
 from fl.tasks.training import TrainingConfig
@@ -412,6 +414,41 @@ def test_a_site_that_the_roster_lacks_is_left_out_and_named(tmp_path: Path) -> N
         "the roster does not have this site: fl roster add, then fl roster sign",
     )
     assert not [request for request in simulator.sites["new"].asked if request.phase == "secagg"]
+
+
+@pytest.mark.parametrize(
+    ("comes", "then"), [("newer", "1245"), ("older", "1234"), ("foreign", "1234"), ("cut", "1234")]
+)
+def test_a_roster_that_is_signed_during_a_round_counts_from_the_next(tmp_path, comes, then):
+    credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(5))
+    whole, authority = parse_roster(credentials.roster), Identity("authority", Ed25519PrivateKey.generate())
+    for site in simulator.secure.values():
+        (site.directory / "authority.pub").write_text(authority.public.hex())
+
+    def signed(version, without):
+        sites = {name: entry for name, entry in whole.sites.items() if name != without}
+        return sign_roster(
+            dataclasses.replace(whole, version=version, authority=authority.public, sites=sites), authority
+        )
+
+    first, file, ask = signed(2, "site-5"), tmp_path / "roster.json", simulator.ask
+    later = {
+        "newer": signed(3, "site-3"),
+        "older": signed(1, "site-3"),
+        "foreign": credentials.roster,
+        "cut": first[:99],
+    }
+
+    def ask_and_sign(sites, request, *more):
+        if request.stage == "mask":
+            file.write_bytes(later[comes])
+        ask(sites, request, *more)
+
+    simulator.ask = ask_and_sign
+    credentials = dataclasses.replace(credentials, roster=first, authority=authority.public, roster_file=file)
+    state = run_securely(tmp_path / "run", simulator, secure_config(2, round={"quorum": 1.0}), credentials)
+    assert ["".join(site[-1] for site in state.rounds[number].sum.survivors) for number in (1, 2)] == ["1234", then]
+    assert (tmp_path / "run/rounds/0001/roster.json").read_bytes() == first
 
 
 def test_two_sites_are_too_few(tmp_path: Path) -> None:

@@ -56,6 +56,8 @@ def test_the_server_can_aggregate_with_it(here):
     here.update(lambda: {"berlin": BERLIN})
     credentials = Credentials.from_directory(here.directory)
     assert credentials.authority == here.authority
+    here.update(lambda: {"berlin": BERLIN, "paris": PARIS})
+    assert (credentials.sites(), credentials.newest().sites()) == ({"berlin"}, {"berlin", "paris"})
 
 
 def test_with_the_key_elsewhere_a_draft_waits(elsewhere):
