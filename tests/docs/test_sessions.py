@@ -21,7 +21,7 @@ from tests.support.sessions import Session, compared, is_for_here, steps
 CENTRE = ["docs/how-to/enrol-and-revoke-sites.md", "docs/how-to/run-a-centre.md"]
 FEDERATION = [
     "docs/tutorials/first-federation.md",
-    "docs/tutorials/survive-a-crash.md",
+    "docs/tutorials/fault-tolerance.md",
     "docs/tutorials/simulate.md",
     "docs/how-to/use-a-flower-app.md",
     "docs/how-to/secure-aggregation.md",
@@ -29,11 +29,11 @@ FEDERATION = [
 """In this order: later pages use the runs of earlier ones."""
 
 REPORTS = ["docs/how-to/read-a-report.md", "docs/how-to/read-a-simulation.md"]
-ALONE = ["docs/how-to/sign-in.md", "docs/how-to/write-a-task.md", "docs/how-to/run-a-site.md"]
+ALONE = ["docs/how-to/authentication.md", "docs/how-to/write-a-task.md", "docs/how-to/run-a-site.md"]
 RARE = "docs/how-to/metrics-and-learning-rates.md"
 TABLES = "docs/how-to/tabular-data.md"
-QUESTIONS = ["docs/how-to/ask-about-data.md", "docs/how-to/judge-a-model.md"]
-WATCHED = ["docs/how-to/be-told.md", "docs/how-to/watch-with-prometheus.md"]
+QUESTIONS = ["docs/how-to/federated-statistics.md", "docs/how-to/model-registry.md"]
+WATCHED = ["docs/how-to/notifications.md", "docs/how-to/monitor-with-prometheus.md"]
 BUNDLES = ["docs/how-to/air-gap-bundle.md", "docs/tutorials/roll-out-a-fleet.md"]
 CHARTS = ["docs/how-to/install-a-site-on-kubernetes.md", "docs/how-to/install-the-centre-on-kubernetes.md"]
 TEXT = "docs/tutorials/fine-tune-a-language-model.md"
@@ -98,7 +98,7 @@ def test_every_page_with_a_command_is_typed():
 @also_installed
 def test_people_sign_in_as_the_page_says(session, where):
     session.type("fl server init --address fl.example.org:8443 --roster-key-here")
-    session.follow("docs/how-to/sign-in.md", without=["fl run list"])
+    session.follow("docs/how-to/authentication.md", without=["fl run list"])
 
 
 @also_installed
@@ -234,7 +234,7 @@ def test_a_centre_is_watched_signed_in_to_and_joined_as_the_pages_say(postgres, 
     for page in WATCHED:
         session.follow(page)
     session.beside[-1].until("the control room is at")
-    session.follow("docs/how-to/sign-in.md", without=["fl audit list"])  # the page has that of a centre at rest
+    session.follow("docs/how-to/authentication.md", without=["fl audit list"])  # the page has that of a centre at rest
     session.follow(CENTRE[1], without=["fl server up", "fl site", "fl run", "fl server backup", "fl server restore"])
 
     def approve():
