@@ -1,14 +1,14 @@
 """Models and updates as flat float32 vectors in safetensors files.
 
-In memory a model is a mapping from parameter names to arrays; on disk it is one safetensors file whose data section
-lies in the order of its ``Layout``, without gaps. So the whole file is also *one* vector of shape ``(P,)`` that can
-be memory-mapped and folded block by block without knowing the names. Everything is float32: what a task holds in
-another type is converted at the task. Only an update on its way may have 16 bits (``fl.updates.halves``).
+In memory, a model maps parameter names to arrays. On disk, it is one safetensors file whose tensors are stored in
+``Layout`` order without gaps. The data section is therefore also one vector of shape ``(P,)``, which the journal and
+the strategies memory-map and aggregate block by block, ignoring the names. Everything is float32: tasks convert other
+dtypes. Only an update in transit may use 16 bits (``fl.updates.halves``).
 
 Shape letters: P parameters of the model.
 
-The format is that of the safetensors library (8 bytes of header length, JSON header, data); its own writer wants all
-tensors in memory at once, which is why the streaming writer is here. Reading through the library is a test.
+The format is standard safetensors (8-byte header length, JSON header, data). This module has its own streaming writer
+because the library's writer needs all tensors in memory at once. A test reads the files with the library.
 """
 
 from __future__ import annotations
@@ -40,45 +40,45 @@ I64 = npt.NDArray[np.int64]
 Arrays = Mapping[str, F32]
 
 WRITE_BLOCK_BYTES = 4 << 20
-"""How much is written at a time."""
+"""Maximum size of one write call."""
 
 BLOCK = 1 << 18
-"""Elements that are worked on at a time where a whole array could be too large; they stay in the processor's cache."""
+"""Elements processed at a time when a whole array could be too large; a block fits in the CPU cache."""
 
 ITEM_BYTES = {"F32": 4, "BF16": 2, "F16": 2}
-"""The types that a file may have, as safetensors calls them."""
+"""Bytes per element of each supported safetensors dtype."""
 
 HEADERS = 8
-"""How many headers of files are remembered."""
+"""Size of the LRU caches of encoded and parsed file headers."""
 
 LONGEST_HEADER_BYTES = 100_000_000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Layout:
-    """Names and shapes of a model's parameters, in the order in which they lie in the vector."""
+    """Names and shapes of a model's parameters, in their order in the flat vector."""
 
     entries: tuple[tuple[str, tuple[int, ...]], ...]
     size: int = dataclasses.field(init=False, repr=False, compare=False)
-    """P: how many parameters there are."""
+    """P, the number of parameters."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "size", sum(math.prod(shape) for _, shape in self.entries))
 
     @classmethod
     def of(cls, arrays: Mapping[str, npt.NDArray[Any]]) -> Layout:
-        """The layout of a mapping, in its own order."""
+        """Return the layout of a mapping, in iteration order."""
         if isinstance(arrays, LazyArrays | VectorArrays):
             return arrays.layout
         return cls(tuple((name, tuple(array.shape)) for name, array in arrays.items()))
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the vector."""
+        """Size of the float32 vector in bytes."""
         return 4 * self.size
 
     def split(self, vector_P: F32) -> dict[str, F32]:
-        """The vector as named arrays that share its memory."""
+        """Return named views into the vector."""
         arrays, start = {}, 0
         for name, shape in self.entries:
             stop = start + math.prod(shape)
@@ -87,12 +87,12 @@ class Layout:
         return arrays
 
     def spans(self) -> dict[str, slice]:
-        """Where each array lies in the vector."""
+        """Return the slice of the vector that each array occupies."""
         start = 0
         return {name: slice(start, start := start + math.prod(shape)) for name, shape in self.entries}
 
     def difference(self, other: Layout) -> str | None:
-        """The first way in which another layout differs, in words; ``None`` if they are equal."""
+        """Describe the first difference from another layout; return ``None`` if they are equal."""
         mine, theirs = dict(self.entries), dict(other.entries)
         for name, shape in mine.items():
             if name not in theirs:
@@ -102,15 +102,15 @@ class Layout:
         for name in theirs:
             if name not in mine:
                 return f"{name} is not a parameter of the model"
-        return None if self == other else "the parameters are in another order"
+        return None if self == other else "the parameters are in a different order"
 
 
 class LazyArrays(Mapping[str, F32]):
-    """Named arrays of known shapes, each fetched when it is looked up and not kept.
+    """Named arrays of known shapes that are fetched on each lookup and not cached.
 
     Args:
         layout: Names and shapes.
-        fetch: Gives an array by name; one of another shape than the layout says is refused.
+        fetch: Returns an array by name. An array whose shape differs from the layout raises ``ValueError``.
     """
 
     def __init__(self, layout: Layout, fetch: Callable[[str], F32]) -> None:
@@ -120,7 +120,7 @@ class LazyArrays(Mapping[str, F32]):
     def __getitem__(self, name: str) -> F32:
         array, shape = self._fetch(name), self._shapes[name]
         if array.shape != shape:
-            raise ValueError(f"{name} has shape {list(array.shape)}, announced as {list(shape)}")
+            raise ValueError(f"{name} has shape {list(array.shape)}, but the layout has {list(shape)}")
         return array
 
     def __iter__(self) -> Iterator[str]:
@@ -135,11 +135,11 @@ class LazyArrays(Mapping[str, F32]):
 
 
 class VectorArrays(Mapping[str, F32]):
-    """Named arrays that are one vector; views of them are made when the first is looked up.
+    """Named arrays backed by one flat vector; the views are created on the first lookup.
 
     Args:
         layout: Names and shapes.
-        vector_P: All of them, shape ``(P,)``.
+        vector_P: The concatenated arrays, shape ``(P,)``.
     """
 
     __slots__ = ("_views", "layout", "vector_P")
@@ -161,29 +161,29 @@ class VectorArrays(Mapping[str, F32]):
 
 
 SMALL_BYTES = 1 << 16
-"""A file up to this size is read sooner than it is mapped."""
+"""Files up to this size are read, because that is faster than mapping them."""
 
 
 class ArrayFile:
-    """A safetensors file in layout order, memory-mapped read-only; a small one is read.
+    """A safetensors file in layout order, memory-mapped read-only or, if small, read into memory.
 
     Attributes:
-        path: Where it is.
+        path: The file.
         layout: Names and shapes.
-        metadata: The header's free text fields.
-        vector_P: The whole data section, float32, shape ``(P,)``; of a mapped file valid until ``close``.
-        dtype: ``F32``, unless others were allowed; ``vector_P`` then holds their bits as uint16.
+        metadata: The header's string metadata.
+        vector_P: The data section, float32, shape ``(P,)``. For a mapped file, it is valid until ``close``.
+        dtype: ``F32`` unless ``dtypes`` allows others, in which case ``vector_P`` holds their raw bits as uint16.
     """
 
     def __init__(self, path: Path, *, dtypes: tuple[str, ...] = ("F32",)) -> None:
-        """Map or read the file, whose arrays all have one of ``dtypes``.
+        """Map or read the file. All its arrays must have the same dtype, one of ``dtypes``.
 
         Raises:
-            JournalError: If it is missing, cut short, or not a float32 safetensors file without gaps.
+            JournalError: If it is missing, truncated, or not a float32 safetensors file without gaps.
         """
         self.path = path
         try:
-            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)  # half the calls of a file object
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)  # half the system calls of a file object
             try:
                 size = os.fstat(descriptor).st_size
                 self._map = None if size <= SMALL_BYTES else mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ)
@@ -198,28 +198,28 @@ class ArrayFile:
                 content, "<f4" if self.dtype == "F32" else "<u2", self.layout.size, start
             )
         except (ValueError, KeyError, TypeError, AttributeError, struct.error) as err:
-            raise JournalError(f"{path} is not a whole safetensors file: {err}") from err
-        self.release()  # the kernel mapped 64 KiB around the header: of a thousand files, much
+            raise JournalError(f"{path} is not a complete safetensors file: {err}") from err
+        self.release()  # the kernel mapped 64 KiB around the header: that adds up over a thousand files
 
     def arrays(self) -> dict[str, F32]:
-        """Named views into the map."""
+        """Return named views into the vector."""
         return self.layout.split(self.vector_P)
 
     def release(self) -> None:
-        """Give the mapped pages back: they are read again when touched, and no longer count as ours."""
+        """Drop the mapped pages from resident memory; they are paged in again on access."""
         if self._map is not None and hasattr(mmap, "MADV_DONTNEED"):
             self._map.madvise(mmap.MADV_DONTNEED)
 
     @property
     def is_mapped(self) -> bool:
-        """Whether the disk is still needed; what was read stays valid after ``close``."""
+        """Whether the file is memory-mapped. Otherwise the vector stays valid after ``close``."""
         return self._map is not None
 
     def close(self) -> None:
-        """Unmap as soon as no view is left."""
+        """Unmap the file, at the latest when the last view is released."""
         if self._map is not None:
             del self.vector_P
-            with contextlib.suppress(BufferError):  # a view is still alive: the map goes with it
+            with contextlib.suppress(BufferError):  # a view is still alive: the map is freed with it
                 self._map.close()
 
     def __enter__(self) -> ArrayFile:
@@ -230,7 +230,7 @@ class ArrayFile:
 
 
 class FileArrays(VectorArrays):
-    """Arrays that are a file already, which whoever keeps them may take as it is.
+    """Arrays backed by an existing file, which the receiver may move into place instead of rewriting it.
 
     Args:
         path: The file.
@@ -255,10 +255,10 @@ class FileArrays(VectorArrays):
         self.file.release()
 
     def move_to(self, path: Path) -> None:
-        """Give the file another place; it is copied to another disk.
+        """Move the file, copying it if the destination is on another file system.
 
         Raises:
-            StorageError: If the disk refuses.
+            StorageError: If the write fails.
         """
         try:
             try:
@@ -273,34 +273,34 @@ class FileArrays(VectorArrays):
             raise storage_error(path, err) from err
 
 
-def _copy(path: Path, there: Path) -> None:
-    """Copy a file durably and byte for byte, so that its digest holds."""
-    part = Path(f"{there}.part")
+def _copy(path: Path, destination: Path) -> None:
+    """Copy a file durably and byte for byte, so that its digest stays valid."""
+    part = Path(f"{destination}.part")
     try:
         shutil.copyfile(path, part)
         with part.open("rb") as file:
             os.fsync(file.fileno())
-        part.replace(there)
+        part.replace(destination)
     finally:
         part.unlink(missing_ok=True)
 
 
 class ArrayWriter:
-    """Writes a file of arrays piece by piece, hashing it on the way.
+    """Streaming safetensors writer that computes the file's digest as it writes.
 
-    The file grows under ``<path>.part`` and appears under its name only when it is whole; a writer that is left by an
-    exception removes what it wrote.
+    Data goes to ``<path>.part``, which ``finish`` renames to ``path``. Leaving the context with an exception deletes
+    the partial file.
 
     Args:
-        path: Where to.
-        layout: What the vector holds.
-        metadata: Free text fields of the header.
-        durable: Wait until the disk has it (file and directory).
-        algorithm: Of the digest: ``sha256`` identifies a file, ``crc32`` finds damage in a third of the time.
-        dtype: One of ``ITEM_BYTES``; all but ``F32`` are written as bytes.
+        path: The destination.
+        layout: Names and shapes of the arrays.
+        metadata: String metadata for the header.
+        durable: Whether to fsync the file and its directory.
+        algorithm: Digest algorithm. ``sha256`` identifies a file; ``crc32`` detects corruption in a third of the time.
+        dtype: A key of ``ITEM_BYTES``. Data of any dtype except ``F32`` must be passed as bytes.
 
     Raises:
-        StorageError: If the disk is full or refuses.
+        StorageError: If the disk is full or a write fails.
     """
 
     def __init__(
@@ -329,7 +329,7 @@ class ArrayWriter:
         """Append the next piece of the vector, float32 or its little-endian bytes, of any size.
 
         Raises:
-            ValueError: If it is more than the layout has room for.
+            ValueError: If the data exceeds the size of the layout.
         """
         view = _bytes_of(block)
         if len(view) > self._left_bytes:
@@ -339,7 +339,7 @@ class ArrayWriter:
             self._put(view[start : start + WRITE_BLOCK_BYTES])
 
     def finish(self) -> str:
-        """Make the file whole and return its digest: SHA-256 in hexadecimal, or ``crc32:`` and eight digits.
+        """Finalise the file and return its digest: SHA-256 in hexadecimal, or ``crc32:`` and eight digits.
 
         Raises:
             ValueError: If bytes are missing.
@@ -357,7 +357,7 @@ class ArrayWriter:
         return digest
 
     def abandon(self) -> None:
-        """Remove what was written; nothing happens after ``finish``."""
+        """Delete the partial file. This has no effect after ``finish``."""
         self._hasher.stop()
         self._file.close()
         with contextlib.suppress(FileNotFoundError):
@@ -372,7 +372,7 @@ class ArrayWriter:
 
     def _put(self, view: memoryview) -> None:
         with self._storage():
-            while view:  # a signal or a nearly full disk may cut a write short
+            while view:  # a signal or a nearly full disk may cause a short write
                 written = os.write(self._file.fileno(), view)
                 self._hasher.follow(written)
                 view = view[written:]
@@ -402,7 +402,7 @@ def write_arrays(
 
 
 def vector_of(arrays: Arrays, out: F32 | None = None) -> F32:
-    """All arrays one after the other in one vector, float32: a new one, or ``out``."""
+    """Concatenate the arrays into one float32 vector, newly allocated unless ``out`` is given."""
     if isinstance(arrays, VectorArrays) and out is None:
         return arrays.vector_P.copy()
     blocks = [arrays.vector_P] if isinstance(arrays, VectorArrays) else list(flat_blocks(arrays))
@@ -411,13 +411,13 @@ def vector_of(arrays: Arrays, out: F32 | None = None) -> F32:
 
 
 def flat_blocks(arrays: Arrays) -> Iterator[F32]:
-    """The arrays one after the other as flat float32 pieces, converted where they are something else."""
+    """Yield each array flattened and converted to float32."""
     for array in arrays.values():
         yield np.ascontiguousarray(array, dtype=np.float32).reshape(-1)
 
 
 def named_blocks(arrays: Arrays) -> Iterator[tuple[str, F32]]:
-    """Flat float32 pieces of at most ``BLOCK`` in order, each with its array's name; mapped pages are given back."""
+    """Yield ``(name, block)`` in order, with at most ``BLOCK`` float32 elements a block; release mapped pages."""
     return arrays.blocks() if isinstance(arrays, LazyArrays | FileArrays) else _blocks(arrays)
 
 
@@ -449,18 +449,18 @@ def _header(layout: Layout, metadata: tuple[tuple[str, str], ...], dtype: str) -
 def _read_header(view: memoryview, dtypes: tuple[str, ...]) -> tuple[Layout, dict[str, str], str, int]:
     (length,) = struct.unpack_from("<Q", view)
     if length > len(view) - 8:
-        raise ValueError("the header is cut short")
+        raise ValueError("the header is truncated")
     if length > LONGEST_HEADER_BYTES:
-        raise ValueError(f"a header of {length} bytes")
-    layout, metadata, dtype = _described(bytes(view[8 : 8 + length]), dtypes)
+        raise ValueError(f"a header of {length} bytes is too long")
+    layout, metadata, dtype = _parse_header(bytes(view[8 : 8 + length]), dtypes)
     if (size_bytes := layout.size * ITEM_BYTES[dtype]) != len(view) - 8 - length:
         raise ValueError(f"{len(view) - 8 - length} bytes of data, the header describes {size_bytes}")
     return layout, dict(metadata), dtype, 8 + length
 
 
 @functools.lru_cache(maxsize=HEADERS)
-def _described(header: bytes, dtypes: tuple[str, ...]) -> tuple[Layout, Mapping[str, str], str]:
-    """What a header says: a run reads the same one in every round."""
+def _parse_header(header: bytes, dtypes: tuple[str, ...]) -> tuple[Layout, Mapping[str, str], str]:
+    """Parse a header. The result is cached because a run reads the same header in every round."""
     table = json.loads(header)
     metadata = table.pop("__metadata__", {})
     entries = sorted(table.items(), key=lambda entry: entry[1]["data_offsets"])

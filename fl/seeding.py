@@ -1,7 +1,7 @@
-"""Seeds: every random choice of a run hangs on the run's one seed and on what it is for.
+"""Derives an independent seed for each random choice of a run from the run's seed and the choice's purpose.
 
-``derive(seed, "cohort", 3)`` is the same number in every process and on every machine, and independent (as far as
-SHA-256 goes) of ``derive(seed, "cohort", 4)``. Nothing in the project draws from a global generator.
+``derive(seed, "cohort", 3)`` is the same in every process and on every machine and, being a SHA-256 hash, independent
+of ``derive(seed, "cohort", 4)``. Nothing in the project draws from a global generator.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import numpy as np
 
 
 def derive(seed: int, *purpose: str | int) -> int:
-    """A seed of 63 bits for one purpose.
+    """Derive a 63-bit seed for one purpose.
 
     Args:
         seed: The run's seed.
-        purpose: Words and numbers that name the choice, e.g. ``("cohort", round, attempt)``.
+        purpose: Strings and integers that identify the choice, e.g. ``("cohort", round, attempt)``.
 
     Example:
         >>> derive(7, "cohort", 1) == derive(7, "cohort", 1)
@@ -31,5 +31,5 @@ def derive(seed: int, *purpose: str | int) -> int:
 
 
 def generator(seed: int, *purpose: str | int) -> np.random.Generator:
-    """A NumPy generator for one purpose."""
+    """Return a NumPy generator seeded for one purpose."""
     return np.random.default_rng(derive(seed, *purpose))

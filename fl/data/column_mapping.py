@@ -17,31 +17,31 @@ from fl.errors import ConfigError
 class OwnColumn(str):
     """A column's name in a site's file.
 
-    Attributes:
+    wanted: The column's name in the run file, which is used in messages to the centre.
         wanted: Its name in the run file, which is the one that messages to the centre have.
     """
 
     wanted: str
 
     def __new__(cls, name: str, wanted: str) -> OwnColumn:
-        """The first is what the file has."""
-        made = super().__new__(cls, name)
-        made.wanted = wanted
-        return made
+        """Create the name; ``name`` is the one in the site's file."""
+        column = super().__new__(cls, name)
+        column.wanted = wanted
+        return column
 
 
 def wanted(column: str) -> str:
-    """A column's name in the run file."""
+    """Return a column's name in the run file."""
     return column.wanted if isinstance(column, OwnColumn) else column
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SiteTask:
-    """The ``[task]`` table of ``site.toml``: how tasks find the site's data."""
+    """The ``[task]`` table of ``site.toml``: maps the site's column names, units and codes to the run file's."""
 
     rename: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """The site's own name of a column that run files call otherwise, such as `crp = "c_reactive"`. With another unit it
-    is `glucose = { column = "glu", factor = 18.02 }`, and numbers are multiplied by the factor."""
+    """The site's name for a column that run files name differently, such as `crp = "c_reactive"`. To convert a unit as
+    well, write `glucose = { column = "glu", factor = 18.02 }`; the site's numbers are multiplied by the factor."""
 
     value_map: Mapping[str, Any] | None = None
     """The site's own spellings of values, by the run file's column and value, such as
@@ -59,10 +59,10 @@ class SiteTask:
             _ = self.of(column)
 
     def of(self, column: str) -> tuple[str, float]:
-        """The site's own name of a column, and what to multiply its numbers by.
+        """Return the site's name for a column and its unit conversion factor.
 
         Raises:
-            ConfigError: If the table says it in another way.
+            ConfigError: If the column's entry in ``rename`` is malformed.
         """
         given = self.rename.get(column, column)
         own = {"column": given} if isinstance(given, str) else dict(given) if isinstance(given, Mapping) else {}
@@ -77,10 +77,10 @@ class SiteTask:
 
     @classmethod
     def from_file(cls, path: Path) -> SiteTask:
-        """The ``[task]`` table of a ``site.toml``; the file's other keys are ignored.
+        """Load the ``[task]`` table of a ``site.toml``; the file's other keys are ignored.
 
         Raises:
-            ConfigError: Naming the file.
+            ConfigError: If the table is invalid; the message names the file.
         """
         settings = read_toml(path).get("task", {})
         try:
@@ -91,7 +91,7 @@ class SiteTask:
             raise ConfigError(f"{path}: {err.message}", hint=err.hint) from err
 
     def encode(self) -> str:
-        """As one word, which is what Flower's node config takes."""
+        """Encode the settings as one base64 string, for Flower's node config."""
         settings = to_dict(self)
         # Column names alone keep the format of earlier releases, which a task pod's image may still have.
         content = settings["rename"] if len(settings) == 1 else [settings]
@@ -99,19 +99,19 @@ class SiteTask:
 
     @classmethod
     def decode(cls, text: str) -> SiteTask:
-        """What ``encode`` wrote."""
+        """Decode the result of ``encode``."""
         content = json.loads(base64.urlsafe_b64decode(text))
         return load(cls, content[0], table="task") if isinstance(content, list) else cls(rename=content)
 
 
 def as_values(given: Any) -> list[Any]:
-    """One value or a list of values as a list, with TOML dates as texts."""
+    """Return a value or a list of values as a list, with TOML dates as strings."""
     values = given if isinstance(given, (list, tuple)) else [given]
     return [str(value) if isinstance(value, datetime.date) else value for value in values]
 
 
 def mapped_values(value_map: Mapping[str, Any] | None, column: str) -> list[tuple[Any, str]]:
-    """The entries of ``task.value_map`` for a column, as pairs of a value in the file and its replacement."""
+    """Return the entries of ``task.value_map`` for a column, as pairs of a value in the file and its replacement."""
     entries = (value_map or {}).get(column, {})
     return [(source, str(replacement)) for replacement, sources in entries.items() for source in as_values(sources)]
 

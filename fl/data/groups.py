@@ -1,7 +1,7 @@
-"""Examples that belong together: all visits of a patient, all pictures of an eye.
+"""Groups of related examples, such as all visits of a patient or all images of an eye.
 
-Whatever divides examples (``fl.tasks.shards``, ``fl.data.partitioning``) divides groups then, because a model that has
-seen a person knows that person again, and looks better at evaluation than it is.
+``fl.tasks.shards`` and ``fl.data.partitioning`` use this to split by group instead of by example. Otherwise one person
+could be in both the training and the evaluation set, and the leakage would inflate the evaluation metrics.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from fl.arrays import I64
 
 
 class Groups:
-    """The groups of some examples, numbered from 0 in the order in which they first appear.
+    """An index of examples by group; groups are numbered from 0 in order of first appearance.
 
     Args:
-        keys: What the examples of one group have in common, shape ``(N,)``; whole numbers or texts.
+        keys: The group key of each example, shape ``(N,)``; integers or strings.
     """
 
     def __init__(self, keys: npt.NDArray[Any]) -> None:
@@ -35,11 +35,11 @@ class Groups:
         return len(self._members)
 
     def examples(self, groups: Iterable[int]) -> I64:
-        """The examples of some groups, ascending."""
+        """Return the sorted indices of the examples in the given groups."""
         return np.sort(np.concatenate([np.empty(0, np.int64), *(self._members[group] for group in groups)]))
 
     def labels(self, labels: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        """The label that most examples of each group have; of equally frequent ones the smallest."""
+        """Return the majority label of each group; ties go to the smallest label."""
         names, codes = np.unique(labels, return_inverse=True)
         pairs, counts = np.unique(self._of * len(names) + codes, return_counts=True)
         groups, code = np.divmod(pairs, max(1, len(names)))

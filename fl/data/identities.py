@@ -27,7 +27,7 @@ from fl.config import to_dict
 U64 = npt.NDArray[np.uint64]
 
 COPIES = 5
-"""How many examples with the same content count as copies of one record, and therefore share a side."""
+"""How many examples with the same content count as copies of one record, and therefore end up in the same set."""
 
 NOT_READING = frozenset({"path", "centre", "base", "scale", "shares", "target_mean", "target_std"})
 """Options of the built-in tasks that may change in a warm start, and do not affect which values a site reads."""
@@ -40,16 +40,16 @@ _WHOLE_NUMBER = re.compile(r"0*([0-9]+)(?:\.0*)?")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Identities:
-    """The identity of each of a site's examples; examples with equal hashes are on the same side of the split."""
+    """The identity of each of a site's examples; examples with equal hashes end up in the same set."""
 
     hashes_N: U64
 
     kind: Literal["stable", "content", "position"]
-    """What they are made from: a permanent identifier; the content, which a correction changes; or a running number."""
+    """Their source: a permanent identifier, the content (which a correction changes), or a running number."""
 
 
 def of_keys(keys: npt.NDArray[Any] | Sequence[Any]) -> Identities:
-    """Identities from identifiers, such as patient numbers.
+    """Compute identities from identifiers, such as patient numbers.
 
     Letter case, surrounding space and leading zeros are ignored, because spreadsheets change them.
     """
@@ -62,7 +62,7 @@ def of_keys(keys: npt.NDArray[Any] | Sequence[Any]) -> Identities:
 def of_content(
     inputs_N: U64, labels_N: npt.NDArray[Any], *, private: object = None, copies: int = COPIES
 ) -> Identities:
-    """Identities of examples that have no identifier.
+    """Compute identities of examples that have no identifier.
 
     The label is left out, so that a corrected label does not move its example. Up to ``copies`` examples with the same
     inputs and label share an identity, and each further ``copies`` get a new one. Otherwise a table of a few yes/no
@@ -74,7 +74,7 @@ def of_content(
         private: Under differential privacy, the task. The sizes of both sets are released then, so they must not depend
             on the records: every copy gets its own identity, and other options for reading the data give an independent
             split. Otherwise the centre could vary one option, and see whether it applied to any record.
-        copies: See above.
+        copies: How many identical examples share one identity.
     """
     if private:
         inputs_N, copies = combine(inputs_N, hash_texts([_reading_options(private)])), 1
@@ -90,7 +90,7 @@ def of_content(
 
 
 def _reading_options(task: Any) -> str:
-    """The options that differ from their defaults, so that adding an option to a task moves no example."""
+    """Serialise the options that differ from their defaults, so that adding an option to a task moves no example."""
     given = to_dict(task)
     fields = dataclasses.fields(task)
     defaults = {it.name: it.default_factory() if callable(it.default_factory) else it.default for it in fields}
@@ -105,13 +105,13 @@ def is_repeated(hashes_N: U64, copies: int) -> bool:
 
 
 def hash_texts(texts: Iterable[str]) -> U64:
-    """A hash of each text."""
+    """Hash each string."""
     digests = (hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest() for text in texts)
     return np.frombuffer(b"".join(digests), "<u8").astype(np.uint64)
 
 
 def hash_columns(columns: Iterable[npt.NDArray[Any]], rows: int) -> U64:
-    """A hash of each row of numeric columns, in float32, so that it is the same in every file format."""
+    """Hash each row of numeric columns, as float32, so that the hash is the same in every file format."""
     hashes_N = np.full(rows, hash_texts([""])[0], np.uint64)
     for values in columns:
         with np.errstate(over="ignore"):
@@ -125,7 +125,7 @@ def hash_columns(columns: Iterable[npt.NDArray[Any]], rows: int) -> U64:
 
 
 def hash_files(files: Iterable[Path]) -> U64:
-    """A hash of each file's content, whatever its name; an unreadable file is reported later, when it is decoded."""
+    """Hash each file's content, whatever its name; an unreadable file is reported later, when it is decoded."""
 
     def digest(file: Path) -> int:
         try:
@@ -138,7 +138,7 @@ def hash_files(files: Iterable[Path]) -> U64:
 
 
 def combine(first_N: U64, second_N: U64) -> U64:
-    """One well-distributed hash of two, with the finaliser of SplitMix64 (Steele et al. 2014). Not cryptographic."""
+    """Mix two hashes with the finaliser of SplitMix64 (Steele et al. 2014). Not cryptographic."""
     mixed: U64 = first_N + (second_N + np.uint64(1)) * np.uint64(0x9E3779B97F4A7C15)
     mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     mixed = (mixed ^ (mixed >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
@@ -146,7 +146,7 @@ def combine(first_N: U64, second_N: U64) -> U64:
 
 
 def keyed(hashes_N: U64, secret: int) -> U64:
-    """The hashes under a secret key, with keyed BLAKE2b: without the key, nobody can predict an example's side."""
+    """Rehash with keyed BLAKE2b, so that nobody without the key can predict which set an example is in."""
     key = hashlib.sha256(str(secret).encode()).digest()
     digests = (hashlib.blake2b(it.to_bytes(8), digest_size=8, key=key).digest() for it in hashes_N.tolist())
     return np.frombuffer(b"".join(digests), "<u8").astype(np.uint64)

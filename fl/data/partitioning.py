@@ -1,19 +1,17 @@
-"""Dividing one data set among sites, evenly or not: for demos and simulations. NumPy only.
+"""Partitions one dataset among sites, IID or non-IID, for demos and simulations. It depends only on NumPy.
 
-Every example goes to exactly one site. Kinds:
+Every example goes to exactly one site. The kinds of partition are:
 
 ``iid``
-    At random, in equal numbers.
+    Uniformly at random, in equal numbers.
 ``dirichlet``
-    Each label's examples are divided in proportions drawn from a Dirichlet distribution (Hsu et al. 2019,
-    "Measuring the Effects of Non-Identical Data Distribution"): the smaller ``alpha``, the more a site's
-    labels differ.
+    Label skew. Each label's examples are divided in proportions drawn from a Dirichlet distribution (Hsu et al. 2019,
+    "Measuring the Effects of Non-Identical Data Distribution"). The smaller ``alpha``, the stronger the skew.
 ``label``
-    Each site knows ``labels_per_site`` of the labels (after McMahan et al. 2017), each label is divided
-    equally.
+    Each site gets ``labels_per_site`` of the labels (after McMahan et al. 2017). A label's examples are divided
+    equally among its sites.
 ``quantity``
-    At random, in numbers that follow a power law: the site of rank r gets a share proportional to r **
-    -exponent.
+    Quantity skew. The site of rank r gets a random share whose size is proportional to ``r ** -exponent``.
 """
 
 from __future__ import annotations
@@ -36,24 +34,24 @@ Kind = Literal["iid", "dirichlet", "label", "quantity"]
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SplitConfig:
-    """The ``[split]`` table: how a data set is divided among the sites of a demo or simulation."""
+    """The ``[split]`` table: how a dataset is partitioned among the sites of a demo or simulation."""
 
     TABLE: ClassVar[str] = "split"
 
     kind: Kind = "iid"
-    """How: evenly (``iid``), by a Dirichlet distribution, by label, or by quantity."""
+    """``iid``, or a non-IID partition: ``dirichlet`` or ``label`` (label skew), or ``quantity`` (unequal sizes)."""
 
     alpha: float = 0.5
-    """Concentration of ``dirichlet``: 0.1 gives sites of few labels, 100 is close to ``iid``."""
+    """Concentration parameter of ``dirichlet``: 0.1 gives each site few labels, 100 is close to ``iid``."""
 
     labels_per_site: int = 2
-    """How many labels each site knows, for ``label``."""
+    """Number of labels per site, for ``label``."""
 
     exponent: float = 1.0
-    """Steepness of the power law of ``quantity``; 0 gives equal numbers."""
+    """Exponent of the power law of ``quantity``; 0 gives sites of equal size."""
 
     minimum: int = 1
-    """Examples that every site gets at least."""
+    """Minimum number of examples per site."""
 
     def __post_init__(self) -> None:
         if self.kind not in get_args(Kind):
@@ -71,7 +69,7 @@ class SplitConfig:
         names: Sequence[str] | None = None,
         groups: npt.NDArray[Any] | None = None,
     ) -> list[I64]:
-        """Divide; see the function ``split``."""
+        """Partition examples with these settings; see the function ``split``."""
         shape = {key: getattr(self, key) for key in _SHAPE}
         return split(labels, sites, self.kind, seed, names=names, groups=groups, **shape)
 
@@ -89,25 +87,24 @@ def split(
     groups: npt.NDArray[Any] | None = None,
     **shape: Any,
 ) -> list[I64]:
-    """Divide examples among sites.
+    """Partition examples among sites.
 
     Args:
-        labels: The label of each example, shape ``(N,)``; whole numbers or texts.
-        sites: How many sites there are.
+        labels: The label of each example, shape ``(N,)``; integers or strings.
+        sites: The number of sites.
         kind: One of ``iid``, ``dirichlet``, ``label``, ``quantity``.
-        seed: The same seed gives the same division.
-        names: What the sites are called, for errors; ``site 0`` and so on without them.
-        groups: What the examples of one group have in common, shape ``(N,)``. Then groups are divided, each with the
-            label that most of its examples have, and ``minimum`` counts groups.
+        seed: The same seed gives the same partition.
+        names: Site names for error messages; by default ``site 0`` and so on.
+        groups: The group key of each example, shape ``(N,)``. If given, whole groups are partitioned by their majority
+            label, and ``minimum`` counts groups.
         shape: Other keys of ``SplitConfig``.
 
     Returns:
-        For each site the indices of its examples, sorted. Together they hold each example once.
+        The sorted example indices of each site. Every example occurs exactly once.
 
     Raises:
-        ConfigError: If a value is out of range, or a site would have fewer examples than the minimum (which
-            site, how many it would have). ``dirichlet`` first moves examples from the largest sites to those
-            below the minimum.
+        ConfigError: If a value is out of range, or a site would have fewer examples than the minimum. ``dirichlet``
+            first moves examples from the largest sites to those below the minimum.
 
     Example:
         >>> [len(part) for part in split(np.array([0, 0, 0, 1, 1, 1]), 2, "label", seed=1, labels_per_site=1)]
@@ -130,8 +127,8 @@ def _split(
     kind = config.kind
     if len(labels) < sites * config.minimum:
         raise ConfigError(
-            f"{len(labels)} {what} do not suffice for {sites} sites with at least {config.minimum} each",
-            hint=f"take at most {len(labels) // config.minimum} sites",
+            f"{len(labels)} {what} are too few for {sites} sites with at least {config.minimum} each",
+            hint=f"use at most {len(labels) // config.minimum} sites",
         )
     random = seeding.generator(seed, "split", kind)
     parts = {"iid": _iid, "dirichlet": _dirichlet, "label": _by_label, "quantity": _by_quantity}[kind](
@@ -140,10 +137,10 @@ def _split(
     site = min(range(sites), key=lambda site: len(parts[site]))
     if (fewest := len(parts[site])) < config.minimum:
         name = names[site] if names else f"site {site}"
-        others = "take fewer sites, more labels_per_site, or another seed"
+        others = "use fewer sites, more labels_per_site, or another seed"
         raise ConfigError(
             f"{name} would have {fewest} {what}, at least {config.minimum} needed",
-            hint=f"split.minimum = {fewest} lets this pass; or {others}"
+            hint=f"split.minimum = {fewest} allows this; or {others}"
             if fewest
             else f'{others}; or kind = "dirichlet", which fills every site up to split.minimum',
         )
@@ -158,15 +155,14 @@ def _dirichlet(labels: npt.NDArray[Any], sites: int, config: SplitConfig, random
     pieces: list[list[I64]] = [[] for _ in range(sites)]
     for label in _classes(labels, config):
         examples = random.permutation(np.flatnonzero(labels == label))
-        # Gamma draws that all underflow (a tiny alpha) make proportions of NaN: then one site has the label
-        # alone.
+        # With a tiny alpha, all gamma draws can underflow and give NaN proportions. One site then gets the whole label.
         proportions = np.nan_to_num(random.dirichlet(np.full(sites, config.alpha)))
         if proportions.sum() == 0:
             proportions[random.integers(sites)] = 1
         cuts = np.rint(np.cumsum(proportions)[:-1] * len(examples)).astype(np.int64)
-        for pile, piece in zip(pieces, np.split(examples, np.minimum(cuts, len(examples))), strict=True):
-            pile.append(piece)
-    parts = [random.permutation(np.concatenate(pile)) for pile in pieces]
+        for site_pieces, piece in zip(pieces, np.split(examples, np.minimum(cuts, len(examples))), strict=True):
+            site_pieces.append(piece)
+    parts = [random.permutation(np.concatenate(site_pieces)) for site_pieces in pieces]
     sizes = np.array([len(part) for part in parts])
     for site in np.flatnonzero(sizes < config.minimum):
         while sizes[site] < config.minimum:
@@ -187,10 +183,10 @@ def _by_label(labels: npt.NDArray[Any], sites: int, config: SplitConfig, random:
         )
     if sites * each < len(classes):
         raise ConfigError(
-            f"{sites} sites with {each} labels each leave some of the {len(classes)} labels to nobody",
+            f"{sites} sites with {each} labels each leave some of the {len(classes)} labels unassigned",
             hint=f"labels_per_site = {-(-len(classes) // sites)} covers them",
         )
-    # Each site in turn takes the labels that the fewest sites have so far, at random among equals.
+    # Each site in turn takes the labels that the fewest sites have so far, breaking ties at random.
     holders: list[list[int]] = [[] for _ in classes]
     for site in random.permutation(sites):
         rarest = np.lexsort((random.random(len(classes)), np.array([len(held) for held in holders])))
@@ -201,7 +197,7 @@ def _by_label(labels: npt.NDArray[Any], sites: int, config: SplitConfig, random:
         examples = random.permutation(np.flatnonzero(labels == label))
         for site, piece in zip(held_by, np.array_split(examples, len(held_by)), strict=True):
             pieces[site].append(piece)
-    return [np.concatenate(pile) for pile in pieces]
+    return [np.concatenate(site_pieces) for site_pieces in pieces]
 
 
 def _by_quantity(labels: npt.NDArray[Any], sites: int, config: SplitConfig, random: np.random.Generator) -> list[I64]:
@@ -216,7 +212,7 @@ def _by_quantity(labels: npt.NDArray[Any], sites: int, config: SplitConfig, rand
 def _classes(labels: npt.NDArray[Any], config: SplitConfig) -> npt.NDArray[Any]:
     if labels.dtype.kind == "f":
         raise ConfigError(
-            f"a split of kind {config.kind} needs labels, and these are decimal numbers",
+            f"a split of kind {config.kind} needs class labels, but the labels are floating-point numbers",
             hint='use kind = "iid" or "quantity"',
         )
     return np.unique(labels)

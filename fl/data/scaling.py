@@ -1,4 +1,4 @@
-"""Bringing columns of numbers to one scale, by what a site trains on.
+"""Feature standardisation and mean imputation for the task ``tabular``.
 
 Shape letters: N rows.
 """
@@ -15,22 +15,22 @@ from fl.arrays import F32, F64, I64
 EPSILON = float(np.finfo(np.float64).eps)
 
 FURTHEST = (10.0, 100.0)
-"""Deviations from the mean beyond which a value counts as that far: the bound for few rows, and for many.
+"""Range of the bound at which z-scores are clipped, in standard deviations: for few rows, and for many.
 
-Between them it is the square root of the number of rows that the deviation is of: none of these can be further out. Any
-other can, where the column is nearly constant, and would outweigh all else.
+Within this range, the bound is the square root of the number of training rows, which no training row can exceed. Other
+rows can exceed it if the column is nearly constant, and would then dominate all other features.
 """
 
 
 def standardised(values: F64, rows: I64, *, by: I64, is_alone: bool = False) -> F32:
-    """Some rows of a column with the mean and deviation of others taken out; missing values become that mean, 0.
+    """Standardise some rows of a column by the mean and standard deviation of others; missing values become 0.
 
     Args:
         values: The column, shape ``(N,)``, NaN where a value is missing.
-        rows: The rows that are wanted.
-        by: The rows whose mean and deviation count.
-        is_alone: Whether the table has no other column. NumPy adds up a single column in another order, and models that
-            were trained before have to come out the same to the bit.
+        rows: The rows to return.
+        by: The rows from which the mean and standard deviation are computed.
+        is_alone: Whether this is the only input. NumPy sums a single column in a different order, which must be kept
+            so that earlier models remain bit-identical.
 
     Returns:
         float32, shape ``(len(rows),)``; all 0 if the column is constant in the rows ``by``.
@@ -54,14 +54,14 @@ def standardised(values: F64, rows: I64, *, by: I64, is_alone: bool = False) -> 
 
 
 def scaled(values: F64, mean: float, deviation: float) -> F32:
-    """A column with a given mean and deviation taken out; missing values become that mean, 0."""
+    """Standardise a column by a given mean and standard deviation; missing values become 0."""
     with np.errstate(over="ignore"):
         found: F64 = np.nan_to_num((values - mean) / deviation, nan=0.0)
     return np.clip(found, -FURTHEST[1], FURTHEST[1]).astype(np.float32)
 
 
 def filled(values: F64, rows: I64, *, by: I64, is_alone: bool = False) -> F32:
-    """Some rows of a column of 0 and 1: as they are, which means the same at all sites; missing ones as the mean."""
+    """Return some rows of a 0/1 column unscaled, so that all sites agree; impute missing values with the mean."""
     known = values[by][~np.isnan(values[by])]
     chosen: F64 = np.nan_to_num(values[rows], nan=known.mean() if len(known) else 0.0)
     return chosen.astype(np.float32)
@@ -73,7 +73,7 @@ def is_constant(mean: float, deviation: float) -> bool:
 
 
 def _moments(values: F64, is_known: npt.NDArray[np.bool_], is_alone: bool) -> tuple[float, float]:
-    """The mean and the population standard deviation of the known values."""
+    """Return the mean and the population standard deviation of the known values."""
     count = max(int(is_known.sum()), 1)
     mean = _total(np.where(is_known, values, 0), is_alone) / count
     return mean, math.sqrt(_total(np.where(is_known, values - mean, 0) ** 2, is_alone) / count)

@@ -1,4 +1,4 @@
-"""The round whose model evaluated best."""
+"""Selects a run's best round by an evaluation metric, for reports and for ``journal.keep_best``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fl.metrics import is_better_higher
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BestRound:
-    """A round, and the value that makes it the best."""
+    """The best round and its metric value."""
 
     round: int
     metric: str
@@ -21,7 +21,7 @@ class BestRound:
 
 
 def best_round(state: RunState, metric: str | None = None) -> BestRound | None:
-    """The evaluated round with the best value of a metric, by default the loss; the later one of equals.
+    """Return the evaluated round with the best value of a metric, by default the loss. Ties go to the later round.
 
     The sites' evaluation decides if there is one, so that the centre's data remains an independent test set.
     """

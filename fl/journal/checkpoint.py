@@ -1,4 +1,7 @@
-"""The step from updates to the next model: the strategy folds block by block into new files, one event makes it so."""
+"""Commits a round: aggregates its updates into the next model's files, then journals ``round_committed``.
+
+The training workflow also calls this module to open, verify and prune these checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -23,30 +26,30 @@ MODEL = "model.safetensors"
 
 
 class Folding(Protocol):
-    """What the engine needs of a strategy."""
+    """The interface through which the training workflow uses a strategy."""
 
     @property
     def needs(self) -> Literal["mean", "updates"]:
-        """Whether it can do with the updates' weighted mean, or has to see each one."""
+        """Whether the weighted mean of the updates is enough, or each update is needed."""
         ...
 
     def minimum_updates(self) -> int:
-        """The fewest updates that it can fold."""
+        """Return the minimum number of updates that can be aggregated."""
         ...
 
     def site_options(self) -> Mapping[str, float]:
-        """What sites need to know of it."""
+        """Return the options that sites need for local training."""
         ...
 
     def fold(
         self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
     ) -> Iterator[FoldedBlock]:
-        """The next model and state, in consecutive blocks; each names the same vectors of state, each ``(P,)``."""
+        """Yield the next model and state in consecutive blocks; every block has the same state vector names."""
         ...
 
 
 class Streaming:
-    """A strategy of ``fl.strategies``, folded block by block: memory doesn't grow with the number of sites."""
+    """Applies a ``Strategy`` block by block, so that memory use does not grow with the number of sites."""
 
     def __init__(self, strategy: Strategy) -> None:
         self.strategy = strategy
@@ -57,34 +60,34 @@ class Streaming:
     def fold(
         self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
     ) -> Iterator[FoldedBlock]:
-        """See ``fl.strategies.fold``."""
+        """See ``fl.strategies.aggregate``."""
         return fold(self.strategy, model_P, updates, state, round=round, statistics=statistics(layout))
 
 
-def commit(journal: Journal, number: int, folding: Folding, metrics: Mapping[str, float] | None = None) -> None:
-    """Fold the survivors of a closed round and commit the new model.
+def commit(journal: Journal, number: int, strategy: Folding, metrics: Mapping[str, float] | None = None) -> None:
+    """Aggregate the updates of a closed round's survivors and commit the new model.
+
+    The commit is atomic: afterwards either ``round_committed`` and all its files are on disk, or the round is not
+    committed and the call can be repeated.
 
     Args:
-        journal: The run's.
-        number: The round's.
-        folding: The strategy.
-        metrics: Of the round, if they are not the means of those of the training.
-
-    Either the ``round_committed`` event and all its files are on disk afterwards, or nothing of the round's outcome
-    counts and the call can be made again.
+        journal: The run's journal.
+        number: The round number.
+        strategy: Computes the next model and state.
+        metrics: The round's metrics; by default the weighted means of the sites' training metrics.
 
     Raises:
-        StorageError: If the disk is full or refuses.
+        StorageError: If the disk is full or a write fails.
         JournalError: If the last model or the strategy's state is damaged.
     """
     started = time.perf_counter()
-    directory, landed = journal.round_directory(number), spool.survivors(journal, number)
+    directory, received = journal.round_directory(number), spool.survivors(journal, number)
     with contextlib.ExitStack() as stack:
         model = stack.enter_context(open_model(journal))
         state = {name: stack.enter_context(file) for name, file in open_state(journal).items()}
-        updates = spool.open_updates(journal, number, landed, stack)
+        updates = spool.open_updates(journal, number, received, stack)
         writers: dict[str, ArrayWriter] = {}
-        blocks = folding.fold(
+        blocks = strategy.fold(
             model.layout,
             model.vector_P,
             updates,
@@ -100,15 +103,15 @@ def commit(journal: Journal, number: int, folding: Folding, metrics: Mapping[str
                     writers[name] = stack.enter_context(writer)
                 writers[name].write(part)
             for mapped in (model, *state.values()):
-                mapped.release()  # behind us; so that the old model doesn't stay in memory beside the new one
+                mapped.release()  # so that the old model is not resident together with the new one
         digests = {name: writer.finish() for name, writer in writers.items()}
     journal.append(
         events.RoundCommitted(
             round=number,
             model_digest=digests.pop(MODEL),
             state_digests=digests,
-            num_examples=sum(update.num_examples for update in landed),
-            metrics=weighted_mean((update.num_examples, update.metrics) for update in landed)
+            num_examples=sum(update.num_examples for update in received),
+            metrics=weighted_mean((update.num_examples, update.metrics) for update in received)
             if metrics is None
             else dict(metrics),
             fold_s=round(time.perf_counter() - started, 3),
@@ -117,7 +120,7 @@ def commit(journal: Journal, number: int, folding: Folding, metrics: Mapping[str
 
 
 def open_model(journal: Journal) -> ArrayFile:
-    """The newest committed model; a small one is read once, and asked for several times a round."""
+    """Open the latest committed model. A small one is cached, because it is needed several times per round."""
     path = model_path(journal.directory, journal.state.committed_rounds)
     if journal.model is not None and journal.model.path == path:
         return journal.model
@@ -127,7 +130,7 @@ def open_model(journal: Journal) -> ArrayFile:
 
 
 def open_state(journal: Journal) -> dict[str, ArrayFile]:
-    """The strategy's state after the newest committed round; empty before the first."""
+    """Open the strategy's state after the latest committed round; it is empty before the first round."""
     number = journal.state.committed_rounds
     committed = journal.state.round(number).committed if number else None
     directory = round_directory(journal.directory, number)
@@ -138,7 +141,7 @@ def verify(journal: Journal) -> None:
     """Compare the newest model and state with the digests in the journal.
 
     Raises:
-        JournalError: Naming the file that is missing or damaged, and the round to go back to.
+        JournalError: Naming the file that is missing or damaged, and an older model to start from.
     """
     state, number = journal.state, journal.state.committed_rounds
     committed = state.round(number).committed if number else None
@@ -161,11 +164,11 @@ def tidy(
     """Remove what the configuration does not ask to keep: updates of committed rounds, old models and states.
 
     Args:
-        journal: The run's.
+        journal: The run's journal.
         keep_updates: See ``JournalConfig``.
-        keep_models: Likewise.
-        whole: Look at every round, not only at those that the newest one has made old.
-        keep: A round whose model is kept however old it is.
+        keep_models: See ``JournalConfig``.
+        whole: Check all rounds, not only those that the latest commit has expired.
+        keep: A round whose model is kept regardless of its age.
     """
     newest = journal.state.committed_rounds
     journal.held.clear()
@@ -191,7 +194,7 @@ def tidy(
 
 
 def _recycle(path: Path, journal: Journal) -> None:
-    """Remove an empty directory; where no disk is waited for, the next round gets it, which is faster."""
+    """Remove an empty round directory. A non-durable journal renames it for the next round, which is faster."""
     state = journal.state
     following = round_directory(journal.directory, state.committed_rounds + 1)
     is_last = state.created is None or state.committed_rounds >= state.created.rounds
@@ -202,12 +205,12 @@ def _recycle(path: Path, journal: Journal) -> None:
 
 
 def model_path(directory: Path, number: int) -> Path:
-    """Where the model after a round is."""
+    """Return the path of the model after a round."""
     return round_directory(directory, number) / MODEL
 
 
 def file_name(name: str) -> str:
-    """The file of the model or of one vector of the strategy's state."""
+    """Return the file name of the model or of one of the strategy's state vectors."""
     return name if name == MODEL else f"state-{name}.safetensors"
 
 
@@ -216,4 +219,4 @@ def _older_model(journal: Journal) -> str:
         path = model_path(journal.directory, number)
         if path.exists():
             return str(path)
-    return "a copy of yours"
+    return "a backup of the model"

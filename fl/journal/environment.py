@@ -1,4 +1,4 @@
-"""What a run was made with: versions, machine, and the commit of the directory that it was started in."""
+"""Collects a new journal's ``environment.json``: package versions, the machine, and the current git commit."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from typing import Any
 
 PACKAGES = ("fedfleet", "flwr", "numpy", "torch", "cryptography")
 GIT_LIMIT_S = 5.0
-"""A work tree on a slow disk is not worth more."""
+"""Timeout of ``git status``, which can be slow on a slow disk."""
 
 
 def environment(directory: Path | None = None) -> dict[str, Any]:
-    """Versions and machine of this process, stored with the run.
+    """Return the versions and machine of this process, which are stored with the run.
 
     Args:
-        directory: Whose state in git is told, if it has one; the working directory without it.
+        directory: The directory whose git state is recorded; by default the working directory.
     """
     found: dict[str, Any] = {
         "python": platform.python_version(),
@@ -33,12 +33,12 @@ def environment(directory: Path | None = None) -> dict[str, Any]:
 
 
 def git_state(directory: Path) -> dict[str, Any] | None:
-    """The ``commit`` that a directory is at, and whether tracked files are ``dirty``: changed since.
+    """Return a directory's git ``commit``, and whether tracked files have changed since (``dirty``).
 
-    ``None`` where there is no repository, no commit or no git; nothing is printed, and git writes nothing.
+    Return ``None`` without a repository, a commit or git. Nothing is printed, and git writes nothing.
     """
     try:
-        told = subprocess.run(
+        output = subprocess.run(
             [
                 "git",
                 "-C",
@@ -60,7 +60,7 @@ def git_state(directory: Path) -> dict[str, Any] | None:
         ).stdout
     except (OSError, subprocess.SubprocessError):
         return None
-    lines = told.splitlines()
+    lines = output.splitlines()
     commit = next((line.split()[-1] for line in lines if line.startswith("# branch.oid ")), "")
     if not commit or commit.startswith("("):  # ``(initial)``: nothing was committed yet
         return None
@@ -69,7 +69,7 @@ def git_state(directory: Path) -> dict[str, Any] | None:
 
 @functools.cache
 def _installed(package: str) -> str | None:
-    """The version in this process, read once: a sweep makes many journals."""
+    """Return a package's installed version; cached, because a sweep creates many journals."""
     try:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:

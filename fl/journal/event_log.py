@@ -1,20 +1,21 @@
-"""The journal of a run: a directory that stands alone, append-only, and survives a crash at any instant.
+"""A run's journal: a self-contained directory with an append-only write-ahead log that survives any crash.
 
 ::
 
     DIR/config.json            the resolved run file
     DIR/environment.json       versions and machine of the server
-    DIR/events.jsonl           one event a line, each with a checksum chained to the line before
-    DIR/lock                   held by the one process that may write
-    DIR/rounds/0007/           update-<site>.safetensors as they land; then model.safetensors, state-<name>.safetensors
+    DIR/events.jsonl           one event per line, each with a checksum chained to the previous line
+    DIR/lock                   held by the single writer
+    DIR/rounds/0007/           update-<site>.safetensors; then model.safetensors and state-<name>.safetensors
 
-What an event says is on disk before the event is: files are written under another name, synced, renamed, and only
-then named by an event, which is synced in turn. So after a crash there are files that no event names (removed when
-the journal is opened again) but no event without its files. A round has happened when its ``round_committed`` line
-has; that line is the one atomic step.
+The server's workflows write through ``Journal``; reports and the control plane read through ``Reader``.
 
-A line whose checksum is wrong is a torn tail if it is the last one: it is cut off, said, and done again. Anywhere
-else it is damage, and refused.
+Files are on disk before the event that refers to them: each is written under a temporary name, synced and renamed,
+and then the event is appended and synced. A crash can therefore leave unreferenced files, which are removed on resume,
+but never an event without its files. Appending ``round_committed`` is the one atomic step that commits a round.
+
+A last line with a wrong checksum is a torn write. It is truncated, ``tail_dropped`` is recorded, and its step is
+repeated. A wrong checksum in any other line is corruption, and the journal is rejected.
 """
 
 from __future__ import annotations
@@ -49,20 +50,20 @@ ONLY_IF_SET = (
     "sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed", "base", "base_bytes",
     "split", "undefined",
 )  # fmt: skip
-"""Fields that a line has only if there is something in them."""
+"""Event fields that are omitted from a line when they are empty or zero."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Clock:
-    """Where time comes from. Durations and deadlines use ``monotonic`` alone, so a wall clock may jump.
+    """The time source, replaceable in simulations. Durations use only ``monotonic``, so the wall clock may jump.
 
     Attributes:
-        monotonic: Seconds from any origin, never going back.
-        wall: Seconds since 1970, UTC.
-        sleep: Lets so many seconds pass.
-        poll_s: How long to wait for replies, or for sites to come online, before looking at the clock again.
-        origin_s: What ``monotonic`` said when the run began; ``None``: when the journal was opened.
-        hours: Seconds since 1970 as owners' hours count them, where these are simulated; ``None``: ``wall``.
+        monotonic: Returns monotonic seconds from an arbitrary origin.
+        wall: Returns Unix time in seconds.
+        sleep: Sleeps for a number of seconds.
+        poll_s: Poll interval while waiting for replies or for sites to come online.
+        origin_s: The value of ``monotonic`` at the start of the run; ``None`` for when the journal was opened.
+        hours: Returns simulated Unix time for the sites' training windows; ``None`` to use ``wall``.
     """
 
     monotonic: Callable[[], float] = time.monotonic
@@ -73,35 +74,35 @@ class Clock:
     hours: Callable[[], float] | None = None
 
     def of_day(self) -> float:
-        """Seconds since 1970, by which sites' owners allow work."""
+        """Return the Unix time against which training windows are checked."""
         return (self.hours or self.wall)()
 
 
 class Journal:
-    """A journal opened for writing; at most one process has it so.
+    """A journal opened for writing. A file lock ensures a single writer.
 
     Attributes:
-        directory: Where it is.
-        state: What the events so far amount to, kept up to date with each ``append``.
-        durable: Whether the disk is waited for.
-        held: Updates of the open round that are kept in memory, by site; see ``fl.journal.spool``.
-        held_limit_bytes: How many bytes of them.
-        model: The newest committed model, if it is small and was asked for; see ``fl.journal.checkpoint``.
-        listener: Told of each line after it was written.
+        directory: The journal's directory.
+        state: The run state derived from all events so far; ``append`` updates it.
+        durable: Whether writes are synced to disk.
+        held: The open round's in-memory updates, by site; see ``fl.journal.spool``.
+        held_limit_bytes: The maximum total size of these updates.
+        model: The latest committed model, if it is small and has been opened; see ``fl.journal.checkpoint``.
+        listener: Called with each record after it has been written.
     """
 
     def __init__(
         self, directory: Path, *, clock: Clock | None = None, durable: bool = True, held_limit_bytes: int = 0
     ) -> None:
-        """Open an existing journal, cutting off a torn tail.
+        """Open an existing journal, truncating a torn last line.
 
         Args:
-            directory: Where it is.
-            clock: Where time comes from.
-            durable: Wait for the disk with each line and file. Without it a killed process loses nothing, a power
-                failure the last seconds.
-            held_limit_bytes: Keep a cohort's updates in memory if they are no more bytes than this, not on disk. A run
-                that is resumed asks for them again.
+            directory: The journal's directory.
+            clock: The time source.
+            durable: Sync each line and file to disk. Without it, killing the process still loses nothing, but a power
+                failure can lose the last few seconds.
+            held_limit_bytes: Keep a cohort's updates in memory instead of on disk if they total at most this size. A
+                resumed run requests them again.
 
         Raises:
             BusyError: If another process is writing it.
@@ -117,7 +118,7 @@ class Journal:
         if not self._events_path.is_file():
             _require(directory)
             raise JournalError(
-                f"{directory} is not a journal: it has no {EVENTS}", hint="fl run list names the journals"
+                f"{directory} is not a journal: it has no {EVENTS}", hint="fl run list shows the existing journals"
             )
         self._lock = Lock(directory / "lock")
         self._lock.acquire()
@@ -125,7 +126,7 @@ class Journal:
             reader = Reader(directory)
             self.state = RunState.of(reader.more())
             if self.state.created is None:
-                raise JournalError(f"{self._events_path} does not begin with a whole line", hint="start a new run")
+                raise JournalError(f"{self._events_path} does not begin with a complete line", hint="start a new run")
             self._seq, self._check = reader.seq, reader.check
             self._started = self.clock.monotonic() if self.clock.origin_s is None else self.clock.origin_s
             self._file = self._events_path.open("r+b", buffering=0)
@@ -148,18 +149,18 @@ class Journal:
         durable: bool = True,
         held_limit_bytes: int = 0,
     ) -> Journal:
-        """Begin the journal of a new run.
+        """Create the journal of a new run.
 
         Args:
             directory: Must not exist, or be empty.
             config: The resolved configuration, with ``run.name``, ``run.rounds`` and ``run.seed``.
-            clock: Where time comes from.
-            durable: As for an existing one.
-            held_limit_bytes: Likewise.
+            clock: The time source.
+            durable: See ``Journal``.
+            held_limit_bytes: See ``Journal``.
 
         Raises:
-            JournalError: If something is already there.
-            StorageError: If the disk refuses.
+            JournalError: If the directory is not empty.
+            StorageError: If a write fails.
         """
         if directory.exists() and any(directory.iterdir()):
             raise JournalError(f"{directory} is not empty", hint="a new run needs a directory of its own")
@@ -179,15 +180,15 @@ class Journal:
             raise storage_error(directory, err) from err
         write_atomic(directory / "config.json", text)
         write_atomic(directory / "environment.json", json.dumps(environment(), indent=2) + "\n")
-        # With its first line the journal is there, without it there is none.
+        # Written last, because the journal exists only once its first line does.
         write_atomic(directory / EVENTS, _encode(Record(0, now, 0.0, created), "")[0])
         return cls(directory, clock=clock, durable=durable, held_limit_bytes=held_limit_bytes)
 
     def append(self, event: Event) -> None:
-        """Write an event, and wait until the disk has it if the journal is durable.
+        """Append an event, and sync it to disk if the journal is durable.
 
         Raises:
-            StorageError: If the disk is full or refuses; the line is taken back.
+            StorageError: If the disk is full or the write fails; the partial line is removed.
         """
         now = datetime.datetime.fromtimestamp(self.clock.wall(), datetime.UTC)
         record = Record(self._seq, now, round(self.clock.monotonic() - self._started, 3), event)
@@ -208,7 +209,7 @@ class Journal:
         self.listener(record)
 
     def round_directory(self, number: int) -> Path:
-        """The directory of a round's files, made if need be."""
+        """Return the directory of a round's files, creating it if necessary."""
         path = round_directory(self.directory, number)
         if not path.is_dir():
             try:
@@ -220,7 +221,7 @@ class Journal:
         return path
 
     def close(self) -> None:
-        """Let another process write."""
+        """Close the file and release the writer's lock."""
         self._file.close()
         self._lock.release()
 
@@ -232,13 +233,13 @@ class Journal:
 
 
 class Reader:
-    """Reads the whole lines of a journal, and on the next call those that came since, also while they are written.
+    """Incremental reader of a journal's complete lines, safe to use while another process writes.
 
     Attributes:
-        seq: Number of the next line.
-        check: Checksum of the last one.
-        offset: Where it ends.
-        torn_bytes: What stands behind it, written in part or damaged.
+        seq: The sequence number of the next line.
+        check: The checksum of the last line read.
+        offset: The byte offset at which that line ends.
+        torn_bytes: The number of incomplete or damaged bytes after it.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -246,7 +247,7 @@ class Reader:
         self.seq, self.check, self.offset, self.torn_bytes = 0, "", 0, 0
 
     def more(self) -> list[Record]:
-        """The lines since the last call.
+        """Return the records that were appended since the last call.
 
         Raises:
             JournalError: If it is not a journal, damaged before its last line, or of a newer format.
@@ -259,7 +260,7 @@ class Reader:
             _require(self.path.parent)
             raise JournalError(
                 f"{self.path.parent} is not a journal: cannot read {self.path.name}: {err.strerror}",
-                hint="fl run list names the journals",
+                hint="fl run list shows the existing journals",
             ) from err
         records: list[Record] = []
         start = 0
@@ -272,7 +273,7 @@ class Reader:
                 if content.find(b"\n", end + 1) >= 0:
                     raise JournalError(
                         f"{self.path} line {self.seq + 1} is damaged: its checksum does not match",
-                        hint="restore the journal from a backup: a line that was written whole never changes",
+                        hint="restore the journal from a backup; a crash cannot cause this damage",
                     )
                 break
             self.check = fields.pop("check")
@@ -285,7 +286,7 @@ class Reader:
 
 
 def read(directory: Path) -> list[Record]:
-    """All whole lines of a journal, also while another process writes it.
+    """Return all complete records of a journal, even while another process writes it.
 
     Raises:
         JournalError: If it is not a journal, damaged, or of a newer format.
@@ -294,14 +295,14 @@ def read(directory: Path) -> list[Record]:
 
 
 def load_state(directory: Path) -> RunState:
-    """What a journal's events amount to."""
+    """Replay a journal's events into a ``RunState``."""
     return RunState.of(read(directory))
 
 
 def load_config(directory: Path) -> dict[str, Any]:
-    """The resolved configuration of a journal, checked against the digest in its first event.
+    """Load a journal's resolved configuration, and check it against the digest in the first event.
 
-    An initial model that is named relative to the journal, because both may move, has its path of now.
+    A relative ``run.initial_model`` is resolved against the journal's current location, because both may be moved.
 
     Raises:
         JournalError: If it is missing or was changed after the run was created.
@@ -323,7 +324,7 @@ def load_config(directory: Path) -> dict[str, Any]:
 
 
 def follow(directory: Path, *, poll_s: float = 0.2, until: Callable[[], bool] = lambda: False) -> Iterator[Record]:
-    """Yield each line of a journal, then new ones as they come, until the run ends or ``until`` says so."""
+    """Yield each record of a journal, then poll for new ones until the run ends or ``until`` returns true."""
     reader = Reader(directory)
     while True:
         for record in reader.more():
@@ -337,13 +338,15 @@ def follow(directory: Path, *, poll_s: float = 0.2, until: Callable[[], bool] = 
 
 @functools.lru_cache(maxsize=16)
 def round_directory(directory: Path, number: int) -> Path:
-    """Where the files of a round are; asked many times a round."""
+    """Return the directory of a round's files; cached, because it is needed many times per round."""
     return directory / "rounds" / f"{number:04d}"
 
 
 def _require(directory: Path) -> None:
     if not directory.exists():
-        raise JournalError(f"{directory} is not a journal: no such directory", hint="fl run list names the journals")
+        raise JournalError(
+            f"{directory} is not a journal: no such directory", hint="fl run list shows the existing journals"
+        )
 
 
 def _encode(record: Record, previous: str) -> tuple[bytes, str]:
@@ -367,7 +370,7 @@ def _record(fields: dict[str, Any]) -> Record:
 
 
 def _refuse_newer(path: Path, first_line: bytes) -> None:
-    """Say so if the journal is from a newer version, whose lines may be checked in another way."""
+    """Raise a specific error for a journal of a newer format, whose checksums may be computed differently."""
     try:
         fields = json.loads(first_line)
         newer = fields["format"] > events.FORMAT

@@ -1,8 +1,8 @@
-"""What can happen in a run: one frozen dataclass an event, as it stands in the journal.
+"""The events of a run's journal, one frozen dataclass each. Workflows append them, and ``state`` replays them.
 
-An event's name in the journal is its class name in snake case, its fields are the keys. Times are seconds; the
-journal adds ``seq``, ``time`` (wall clock, UTC) and ``clock_s`` (monotonic, since the process opened the journal; the
-only one that durations are computed from) to each line.
+An event's name in the journal is its class name in snake case, and its fields are the JSON keys. Times are in seconds.
+The journal adds ``seq``, ``time`` (wall clock, UTC) and ``clock_s`` to each line. ``clock_s`` is monotonic, starts when
+the process opens the journal, and is the only source of durations.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FORMAT = 1
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """Something that happened."""
+    """Base class of all journal events."""
 
     @property
     def kind(self) -> str:
@@ -41,7 +41,7 @@ def _snake_case(name: str) -> str:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunCreated(Event):
-    """The first line: what the journal is."""
+    """The first event: identifies the run, its configuration and the journal format."""
 
     format: int
     run: str
@@ -53,7 +53,7 @@ class RunCreated(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunStarted(Event):
-    """A server process took the journal up, for the first time or again."""
+    """A server process started or resumed the run."""
 
     pid: int
     host: str
@@ -61,7 +61,7 @@ class RunStarted(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class TailDropped(Event):
-    """The last line was torn by a crash and was cut off; what it said is done again."""
+    """A crash left an incomplete last line, which was truncated; its step is repeated."""
 
     line: int
     size_bytes: int
@@ -69,7 +69,7 @@ class TailDropped(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ModelInitialised(Event):
-    """The model of round 0 is there; ``base`` is the SHA-256 of its frozen part, if that stays at the sites."""
+    """The initial model (round 0) is on disk; ``base`` is the SHA-256 of its frozen part, if that stays at sites."""
 
     source: str
     digest: str
@@ -91,7 +91,7 @@ class DataChecked(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ClassesCounted(Event):
-    """How many examples of each class the sites have together, for runs that weigh them."""
+    """The number of examples per class over all sites was counted, for balanced class weights."""
 
     sites: int
     num_examples: int
@@ -111,7 +111,7 @@ class SumRecorded(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Measured(Event):
-    """Sites have answered a question; all of it is in ``measured.json``, and ``agreed`` is for ``[task]``."""
+    """A federated analytics query finished. ``measured.json`` has the result; ``agreed`` has keys for ``[task]``."""
 
     question: str
     survivors: tuple[str, ...]
@@ -122,7 +122,7 @@ class Measured(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RoundOpened(Event):
-    """Sites are asked to train."""
+    """An attempt of a round started: the cohort was selected and is asked to train."""
 
     round: int
     attempt: int
@@ -140,7 +140,7 @@ class RoundOpened(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateLanded(Event):
-    """One site's update is on disk; or in memory, and then without a digest."""
+    """One site's update was received and stored on disk, or held in memory, in which case it has no digest."""
 
     round: int
     attempt: int
@@ -156,7 +156,7 @@ class UpdateLanded(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class StageClosed(Event):
-    """A stage of secure aggregation is over; these sites are in the next."""
+    """A stage of secure aggregation ended; ``sites`` continue to the next stage."""
 
     round: int
     attempt: int
@@ -185,7 +185,7 @@ class SumLanded(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class PrivacyPaid(Event):
-    """An attempt of a private run is about to ask: its cost, and ε so far by the server's count. The sites' binds."""
+    """A private attempt is about to start: its zCDP cost, and the server's total ε. The sites' ledgers are binding."""
 
     round: int
     attempt: int
@@ -195,7 +195,7 @@ class PrivacyPaid(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateDropped(Event):
-    """An update that had landed no longer matches its digest; the site is asked again."""
+    """A received update no longer matches its digest; the site is asked again."""
 
     round: int
     site: str
@@ -204,7 +204,7 @@ class UpdateDropped(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ReplyFailed(Event):
-    """A site answered with an error, or with something that cannot be used; the round goes on without it."""
+    """A site replied with an error or with an unusable result; the round continues without it."""
 
     round: int
     attempt: int
@@ -217,7 +217,7 @@ class ReplyFailed(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SiteWaits(Event):
-    """A site's owner allows no work at this hour; it is not asked before ``until_s``, and has not failed."""
+    """A site is outside its training window. It is not asked again before ``until_s``, and has not failed."""
 
     round: int
     attempt: int
@@ -229,7 +229,7 @@ class SiteWaits(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ReplyLate(Event):
-    """A reply came after its round was closed."""
+    """A reply arrived after its round had closed."""
 
     round: int
     phase: str
@@ -238,7 +238,7 @@ class ReplyLate(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RoundClosed(Event):
-    """No more replies are taken: who is folded, who is missing, and why now."""
+    """The round stopped accepting replies: the sites to aggregate, the missing sites, and the reason for closing."""
 
     round: int
     attempt: int
@@ -249,7 +249,7 @@ class RoundClosed(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RoundAbandoned(Event):
-    """An attempt ended with fewer replies than the quorum; what landed is kept for the next attempt."""
+    """An attempt ended below the quorum; the received updates are kept for the next attempt."""
 
     round: int
     attempt: int
@@ -260,7 +260,7 @@ class RoundAbandoned(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RoundCommitted(Event):
-    """The new model and the strategy's state are on disk: from here on the round has happened."""
+    """The new model and the strategy's state are on disk. This event commits the round atomically."""
 
     round: int
     model_digest: str
@@ -281,7 +281,7 @@ class EvaluationOpened(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluationLanded(Event):
-    """One site's evaluation; ``sums`` are behind metrics that are no means, and stand there only if there are any."""
+    """One site's evaluation was received; ``sums`` is present only for pooled metrics, which are not means."""
 
     round: int
     site: str
@@ -314,7 +314,7 @@ class ModelCompleted(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunEnded(Event):
-    """The run is over: ``completed``, ``failed`` or ``stopped``, and why; only the first cannot be resumed."""
+    """The run ended as ``completed``, ``failed`` or ``stopped``. A failed or stopped run can be resumed."""
 
     status: str
     reason: str
@@ -324,10 +324,10 @@ KINDS: dict[str, type[Event]] = {kind_of(cls): cls for cls in Event.__subclasses
 
 
 def from_dict(kind: str, fields: dict[str, Any]) -> Event:
-    """The event of a journal line.
+    """Build the event of a journal line.
 
     Raises:
-        JournalError: If no event has that name or its fields are not those of the event.
+        JournalError: If the event name is unknown, or the fields do not match the event.
     """
     cls = KINDS.get(kind)
     if cls is None:

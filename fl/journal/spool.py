@@ -1,6 +1,7 @@
-"""Updates on disk: each is written as it lands and its memory freed; the strategy reads them back as maps.
+"""Spools sites' updates to the journal's directory as they arrive, and memory-maps them again for aggregation.
 
-What cannot be folded is refused here, before it is on disk: parameters of another shape, numbers that are not finite.
+This keeps the server's memory independent of the number of sites. ``fl.aggregation`` stores updates here, and
+``checkpoint`` reads them. Updates with wrong shapes or non-finite values are rejected before they are stored.
 """
 
 from __future__ import annotations
@@ -23,21 +24,21 @@ from fl.system.digests import Algorithm, is_intact
 from fl.updates.halves import HalfArrays
 
 CHECK_BLOCK = 1 << 18
-"""Elements that are checked for being finite at a time; a block stays in the cache until it is written."""
+"""Elements checked for NaN and infinity at a time; a block stays in the CPU cache until it is written."""
 
 
 SUMS = "sums"
 """The directory of the sums from which a workflow resumes."""
 
 SUM = "_sum"
-"""Stands for a site's name where secure aggregation leaves one update for all; no site's id begins with ``_``."""
+"""Placeholder site name for the single update that secure aggregation yields; no site id begins with ``_``."""
 
 
 class UnusableError(FLError):
-    """Arrays that cannot take part in the round.
+    """An update that cannot be aggregated.
 
     Attributes:
-        failure: What to record of it.
+        failure: The failure to record in the journal.
     """
 
     def __init__(self, code: str, reason: str) -> None:
@@ -54,22 +55,22 @@ def spool(
     durable: bool = True,
     metadata: Mapping[str, str] | None = None,
 ) -> tuple[Layout, str]:
-    """Write arrays to a file, checking them on the way.
+    """Validate arrays while writing them to a file.
 
     Args:
-        path: Where to.
-        arrays: What a site sent.
-        layout: What it must look like; ``None`` takes it as it is.
-        algorithm: Of the digest. An update lives for a round and needs no more than to be found damaged.
-        durable: Wait until the disk has it.
-        metadata: Free text fields of the file's header.
+        path: The destination.
+        arrays: The arrays that a site sent.
+        layout: The required layout; ``None`` accepts any.
+        algorithm: Digest algorithm. An update is kept for one round, so a checksum that detects corruption is enough.
+        durable: Whether to sync the file to disk.
+        metadata: String metadata for the file's header.
 
     Returns:
         The layout and the file's digest.
 
     Raises:
-        UnusableError: If a parameter is missing, superfluous, of another shape, or not finite.
-        StorageError: If the disk is full or refuses.
+        UnusableError: If a parameter is missing, unexpected, of the wrong shape, or not finite.
+        StorageError: If the disk is full or a write fails.
     """
     found = Layout.of(arrays)
     if layout is not None and (difference := layout.difference(found)):
@@ -82,39 +83,39 @@ def spool(
 
 
 def land(journal: Journal, number: int, site: str, arrays: Arrays, layout: Layout) -> str:
-    """Keep a site's update until its round is committed, on disk or, as far as the journal allows, in memory.
+    """Store a site's update until its round is committed: on disk, or in memory within ``held_limit_bytes``.
 
     Returns:
-        Its digest; empty where it is in memory, with nothing to be compared with.
+        The file's digest, or an empty string if the update is held in memory.
 
     Raises:
         UnusableError: As ``spool`` does.
-        StorageError: If the disk is full or refuses.
+        StorageError: If the disk is full or a write fails.
     """
-    opened = journal.state.round(number).opened  # not yet, where a late update is the first
+    opened = journal.state.round(number).opened  # empty if a late update is stored before the round opens
     if not opened or layout.size_bytes * len(opened[-1].cohort) > journal.held_limit_bytes:
         journal.round_directory(number)
         path = update_path(journal.directory, number, site)
         if isinstance(arrays, FileArrays):
-            return _take(path, arrays, layout)
+            return _adopt_file(path, arrays, layout)
         return spool(path, arrays, layout, algorithm="crc32", durable=journal.durable)[1]
     found = Layout.of(arrays)
     if found != layout and (difference := layout.difference(found)):
         raise UnusableError("wrong_shape", difference)
     vector_P = vector_of(arrays)
     if not _is_finite(vector_P):
-        list(_finite_blocks(arrays))  # says which of them it is
+        list(_finite_blocks(arrays))  # raises with the name of the offending array
     journal.held[site] = vector_P
     return ""
 
 
 def sent_bytes(arrays: Arrays | None, layout: Layout) -> int:
-    """How large an update was on its way."""
+    """Return the size of an update as it was uploaded."""
     return arrays.bits_P.nbytes if isinstance(arrays, HalfArrays) else layout.size_bytes
 
 
-def _take(path: Path, arrays: FileArrays, layout: Layout) -> str:
-    """Keep a file that came whole and synced as it is, once it was looked at."""
+def _adopt_file(path: Path, arrays: FileArrays, layout: Layout) -> str:
+    """Validate an update that arrived as a complete, synced file, and move it into place."""
     if difference := layout.difference(arrays.layout):
         raise UnusableError("wrong_shape", difference)
     for _ in _finite_blocks(arrays):
@@ -130,7 +131,7 @@ def discard_sums(journal: Journal) -> None:
 
 
 def drop_unnamed(journal: Journal) -> None:
-    """Remove files that no event names: what a crash left half-done."""
+    """Delete partial files, and updates that no event refers to, after a crash."""
     for path in (journal.directory / "rounds").rglob("*.part"):
         path.unlink()
     number = journal.state.committed_rounds + 1
@@ -141,46 +142,46 @@ def drop_unnamed(journal: Journal) -> None:
 
 
 def damaged(journal: Journal, number: int) -> Iterator[tuple[Landed, str]]:
-    """Landed updates of a round whose file is missing or no longer matches its digest, and what is wrong."""
-    for landed in _updates(journal, number):
-        path = update_path(journal.directory, number, landed.site)
+    """Yield each received update of a round whose file is missing or corrupt, with the reason."""
+    for update in _updates(journal, number):
+        path = update_path(journal.directory, number, update.site)
         if journal.held_limit_bytes and not path.exists():
-            yield landed, "it was in memory when the process ended"
+            yield update, "it was in memory when the process ended"
             continue
         try:
-            if is_intact(path, landed.digest):
+            if is_intact(path, update.digest):
                 continue
-            yield landed, "its digest does not match"
+            yield update, "its digest does not match"
         except JournalError as err:
-            yield landed, err.message
+            yield update, err.message
 
 
 def survivors(journal: Journal, number: int) -> list[Landed]:
-    """What a closed round folds, in site order, whoever came first; the one sum where there is nothing else."""
+    """Return the updates that a closed round aggregates, in site order, or the single securely aggregated sum."""
     entry = journal.state.round(number)
     assert entry.closed is not None
-    folded = {*entry.closed.survivors, SUM}
-    return [landed for landed in _updates(journal, number) if landed.site in folded]
+    sites = {*entry.closed.survivors, SUM}
+    return [update for update in _updates(journal, number) if update.site in sites]
 
 
-def open_updates(journal: Journal, number: int, folded: Sequence[Landed], stack: contextlib.ExitStack) -> list[Update]:
-    """The updates that a closed round folds: maps, closed with the stack, or arrays in memory."""
+def open_updates(journal: Journal, number: int, updates: Sequence[Landed], stack: contextlib.ExitStack) -> list[Update]:
+    """Open updates for aggregation: memory-mapped files, which ``stack`` closes, or arrays held in memory."""
     opened = []
-    for landed in folded:
-        if (held := journal.held.get(landed.site)) is not None:
-            opened.append(Update(site=landed.site, num_examples=landed.num_examples, vector_P=held))
+    for update in updates:
+        if (held := journal.held.get(update.site)) is not None:
+            opened.append(Update(site=update.site, num_examples=update.num_examples, vector_P=held))
             continue
-        file = ArrayFile(update_path(journal.directory, number, landed.site))
+        file = ArrayFile(update_path(journal.directory, number, update.site))
         stack.callback(file.close)
         opened.append(
-            Update(site=landed.site, num_examples=landed.num_examples, vector_P=file.vector_P, release=file.release)
+            Update(site=update.site, num_examples=update.num_examples, vector_P=file.vector_P, release=file.release)
         )
     return opened
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Landed:
-    """An update on disk, of a site or of all."""
+    """A stored update: one site's, or the securely aggregated mean of all survivors."""
 
     site: str
     digest: str
@@ -201,12 +202,12 @@ def _updates(journal: Journal, number: int) -> list[Landed]:
 
 
 def update_path(directory: Path, number: int, site: str) -> Path:
-    """Where a site's update of a round is."""
+    """Return the path of a site's update in a round."""
     return round_directory(directory, number) / f"update-{site}.safetensors"
 
 
 def update_files(directory: Path, number: int) -> list[Path]:
-    """All updates of a round that are on disk."""
+    """Return the paths of all updates of a round that are on disk."""
     return sorted(path for path in round_directory(directory, number).glob("*") if is_update(path.name))
 
 
@@ -216,7 +217,7 @@ def is_update(name: str) -> bool:
 
 
 def site_of(path: Path) -> str:
-    """Whose update a file is."""
+    """Return the site that an update file belongs to."""
     return path.name.removeprefix("update-").removesuffix(".safetensors")
 
 
@@ -228,7 +229,7 @@ def _finite_blocks(arrays: Arrays) -> Iterator[F32]:
 
 
 def _is_finite(vector: F32) -> bool:
-    """Whether all numbers are: their sum tells sooner than a look at each, unless it is too large itself."""
+    """Whether all values are finite. Testing the sum is faster; elements are tested only if it is not finite."""
     blocks = (vector[start : start + CHECK_BLOCK] for start in range(0, len(vector), CHECK_BLOCK))
-    # Not ``sum``, which warns of what is looked for here.
+    # ``einsum`` rather than ``sum``, which would warn about the non-finite values.
     return all(math.isfinite(np.einsum("i->", block)) or np.isfinite(block).all() for block in blocks)

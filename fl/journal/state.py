@@ -1,4 +1,4 @@
-"""What the events of a journal amount to: the state from which a run continues, a table is drawn, a report is made."""
+"""Replays journal events into a ``RunState``, from which runs resume and tables and reports are built."""
 
 from __future__ import annotations
 
@@ -32,23 +32,23 @@ class EvaluationState:
 
 @dataclasses.dataclass(slots=True)
 class RoundState:
-    """One round, over all its attempts.
+    """The state of one round, over all its attempts.
 
     Attributes:
-        number: From 1.
-        opened: The attempts, in order; the last one counts.
-        landed: Updates on disk, by site; they are kept over attempts.
-        sum: Their sum instead, where secure aggregation reveals nothing else.
-        stages: Stages of secure aggregation that the current attempt has closed.
-        failed: What went wrong in the current attempt, by site.
-        refused: Sites that refused a stage of secure aggregation, or made the attempt impossible, since the server
-            took the run up; later attempts leave them out.
-        late: Sites whose reply came after the round was closed.
-        closed: Set when no more replies are taken.
-        abandoned: Whether the current attempt ended without its quorum.
+        number: The round number, from 1.
+        opened: The attempts, in order; the last one is current.
+        landed: The received updates, by site; they are kept across attempts.
+        sum: The sum that replaces them under secure aggregation.
+        stages: The secure aggregation stages that the current attempt has closed.
+        failed: The failures in the current attempt, by site.
+        refused: Sites that refused a secure aggregation stage, or made the attempt impossible, since the server last
+            started the run. Later attempts exclude them.
+        late: Sites whose reply arrived after the round had closed.
+        closed: Set when the round stops accepting replies.
+        abandoned: Whether the current attempt ended below its quorum.
         committed: Set when the round's model is on disk.
-        evaluation: The evaluation at the sites, once it was opened.
-        evaluated: Finished evaluations by place, ``"sites"`` or ``"centre"``.
+        evaluation: The federated evaluation, once it has been opened.
+        evaluated: Finished evaluations by location, ``"sites"`` or ``"centre"``.
     """
 
     number: int
@@ -67,7 +67,7 @@ class RoundState:
 
     @property
     def received_bytes(self) -> int:
-        """Bytes of the updates that came, or of the masked vectors of those that the sum has."""
+        """Total size of the received updates, or of the masked vectors in the sum."""
         masked = self.sum.size_bytes * len(self.sum.survivors) if self.sum else 0
         return masked + sum(update.size_bytes for update in self.landed.values())
 
@@ -79,26 +79,26 @@ class RoundState:
 
 @dataclasses.dataclass(slots=True)
 class RunState:
-    """A whole run.
+    """The state of a run.
 
     Attributes:
-        created: The first event; ``None`` for a journal in which nothing was written yet.
-        created_at: When it was written.
-        sessions: How often a server process took the run up.
-        initialised: Set when the model of round 0 is there.
-        rounds: By number.
-        spent: Attempts with secure aggregation that were given up after sites may have been asked to unmask the sum.
-        committed_rounds: How many rounds have happened; they are 1 to this number.
-        ended: Set when the run is over, unless it was taken up again since.
-        updated: When the last event was written.
-        classes: How many examples of each class there are, if the run counts them.
-        measured: What a run that only measures has found out, or what sites agreed on before the first round.
+        created: The first event; ``None`` for an empty journal.
+        created_at: The time of the first event.
+        sessions: How many times a server process started or resumed the run.
+        initialised: Set when the initial model is on disk.
+        rounds: The state of each round, by number.
+        spent: The number of secure aggregation attempts that were abandoned after unmasking may have been requested.
+        committed_rounds: The number of the latest committed round; all earlier rounds are committed too.
+        ended: Set when the run has ended, unless it has been resumed since.
+        updated: The time of the last event.
+        classes: The number of examples per class, if the run counts them.
+        measured: The result of a query run, or the ``[data]`` statistics computed before the first round.
         sums: The journaled sums of each workflow, in order.
-        waits: The last word of each site whose owner allowed no work when it was asked; it holds until its
-            ``until_s``, or until the site answers.
-        warnings: About the run as a whole.
-        data_warnings: About each site's data.
-        fingerprints: Of each site's data, in the order in which they appeared; see ``fl.tasks.fingerprints``.
+        waits: The latest refusal of each site that was outside its training window. It applies until its ``until_s``,
+            or until the site replies.
+        warnings: Warnings about the run as a whole.
+        data_warnings: Warnings about each site's data.
+        fingerprints: The fingerprints of each site's data, oldest first; see ``fl.tasks.fingerprints``.
         trained: The sites whose update was aggregated in at least one round.
         never_trained: The sites that were asked but are in no round's aggregate, each with the latest reason.
         completed_models: The digests of the model files that the frozen parameters were added to, by round.
@@ -126,14 +126,14 @@ class RunState:
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> RunState:
-        """The state after the given lines."""
+        """Replay records into a new state."""
         state = cls()
         for record in records:
             state.apply(record)
         return state
 
     def apply(self, record: Record) -> None:
-        """Take one more line into account."""
+        """Update the state with one record."""
         self.updated = record.time
         match record.event:
             case events.RunCreated() as event:
@@ -142,7 +142,7 @@ class RunState:
                 self.sessions += 1
                 self.ended = None
                 for entry in self.rounds.values():
-                    entry.refused = {}  # their owners may have changed their minds
+                    entry.refused = {}  # the sites' policies may have changed
             case events.ModelInitialised() as event:
                 self.initialised = event
             case events.DataChecked() as event:
@@ -180,7 +180,7 @@ class RunState:
                 entry = self.round(event.round)
                 entry.landed.pop(event.site, None)
                 entry.sum = None
-                entry.closed = None  # it counted on that update: the attempt goes on
+                entry.closed = None  # closing relied on that update, so the attempt continues
             case events.ReplyFailed(phase="train" | "secagg") as event:
                 entry = self.round(event.round)
                 entry.failed[event.site] = event
@@ -233,19 +233,19 @@ class RunState:
 
     @property
     def run_id(self) -> str:
-        """What sites know the run by: its name and when it was made."""
+        """The id under which sites identify the run: its name and creation time."""
         assert self.created is not None
         assert self.created_at is not None
         return f"{self.created.run} {self.created_at.isoformat()}"
 
     def session_id(self, name: str) -> str:
-        """The run id of a masked sum outside the rounds. It changes with each restart, as sites reveal once per id."""
+        """Return the run id for a masked sum outside the rounds; it changes on restart, as sites unmask once per id."""
         assert self.created is not None
         assert self.created_at is not None
         return f"{name} {self.sessions} {self.created_at.isoformat()} {self.created.run}"[:128]
 
     def round(self, number: int) -> RoundState:
-        """The state of a round, empty if nothing is known of it yet."""
+        """Return the state of a round, creating an empty one if necessary."""
         entry = self.rounds.get(number)
         if entry is None:
             entry = self.rounds[number] = RoundState(number)
@@ -274,5 +274,5 @@ class RunState:
 
     @property
     def status(self) -> str:
-        """``created``, ``running`` (which a killed run also says of itself), or how it ended."""
+        """``created``, ``running`` (also for a run whose process was killed), or the final status."""
         return self.ended.status if self.ended else "running" if self.sessions else "created"

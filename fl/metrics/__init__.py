@@ -1,7 +1,7 @@
-"""Metrics of many sites as one: means weighted by the examples behind them.
+"""Aggregates sites' metrics as example-weighted means, and detects undefined and non-finite metrics.
 
-A metric is a named float. What a site reports is already the mean over its ``num_examples`` examples, so the mean
-of all examples is the weighted mean of the sites.
+A metric is a named float. Each site reports the mean over its ``num_examples`` examples, so the mean over all examples
+is the weighted mean over the sites. ``pooled`` handles metrics that are not means, such as the AUROC.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ Metrics = Mapping[str, float]
 
 
 def weighted_mean(reports: Iterable[tuple[int, Metrics]]) -> dict[str, float]:
-    """The mean of each metric over all examples, in the order given (sums are order-dependent to the bit).
+    """Return each metric's mean over all examples, summed in the given order so that results are reproducible.
 
     Args:
-        reports: For each site ``(num_examples, metrics)``. A metric that a site lacks is averaged over the others; one
-            that is not finite at a site is not finite over all.
+        reports: ``(num_examples, metrics)`` for each site. A metric that a site lacks is averaged over the other sites.
+            A metric that is not finite at one site is not finite overall.
 
     Returns:
         One value for each metric that any site reported.
@@ -43,7 +43,7 @@ def is_better_higher(metric: str) -> bool:
 
 
 def undefined_in(metrics: Mapping[str, float | None], names: Iterable[str]) -> dict[str, str]:
-    """The cause of each of the named metrics that is NaN although the loss is finite, so that nothing has diverged.
+    """Return the cause of each named metric that is NaN although the loss is finite, so the model has not diverged.
 
     ``fl.metrics.pooled.undefined_causes`` is more specific, but needs the sums behind the metrics.
 
@@ -60,7 +60,7 @@ def undefined_in(metrics: Mapping[str, float | None], names: Iterable[str]) -> d
 
 
 def not_finite(metrics: Mapping[str, float | None]) -> list[str]:
-    """The names of those that are NaN or infinite, sorted; in JSON they are ``null``.
+    """Return the sorted names of the metrics that are NaN or infinite, which JSON stores as ``null``.
 
     Example:
         >>> not_finite({"loss": float("nan"), "accuracy": 0.5})
@@ -70,10 +70,10 @@ def not_finite(metrics: Mapping[str, float | None]) -> list[str]:
 
 
 def last_not_finite(rounds: Iterable[Mapping[str, Mapping[str, float | None]]]) -> list[str]:
-    """Metrics of a run's last evaluation that are not finite; of training, where that says so since.
+    """Return the non-finite metrics of a run's last evaluation, or of a later training round that has any.
 
     Args:
-        rounds: The metrics of each round by place, the newest first: ``training``, ``sites``, ``centre``.
+        rounds: Each round's metrics by source (``training``, ``sites``, ``centre``), newest round first.
 
     Example:
         >>> last_not_finite([{"training": {"loss": 0.3}}, {"training": {"loss": 0.4}, "sites": {"loss": None}}])

@@ -1,12 +1,12 @@
-"""Metrics that are no means over examples: balanced accuracy, F1, the areas under two curves, RMSE, R².
+"""Pooled evaluation metrics that are not means over examples: balanced accuracy, F1, AUROC, AUPRC, RMSE and R².
 
-The mean of the sites' values would be wrong: a site without a single ill patient has no share of them that was found.
-So sites give *sums*, those of all sites are added, and what comes out is the metric of all their examples together. For
-the areas under curves the sums are a histogram of scores, the log odds of a class: those of one place count as equal,
-which hardly moves the area, because places are narrow where scores are many (``PLACES``).
+Averaging the sites' values would be wrong: a site without a positive case, for example, has no recall. Instead, the
+training loop computes sufficient statistics (*sums*) at each site, and the server adds them up and computes the metric
+of the pooled examples. For AUROC and AUPRC, the sums are histograms of each class's log odds. Scores in one bin count
+as ties, which hardly changes the area because bins are narrow where scores are dense (``BINS``).
 
-With secure aggregation sums travel as means over a site's examples, under names that the whole cohort must know
-beforehand (``masked_names``); numbers without a bound go in digits, as what travels has one.
+Under secure aggregation, sums are sent as means over a site's examples, under names that are fixed in advance for the
+whole cohort (``masked_names``). Masked values must be bounded, so unbounded sums are split into digits.
 
 Shape letters: N examples, C classes.
 """
@@ -26,141 +26,141 @@ from fl.config import unknown
 from fl.errors import ConfigError, TaskError
 
 OF_CLASSES, OF_NUMBERS = ("balanced_accuracy", "f1", "auroc", "auprc"), ("rmse", "r2")
-"""What a run file can ask for, of classes and of numbers."""
+"""The classification and regression metrics that a run file can request."""
 
 Sums = Mapping[str, float]
-"""Sums over examples by name; one that is not there is 0."""
+"""Sums over examples, by name; a missing sum is 0."""
 
 BAD = "bad"
-"""Examples for which the model says something that is not finite."""
+"""The name of the sum that counts examples with non-finite model outputs."""
 
 PLACES, PLACES_A_UNIT = 2048, 128
-"""Places of a histogram, and how many go to a unit of ``asinh(log odds)``: near even odds a place is 1/128 wide, at
-odds of 1 to 100 1/27. Areas come out right to about 0.0003 for a model that has learned something, and to 0.002, of
-precision and recall 0.005, for one whose scores still differ by a twentieth."""
+"""Histogram bins in total, and per unit of ``asinh(log odds)``. A bin is 1/128 wide near even odds, and 1/27 at odds of
+1 to 100. The areas are accurate to about 0.0003 for a trained model, and to 0.002 (AUROC) or 0.005 (AUPRC) for a model
+whose scores differ by only 0.05."""
 
 DIGITS, BASE, UNIT = 8, 2**11, 2.0**-44
-"""Numbers without a bound travel as so many digits, each below ``BASE``, of a multiple of ``UNIT``."""
+"""An unbounded sum is sent as a multiple of ``UNIT``, written with ``DIGITS`` digits in base ``BASE``."""
 
 MOST_CLASSES = 100
-"""Classes that the areas under curves are made for, and that are counted with secure aggregation."""
+"""The maximum number of classes for AUROC and AUPRC, and for class counts under secure aggregation."""
 
 
 OUTPUTS = "outputs"
-"""How many classes the model tells apart, times the examples."""
+"""The name of the sum that holds the model's number of classes times the number of examples."""
 
 
 def of_class(number: int) -> str:
-    """The name of the sum that says how many examples are of a class."""
+    """Return the name of the sum that counts the examples of a class."""
     return f"class{number}"
 
 
 CLASS_SUMS = (OUTPUTS, *map(of_class, range(MOST_CLASSES)))
-"""All sums that say how many examples are of each class."""
+"""The names of all sums in a class count."""
 
 
 def check(names: Sequence[str], task: Mapping[str, Any]) -> None:
-    """Refuse metrics that a task cannot have.
+    """Reject metrics that are invalid for a task.
 
     Args:
-        names: What the run file asks for.
-        task: Its ``[task]`` table.
+        names: The metrics in ``evaluation.metrics``.
+        task: The ``[task]`` table.
 
     Raises:
-        ConfigError: If there is no such metric, it is there twice, or it is one of classes where there are none.
+        ConfigError: If a metric is unknown or repeated, or does not suit the task (classification or regression).
     """
     known, is_own = (*OF_CLASSES, *OF_NUMBERS), ":" in str(task.get("name"))
     if twice := next((name for name in names if names.count(name) > 1), None):
         raise ConfigError(f"evaluation.metrics names {twice} twice")
     for name in names:
         if name in ("accuracy", "loss", "mae"):
-            raise ConfigError(f"evaluation.metrics names {name}, which needs no asking for", hint="leave it out")
+            raise ConfigError(f"evaluation.metrics names {name}, which is reported by default", hint="leave it out")
         if name not in known:
             error = unknown("metric", name, known)
             is_near = error.hint is not None and error.hint.startswith("did you mean")
             if not is_own or is_near or not name.isidentifier():
                 raise error
-        elif not is_own and (name in OF_NUMBERS) != _is_of_numbers(task):
-            fitting = ", ".join(OF_NUMBERS if _is_of_numbers(task) else OF_CLASSES)
-            what = "a number" if _is_of_numbers(task) else "classes"
-            raise ConfigError(f"the task predicts {what}, for which there is no {name}", hint=f"there are {fitting}")
+        elif not is_own and (name in OF_NUMBERS) != _is_regression(task):
+            fitting = ", ".join(OF_NUMBERS if _is_regression(task) else OF_CLASSES)
+            what = "a number" if _is_regression(task) else "classes"
+            raise ConfigError(f"the task predicts {what}, so {name} does not apply", hint=f"available: {fitting}")
 
 
 def check_class_weights(weights: Sequence[float] | None, task: Mapping[str, Any]) -> None:
-    """Refuse weights for other classes than a run file names; where it names none, the sites compare them.
+    """Check class weights against ``task.classes``. If the run file lists no classes, the sites check them instead.
 
     Args:
-        weights: ``class_weights`` of ``[training]``; balanced ones are an empty sequence.
+        weights: ``training.class_weights``; an empty sequence for ``balanced``.
         task: The ``[task]`` table.
 
     Raises:
-        ConfigError: If the task predicts a number, or has more or fewer classes.
+        ConfigError: If the task is a regression, or the numbers of weights and classes differ.
     """
     if weights is None:
         return
-    if _is_of_numbers(task):
-        raise ConfigError("training.class_weights is set, and the task predicts a number", hint="leave it out")
+    if _is_regression(task):
+        raise ConfigError("training.class_weights is set, but the task predicts a number", hint="leave it out")
     classes = task.get("classes")
     if weights and isinstance(classes, (list, tuple)) and len(weights) != len(classes) and ":" not in str(task["name"]):
         raise ConfigError(
-            f"training.class_weights has {len(weights)} weights, and task.classes {len(classes)} classes",
-            hint="give one for each, in the same order",
+            f"training.class_weights has {len(weights)} weights, but task.classes has {len(classes)} classes",
+            hint="give one weight per class, in the same order",
         )
 
 
-def _is_of_numbers(task: Mapping[str, Any]) -> bool:
+def _is_regression(task: Mapping[str, Any]) -> bool:
     return task.get("name") == "tabular" and not task.get("classes")
 
 
 def sums_of_classes(names: Iterable[str], scores_NC: F64, targets_N: I64) -> dict[str, float]:
-    """The sums behind metrics of classes.
+    """Compute the sums for classification metrics.
 
     Args:
-        names: Which metrics.
-        scores_NC: What the model says of each class: logits, as cross entropy takes them.
+        names: The metrics.
+        scores_NC: The model's logits.
         targets_N: The class of each example.
 
     Raises:
-        TaskError: If these are no scores and classes.
+        TaskError: If the shapes do not match.
     """
     wanted = set(names)
     if scores_NC.ndim != 2 or scores_NC.shape[1] < 2 or targets_N.shape != scores_NC.shape[:1]:
         raise TaskError(
             f"{', '.join(sorted(wanted))} needs a score for each class and the class of each example",
-            hint="the task's method predictions gives them",
+            hint="return them from the task's predictions method",
             public=True,
         )
-    is_good = np.isfinite(scores_NC).all(1)
-    found: dict[str, float] = {BAD: int((~is_good).sum())} if not is_good.all() else {}
-    scores_NC, targets_N = scores_NC[is_good], targets_N[is_good].astype(np.int64)
-    number = scores_NC.shape[1]
+    is_finite = np.isfinite(scores_NC).all(1)
+    found: dict[str, float] = {BAD: int((~is_finite).sum())} if not is_finite.all() else {}
+    scores_NC, targets_N = scores_NC[is_finite], targets_N[is_finite].astype(np.int64)
+    num_classes = scores_NC.shape[1]
     if wanted & {"balanced_accuracy", "f1"}:
-        said_N = scores_NC.argmax(1)
-        for key, classes in (("hit", targets_N[said_N == targets_N]), ("there", targets_N), ("said", said_N)):
-            found |= _counted(key, np.bincount(classes, minlength=number))
+        predicted_N = scores_NC.argmax(1)
+        for key, classes in (("hit", targets_N[predicted_N == targets_N]), ("there", targets_N), ("said", predicted_N)):
+            found |= _nonzero_counts(key, np.bincount(classes, minlength=num_classes))
     if wanted & {"auroc", "auprc"}:
-        if number > MOST_CLASSES:
+        if num_classes > MOST_CLASSES:
             raise TaskError(
-                f"auroc and auprc are for up to {MOST_CLASSES} classes, and there are {number}", public=True
+                f"auroc and auprc support up to {MOST_CLASSES} classes, but there are {num_classes}", public=True
             )
-        places_NC = np.floor((np.arcsinh(_log_odds(scores_NC)) * PLACES_A_UNIT) + PLACES / 2)
-        places_NC = np.clip(places_NC, 0, PLACES - 1).astype(np.int64)
-        for one in _ranked(number):
-            for key, chosen in (("of", targets_N == one), ("not", targets_N != one)):
-                found |= _counted(f"{key}{one}.", np.bincount(places_NC[chosen, one], minlength=PLACES))
+        bins_NC = np.floor((np.arcsinh(_log_odds(scores_NC)) * PLACES_A_UNIT) + PLACES / 2)
+        bins_NC = np.clip(bins_NC, 0, PLACES - 1).astype(np.int64)
+        for label in _classes_with_curves(num_classes):
+            for key, chosen in (("of", targets_N == label), ("not", targets_N != label)):
+                found |= _nonzero_counts(f"{key}{label}.", np.bincount(bins_NC[chosen, label], minlength=PLACES))
     return found
 
 
 def sums_of_numbers(outputs_N: F64, targets_N: F64) -> dict[str, float]:
-    """The sums behind metrics of numbers, in the unit of the targets.
+    """Compute the sums for regression metrics, in the unit of the targets.
 
     Raises:
         TaskError: If there is not one output for each target.
     """
     if outputs_N.ndim != 1 or outputs_N.shape != targets_N.shape:
         raise TaskError(
-            "rmse and r2 need one number for each example, and one to compare it with",
-            hint="the task's method predictions gives them",
+            "rmse and r2 need one prediction and one target for each example",
+            hint="return them from the task's predictions method",
             public=True,
         )
     is_good = np.isfinite(outputs_N)
@@ -176,20 +176,20 @@ def sums_of_numbers(outputs_N: F64, targets_N: F64) -> dict[str, float]:
 
 
 def added(many: Iterable[Sums]) -> dict[str, float]:
-    """The sums of several sets of examples together."""
-    whole: dict[str, float] = defaultdict(float)
+    """Add up the sums of several sets of examples."""
+    total: dict[str, float] = defaultdict(float)
     for sums in many:
         for name, value in sums.items():
-            whole[name] += value
-    return dict(whole)
+            total[name] += value
+    return dict(total)
 
 
 def values(names: Iterable[str], sums: Sums) -> dict[str, float]:
-    """The metrics that sums amount to; NaN where the model says nothing finite, or the examples don't allow one.
+    """Compute metrics from sums. A metric is NaN if any model output is not finite, or if it is undefined.
 
-    Each is what scikit-learn's ``balanced_accuracy_score``, ``f1_score`` (macro), ``roc_auc_score`` (of several classes
-    the mean of each against the others), ``average_precision_score`` (likewise), ``root_mean_squared_error`` and
-    ``r2_score`` give for all examples.
+    The results match scikit-learn's ``balanced_accuracy_score``, ``f1_score`` (macro), ``roc_auc_score`` and
+    ``average_precision_score`` (both one-vs-rest, macro-averaged), ``root_mean_squared_error`` and ``r2_score`` on the
+    pooled examples.
 
     Example:
         >>> one, other = {"there0": 8, "hit0": 8}, {"there1": 2, "hit1": 1}
@@ -200,12 +200,12 @@ def values(names: Iterable[str], sums: Sums) -> dict[str, float]:
 
 
 def undefined(names: Iterable[str], sums: Sums) -> frozenset[str]:
-    """Metrics that examples don't allow, whatever a model says of them: one site may have a single class."""
+    """Return the metrics that are undefined on these examples for any model, as when a site has a single class."""
     return frozenset(undefined_causes(names, sums))
 
 
 def undefined_causes(names: Iterable[str], sums: Sums) -> dict[str, str]:
-    """The cause of each metric that is undefined on these examples; empty if the model's outputs are not finite.
+    """Return the cause of each metric that is undefined on these examples; nothing if any output is not finite.
 
     Example:
         >>> undefined_causes(["auroc"], {"not1.1024": 18})
@@ -230,14 +230,17 @@ def _cause(name: str, sums: Sums) -> str:
 
 def _value(name: str, sums: Sums) -> float:
     if name in ("balanced_accuracy", "f1"):
-        there, hit, said = (_by_class(sums, key) for key in ("there", "hit", "said"))
+        actual, hit, predicted = (_by_class(sums, key) for key in ("there", "hit", "said"))
         if name == "balanced_accuracy":
-            return _mean(hit.get(one, 0) / count for one, count in there.items())
-        return _mean(2 * hit.get(one, 0) / (there.get(one, 0) + said.get(one, 0)) for one in sorted({*there, *said}))
+            return _mean(hit.get(label, 0) / count for label, count in actual.items())
+        return _mean(
+            2 * hit.get(label, 0) / (actual.get(label, 0) + predicted.get(label, 0))
+            for label in sorted({*actual, *predicted})
+        )
     if name in ("auroc", "auprc"):
         curves = _histograms(sums)
-        area = _under_roc if name == "auroc" else _average_precision
-        return _mean(area(*curves[one]) for one in sorted(curves) if all(part.any() for part in curves[one]))
+        area = _auroc if name == "auroc" else _average_precision
+        return _mean(area(*curves[label]) for label in sorted(curves) if all(part.any() for part in curves[label]))
     if name in OF_NUMBERS:
         number, error2 = sums.get("examples", 0), sums.get("error2", 0.0)
         if not number:
@@ -251,35 +254,38 @@ def _value(name: str, sums: Sums) -> float:
 
 
 def _mean(parts: Iterable[float]) -> float:
-    """NaN where there are none."""
-    there = list(parts)
-    return math.fsum(there) / len(there) if there else math.nan
+    """Return the mean, or NaN if there are no values."""
+    terms = list(parts)
+    return math.fsum(terms) / len(terms) if terms else math.nan
 
 
-def _under_roc(of: F64, others: F64) -> float:
-    """How often an example of the class has the higher score than one of the others; equal ones count half."""
-    below = np.cumsum(others) - others
-    return float((of * (below + others / 2)).sum() / (of.sum() * others.sum()))
+def _auroc(positives: F64, negatives: F64) -> float:
+    """Return the probability that a positive example scores higher than a negative one; ties count half."""
+    below = np.cumsum(negatives) - negatives
+    return float((positives * (below + negatives / 2)).sum() / (positives.sum() * negatives.sum()))
 
 
-def _average_precision(of: F64, others: F64) -> float:
-    """The precision at each score, from the highest on, weighted by what of the class is added there.
+def _average_precision(positives: F64, negatives: F64) -> float:
+    """Return the precision at each bin, from the highest score down, weighted by the recall that the bin adds.
 
-    Those of one place come in no order, so that half of them stand before the one in the middle.
+    The order within a bin is unknown, so the precision is taken at its midpoint.
     """
-    of, others = of[::-1], others[::-1]
-    found, wrong = np.cumsum(of) - of + (of + 1) / 2, np.cumsum(others) - others / 2
-    return float((of * found / (found + wrong)).sum() / of.sum())
+    positives, negatives = positives[::-1], negatives[::-1]
+    true_positives, false_positives = (
+        np.cumsum(positives) - positives + (positives + 1) / 2,
+        np.cumsum(negatives) - negatives / 2,
+    )
+    return float((positives * true_positives / (true_positives + false_positives)).sum() / positives.sum())
 
 
 def _log_odds(scores_NC: F64) -> F64:
-    """``log(p / (1 - p))`` of each class, for the probabilities that softmax makes of the scores."""
+    """Return ``log(p / (1 - p))`` of each class, where p is the softmax of the scores."""
     rows, top_N = np.arange(len(scores_NC)), scores_NC.argmax(1)
     highest_N = scores_NC[rows, top_N]
     shifted_NC = scores_NC - highest_N[:, None]
     parts_NC = np.exp(shifted_NC)
     whole_N1 = parts_NC.sum(1, keepdims=True)
-    with np.errstate(divide="ignore"):  # where one class has it all, which is the highest, and made otherwise
+    with np.errstate(divide="ignore"):  # only for the top class, which is recomputed below
         odds_NC = shifted_NC - np.log(np.maximum(whole_N1 - parts_NC, 0))
     others_NC = scores_NC.copy()
     others_NC[rows, top_N] = -np.inf
@@ -290,12 +296,12 @@ def _log_odds(scores_NC: F64) -> F64:
     return found
 
 
-def _ranked(number: int) -> Sequence[int]:
-    """The classes that have a curve of their own: of two it is the second, and the first has the same in a mirror."""
+def _classes_with_curves(number: int) -> Sequence[int]:
+    """Return the classes that have a curve. Of two classes only the second has one; the first's is its mirror image."""
     return range(1 if number == 2 else 0, number)
 
 
-def _counted(key: str, counts: I64) -> dict[str, float]:
+def _nonzero_counts(key: str, counts: I64) -> dict[str, float]:
     return {f"{key}{place}": int(counts[place]) for place in np.flatnonzero(counts)}
 
 
@@ -305,7 +311,7 @@ def _by_class(sums: Sums, key: str) -> dict[int, float]:
 
 
 def _histograms(sums: Sums) -> dict[int, tuple[F64, F64]]:
-    """By class: how many examples of it, and of the others, are in each place."""
+    """Return each class's score histograms of positive and negative examples."""
     found: dict[int, tuple[F64, F64]] = defaultdict(lambda: (np.zeros(PLACES), np.zeros(PLACES)))
     for name, value in sums.items():
         key, dot, place = name.partition(".")
@@ -319,11 +325,11 @@ def _histograms(sums: Sums) -> dict[int, tuple[F64, F64]]:
 
 
 def masked_names(names: Sequence[str], classes: int) -> tuple[str, ...]:
-    """Under which names the sums behind metrics travel, whatever a site has.
+    """Return the names under which the sums are masked; they do not depend on a site's data.
 
     Args:
         names: The metrics.
-        classes: How many the model tells apart; 0 where it predicts a number.
+        classes: The model's number of classes; 0 for regression.
     """
     return tuple(_masked_names(names, classes)) if names else ()
 
@@ -333,20 +339,20 @@ def _masked_names(names: Sequence[str], classes: int) -> Iterator[str]:
     if {"balanced_accuracy", "f1"} & {*names}:
         yield from (f"{key}{one}" for key in ("hit", "there", "said") for one in range(classes))
     if {"auroc", "auprc"} & {*names}:
-        for one in _ranked(classes):
+        for one in _classes_with_curves(classes):
             yield from (f"{key}{one}.{place}" for key in ("of", "not") for place in range(PLACES))
     yield from (f"{key}~{digit}" for key in _unbounded(names) for digit in range(DIGITS))
 
 
 def _unbounded(names: Sequence[str]) -> list[str]:
-    """Sums that are no counts."""
+    """Return the names of the sums that are not counts."""
     own = [name for name in names if name not in (*OF_CLASSES, *OF_NUMBERS)]
     of_numbers = ["examples", "error2", "target", "target2"] if {*names} & {*OF_NUMBERS} else []
     return [*of_numbers, *(f"{name}/{part}" for name in own for part in ("above", "below"))]
 
 
 def masked(names: Sequence[str], classes: int, sums: Sums, num_examples: int) -> dict[str, float]:
-    """A site's sums as means over its examples, under ``masked_names``; what it has none of is 0.
+    """Encode a site's sums as means over its examples, under ``masked_names``; missing sums are 0.
 
     Raises:
         TaskError: If a sum is outside the range of the fixed-point encoding.
@@ -363,7 +369,7 @@ def masked(names: Sequence[str], classes: int, sums: Sums, num_examples: int) ->
                 hint="check for divergence, express the target in another unit, or use fl model evaluate instead",
                 public=True,
             )
-        left = round(min(abs(value), largest) / UNIT)  # only a sum that no metric uses is cut
+        left = round(min(abs(value), largest) / UNIT)  # only a sum that no metric uses is clipped
         for digit in range(DIGITS):
             left, rest = divmod(left, BASE)
             found[f"{key}~{digit}"] = math.copysign(rest, value)
@@ -371,7 +377,7 @@ def masked(names: Sequence[str], classes: int, sums: Sums, num_examples: int) ->
 
 
 def unmasked(means: Sums, num_examples: int) -> dict[str, float]:
-    """The sums again, of the means over all sites and the examples that those are over."""
+    """Decode the securely aggregated means of ``num_examples`` examples back into sums."""
     found: dict[str, float] = {name: round(value * num_examples) for name, value in means.items() if "~" not in name}
     found = {name: count for name, count in found.items() if count}
     digits = sorted(name for name in means if "~" in name)

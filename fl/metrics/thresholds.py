@@ -22,7 +22,7 @@ class Interval:
     """Highest value."""
 
     def holds(self, value: float) -> bool:
-        """Whether a value lies in the interval; NaN is outside of any end."""
+        """Whether a value lies in the interval; NaN fails any bound that is set."""
         return (self.at_least is None or value >= self.at_least) and (self.at_most is None or value <= self.at_most)
 
     def __str__(self) -> str:
@@ -41,19 +41,19 @@ class Bound(Interval):
             raise ConfigError("a metric has neither at_least nor at_most", hint="at_least = 0.9")
 
     def holds(self, value: float | None) -> bool:
-        """Whether a value is within; one that is not finite never is."""
+        """Whether a value is finite and within the interval."""
         return value is not None and math.isfinite(value) and Interval.holds(self, value)
 
     def in_words(self) -> str:
-        """Such as ``at least 0.9``."""
+        """Describe the bound, such as ``at least 0.9``."""
         return str(self).replace(" and ", ", ")
 
 
 def bounds_of(metrics: Mapping[str, Any], table: str) -> dict[str, Bound]:
-    """The bounds in a table, by metric.
+    """Load the bounds in a configuration table, by metric.
 
     Raises:
-        ConfigError: If one is none.
+        ConfigError: If an entry is not a valid bound.
     """
     for name, bound in metrics.items():
         if not isinstance(bound, Mapping):

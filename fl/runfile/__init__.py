@@ -1,6 +1,6 @@
-"""The run file: everything that decides a run, one table a dataclass.
+"""The run file: the complete configuration of a run, with one dataclass per TOML table.
 
-``RunConfig`` is the whole file. It is stored with the run, resolved (defaults filled in), as ``config.json``.
+``RunConfig`` is the whole file. It is stored in the journal as ``config.json``, with the defaults filled in.
 """
 
 from __future__ import annotations
@@ -47,19 +47,19 @@ class RunConfig:
     """A run file."""
 
     task: dict[str, Any]
-    """What is learned: ``name`` and the task's own options."""
+    """The learning problem: the task's ``name`` and its options."""
 
     run: RunSection = dataclasses.field(default_factory=RunSection)
-    """Name, length and seed of the run."""
+    """The run's name, number of rounds and seed."""
 
     training: TrainingConfig = dataclasses.field(default_factory=TrainingConfig)
-    """How sites train."""
+    """Local training hyperparameters."""
 
     strategy: dict[str, Any] = dataclasses.field(default_factory=lambda: {"name": "fedavg"})
-    """How updates become the next model: ``name`` and the strategy's own options."""
+    """The aggregation strategy: its ``name`` and its options."""
 
     round: RoundConfig = dataclasses.field(default_factory=RoundConfig)
-    """Who is asked, and when enough have answered."""
+    """Cohort selection, quorum and deadlines."""
 
     evaluation: EvaluationConfig = dataclasses.field(default_factory=EvaluationConfig)
     """Where and how often the model is evaluated."""
@@ -68,19 +68,19 @@ class RunConfig:
     """Secure aggregation: the server learns the sum of the updates and nothing else. Without the table it is off."""
 
     privacy: PrivacySection | None = None
-    """Differential privacy: what the run may tell about one record. Without the table there is no such bound."""
+    """Differential privacy: bounds what the run reveals about one record. Without the table it is off."""
 
     journal: JournalConfig = dataclasses.field(default_factory=JournalConfig)
-    """What is kept on disk."""
+    """Retention of checkpoints and updates."""
 
     data: DataSection | None = None
-    """What all sites agree on before the first round. Without the table each scales its columns by itself."""
+    """Global standardisation and category selection before round 1. Without the table, sites standardise locally."""
 
     measure: MeasureSection | None = None
-    """Ask sites about their data instead of training."""
+    """Run a federated analytics query instead of training."""
 
     simulation: dict[str, Any] | None = None
-    """What a simulation adds, written by ``fl sim``: who the sites are, how fast and how reliable."""
+    """The simulated sites, with their speed and reliability. ``fl sim`` writes this table."""
 
     def __post_init__(self) -> None:
         for table in ("task", "strategy"):
@@ -92,7 +92,7 @@ class RunConfig:
             pooled.check(asked, self.task)
         if training.metrics != asked:
             if training.metrics is not None:
-                raise ConfigError("training.metrics is no key of a run file", hint="evaluation.metrics is")
+                raise ConfigError("training.metrics is not a run file key", hint="use evaluation.metrics")
             object.__setattr__(self, "training", dataclasses.replace(training, metrics=asked))
         if self.journal.keep_best and not (self.evaluation.sites_every or self.evaluation.centre_every):
             raise ConfigError(
@@ -103,17 +103,17 @@ class RunConfig:
         check_range("training.final_learning_rate", training.final_learning_rate, at_most=training.learning_rate)
         if self.secagg and self.round.count_late:
             raise ConfigError(
-                "round.count_late looks at single updates, which [secagg] hides",
-                hint="leave it out; round.deadline_s says how long sites may take",
+                "round.count_late needs individual updates, which [secagg] hides",
+                hint="leave it out; round.deadline_s sets how long sites may take",
             )
         if self.secagg and self.round.open_for_s:
             raise ConfigError(
-                "round.open_for_s lets sites train hours apart, and [secagg] needs them all at once",
-                hint="leave it out: a round begins when enough owners allow work",
+                "round.open_for_s lets sites train hours apart, but [secagg] needs them online at the same time",
+                hint="leave it out: a round begins when enough sites are in their training window",
             )
         if self.round.encoding in ("bfloat16", "float16") and (self.secagg or self.privacy) and not self.measure:
             raise ConfigError(
-                f"round.encoding is {self.round.encoding}, and with [secagg] or [privacy] updates travel as integers",
+                f"round.encoding is {self.round.encoding}, but [secagg] and [privacy] send updates as integers",
                 hint="leave it out" + ("" if self.privacy else '; secagg.profile = "packed16" halves masked updates'),
             )
         if self.data and self.data.asks and not self.measure:
@@ -131,33 +131,33 @@ class RunConfig:
             )
         if (warmup := training.warmup_rounds) and warmup >= self.run.rounds:
             raise ConfigError(
-                f"training.warmup_rounds is {warmup}, and the run ends after {self.run.rounds}",
-                hint="the learning rate would never be reached: give run.rounds more, or warm up in fewer",
+                f"training.warmup_rounds is {warmup}, but run.rounds is only {self.run.rounds}",
+                hint="the warm-up would never finish: raise run.rounds, or lower training.warmup_rounds",
             )
 
     def _check_data(self, data: DataSection) -> None:
         name = self.task["name"]
         if name != "tabular" and ":" not in name:
-            raise ConfigError(f"[data] is about columns, and the task {name} has none", hint="leave the table out")
+            raise ConfigError(f"[data] applies to columns, but the task {name} has none", hint="leave the table out")
         if self.privacy:
             raise ConfigError(
-                "[data] asks for exact means and counts, which tell more than [privacy] allows",
-                hint="leave it out, and set task.scale from what is publicly known",
+                "[data] needs exact means and counts, which reveal more than [privacy] allows",
+                hint="leave it out, and set task.scale from public statistics",
             )
         if data.classes == "found" and self.training.class_weights not in (None, "balanced"):
             raise ConfigError(
-                'training.class_weights has a weight for each class, and data.classes = "found" may leave some out',
+                'training.class_weights has a weight for each class, but data.classes = "found" may leave some out',
                 hint='class_weights = "balanced"',
             )
         if data.categories == "found" and self.task.get("shares"):
             raise ConfigError(
-                'task.shares has a share for each value, and data.categories = "found" may leave some out',
-                hint='leave task.shares out: data.scale = "all" measures them',
+                'task.shares has a share for each value, but data.categories = "found" may leave some out',
+                hint='leave task.shares out: data.scale = "all" computes them',
             )
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> RunConfig:
-        """A run file's tables, checked.
+        """Validate a run file's tables and build the configuration.
 
         Raises:
             ConfigError: On an unknown key, a wrong type, or a value out of its range.
@@ -166,18 +166,18 @@ class RunConfig:
 
     @classmethod
     def from_file(cls, path: Path) -> RunConfig:
-        """A run file.
+        """Load a run file.
 
         Raises:
-            ConfigError: Also if the file is missing or no TOML.
+            ConfigError: If the file is missing, is not valid TOML, or fails the checks of ``from_dict``.
         """
         return cls.from_dict(read_toml(path))
 
     def to_dict(self) -> dict[str, Any]:
-        """As plain data; ``from_dict`` gives the same object back."""
+        """Convert to plain data; the inverse of ``from_dict``."""
         return to_dict(self)
 
 
 def options(table: Mapping[str, Any]) -> dict[str, Any]:
-    """The keys of ``[task]`` or ``[strategy]`` other than its name."""
+    """Return the keys of ``[task]`` or ``[strategy]`` other than its name."""
     return {key: value for key, value in table.items() if key != "name"}

@@ -18,18 +18,18 @@ def check(
     secagg: SecAggSection | None,
     measure: MeasureSection | None,
 ) -> None:
-    """Refuse what does not go with ``[privacy]``.
+    """Reject settings that are incompatible with ``[privacy]``.
 
     Raises:
-        ConfigError: Naming the key, and what to write instead.
+        ConfigError: Naming the key and an alternative.
     """
     if section.mode == "distributed" and secagg is None:
         raise ConfigError(
             'privacy.mode "distributed" needs [secagg]',
-            hint='add the table, or mode = "local": 3.2 times the noise with 10 sites',
+            hint='add the table, or set mode = "local", which adds 3.2 times the noise with 10 sites',
         )
-    one_step = "a record is bounded for one step a round"
-    of_records: list[tuple[bool, str, str, str]] = [
+    one_step = "per-example clipping covers only one full-batch step per round"
+    record_level_rules: list[tuple[bool, str, str, str]] = [
         (training.epochs != 1, f"training.epochs is {training.epochs}, must be 1", one_step, "raise run.rounds"),
         (
             training.optimiser != "sgd",
@@ -47,7 +47,7 @@ def check(
         (
             training.max_gradient_norm is not None,
             "training.max_gradient_norm is set",
-            "each record's gradient is cut",
+            "each record's gradient is already clipped",
             "set privacy.clip",
         ),
         (
@@ -57,20 +57,20 @@ def check(
             'strategy "fedavg" or "fedavgm"',
         ),
     ]
-    question = measure.question if measure else None
-    is_central, is_whole = section.mode == "central", section.protects == "site"
+    query = measure.question if measure else None
+    is_central, is_site_level = section.mode == "central", section.protects == "site"
     refused = [
-        *([] if is_whole or question else of_records),
+        *([] if is_site_level or query else record_level_rules),
         (
             training.class_weights is not None,
             "training.class_weights is set",
-            "it hangs on how many records of a class there are",
+            "the weights depend on the number of records per class",
             "leave it out",
         ),
         (
             is_central and secagg is not None,
             '[secagg] and mode "central" are set',
-            "the server is trusted, or it is not",
+            "central mode trusts the server with unmasked updates",
             'leave out [secagg], or mode = "distributed"',
         ),
         (
@@ -82,36 +82,36 @@ def check(
         (
             is_central and bool(round.open_for_s),
             'round.open_for_s and mode "central" are set',
-            "a sum is made at once",
+            "the sum must be computed in one go",
             "leave it out",
         ),
         (
             evaluation.metrics is not None,
             "evaluation.metrics is set",
-            "these are exact",
-            "privacy.metric_limits names what is told with noise",
+            "these metrics have no noise",
+            "privacy.metric_limits lists the metrics that are released with noise",
         ),
         (
-            question == "vote",
-            "a vote is asked for",
-            "each site's yes or no is exact",
+            query == "vote",
+            "a vote is requested",
+            "each site's vote has no noise",
             "fl model evaluate answers with noise",
         ),
         (
-            (is_whole or is_central) and question not in (None, "readiness"),
-            "sites are asked about their data",
-            "only records and patients are hidden there, by the sites' own noise",
+            (is_site_level or is_central) and query not in (None, "readiness"),
+            "a query on the sites' data is requested",
+            "queries protect only records and patients, with noise added at the sites",
             "evaluate at the centre: evaluation.centre_every",
         ),
         (round.work is not None, "round.work is set", one_step, "leave it out"),
-        (bool(round.count_late), "round.count_late is set", "each answer is paid for", "leave it out"),
+        (bool(round.count_late), "round.count_late is set", "each reply spends privacy budget", "leave it out"),
     ]
     if secagg:
         default = type(secagg)()
         for key in ("clip", "l2_clip", "weight_cap", "metrics", "profile"):
-            words = "a private sum has its own bounds, weights and metrics"
+            reason = "a private sum has its own bounds, weights and metrics"
             refused.append(
-                (getattr(secagg, key) != getattr(default, key), f"secagg.{key} is set", words, "leave it out")
+                (getattr(secagg, key) != getattr(default, key), f"secagg.{key} is set", reason, "leave it out")
             )
     for is_set, what, why, hint in refused:
         if is_set:

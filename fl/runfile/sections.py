@@ -18,21 +18,21 @@ class RunSection:
     """The ``[run]`` table."""
 
     name: str = "run"
-    """Name of the run, for people; up to 128 letters, digits, ``-``, ``_`` and ``.``."""
+    """Display name of the run: up to 128 letters, digits, ``-``, ``_`` and ``.``."""
 
     rounds: int = 10
-    """How many rounds to train."""
+    """Number of training rounds."""
 
     seed: int = 1
-    """The one seed from which every random choice of the run is derived."""
+    """The seed from which every random choice of the run is derived."""
 
     initial_model: ModelPath | None = None
-    """Path of a safetensors file to start from; unset: one site makes the initial parameters from the seed."""
+    """Path of a safetensors file to start from. Unset: one site generates the initial parameters from the seed."""
 
     send_frozen: bool | None = None
     """Unset: rounds send only trained parameters, and one site sends the frozen ones once, so that the final model
     file is complete. ``true``: every round sends them, and every checkpoint is complete. ``false``: they are never
-    sent. Tensors that a task's own ``travels`` excludes are never sent."""
+    sent. Tensors that a task's own ``is_shared`` excludes are never sent."""
 
     def __post_init__(self) -> None:
         check_range("run.rounds", self.rounds, at_least=1, at_most=100_000)
@@ -42,69 +42,69 @@ class RunSection:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RoundConfig:
-    """The ``[round]`` table: who is asked, and when enough have answered."""
+    """The ``[round]`` table: cohort selection, quorum and deadlines."""
 
     cohort: int | float = 1.0
-    """How many sites' updates a round wants: a share of the sites online (``0.5``) or a count (``20``)."""
+    """Target number of updates per round: a fraction of the online sites (``0.5``) or a count (``20``)."""
 
     min_online: int = 2
-    """How many sites must be online before a round opens."""
+    """Minimum number of online sites before a round opens."""
 
     over_selection: float = 0.0
-    """How many more sites are asked than wanted, as a share of the cohort; the round closes when the wanted
-    number has answered, so that it doesn't wait for the slowest."""
+    """Extra sites to select, as a fraction of the cohort. The round closes when the target number of updates has
+    arrived, so it does not wait for stragglers."""
 
     quorum: int | float = 0.5
-    """How few updates still make a round: a share of the wanted number or a count. With fewer at the deadline the
-    attempt is abandoned."""
+    """Minimum number of updates per round: a fraction of the target number, or a count. An attempt that has fewer at
+    its deadline is abandoned."""
 
     linger_s: float | None = None
-    """How long to wait for the others once the quorum has answered; unset: until the deadline."""
+    """Seconds to wait for stragglers once the quorum is reached. Unset: until the deadline."""
 
     deadline_s: float | Literal["auto"] = "auto"
-    """How long an attempt lasts at most; ``"auto"`` derives it from how long earlier rounds took."""
+    """Timeout of one attempt, in seconds. ``"auto"`` derives it from the duration of earlier rounds."""
 
     deadline_min_s: float = 120.0
-    """The shortest deadline that ``"auto"`` sets; a site that is started again is back within a minute."""
+    """Lower bound of the ``"auto"`` deadline, in seconds. It allows for a site's restart, which takes a minute."""
 
     deadline_max_s: float = 3600.0
-    """The longest deadline that ``"auto"`` sets, and the one before anything is known."""
+    """Upper bound of the ``"auto"`` deadline, in seconds; also the deadline until a round has been timed."""
 
     deadline_factor: float = 3.0
-    """What ``"auto"`` multiplies with the slowest survivor's time, in the median of the last five rounds."""
+    """The ``"auto"`` deadline is this factor times the slowest survivor's time (median of the last five rounds)."""
 
     attempts: int = 3
-    """How often a round is tried before the run ends; updates that landed are kept from one attempt to the next."""
+    """Maximum attempts per round before the run fails. Received updates are kept from one attempt to the next."""
 
     wait_s: float = 300.0
-    """How long to wait for enough sites to be online before the run ends. Any value but the default bounds the wait for
-    the hours that sites' owners allow, too, which else is 8 days at most."""
+    """Seconds to wait for enough online sites before the run fails. A non-default value also limits the wait for the
+    sites' training windows, which is otherwise at most 8 days."""
 
     rejoin_s: float = 60.0
-    """How long to wait, when a round opens, for sites that answered in the last one and are offline now."""
+    """Seconds to wait, when a round opens, for sites that replied in the previous round and are now offline."""
 
     open_for_s: float | None = None
-    """How long a round stays open for sites whose owners allow work later only, each of which is asked when its hours
-    begin: with ``86400`` all nights take part. Unset: rounds go on without them. Not with ``[secagg]``, which needs all
-    sites at once."""
+    """Seconds for which a round stays open for sites whose training window starts later; each is asked when its window
+    opens. ``86400`` includes every nightly window. Unset: rounds continue without these sites. Incompatible with
+    ``[secagg]``, which needs all sites at the same time."""
 
-    # Keys from here on came later: unset they are left out, so that an older run's configuration stays the same.
+    # The following keys are omitted when unset, so that the stored configuration of an older run stays the same.
 
     work: Literal["epochs", "equal_time"] | None = None
-    """How much each site trains: ``training.epochs``, or with ``equal_time`` what it does in the time that most take
-    for these, as its last rounds say. Then slow sites take fewer batches and fast ones more, each held to the global
-    model by a ``proximal_mu`` of 0.01 unless the strategy sets another."""
+    """Amount of local training. ``epochs`` (the default) trains ``training.epochs`` everywhere. ``equal_time`` gives
+    each site as many batches as it can process, judging by its last rounds, in the time that the median site needs for
+    these epochs. To limit client drift, ``proximal_mu`` is then 0.01 unless the strategy sets it."""
 
     count_late: bool | None = None
-    """Whether an update that comes after its round was closed counts in the next one, unless its site has answered
-    there already. Its weight is divided by the square root of 1 + how many rounds it is late. Not with ``[secagg]``."""
+    """Whether an update that arrives after its round has closed counts in the next round, unless its site has already
+    replied there. Its weight is divided by √(1 + rounds late). Incompatible with ``[secagg]``."""
 
     encoding: Literal["float32", "bfloat16", "float16"] | None = None
-    """How updates travel; unset: as ``float32``. 16 bits halve what sites send, and what a site has rounded away goes
-    into its update of the next round. Models stay float32. With ``[secagg]``, ``profile = "packed16"`` does this."""
+    """Data type of uploaded updates; unset: ``float32``. 16-bit compression halves the upload, and error feedback adds
+    the rounding error to the next update. Models stay float32. With ``[secagg]``, use ``profile = "packed16"``."""
 
     sites: tuple[str, ...] = ()
-    """The only sites that are asked, by id; without any, all that are online."""
+    """Ids of the sites that may take part. Empty: all online sites."""
 
     def __post_init__(self) -> None:
         check_share_or_count("round.cohort", self.cohort)
@@ -127,22 +127,22 @@ class RoundConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluationConfig:
-    """The ``[evaluation]`` table: where and how often the model is evaluated, always after the last round too."""
+    """The ``[evaluation]`` table: where and how often the model is evaluated, including after the last round."""
 
     sites_every: int = 1
-    """Evaluate at the sites every so many rounds; 0 never."""
+    """Interval of federated evaluation at the sites, in rounds; 0 disables it."""
 
     cohort: int | float = 1.0
-    """How many sites evaluate: a share of the sites online (``0.5``) or a count (``20``), drawn for each time."""
+    """Sites sampled for each evaluation: a fraction of the online sites (``0.5``) or a count (``20``)."""
 
     centre_every: int = 0
-    """Evaluate at the centre, on the task's own held-out data, every so many rounds; 0 never. Needs torch there."""
+    """Interval of centralised evaluation on held-out data, in rounds; 0 disables it. Needs torch at the centre."""
 
     metrics: tuple[str, ...] | None = None
-    """What to measure besides the loss and the task's own metrics, of all sites' examples together.
+    """Metrics to compute over the pooled examples of all sites, in addition to the loss and the task's own metrics.
 
-    Of classes ``balanced_accuracy``, ``f1`` (macro), ``auroc`` and ``auprc``; of numbers ``rmse``, in the target's own
-    unit, and ``r2``; of a task of one's own also what its method ``quotients`` gives.
+    For classification: ``balanced_accuracy``, ``f1`` (macro), ``auroc`` and ``auprc``. For regression: ``rmse``, in the
+    target's unit, and ``r2``. A custom task can define more with its ``ratio_metrics`` method.
     """
 
     best_by: str | None = None
@@ -163,28 +163,28 @@ class SecAggSection:
     """The ``[secagg]`` table; a run file that has it runs its rounds with secure aggregation."""
 
     profile: str = "standard"
-    """Ring of the masked vectors: ``standard`` (4 bytes a parameter) or ``packed16`` (2 bytes)."""
+    """Encoding of the masked vectors: ``standard`` (4 bytes per parameter) or ``packed16`` (2 bytes)."""
 
     suite: str = AES_SUITE
     """Cipher suite; the one with ChaCha20 is for processors without AES instructions."""
 
     clip: float = 1.0
-    """Largest absolute value of an element of one site's update; what is beyond is cut and counted."""
+    """Maximum absolute value of an element of a site's update. Larger values are clipped and counted."""
 
     l2_clip: float = 0.0
-    """Bound on the L2 norm of one site's update, applied before ``clip``; 0 sets none."""
+    """Bound on the L2 norm of one site's update, applied before ``clip``; 0 disables it."""
 
     weight_cap: int = 10_000
-    """Examples from which on a site has full weight; below it weights are in proportion. 0 gives all the same."""
+    """Number of examples at which a site's weight is capped; below it, weights are proportional. 0: equal weights."""
 
     metrics: tuple[str, ...] = ("loss", "accuracy")
-    """Metrics whose mean over all sites is revealed; a site's own never is."""
+    """Metrics whose mean over all sites is revealed. An individual site's values are never revealed."""
 
     max_dropout_fraction: float = 1.0
-    """A cap on sites lost between the exchange of keys and the sum, as a fraction of them."""
+    """Maximum fraction of sites that may drop out between the key exchange and the sum."""
 
     stage_deadline_s: float = 120.0
-    """How long the stages without training wait for a site."""
+    """Timeout, in seconds, of each protocol stage that does not include training."""
 
     def __post_init__(self) -> None:
         profile_named(self.profile)
@@ -205,7 +205,7 @@ class JournalConfig:
     """Keep each site's update after its round was committed."""
 
     keep_models: int = 2
-    """How many of the newest models to keep; the newest alone is enough to resume."""
+    """Number of most recent model checkpoints to keep. One is enough to resume."""
 
     keep_best: bool | None = None
     """Also keep the model of the best round, as ``evaluation.best_by`` selects it."""
@@ -216,24 +216,24 @@ class JournalConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class DataSection:
-    """The ``[data]`` table: what is measured over all sites before the first round, and then holds at each."""
+    """The ``[data]`` table: statistics that are computed over all sites before round 1, and applied at every site."""
 
     scale: Literal["site", "all"] = "site"
-    """By whose mean and deviation columns are standardised: each site's own, or those of all rows together, so that the
-    model means the same everywhere."""
+    """Source of the mean and standard deviation that standardise each column: ``site`` for each site's own rows, or
+    ``all`` for global standardisation, so that a feature has the same meaning at every site."""
 
     categories: Literal["listed", "found"] = "listed"
-    """Which values of ``task.categories`` get an input: each, or those that are found in ``min_count`` rows."""
+    """Which values of ``task.categories`` get an input: all ``listed``, or those ``found`` in ``min_count`` rows."""
 
     classes: Literal["listed", "found"] = "listed"
-    """Which of ``task.classes`` get an output: each, or those that are found at some site."""
+    """Which of ``task.classes`` get an output: all ``listed``, or those ``found`` at one site or more."""
 
     min_count: int = 10
-    """Rows of all sites together that a category's value needs to be found; a rarer one counts as any other."""
+    """Minimum number of rows, over all sites, for a category value to be ``found``. Rarer values count as "other"."""
 
     cohort: int | float = 1.0
-    """How many sites are asked: a share of the sites online (``0.5``) or a count (``200``). ``round.quorum`` of them
-    must answer."""
+    """Number of sites to query: a fraction of the online sites (``0.5``) or a count (``200``). ``round.quorum`` of them
+    must reply."""
 
     def __post_init__(self) -> None:
         check_range("data.min_count", self.min_count, at_least=1)
@@ -241,37 +241,40 @@ class DataSection:
 
     @property
     def asks(self) -> bool:
-        """Whether anything is to be measured."""
+        """Whether these settings need a query before the first round."""
         return self.scale == "all" or "found" in (self.categories, self.classes)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class MeasureSection:
-    """The ``[measure]`` table; a run that has it trains nothing. ``fl data`` and ``fl model`` write it."""
+    """The ``[measure]`` table: a query that runs instead of training. ``fl data`` and ``fl model`` write it."""
 
     question: Literal["readiness", "statistics", "evaluation", "vote"]
-    """What sites are asked: whether their data is ready for the run, what its columns look like, how good models are
-    on it, or whether their owners accept a model."""
+    """The query: ``readiness`` validates each site's data, ``statistics`` describes the columns, ``evaluation``
+    evaluates models, and ``vote`` checks whether the sites' owners accept a model."""
 
     models: tuple[ModelPath, ...] = ()
     """Files of the models to evaluate, or of the one to vote on."""
 
     metrics: tuple[str, ...] = ("loss", "accuracy")
-    """Which of the task's metrics the sites say; those of ``evaluation.metrics`` come besides."""
+    """The task metrics that sites report, in addition to those in ``evaluation.metrics``."""
 
     cohort: int | float | None = None
-    """How many sites are asked: a share of the sites online (``0.5``) or a count (``20``); unset: all."""
+    """Number of sites to query: a fraction of the online sites (``0.5``) or a count (``20``). Unset: all."""
 
     quorum: int | float | None = None
-    """How few answers still make a result: a share of those that are asked, or a count; unset: one."""
+    """Minimum number of replies: a fraction of the queried sites, or a count. Unset: one."""
 
     def __post_init__(self) -> None:
         if (self.question in ("evaluation", "vote")) != bool(self.models):
             raise ConfigError(
-                "measure.models is for the questions evaluation and vote, which need one", hint="fl model evaluate"
+                "measure.models is required for the queries evaluation and vote, and not allowed for others",
+                hint="use fl model evaluate",
             )
         if self.question == "vote" and len(self.models) > 1:
-            raise ConfigError(f"measure.models names {len(self.models)}, and a vote is on one", hint="fl model vote")
+            raise ConfigError(
+                f"measure.models names {len(self.models)} models, but a vote takes one", hint="use fl model vote"
+            )
         for key, value in (("cohort", self.cohort), ("quorum", self.quorum)):
             if value is not None:
                 check_share_or_count(f"measure.{key}", value)

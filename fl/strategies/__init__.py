@@ -1,4 +1,4 @@
-"""Strategies: how the updates of a round become the next model. Arrays in, arrays out; no I/O, no Flower."""
+"""Aggregation strategies, which turn a round's updates into the next model. They use neither I/O nor Flower."""
 
 from fl.strategies.averaging import FedAvg, WeightedSum
 from fl.strategies.base import Strategy, Update

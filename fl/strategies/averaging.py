@@ -1,4 +1,4 @@
-"""Weighted means of updates, and the two strategies that are nothing else.
+"""The strategies FedAvg and FedProx, and the weighted sum on which other strategies build.
 
 FedAvg is McMahan, Moore, Ramage, Hampson, Agüera y Arcas: Communication-Efficient Learning of Deep Networks
 from Decentralized Data, AISTATS 2017. FedProx is Li, Sahu, Zaheer, Sanjabi, Talwalkar, Smith: Federated
@@ -21,7 +21,7 @@ from fl.strategies.base import Rule, Scan, Strategy, Tiles, Update
 
 
 class WeightedSum:
-    """``Σᵢ wᵢ Δᵢ`` in float32, added in the order of the updates; an update of weight 0 is not even read."""
+    """Computes ``Σᵢ wᵢ Δᵢ`` in float32, in the order of the updates. An update with weight 0 is not read."""
 
     scratch_rows = 1
 
@@ -41,55 +41,55 @@ class WeightedSum:
 
 
 def shares(values: Sequence[float]) -> list[float]:
-    """Each value's part of their sum."""
-    whole = math.fsum(values)
-    return [value / whole for value in values]
+    """Normalise values so that they sum to 1."""
+    total = math.fsum(values)
+    return [value / total for value in values]
 
 
 def example_shares(updates: Sequence[Update]) -> list[float]:
-    """Each site's part of all examples.
+    """Return each site's fraction of all examples.
 
     Raises:
         RunError: If no site has any.
     """
     if not any(update.num_examples for update in updates):
         raise RunError(
-            f"none of the {len(updates)} sites that answered has an example to train on",
-            hint="look at the data of the sites with fl run show",
+            f"none of the {len(updates)} sites that replied has any training examples",
+            hint="check the sites' data with fl run show",
         )
     return shares([update.num_examples for update in updates])
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class FedAvg(Strategy):
-    """The mean of the updates, weighted by examples.
+    """The mean of the updates, weighted by the number of examples.
 
-    ``x ← x + Σᵢ (nᵢ / n) Δᵢ`` with nᵢ the examples of site i and n those of all survivors.
+    ``x ← x + Σᵢ (nᵢ / n) Δᵢ``, where nᵢ is the number of examples of site i, and n the total over all survivors.
     """
 
     name: ClassVar[str] = "fedavg"
     needs: ClassVar[Literal["mean", "updates"]] = "mean"
 
     def rule(self, updates: Sequence[Update], scan: Scan) -> Rule:
-        """A weighted sum; needs no pass over the updates beforehand."""
+        """Return a weighted sum, which needs no scan of the updates."""
         return WeightedSum(example_shares(updates))
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class FedProx(FedAvg):
-    """FedAvg whose sites pay for straying from the global model.
+    """FedAvg with a proximal term that limits client drift on non-IID data.
 
-    A site minimises ``F(w) + (μ / 2) ‖w − x‖²`` with x the model it was sent; the fold is that of FedAvg.
+    Each site minimises ``F(w) + (μ / 2) ‖w − x‖²``, where x is the global model. Aggregation is that of FedAvg.
     """
 
     name: ClassVar[str] = "fedprox"
 
     proximal_mu: float = 0.01
-    """μ, the price of distance from the global model; the paper tries 0.001 to 1, and 0 is FedAvg."""
+    """μ, the weight of the proximal term. The paper tries 0.001 to 1; 0 is FedAvg."""
 
     def __post_init__(self) -> None:
         check_range("strategy.proximal_mu", self.proximal_mu, at_least=0)
 
     def site_options(self) -> Mapping[str, float]:
-        """``proximal_mu``, for the training loop."""
+        """Return ``proximal_mu`` for the training loop."""
         return {"proximal_mu": self.proximal_mu}

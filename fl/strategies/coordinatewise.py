@@ -1,8 +1,8 @@
-"""Robust strategies that look at one parameter at a time.
+"""Byzantine-robust strategies that work coordinate-wise: median and trimmed mean.
 
 Both are from Yin, Chen, Kannan, Bartlett: Byzantine-Robust Distributed Learning: Towards Optimal
-Statistical Rates, ICML 2018. Like every robust strategy here they count each site once: ``num_examples`` is
-what a site says of itself, and a malicious one would say a large number.
+Statistical Rates, ICML 2018. Like the other robust strategies, they weight all sites equally, because
+``num_examples`` is self-reported and a malicious site could inflate it.
 """
 
 from __future__ import annotations
@@ -19,38 +19,38 @@ from fl.strategies.sorting import MiddleMean
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Median(Strategy):
-    """The median of each parameter over the sites; of an even number, the mean of the middle two.
+    """The coordinate-wise median of the updates.
 
-    It holds against fewer than half of the sites, whatever they send.
+    It tolerates fewer than half of the sites being malicious. For an even number, it averages the middle two values.
     """
 
     name: ClassVar[str] = "median"
 
     def rule(self, updates: Sequence[Update], scan: Scan) -> Rule:
-        """The middle one or two of the sorted values."""
+        """Return the mean of the middle one or two values."""
         return MiddleMean(len(updates), cut=(len(updates) - 1) // 2)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class TrimmedMean(Strategy):
-    """The mean of each parameter over the sites without its largest and smallest values.
+    """The coordinate-wise mean of the updates without the largest and smallest values.
 
-    Of N updates, ``⌊βN⌋`` values are cut at either end; it holds against as many sites.
+    Of N updates, ``⌊βN⌋`` values are trimmed at each end, so it tolerates that many malicious sites.
     """
 
     name: ClassVar[str] = "trimmed_mean"
 
     trimmed_fraction: float = 0.2
-    """β, the share of the sites that is cut at either end; below 0.5."""
+    """β, the fraction of the sites that is trimmed at each end; below 0.5."""
 
     def __post_init__(self) -> None:
         check_range("strategy.trimmed_fraction", self.trimmed_fraction, above=0, below=0.5)
 
     def minimum_updates(self) -> int:
-        """As many as it takes to cut one at either end: of fewer this would be a plain mean, without a word."""
+        """Require enough updates to trim one at each end; with fewer, this would silently be a plain mean."""
         return math.ceil(1 / self.trimmed_fraction - 1e-9)
 
     def rule(self, updates: Sequence[Update], scan: Scan) -> Rule:
-        """The sorted values without the cut ones."""
+        """Return the mean of the values that remain after trimming."""
         cut = math.floor(self.trimmed_fraction * len(updates) + 1e-9)  # 0.29 of 100 is 29, not 28.999…
         return MiddleMean(len(updates), cut)

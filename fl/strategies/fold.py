@@ -1,10 +1,9 @@
-"""Folding: one pass over the updates of a round that yields the next model block by block.
+"""Blockwise aggregation: one multithreaded pass over a round's updates that yields the next model in blocks.
 
-Updates are folded in site order, so the result does not depend on when they arrived; elements are
-independent of each other, so it does not depend on threads; and what a strategy measures over whole updates
-is summed in the order of the blocks. Memory is bounded whatever the number of sites and parameters: a few
-blocks of the result and their scratch memory, and the pages of one tile of one update for each thread, or of
-``KEPT_BYTES`` where updates are few.
+``fl.journal.checkpoint`` calls it and writes each block to disk. The result is deterministic: updates are aggregated
+in site order, not arrival order; elements are independent, so threading has no effect; and scans are summed in block
+order. Memory use is independent of the number of sites and parameters: a few result blocks with their scratch memory,
+plus the mapped pages of one tile per thread, or ``KEPT_BYTES`` if there are few updates.
 
 Shape letters: P parameters, B elements of a block, T elements of a tile, R rows of scratch memory.
 """
@@ -29,39 +28,39 @@ from fl.strategies.statistics import Statistic, averaged
 V = TypeVar("V")
 
 BLOCK_ELEMENTS = 1 << 20
-"""B: how much of the model is yielded at a time (4 MiB), and what one thread works on."""
+"""B, the number of elements (4 MiB) that one thread processes and that are yielded at a time."""
 
 TILE_ELEMENTS = 1 << 19
 """The largest T (2 MiB, what a kernel maps at once): with shorter tiles, mapping costs more than the cache saves."""
 
 TILE_STEP = 1 << 10
-"""The smallest T, and what others are multiples of."""
+"""The smallest T; every T is a multiple of it."""
 
 SCRATCH_BYTES = 4 << 20
 """Scratch memory of one thread, which should stay in the processor's cache."""
 
 KEPT_BYTES = 64 << 20
-"""Updates that are this small together, a block for each thread, stay mapped until the block's end: that is faster."""
+"""If one block of all updates, for each thread, fits in this size, pages stay mapped until the block ends."""
 
 SPARE_SLOTS = 2
-"""Pieces of memory besides those of the threads: one for the block that the caller has, one for the next in line."""
+"""Buffers in addition to one per thread: one for the block that the caller holds, and one for the next block."""
 
 MAX_THREADS = 8
-"""Memory is the bottleneck long before more threads would help."""
+"""More threads do not help, because memory bandwidth is the bottleneck."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FoldedBlock:
-    """A piece of the next model and of the strategy's next state; valid until the next one is asked for."""
+    """A block of the next model and of the strategy's next state; valid until the next block is requested."""
 
     start: int
-    """Where in the vector it begins."""
+    """The block's offset in the vector."""
 
     model: F32
     """float32, shape ``(B,)``, the last block shorter."""
 
     state: dict[str, F32]
-    """The same piece of each state vector, by name."""
+    """The same block of each state vector, by name."""
 
 
 def fold(
@@ -74,36 +73,36 @@ def fold(
     threads: int | None = None,
     statistics: Sequence[Statistic] = (),
 ) -> Iterator[FoldedBlock]:
-    """Fold the updates of a round into the next model.
+    """Aggregate the updates of a round into the next model.
 
     Args:
-        strategy: The rule and the step.
-        model_P: The round's model, float32, shape ``(P,)``; left as it is.
+        strategy: The aggregation rule and server step.
+        model_P: The current global model, float32, shape ``(P,)``. Not modified.
         updates: The survivors' updates, in any order.
         state: The strategy's state vectors, each ``(P,)``; empty in the first round.
         round: The round's number, from 1.
-        threads: How many work on it; as many as the process may use, up to eight, if left out.
-        statistics: What the strategy's step leaves alone: there the rule's update is added as it is.
+        threads: The number of threads; by default one per available CPU, up to eight.
+        statistics: Running statistics, which bypass the server step: the aggregated update is added directly.
 
     Returns:
-        Consecutive blocks that cover the vector. The next ones are computed while the caller has the last.
+        Consecutive blocks that cover the vector. The next ones are computed while the caller processes the current one.
 
     Raises:
         RunError: If there are fewer updates than the strategy needs, or no site has an example.
-        ValueError: If a vector has another length or type than the model, or a site is there twice.
-            Both are raised by the call, not by the first block.
+        ValueError: If a vector's length or dtype differs from the model's, or a site occurs twice. Both errors are
+            raised by the call itself, before iteration.
 
     Guarantees:
-        Equal inputs give equal bits, for any order of ``updates`` and any ``threads``.
+        The result is bit-identical for any order of ``updates`` and any ``threads``.
     """
     updates = sorted(updates, key=lambda update: update.site)
     _check(strategy, model_P, updates, state)
     threads = threads or usable_threads()
     rule = strategy.rule(updates, _Scan(updates, threads))
-    return _fold(strategy, rule, model_P, updates, state, round, threads, statistics)
+    return _aggregate_blocks(strategy, rule, model_P, updates, state, round, threads, statistics)
 
 
-def _fold(
+def _aggregate_blocks(
     strategy: Strategy,
     rule: Rule,
     model_P: F32,
@@ -144,7 +143,7 @@ class _Scan:
 
     def __call__(self, measure: Callable[[Tiles, F32], F64], *, scratch_rows: int) -> F64:
         def work(where: slice, scratch: F32) -> F64:
-            # A hostile update may hold numbers as large as a float goes: their distances are inf, and no warning.
+            # A malicious update may hold huge finite values; its distances then become inf, without a warning.
             with np.errstate(over="ignore", invalid="ignore"):
                 return _sum(measure(*tile) for tile in _tiles(self.updates, where, scratch, self.threads))
 
@@ -154,32 +153,32 @@ class _Scan:
 
 
 def _scratch(slots: int, rows: int) -> F32:
-    """Scratch memory of so many slots, shape ``(slots, R, T)``, with T as long as the rows stay in the cache."""
+    """Allocate scratch memory of shape ``(slots, R, T)``, with the largest T for which the rows fit in the cache."""
     fitting = SCRATCH_BYTES // 4 // max(rows, 1)
     return np.empty((slots, rows, max(TILE_STEP, min(TILE_ELEMENTS, fitting) // TILE_STEP * TILE_STEP)), np.float32)
 
 
 def _tiles(updates: Sequence[Update], block: slice, scratch_RT: F32, threads: int) -> Iterator[tuple[Tiles, F32]]:
-    """Each tile of a block, with as much contiguous scratch memory."""
+    """Yield each tile of a block, with contiguous scratch memory of the same length."""
     rows, length = scratch_RT.shape
     are_few = 4 * len(updates) * (block.stop - block.start) <= KEPT_BYTES // threads
     for where in _spans(block.start, block.stop, length):
         size = where.stop - where.start
-        tiles = Tiles(updates, where, gives_back=where.stop == block.stop or not are_few)
+        tiles = Tiles(updates, where, releases_pages=where.stop == block.stop or not are_few)
         yield tiles, scratch_RT.reshape(-1)[: rows * size].reshape(rows, size)
 
 
 def _in_order(work: Callable[..., V], size: int, slots: Iterable[tuple[F32, ...]], threads: int) -> Iterator[V]:
-    """What ``work(block, *slot)`` returns for every block of the vector, in order.
+    """Yield ``work(block, *slot)`` for every block of the vector, in order.
 
-    A slot is memory that a block has for itself until the result after its own is asked for.
+    A slot is a set of buffers that one block owns until the following result is requested.
     """
     memory = collections.deque(slots)
-    if size <= BLOCK_ELEMENTS:  # a thread would cost more than it does
+    if size <= BLOCK_ELEMENTS:  # not worth a thread pool
         yield work(slice(0, size), *memory[0])
         return
     ahead = len(memory) - 1
-    with ThreadPoolExecutor(threads, "fold") as pool:
+    with ThreadPoolExecutor(threads, "aggregate") as pool:
         begun = (
             pool.submit(work, block, *slot)
             for block, slot in zip(_spans(0, size, BLOCK_ELEMENTS), itertools.cycle(memory), strict=False)
@@ -192,12 +191,12 @@ def _in_order(work: Callable[..., V], size: int, slots: Iterable[tuple[F32, ...]
 
 
 def _sum(parts: Iterable[F64]) -> F64:
-    """The sum from left to right."""
+    """Sum from left to right."""
     return sum(parts, np.zeros(()))
 
 
 def _spans(start: int, stop: int, length: int) -> Iterator[slice]:
-    """Consecutive ranges that cover ``start`` to ``stop``, the last one shorter."""
+    """Yield consecutive ranges that cover ``start`` to ``stop``, the last one shorter."""
     return (slice(begin, min(begin + length, stop)) for begin in range(start, stop, length))
 
 
@@ -206,7 +205,7 @@ def _check(strategy: Strategy, model_P: F32, updates: Sequence[Update], state: M
     if len(updates) < needed:
         raise RunError(
             f"strategy {strategy.name} with these options needs {needed} updates, {len(updates)} arrived",
-            hint=f"ask for a quorum of {needed} sites, or change the [strategy] table",
+            hint=f"set a quorum of {needed} sites, or change the [strategy] table",
         )
     named = [("model", model_P), *((u.site, u.vector_P) for u in updates), *state.items()]
     for name, vector in named:
@@ -220,6 +219,6 @@ def _check(strategy: Strategy, model_P: F32, updates: Sequence[Update], state: M
 
 
 def usable_threads() -> int:
-    """How many threads a fold takes by itself: a processor each, up to the number that helps."""
+    """Return the default number of threads: one per available CPU, up to ``MAX_THREADS``."""
     usable = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return min(usable, MAX_THREADS)

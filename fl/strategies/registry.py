@@ -1,4 +1,4 @@
-"""Strategies by name: the built-in ones, and anybody's own by import path."""
+"""Creates the strategy that a run file names: a built-in one, or a custom class by its import path."""
 
 from __future__ import annotations
 
@@ -35,17 +35,16 @@ STRATEGIES: Mapping[str, type[Strategy]] = {
 
 
 def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = None) -> Strategy:
-    """A strategy with its options.
+    """Create a strategy from its name and options.
 
     Args:
         name: One of ``available()``, or ``package.module:Class``.
         options: The other keys of ``[strategy]``.
-        search_path: A directory to look for the module in before anywhere else, e.g. that of the run file; it stays
-            on ``sys.path``.
+        search_path: A directory to search first for the module, such as the run file's. It stays on ``sys.path``.
 
     Raises:
         ConfigError: On an unknown strategy or key, a value out of its range, or a class that cannot be imported or is
-            not a whole strategy.
+            not a complete strategy.
 
     Example:
         >>> create("trimmed_mean", {"trimmed_fraction": 0.1})
@@ -55,12 +54,12 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = 
         base: type[Any] = Strategy
         cls: type[Strategy] = plugins.find_class(name, base, "strategy", search_path=search_path, error=ConfigError)
         if cls.needs not in ("mean", "updates"):
-            raise ConfigError(f"{name} has needs = {cls.needs!r}", hint='give it "mean" or "updates"')
+            raise ConfigError(f"{name} has needs = {cls.needs!r}", hint='set it to "mean" or "updates"')
         return load(cls, options, table="strategy") if dataclasses.is_dataclass(cls) else _without_options(cls, options)
     if name not in STRATEGIES:
         error = unknown("strategy", name, STRATEGIES)
         is_near = error.hint is not None and error.hint.startswith("did you mean")
-        more = "" if is_near else "; your own is written my_module:MyStrategy"
+        more = "" if is_near else "; a custom strategy is written as my_module:MyStrategy"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
     return load(STRATEGIES[name], options, table="strategy")
 
@@ -77,5 +76,5 @@ def _without_options(cls: type[Strategy], options: Mapping[str, Any]) -> Strateg
 
 
 def available() -> dict[str, str]:
-    """For each strategy, by name, what it does in one line."""
+    """Return a one-line description of each built-in strategy, by name."""
     return {name: (cls.__doc__ or "").split("\n", 1)[0] for name, cls in STRATEGIES.items()}

@@ -1,9 +1,9 @@
-"""Order statistics of many updates, element by element: the middle of what the sites sent.
+"""Element-wise order statistics of the updates, for the median and trimmed-mean strategies.
 
 A sorting network compares fixed pairs, so every comparison is one vectorised ``np.minimum`` or
 ``np.maximum`` over a whole tile. The network is Batcher's odd-even merge sort (Knuth, The Art of Computer
 Programming 3, 5.3.4, and Algorithm 5.2.2M), pruned to what the wanted ranks depend on. It grows with
-``N log² N`` comparisons, so beyond ``NETWORK_LIMIT`` updates NumPy's own sort is faster; both give the same bits.
+``N log² N`` comparisons, so beyond ``NETWORK_LIMIT`` updates NumPy's own sort is faster; the results are identical.
 
 Shape letters: N updates, T elements of a tile, R rows of scratch memory.
 """
@@ -20,7 +20,7 @@ from fl.arrays import F32
 from fl.strategies.base import Tiles
 
 NETWORK_LIMIT = 64
-"""Most updates that go through the network; measured, see ``docs/reference/strategies.md``."""
+"""Maximum number of updates for the sorting network; measured, see ``docs/reference/strategies.md``."""
 
 
 class Comparison(NamedTuple):
@@ -33,7 +33,7 @@ class Comparison(NamedTuple):
 
 
 class MiddleMean:
-    """At each element, the mean of the values left when the ``cut`` smallest and the ``cut`` largest are gone.
+    """The element-wise mean of the updates without the ``cut`` smallest and the ``cut`` largest values.
 
     ``cut = (N − 1) // 2`` is the median, exactly that of ``np.median``. Values are added from the smallest to the
     largest in float32, so the result does not depend on the order of the updates at all; a zero is always +0.
@@ -57,7 +57,7 @@ class MiddleMean:
             tiles.copy_to(scratch_RT[:num_updates])
             sorted_NT = run_network(self._network, scratch_RT[:num_updates], scratch_RT[num_updates])
         middle = [sorted_NT[rank] for rank in self._ranks]
-        # Which of -0 and +0 a minimum returns is left open; a sum that starts from +0 is +0 either way.
+        # The sign of min(-0, +0) is unspecified; adding +0 gives +0 in either case.
         np.add(middle[0], np.float32(0), out=out_T)
         for value_T in middle[1:]:
             np.add(out_T, value_T, out=out_T)
@@ -66,7 +66,7 @@ class MiddleMean:
 
 @functools.lru_cache(maxsize=32)
 def network(num_inputs: int, ranks: range) -> tuple[Comparison, ...]:
-    """The comparisons that put the wanted ranks in their places; the other places are left as they come."""
+    """Return the comparisons that put the given ranks in place; other positions stay unsorted."""
     wanted = set(ranks)
     kept = []
     for left, right in reversed(list(_batcher(num_inputs))):
@@ -77,7 +77,7 @@ def network(num_inputs: int, ranks: range) -> tuple[Comparison, ...]:
 
 
 def run_network(comparisons: Iterable[Comparison], values_NT: F32, spare_T: F32) -> list[F32]:
-    """Sort in place; the rows come back in order, some of them in the place of others or of ``spare_T``."""
+    """Sort in place and return the rows in order; they may have swapped buffers with each other or ``spare_T``."""
     wires = list(values_NT)
     for left, right, wants_low, wants_high in comparisons:
         a, b = wires[left], wires[right]
@@ -93,7 +93,7 @@ def run_network(comparisons: Iterable[Comparison], values_NT: F32, spare_T: F32)
 
 
 def _batcher(num_inputs: int) -> Iterator[tuple[int, int]]:
-    """The pairs of Batcher's odd-even merge sort for any number of inputs; the smaller value goes to the left."""
+    """Yield the pairs of Batcher's odd-even merge sort for any number of inputs; the smaller value goes to the left."""
     run = 1
     while run < num_inputs:
         gap = run

@@ -1,8 +1,8 @@
-"""Statistics that a normalisation keeps of its batches: averaged over the sites, and never stepped by an optimiser.
+"""Running statistics of batch normalisation, which are averaged over the sites and bypass the server optimiser.
 
-They travel with the parameters, but nothing descends along them. Adam at the server, which moves each element by about
-its learning rate whatever the update, takes a variance below zero within some rounds, and from there on the model says
-nothing but NaN.
+They are sent with the parameters, but are not trained by gradient descent. FedAdam moves each element by about its
+learning rate regardless of the update, so within a few rounds it would make a variance negative, and the model would
+then output only NaN. ``blockwise`` uses this module to exempt them from ``Strategy.step``.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ import numpy as np
 from fl.arrays import F32, Layout
 
 MEAN, VARIANCE = "running_mean", "running_var"
-"""What every normalisation of torch's calls its statistics."""
+"""The buffer names that torch's normalisation layers use."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Statistic:
-    """Where a statistic lies in the vector of all parameters."""
+    """The position of a running statistic in the flat parameter vector."""
 
     where: slice
     is_variance: bool
 
 
 def statistics(layout: Layout) -> tuple[Statistic, ...]:
-    """The statistics among the parameters of a model, in order.
+    """Find the running statistics in a model's layout, in order.
 
     Example:
         >>> layout = Layout((("0.weight", (2, 2)), ("1.running_mean", (2,)), ("1.running_var", (2,))))
@@ -46,18 +46,18 @@ def statistics(layout: Layout) -> tuple[Statistic, ...]:
 
 
 def averaged(found: Sequence[Statistic], tile: slice, model_T: F32, update_T: F32) -> Iterator[tuple[slice, F32]]:
-    """The next values of the statistics in a tile, and where in it they lie: the old ones and their update.
+    """Yield the position within a tile and the next value (old value plus update) of each running statistic.
 
     Args:
-        found: Those of the model.
-        tile: Which elements of the vector.
-        model_T: The round's model there.
-        update_T: The update of all sites there.
+        found: The model's running statistics.
+        tile: The elements that the tile covers.
+        model_T: The tile of the current global model.
+        update_T: The tile of the aggregated update.
     """
     for it in found:
         start, stop = max(it.where.start, tile.start), min(it.where.stop, tile.stop)
         if start < stop:
             inside = slice(start - tile.start, stop - tile.start)
             values = model_T[inside] + update_T[inside]
-            # Masking rounds, and noise may be added: a variance that was nearly zero must not fall below it.
+            # Quantisation and privacy noise must not make a near-zero variance negative.
             yield inside, np.maximum(values, np.float32(0)) if it.is_variance else values

@@ -1,7 +1,7 @@
-"""Tasks: what a federation learns, and how one site learns it.
+"""Tasks: the learning problem of a run, and its local training at one site.
 
-``base`` says what a task is, ``registry`` finds one by name, ``loop`` trains and evaluates it, ``splits``
-divides a data set among sites. Nothing here imports torch before it is needed.
+``base`` defines the ``Task`` interface, ``registry`` creates a task by name, ``trainer`` trains and evaluates it, and
+``shards`` splits a site's data. torch is imported only when it is needed.
 """
 
 from fl.tasks.base import Site, Task

@@ -1,9 +1,8 @@
-"""What a task is: a model, the data of a site, a loss and metrics.
+"""The ``Task`` interface: a model, a site's data, a loss and metrics.
 
-A task is a frozen dataclass derived from ``Task``. Its fields are its options: the keys of the ``[task]``
-table of a run file, checked by ``fl.config.load``. Three methods have to be written (``model``,
-``train_data``,
-``evaluation_data``); the rest has defaults that suit classification. A whole one fits into 40 lines::
+A task is a frozen dataclass derived from ``Task``. Its fields are its options: the keys of the ``[task]`` table of a
+run file, validated by ``fl.config.load``. Implement ``model``, ``train_data`` and ``evaluation_data``; the other
+methods have defaults for classification. Sites call them through ``fl.tasks.trainer``. A complete example::
 
     from dataclasses import dataclass
 
@@ -32,16 +31,14 @@ table of a run file, checked by ``fl.config.load``. Three methods have to be wri
             with np.load(path) as file:
                 return TensorDataset(torch.from_numpy(file["signs"]), torch.from_numpy(file["ward"]))
 
-``examples/own_task`` is a whole one that runs. Rules that the rest of the system relies on:
+``examples/own_task`` is a runnable example. The rest of the system relies on these rules:
 
-* A dataset gives ``(input, target)`` pairs and has a length. Either may be a tensor, or a dict, tuple or list
-  of tensors, as torch's default collation makes them.
-* ``loss`` and ``metrics`` are means over the examples of the batch, so that batches may be cut in pieces.
-* ``model`` may draw random numbers only from torch's, NumPy's and Python's global generators, which are
-  seeded.
-* Only floating-point tensors of ``state_dict()`` travel, those that ``travels`` chooses; data never does.
-* Methods raise ``TaskError`` when the data at hand does not fit, with the path and the column or value at
-  fault.
+* A dataset yields ``(input, target)`` pairs and has a length. Each may be a tensor, or a dict, tuple or list of
+  tensors, as supported by torch's default collation.
+* ``loss`` and ``metrics`` are means over the examples of the batch, so that a batch can be split into micro-batches.
+* ``model`` may draw random numbers only from the global generators of torch, NumPy and Python, which are seeded.
+* Only the floating-point tensors of ``state_dict()`` that ``is_shared`` selects leave the site; data never does.
+* Methods raise ``TaskError`` for invalid data, naming the path and the offending column or value.
 """
 
 from __future__ import annotations
@@ -72,26 +69,30 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True)
 class Task(abc.ABC):
-    """A learning problem that many sites solve together. The module's docstring says how to write one."""
+    """Base class of learning problems: a model, each site's data, a loss and metrics.
+
+    Subclass it as a frozen dataclass whose fields are the options of ``[task]``, and implement ``model``,
+    ``train_data`` and ``evaluation_data``. The other methods have defaults for classification.
+    """
 
     @abc.abstractmethod
     def model(self) -> nn.Module:
-        """A fresh model, on the CPU, the same architecture at every site and at the centre."""
+        """Return a new model on the CPU, with the same architecture at every site and at the centre."""
 
     @abc.abstractmethod
     def train_data(self, site: Site) -> Dataset[Any]:
-        """The examples that this site trains on.
+        """Return the site's training set, a dataset of ``(input, target)`` pairs.
 
         Raises:
-            TaskError: If the data is missing, unreadable or does not fit, or there are no examples.
+            TaskError: If the data is missing, unreadable or invalid, or there are no examples.
         """
 
     @abc.abstractmethod
     def evaluation_data(self, site: Site) -> Dataset[Any]:
-        """The examples that this site evaluates on, none of which it trains on.
+        """Return the site's evaluation set, which must be disjoint from its training set.
 
         Raises:
-            TaskError: If the data is missing, unreadable or does not fit.
+            TaskError: If the data is missing, unreadable or invalid.
         """
 
     def has_stable_split(self, site: Site) -> bool:
@@ -104,21 +105,21 @@ class Task(abc.ABC):
         return False
 
     def centre_data(self) -> Dataset[Any] | None:
-        """Examples that the centre evaluates on and no site trains on; ``None`` if the centre has no data."""
+        """Return the held-out dataset for centralised evaluation; by default ``None``, as the centre has no data."""
         return None
 
     def amended(self, options: Mapping[str, Any]) -> Task:
-        """The same task with other values for some of its options, such as a scale that sites have agreed on."""
+        """Return a copy of the task with some options replaced, such as ``scale`` after global standardisation."""
         return load(type(self), {**to_dict(self), **options}, table="task")
 
     def travels(self, name: str, tensor: Tensor) -> bool:
-        """Whether a tensor is sent and averaged; by default parameters that require a gradient, and buffers.
+        """Whether a tensor is uploaded and aggregated; by default parameters that require a gradient, and buffers.
 
-        The rest is the model's base: each site makes it with ``model()``, from the run's seed, and takes part only if
-        its digest is the run's. Training must leave it as it is.
+        The other tensors form the model's frozen base. Each site builds it with ``model()`` from the run's seed, and
+        takes part only if its digest matches the run's. Training must not change it.
 
         Args:
-            name: As in ``state_dict()``.
+            name: The tensor's key in ``state_dict()``.
             tensor: A floating-point parameter or buffer of a fresh model.
         """
         from torch import nn
@@ -126,130 +127,133 @@ class Task(abc.ABC):
         return tensor.requires_grad or not isinstance(tensor, nn.Parameter)
 
     def fit(self, model: nn.Module, data: Dataset[Any], training: TrainingConfig, seed: int) -> Mapping[str, float]:
-        """Train a model in place for one round; a task that writes this method does without the built-in loop.
+        """Train a model in place for one round. Override this to replace the built-in training loop.
 
-        Whether ``training`` is obeyed, and whether a round repeats to the bit, is then up to it. Evaluation still uses
-        ``loss`` and ``metrics``; so does a round whose ``[privacy]`` protects records or patients, instead of this.
+        The method is then responsible for honouring ``training`` and for reproducibility. Evaluation still uses
+        ``loss`` and ``metrics``. So does record- or patient-level differential privacy, which never calls ``fit``.
 
         Args:
-            model: With the global parameters, on the device, in training mode.
-            data: What ``train_data`` gave.
-            training: Of this round and site.
-            seed: Of this round and site, below ``2**32``.
+            model: The model with the global parameters, on the device, in training mode.
+            data: The dataset that ``train_data`` returned.
+            training: The hyperparameters for this round and site.
+            seed: The seed for this round and site, below ``2**32``.
 
         Returns:
-            Means over the examples, such as ``{"loss": 0.3}``.
+            Metrics as means over the examples, such as ``{"loss": 0.3}``.
         """
         raise NotImplementedError
 
     def loss(self, model: nn.Module, inputs: Any, targets: Any) -> Tensor:
-        """The mean loss over the examples of a batch, a scalar with a gradient; by default cross entropy.
+        """Return the mean loss of a batch as a differentiable scalar; by default cross entropy.
 
         Args:
-            model: What ``model()`` returned, on the device, in training or evaluation mode.
+            model: The model, on the device, in training or evaluation mode.
             inputs: A batch of inputs, on the device.
-            targets: A batch of targets, on the device; for the default, class numbers, int64, shape ``(N,)``.
+            targets: A batch of targets, on the device; for the default, class indices, int64, shape ``(N,)``.
         """
         from torch.nn import functional
 
         return functional.cross_entropy(model(inputs), targets)
 
     def optimiser(self, parameters: Iterable[nn.Parameter], training: TrainingConfig) -> Optimiser:
-        """A fresh optimiser for one round, one of ``torch.optim`` or alike; by default what ``[training]`` names."""
+        """Return a new optimiser for one round, such as one of ``torch.optim``; by default ``training.optimiser``."""
         from fl.tasks.trainer.optimisers import SGD, Adam
 
         return (SGD if training.optimiser == "sgd" else Adam)(parameters, training)
 
     def metrics(self, outputs: Any, targets: Any) -> Mapping[str, float]:
-        """Means over the examples of a batch; by default the accuracy. The loop adds ``loss``.
+        """Return metrics as means over a batch; by default the accuracy. The training loop adds ``loss``.
 
         Args:
-            outputs: What the model returned last in ``loss``, without gradients.
+            outputs: The model's last output during ``loss``, detached.
             targets: The targets of the same batch.
         """
         return {"accuracy": (outputs.argmax(dim=1) == targets).float().mean().item()}
 
     def record_metrics(self, outputs: Any, targets: Any) -> Mapping[str, Tensor]:
-        """Metrics of single examples, which differential privacy bounds one by one; by default the accuracy.
+        """Return per-example metrics, which differential privacy clips one by one; by default the accuracy.
 
         Args:
-            outputs: As for ``metrics``.
-            targets: Likewise.
+            outputs: The model's detached output for a batch.
+            targets: The targets of the same batch.
 
         Returns:
-            For each metric a value an example, shape ``(N,)``. None where the task's ``metrics`` are its own.
+            A tensor of shape ``(N,)`` for each metric. The default returns none if the task overrides ``metrics``.
         """
         if type(self).metrics is not Task.metrics:
             return {}
         return {"accuracy": (outputs.argmax(dim=1) == targets).float()}
 
     def check_private(self) -> None:  # noqa: B027  # most tasks have nothing to refuse
-        """Refuse options with which what the model sees of one example hangs on others, as differential privacy needs.
+        """Reject options that make one example's features depend on other examples, which breaks differential privacy.
 
-        Such are a normalisation by the site's own mean, weights of classes that were counted, examples left out because
-        there are others like them, words that are known because they were in the data. By default there are none.
+        Examples are standardisation by the site's own mean, class weights from counts, deduplication, and a vocabulary
+        built from the data. The default rejects nothing.
 
         Raises:
-            TaskError: Naming the option, and what to set instead.
+            TaskError: Naming the option and an alternative.
         """
 
     def patients(self, site: Site, part: Literal["training", "evaluation"]) -> npt.NDArray[Any] | None:
-        """Whose each example of ``train_data`` or ``evaluation_data`` is, for ``privacy.protects = "patient"``.
+        """Return the patient of each training or evaluation example, for ``privacy.protects = "patient"``.
 
         Returns:
-            Whole numbers or texts, shape ``(N,)`` in the dataset's order; nobody is in both parts. ``None``, the
-            default, where each example stands alone.
+            Integers or strings, shape ``(N,)``, in dataset order. No patient may be in both parts. The default,
+            ``None``, means that examples are independent.
         """
         return None
 
     def weighted_loss(self, model: nn.Module, inputs: Any, targets: Any, weights: Tensor) -> Tensor:
-        """The loss with a weight for each class, for ``class_weights`` of ``[training]``; by default cross entropy.
+        """Return the class-weighted loss for ``training.class_weights``; by default weighted cross entropy.
 
-        A task whose ``loss`` is its own says here what the weights mean for it.
+        A task that overrides ``loss`` must also override this method to support class weights.
 
         Args:
-            model: As for ``loss``.
-            inputs: Likewise.
-            targets: Likewise.
-            weights: That of each class, float32, shape ``(C,)``; over all sites' examples their mean may be 1.
+            model: The model, on the device.
+            inputs: A batch of inputs, on the device.
+            targets: A batch of targets, on the device.
+            weights: The class weights, float32, shape ``(C,)``. Balanced weights average 1 over all sites' examples.
 
         Raises:
-            TaskError: If the task has a loss of its own, and none that is weighted.
+            TaskError: If the task overrides ``loss`` but not this method.
         """
         if type(self).loss is not Task.loss:
             raise TaskError(
-                f"training.class_weights is set, and the task {type(self).__name__} has a loss of its own",
-                hint="write its method weighted_loss, or leave class_weights out",
+                f"training.class_weights is set, but the task {type(self).__name__} has a custom loss",
+                hint="implement its weighted_loss method, or leave class_weights out",
                 public=True,
             )
         return weighted_cross_entropy(model(inputs), targets, weights)
 
     def predictions(self, outputs: Any, targets: Any) -> tuple[Tensor, Tensor]:
-        """What ``metrics`` of ``[evaluation]`` compare: scores ``(N, C)`` and classes ``(N,)``, or two rows of numbers.
+        """Return the predictions and ground truth from which ``evaluation.metrics`` are computed.
 
         Args:
-            outputs: As for ``metrics``.
-            targets: Likewise.
+            outputs: The model's detached output for a batch.
+            targets: The targets of the same batch.
+
+        Returns:
+            Logits ``(N, C)`` and class indices ``(N,)``; for regression, predictions and targets, both ``(N,)``.
         """
         return outputs, targets
 
     def quotients(self, outputs: Any, targets: Any) -> Mapping[str, tuple[float, float]]:
-        """Metrics that are no means over examples, each as two sums over the examples of a batch: above, and below.
+        """Return custom metrics that are ratios, each as a numerator and a denominator summed over a batch.
 
-        Those of all batches and sites are added, and then divided: of a Dice score, twice the pixels that both say, and
-        the pixels that either does. Measured are those that ``metrics`` of ``[evaluation]`` names.
+        Both are added over all batches and sites before dividing. For a Dice score, return twice the overlap and the
+        total size of both masks. Only the metrics that ``evaluation.metrics`` lists are computed.
 
         Args:
-            outputs: As for ``metrics``.
-            targets: Likewise.
+            outputs: The model's detached output for a batch.
+            targets: The targets of the same batch.
         """
         return {}
 
     def labels(self, source: Path | None) -> npt.NDArray[Any]:
-        """The label of each example of a common data set, shape ``(N,)``: what splits look at.
+        """Return the label of each example of a shared dataset, shape ``(N,)``, for partitioning it among sites.
 
         Args:
-            source: The data set, or ``None`` for the one that the task itself knows.
+            source: The dataset, or ``None`` for the task's default dataset.
 
         Raises:
             TaskError: If the task cannot be divided among sites, or the data is unreadable.
@@ -257,38 +261,38 @@ class Task(abc.ABC):
         raise self._indivisible()
 
     def example_groups(self, source: Path | None) -> npt.NDArray[Any] | None:
-        """What those examples of a common data set have in common that belong together, such as a patient's visits.
+        """Return the group of each example of a shared dataset, such as the patient of each visit.
 
-        Every split keeps a group whole. By default each example stands alone.
+        Partitioning never splits a group. By default, examples are independent.
 
         Args:
             source: As for ``labels``.
 
         Returns:
-            Whole numbers or texts, shape ``(N,)`` in the order of ``labels``; ``None`` if there are no groups. A task
-            that has some also gives them to ``fl.tasks.shards.divide``, for a site's own data.
+            Integers or strings, shape ``(N,)``, in the order of ``labels``; ``None`` if there are no groups. A task
+            with groups should also pass them to ``fl.tasks.shards.divide`` when it splits a site's own data.
         """
         return None
 
     def data_summary(self, site: Site) -> DataSummary:
-        """What a run would read at a site, and what it would refuse; by default all examples are read and counted."""
+        """Summarise and validate a site's data for ``fl task check``; by default read and count all examples."""
         from fl.tasks.summary import summarise
 
         return summarise(self, site)
 
     def survey(self, site: Site) -> Survey:
-        """A site's data for questions about that of all sites, such as ``fl data describe``; by default its classes."""
+        """Return a site's data by column, for federated statistics (``fl data describe``); by default its classes."""
         from fl.tasks.survey import survey
 
         return survey(self, site)
 
     def write_shard(self, source: Path | None, indices: npt.NDArray[np.int64], directory: Path) -> None:
-        """Write some examples of a common data set as one site's own data (its ``data_dir``).
+        """Write some examples of a shared dataset as one site's data directory (its ``data_dir``).
 
         Args:
             source: As for ``labels``.
-            indices: Which examples, by their place in ``labels``.
-            directory: An existing directory, of which the task may use any name.
+            indices: The examples, as indices into ``labels``.
+            directory: An existing directory, in which the task may create any files.
 
         Raises:
             TaskError: If the task cannot be divided among sites, or the data is unreadable.
@@ -298,25 +302,25 @@ class Task(abc.ABC):
     def _indivisible(self) -> TaskError:
         return TaskError(
             f"the task {type(self).__name__} cannot divide data among sites",
-            hint="write its methods labels and write_shard, or give each site its own data directory",
+            hint="implement its labels and write_shard methods, or give each site its own data directory",
         )
 
 
 def has_own(task: Task, method: str) -> bool:
-    """Whether a task, or the one that it stands for, has written a method itself."""
+    """Whether a task, or the task that it wraps, overrides a method of ``Task``."""
     return getattr(getattr(task, method), "__func__", None) is not getattr(Task, method)
 
 
 def has_fit(task: Task) -> bool:
-    """Whether a task trains by itself; an option or a helper that happens to be called ``fit`` does not count."""
+    """Whether a task overrides ``fit``; an option or a helper that happens to be called ``fit`` does not count."""
     return has_own(task, "fit") and inspect.ismethod(task.fit) and len(inspect.signature(task.fit).parameters) == 4
 
 
 def weighted_cross_entropy(outputs: Tensor, targets: Tensor, weights: Tensor) -> Tensor:
-    """The mean over the examples of their cross entropy times the weight of their class.
+    """Return the mean over the examples of the cross entropy times the class weight.
 
-    It is divided by the number of examples, not by the sum of their weights as torch does: so batches may be cut in
-    pieces, and sites that have many of a rare class count for more.
+    Unlike torch, this divides by the number of examples instead of the sum of their weights. Batches can therefore be
+    split into micro-batches, and sites with many examples of a rare class have more influence.
     """
     from torch.nn import functional
 
@@ -326,14 +330,14 @@ def weighted_cross_entropy(outputs: Tensor, targets: Tensor, weights: Tensor) ->
 
 
 def check_weights(weights: Tensor, classes: int) -> None:
-    """Refuse weights of other classes than a model has.
+    """Check that there is one weight per class of the model.
 
     Raises:
         TaskError: If their numbers differ.
     """
     if len(weights) != classes:
         raise TaskError(
-            f"training.class_weights has {len(weights)} weights, and the model {classes} classes",
-            hint="give one for each, in the order of the model's outputs",
+            f"training.class_weights has {len(weights)} weights, but the model has {classes} classes",
+            hint="give one weight per class, in the order of the model's outputs",
             public=True,
         )

@@ -34,7 +34,7 @@ UNCHECKED = "unchecked"
 """The split is not stable, and differential privacy allows no digest."""
 
 OLDER_RELEASE = "older-release"
-"""Stands for the fingerprint of a site that sends none, and that always splits by position."""
+"""The placeholder fingerprint of an older site, which sends none and always splits by position."""
 
 SAMPLED = 16
 """How many evenly spaced examples represent a dataset that loads them one by one."""
@@ -47,7 +47,7 @@ class Recording:
     fingerprint: str = ""
 
     def keyed(self, key: bytes) -> str:
-        """The fingerprint in the form that leaves the site."""
+        """Return the keyed fingerprint, which may leave the site."""
         kind, colon, digest = self.fingerprint.partition(":")
         return f"{kind}:{hmac.digest(key, digest.encode(), 'sha256')[:8].hex()}" if colon else kind
 
@@ -74,7 +74,7 @@ def note(identities: Identities) -> None:
 
 
 def evaluation_data(task: Task, site: Site) -> Dataset[Any]:
-    """A site's evaluation set, which is itself fingerprinted unless the task split it by identities."""
+    """Return a site's evaluation set, and fingerprint it unless the task split it by identities."""
     dataset = task.evaluation_data(site)
     if (recording := _recording.get()) and not recording.fingerprint and hasattr(dataset, "__len__"):
         recording.fingerprint = STABLE if task.has_stable_split(site) else f"{POSITION}:{_digest(dataset)}"

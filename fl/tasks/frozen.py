@@ -1,8 +1,8 @@
-"""The base of a model: its frozen part, which every site has and which never travels.
+"""The frozen base of a model: the tensors that every site builds locally and that are never sent.
 
-What is trained means nothing without its base, so it names it: its last entry is an array without elements whose
-*name* has the base's digest, size and seed. Whatever carries, folds, masks or keeps arrays hands that on with the
-layout, and an update that was made on another base has another layout.
+Trained parameters are meaningless without their base, so they identify it: their last entry is an empty array whose
+*name* holds the base's digest, size and seed. The name is part of the layout, so it survives transport, masking,
+aggregation and storage, and an update trained on a different base has a different layout.
 """
 
 from __future__ import annotations
@@ -14,42 +14,42 @@ from collections.abc import Iterable
 from fl.errors import TaskError
 
 OTHER_BASE = "other_base"
-"""The code of the failure of a site that has another one."""
+"""The failure code of a site whose base differs from the run's."""
 
 _ENTRY = re.compile(r"__base__/sha256=([0-9a-f]{64})/bytes=([0-9]{1,20})/seed=([0-9]{1,20})")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FrozenBase:
-    """What a model says of its frozen part."""
+    """The identity of a model's frozen base."""
 
     digest: str
     """SHA-256 over names, types, shapes and bytes of the frozen tensors."""
 
     size_bytes: int
-    """Of these tensors."""
+    """The total size of the frozen tensors."""
 
     seed: int
-    """Of the global generators while the model is made, so that what is frozen and random is the same everywhere."""
+    """The seed of the global generators while the model is built, so that random frozen tensors match everywhere."""
 
     @property
     def entry(self) -> str:
-        """The name of the empty array that says so."""
+        """The name of the empty marker array."""
         return f"__base__/sha256={self.digest}/bytes={self.size_bytes}/seed={self.seed}"
 
 
 def base_of(names: Iterable[str]) -> FrozenBase | None:
-    """The base that a model's arrays name; ``None`` if they are the whole model."""
+    """Return the base that a model's array names identify, or ``None`` if the arrays are the whole model."""
     found = next(filter(None, map(_ENTRY.fullmatch, names)), None)
     return FrozenBase(found[1], int(found[2]), int(found[3])) if found else None
 
 
 class OtherBaseError(TaskError):
-    """The frozen part of the model here is not the one that was trained on."""
+    """The local frozen base differs from the one that the run was trained on."""
 
     def __init__(self, here: str, wanted: str) -> None:
         super().__init__(
-            f"other base: the frozen part has sha256 {here[:16]} here, and {wanted[:16]} in the run",
+            f"base model mismatch: the frozen part has sha256 {here[:16]} here, but {wanted[:16]} in the run",
             hint="use the same files of the base model, and the same versions of its libraries, everywhere",
             public=True,
         )

@@ -1,4 +1,4 @@
-"""Tasks by name: the built-in ones, and anybody's own by import path."""
+"""Creates the task that a run file names: a built-in one, or a custom class by its import path."""
 
 from __future__ import annotations
 
@@ -22,34 +22,34 @@ BUILT_IN = {
 
 
 def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = None) -> Task:
-    """A task with its options.
+    """Create a task from its name and options.
 
     Args:
         name: A built-in name, or ``package.module:Class``.
         options: The other keys of the ``[task]`` table.
-        search_path: A directory to look for the module in before anywhere else, e.g. that of the run file; it
-            stays on ``sys.path``. Relative paths among the options start there.
+        search_path: A directory to search first for the module, such as the run file's. It stays on ``sys.path``, and
+            relative paths in the options are resolved against it.
 
     Raises:
-        ConfigError: If the name or an option is unknown, or a value does not fit.
-        TaskError: If the class cannot be imported, or is not a whole task.
+        ConfigError: If the name or an option is unknown, or a value is invalid.
+        TaskError: If the class cannot be imported, or is not a complete task.
     """
     if name in BUILT_IN:
         cls = _import(BUILT_IN[name])
     elif ":" in name:
-        base: type[Any] = Task  # mypy takes an abstract class for no type[T]
+        base: type[Any] = Task  # mypy rejects an abstract class as type[T]
         cls = plugins.find_class(name, base, "task", search_path=search_path, error=TaskError)
     else:
         error = unknown("task", name, BUILT_IN)
         is_near = error.hint is not None and error.hint.startswith("did you mean")
-        more = "" if is_near else "; your own is written my_module:MyTask"
+        more = "" if is_near else "; a custom task is written as my_module:MyTask"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
     task = load(cls, options, table="task")
-    return _anchored(task, search_path) if search_path else task
+    return _resolve_paths(task, search_path) if search_path else task
 
 
 def available() -> dict[str, str]:
-    """The built-in tasks: name and what it is, in one line."""
+    """Return a one-line description of each built-in task, by name."""
     return {name: (inspect.getdoc(_import(path)) or "").split("\n", 1)[0] for name, path in sorted(BUILT_IN.items())}
 
 
@@ -59,7 +59,7 @@ def _import(path: str) -> type[Task]:
     return cls
 
 
-def _anchored(task: Task, directory: Path) -> Task:
+def _resolve_paths(task: Task, directory: Path) -> Task:
     paths = {
         field.name: directory / value
         for field in dataclasses.fields(task)

@@ -1,4 +1,4 @@
-"""Which examples are a site's, and which of them it keeps for evaluation."""
+"""Helpers with which tasks select a site's partition of a shared dataset, and split off its evaluation set."""
 
 from __future__ import annotations
 
@@ -21,26 +21,25 @@ from fl.tasks.base import Site
 Part = Literal["training", "evaluation"]
 
 EVALUATION_SHARE = 0.2
-"""How much of its examples a site keeps for evaluation."""
+"""The fraction of a site's examples that is held out for evaluation."""
 
 
 def partition(num_examples: int, site: Site, *, groups: npt.NDArray[Any] | None = None) -> I64:
-    """A site's part of common data: the examples that it names, or, where nobody has divided it, an equal part.
+    """Return a site's partition of a shared dataset: ``site.examples`` if set, otherwise an equal random share.
 
     Args:
-        num_examples: How many there are.
-        site: Whose part it is.
-        groups: What the examples of one group have in common, shape ``(num_examples,)``: no equal part cuts a group.
+        num_examples: The size of the dataset.
+        site: The site.
+        groups: The group key of each example, shape ``(num_examples,)``. Equal shares never split a group.
 
     Returns:
-        Indices, ascending; equal parts of different sites have none in common and together cover all examples.
+        Sorted indices. The equal shares of all sites are disjoint and cover the dataset.
 
     Raises:
-        TaskError: If there is no such part, or the site names examples that there are not.
+        TaskError: If the partition id or one of ``site.examples`` is out of range.
 
     Guarantees:
-        A site that names examples has what ``Task.write_shard`` would have put into its own directory, in the same
-        order.
+        With ``site.examples``, the site gets the same examples, in the same order, as ``Task.write_shard`` would write.
     """
     if site.examples is not None:
         return _given(site.examples, num_examples, site.id)
@@ -58,10 +57,10 @@ def partition(num_examples: int, site: Site, *, groups: npt.NDArray[Any] | None 
 
 
 def _given(examples: I64, num_examples: int, name: str) -> I64:
-    """The examples that a site names, checked: a task that lists files gives them in this order only if it ascends."""
+    """Validate ``site.examples``. They must be sorted, because a task that lists files reads them in sorted order."""
     if len(examples) and not 0 <= examples[0] <= examples[-1] < num_examples:
         raise TaskError(
-            f"site {name} is given the examples {examples[0]} to {examples[-1]}, and there are {num_examples}",
+            f"site {name} is given the examples {examples[0]} to {examples[-1]}, but there are only {num_examples}",
             public=True,
         )
     if (np.diff(examples) < 0).any():
@@ -78,7 +77,7 @@ def divide(
     groups: npt.NDArray[Any] | None = None,
     keys: npt.NDArray[Any] | Sequence[Any] | Callable[[], Identities] | None = None,
 ) -> I64:
-    """The site's examples for training or for evaluation: about a fifth is held out, the same in every round and run.
+    """Select a site's training or evaluation examples. About a fifth is held out, the same in every round and run.
 
     With ``keys`` or ``groups``, a hash of each example's identifier decides its side, so the side never changes when
     other examples are added, deleted or reordered. A very small site may then have no evaluation examples. Without
@@ -86,7 +85,7 @@ def divide(
     stable only while the data stays the same.
 
     Args:
-        num_examples: How many the site has.
+        num_examples: The number of examples at the site.
         site: The site.
         part: Which of the two sets to return.
         where: Where the examples are stored, for the error when there are none.
@@ -105,7 +104,7 @@ def divide(
         place = f" in {where}" if where else ""
         raise TaskError(
             f"site {site.id} has no examples{place}",
-            hint="look at its data directory, or leave the site out",
+            hint="check its data directory, or leave the site out",
             public=f"site {site.id} has no examples",
         )
     found = None if site.split == "position" else _identities(groups, keys)

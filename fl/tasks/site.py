@@ -1,4 +1,4 @@
-"""A site as a task sees it, and the part of a task that inspecting a site's data needs."""
+"""The ``Site`` object that tasks receive, and the subset of ``Task`` that data inspection needs."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from fl.data.column_mapping import SiteTask
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Site:
-    """What a task may know of the site that it runs on."""
+    """The site on which a task runs: its name, and where its data is."""
 
     id: str
     """The site's name."""
 
     data_dir: Path | None = None
-    """Where the site's own data lies; a task that finds it set reads nothing else."""
+    """The site's data directory. If it is set, a task reads no other data."""
 
     partition_id: int = 0
-    """Without a ``data_dir``: which part of the task's common data is this site's, counted from 0."""
+    """Without a ``data_dir``: the index of the site's partition of the task's shared dataset, from 0."""
 
     num_partitions: int = 1
-    """Without a ``data_dir``: into how many parts the common data is cut."""
+    """Without a ``data_dir``: the number of partitions of the shared dataset."""
 
     examples: npt.NDArray[np.int64] | None = dataclasses.field(default=None, compare=False, repr=False)
-    """Without a ``data_dir``: which examples of the common data are this site's, by their place in ``labels``,
-    ascending; it then has no other part of them."""
+    """Without a ``data_dir``: the site's examples in the shared dataset, as sorted indices into ``Task.labels``. It
+    takes precedence over ``partition_id``."""
 
     task: SiteTask = dataclasses.field(default_factory=SiteTask, hash=False, repr=False)
-    """With a ``data_dir``: what its owner calls columns, and in which unit they are."""
+    """With a ``data_dir``: the site's own column names, units and codes, from ``site.toml``."""
 
     secret: int = dataclasses.field(default=0, repr=False)
     """Under differential privacy, a key that only the site knows, for the train/evaluation split; otherwise 0."""

@@ -1,6 +1,6 @@
-"""What a task understood of a site's data, for the owner of the site: ``fl task check``.
+"""The summary of a site's data that ``fl task check`` shows to the site's owner.
 
-It has values of the data, so it is printed at the site and sent nowhere.
+It contains data values, so it is printed at the site and never sent.
 """
 
 from __future__ import annotations
@@ -20,37 +20,37 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class ColumnSummary:
-    """One column, or whatever else an input is made of."""
+    """Summary of one input column."""
 
     name: str
     what: str
-    """Number, date, yes or no, category."""
+    """The column's type: number, date, yes or no, or category."""
     missing: int = 0
     lowest: Any = None
     highest: Any = None
     values: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    """How often each value occurs, where these are few."""
+    """The count of each value, for a column with few values."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class DataSummary:
-    """What a run would read."""
+    """Summary of the data that a run would read at a site."""
 
     training: int = 0
-    """Examples to train on."""
+    """The number of training examples."""
     evaluation: int = 0
-    """Examples to evaluate on."""
+    """The number of evaluation examples."""
     groups: int | None = None
-    """How many groups they are of, such as people, where the run file names some."""
+    """The number of groups, such as patients, if the run file defines groups."""
     classes: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    """Examples of each class."""
+    """The number of examples per class."""
     columns: tuple[ColumnSummary, ...] = ()
     notes: tuple[str, ...] = ()
-    """How the data was read, what was passed over, what might be set."""
+    """Notes on how the data was read, what was skipped, and suggested settings."""
     warnings: tuple[str, ...] = ()
     """Values that are readable but suspicious; ``check_data`` fills this."""
     refused: tuple[str, ...] = ()
-    """Why a run would leave the site out; it takes part if there is nothing."""
+    """Errors that would exclude the site from a run; empty if it can take part."""
 
 
 class _Summarising(Protocol):
@@ -58,16 +58,16 @@ class _Summarising(Protocol):
 
 
 def check_data(task: _Summarising, site: Site) -> DataSummary:
-    """A task's summary of a site's data, with the warnings that reading it gave."""
+    """Return a task's summary of a site's data, with the warnings raised while reading it."""
     with data_warnings.collect() as found:
         summary = task.data_summary(site)
     return dataclasses.replace(summary, warnings=(*summary.warnings, *(warning.message for warning in found)))
 
 
 def summarise(task: DataSource, site: Site) -> DataSummary:
-    """Read all examples that a site would train and evaluate on, and count them: right for any task."""
+    """Read and count all of a site's training and evaluation examples; this works for any task."""
     counts, classes, refused = [], Counter[str](), []
-    names = dict(enumerate(map(str, getattr(task, "classes", ()))))  # as the task images has them
+    names = dict(enumerate(map(str, getattr(task, "classes", ()))))  # class names, if the task has them
     for purpose, read in (("training", task.train_data), ("evaluation", task.evaluation_data)):
         number = 0
         try:
@@ -88,14 +88,14 @@ def summarise(task: DataSource, site: Site) -> DataSummary:
 
 
 def told(err: Exception) -> str:
-    """An error in one line, with its hint."""
+    """Format an error and its hint as one line."""
     if isinstance(err, FLError):
         return f"{err.message}; {err.hint}" if err.hint else err.message
     return f"{type(err).__name__}: {' '.join(str(err).split())}"
 
 
 def _labels(dataset: Any) -> Iterator[int]:
-    """The class of each example, where targets are one whole number each; every example is read in any case."""
+    """Yield each example's class if targets are scalar integers. Every example is read in either case."""
     for _, targets in batches.batches(dataset, 256):
         if getattr(targets, "ndim", 0) == 1 and not targets.is_floating_point():
             yield from targets.tolist()

@@ -1,7 +1,7 @@
 """A site's data, column by column, as the input of federated statistics.
 
-A survey has values, so it stays at the site. What leaves is made of it by a question: counts and sums, or words of the
-run file about what is missing.
+A survey contains raw values, so it stays at the site. The queries in ``fl.queries`` derive what may leave from it:
+counts, sums, and error messages that use only names from the run file.
 
 Shape letters: N rows.
 """
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
     from fl.tasks.site import DataSource, Site
 
 CLASS = "class"
-"""The one column of data that has classes and no table."""
+"""The name of the only column of a classification dataset that is not a table."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Column:
-    """A column as the run file has it, the same at all sites."""
+    """A column as the run file defines it, the same at all sites."""
 
     name: str
     kind: Literal["number", "date", "yes_no", "category"]
     values: tuple[str, ...] = ()
-    """Of a category, or of yes and no: the values that are counted, in this order; there may be others."""
+    """For a categorical or yes/no column: the values that are counted, in order. The data may have others."""
     since: str = ""
-    """Of a date: the day from which days are counted."""
+    """For a date column: the reference date from which days are counted."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,22 +43,22 @@ class Survey:
     """One site's data."""
 
     rows: int = 0
-    """How many examples the site has, for training and evaluation together."""
+    """The number of examples, for training and evaluation together."""
     people: int | None = None
-    """How many groups they are of, where the run file says which rows belong together."""
+    """The number of groups, if the run file defines groups."""
     groups: I64 | None = None
-    """Which of them each row is of, shape ``(N,)``."""
+    """The group of each row, shape ``(N,)``."""
     columns: tuple[Column, ...] = ()
     values: Mapping[str, F64] = dataclasses.field(default_factory=dict)
-    """Each column, shape ``(N,)``: NaN where a value is missing; of a category the place in its values, or beyond."""
+    """Each column, shape ``(N,)``, with NaN if missing. A category is an index into its values, or past their end."""
     unreadable: tuple[str, ...] = ()
-    """Why columns cannot be read, in words that may leave the site."""
+    """Redacted errors of the columns that cannot be read; they may leave the site."""
     refused: tuple[str, ...] = ()
-    """Why a run would leave the site out, likewise."""
+    """Redacted errors that would exclude the site from a run."""
 
 
 def survey(task: DataSource, site: Site) -> Survey:
-    """The classes of a site's examples, where they have one each: right for any task."""
+    """Survey a site's class labels, if each example has one; this works for any task."""
     from fl.tasks.trainer.class_counts import count
 
     rows, counts, refused = 0, np.zeros(0, np.int64), []
@@ -74,7 +74,7 @@ def survey(task: DataSource, site: Site) -> Survey:
         try:
             found = np.array(count(task, dataset), np.int64)
         except TaskError:
-            continue  # no classes: the number of rows is all that there is to say
+            continue  # not a classification task: report only the number of rows
         counts = found + (counts if len(counts) == len(found) else 0)
     if refused:
         return Survey(rows=rows, unreadable=tuple(dict.fromkeys(refused)), refused=tuple(dict.fromkeys(refused)))

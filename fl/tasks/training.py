@@ -1,4 +1,4 @@
-"""The ``[training]`` table: how a site trains in one round."""
+"""The ``[training]`` table: local training hyperparameters and the learning rate schedule."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fl.errors import ConfigError
 from fl.tasks.trainer.batches import num_batches
 
 LOWEST_RATE = 1e-30
-"""Where a learning rate stops falling: 0 would be none."""
+"""Lower bound of a decaying learning rate, which must stay positive."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,77 +21,76 @@ class TrainingConfig:
     TABLE: ClassVar[str] = "training"
 
     epochs: int = 1
-    """Passes over a site's examples in one round."""
+    """Local epochs per round."""
 
     batch_size: int = 32
-    """Examples behind one step of the optimiser, whatever the memory: see ``fl.tasks.trainer.memory``."""
+    """Examples per optimiser step. If memory runs out, gradients are accumulated over smaller micro-batches."""
 
     learning_rate: float = 0.05
-    """Step size of the optimiser."""
+    """Learning rate of the local optimiser."""
 
     momentum: float = 0.9
     """Momentum of ``sgd``; the other optimisers ignore it."""
 
     weight_decay: float = 0.0
-    """Decay of the weights in one step, as a multiple of the learning rate."""
+    """Weight decay per step, as a multiple of the learning rate."""
 
     optimiser: Literal["sgd", "adam", "adamw"] = "sgd"
-    """What turns gradients into steps; it starts afresh in every round. A task may bring its own instead."""
+    """The local optimiser; its state is reset in every round. A task may provide its own instead."""
 
     device: Literal["auto", "cuda", "xpu", "mps", "cpu"] = "auto"
-    """Where to train; ``auto`` takes the first of these that the site has."""
+    """The training device; ``auto`` selects the first of these that the site has."""
 
     precision: Literal["auto", "float32", "bfloat16"] = "auto"
-    """Precision of the forward pass; ``auto`` is bfloat16 on a GPU that computes in it, else float32."""
+    """Precision of the forward pass; ``auto`` is bfloat16 on a GPU that supports it natively, otherwise float32."""
 
     cpu_threads: int = 1
-    """Threads for training on a CPU.
+    """Number of threads for training on a CPU.
 
-    A fixed number, and not that of the cores: sums are split among threads, so with another number of threads
-    the result differs in its last bits.
+    It is fixed, not derived from the number of cores, because the thread count changes the order of summation and
+    therefore the last bits of the result.
     """
 
     proximal_mu: float = 0.0
-    """Weight of FedProx's pull towards the global model (Li et al. 2020); set by the strategy ``fedprox``."""
+    """Weight of FedProx's proximal term (Li et al. 2020); set by the strategy ``fedprox``."""
 
     max_batches: int | None = None
-    """End each epoch after so many batches; without it an epoch sees every example."""
+    """Maximum number of batches per epoch. Unset: an epoch covers every example."""
 
-    # Keys from here on came later than the first release. They are nothing unless set, so that a site of that release,
-    # which refuses a key that it does not know, takes part in every run that does without them.
+    # The following keys are omitted when unset. A site of the first release rejects unknown keys, and can therefore
+    # still take part in every run that does not use them.
 
     schedule: Literal["cosine", "linear", "step"] | None = None
-    """How the learning rate falls from round to round; without it, it stays.
+    """The learning rate schedule across rounds. Unset: a constant rate.
 
     ``cosine`` and ``linear`` go down to ``final_learning_rate`` by the end of the run; ``step`` multiplies by
     ``decay_factor`` every ``decay_rounds`` rounds.
     """
 
     warmup_rounds: int | None = None
-    """In so many rounds at the start, the learning rate rises in equal steps; the schedule begins after them."""
+    """Number of rounds of linear learning rate warm-up; the schedule starts after them."""
 
     final_learning_rate: float | None = None
-    """Where ``cosine`` and ``linear`` would arrive in the round after the last; 0 unless set."""
+    """The learning rate that ``cosine`` and ``linear`` would reach one round after the last. Unset: 0."""
 
     decay_factor: float | None = None
-    """What ``step`` multiplies by; 0.1 unless set."""
+    """The factor by which ``step`` multiplies the learning rate. Unset: 0.1."""
 
     decay_rounds: int | None = None
-    """After how many rounds ``step`` does so, again and again; a third of the run unless set."""
+    """The interval between two decays of ``step``, in rounds. Unset: a third of the run."""
 
     max_gradient_norm: float | None = None
-    """Scale a step's gradient down to this L2 norm over all parameters if it is longer."""
+    """Clip each step's gradient to this L2 norm over all parameters."""
 
     class_weights: Literal["balanced"] | tuple[float, ...] | None = None
-    """Weight of each class in the loss of training, in the order of the model's outputs.
+    """Weight of each class in the training loss, in the order of the model's outputs.
 
-    ``balanced`` gives each class the same weight altogether: the examples of all sites, divided by the number of
-    classes and by those of the class. They are counted before the first round; with ``[secagg]`` only their sum is
-    learned.
+    ``balanced`` gives each class the same total weight: all examples / (number of classes × examples of the class),
+    over all sites. They are counted before the first round; with ``[secagg]``, the server learns only the totals.
     """
 
     metrics: tuple[str, ...] | None = None
-    """What evaluations measure besides the task's own metrics; set by ``metrics`` of ``[evaluation]``."""
+    """Internal: pooled metrics to compute in evaluations. Set ``evaluation.metrics`` instead."""
 
     def __post_init__(self) -> None:
         check_range("training.epochs", self.epochs, at_least=1)
@@ -123,12 +122,12 @@ class TrainingConfig:
         for key, schedules in belongs.items():
             if getattr(self, key) is not None and self.schedule not in schedules:
                 raise ConfigError(
-                    f"training.{key} is set, which the schedule {self.schedule or 'of a constant rate'} has no use for",
+                    f"training.{key} is set, but the {self.schedule or 'constant'} schedule does not use it",
                     hint=f'schedule = "{schedules[0]}"',
                 )
 
     def times(self, effort: float, num_examples: int) -> TrainingConfig:
-        """The same for so many times as many batches, one at least, spread evenly over whole epochs.
+        """Return a copy that trains ``effort`` times as many batches, at least one, spread evenly over epochs.
 
         Example:
             >>> TrainingConfig(epochs=2, batch_size=10).times(0.25, 100).max_batches
@@ -140,11 +139,11 @@ class TrainingConfig:
         return dataclasses.replace(self, epochs=epochs, max_batches=math.ceil(wanted / epochs))
 
     def learning_rate_in(self, number: int, rounds: int) -> float:
-        """The learning rate in a round.
+        """Return the scheduled learning rate of a round.
 
         Args:
-            number: Of the round, from 1.
-            rounds: How many the run has.
+            number: The round number, from 1.
+            rounds: The total number of rounds.
 
         Example:
             >>> halving = TrainingConfig(learning_rate=0.8, schedule="step", decay_factor=0.5, decay_rounds=2)

@@ -80,13 +80,13 @@ def check_names(names: Sequence[str], classes: Sequence[str]) -> bool:
 
 
 def check_folders(directory: Path, found: folders.Pictures, *, inferred_classes: Sequence[str]) -> None:
-    """Warn of what a directory of class folders leaves unused, and of a folder of masks that is taken for a class."""
+    """Warn of unused files in a directory of class folders, and of a mask folder that is treated as a class."""
     for name in inferred_classes:
         if _ANY_MASK_WORD.fullmatch("".join(_words(name))):
             fix = "skip it with task.exclude, or list the classes in task.classes"
             data_warnings.warn(
-                f"the folder {name} is taken for a class, but is named like a folder of masks; {fix}",
-                public=f"a folder that is named like a folder of masks is taken for a class; {fix}",
+                f"the folder {name} is treated as a class, but is named like a folder of masks; {fix}",
+                public=f"a folder that is named like a folder of masks is treated as a class; {fix}",
             )
     if found.files and (number := found.passed_over[folders.WITHOUT_CLASS]):
         fix = "move them into one, or name them in task.exclude"
@@ -105,7 +105,7 @@ def check_files(files: Sequence[Path], window: Window | None, *, frames: bool, m
 
     Args:
         files: A site's images.
-        window: That of the run file.
+        window: The run file's ``task.window``.
         frames: Also warn of files with several pages or frames.
         masks: Also warn of binary images among others.
 
@@ -164,12 +164,12 @@ def _words(name: str) -> list[str]:
 
 
 def _subject(words: Sequence[str]) -> tuple[str, ...]:
-    """What the names of an image and of its mask have in common."""
+    """Return the words that the names of an image and of its mask have in common."""
     return tuple(word for word in words if not (_ANY_MASK_WORD.fullmatch(word) or _IMAGE_WORD.fullmatch(word)))
 
 
 def _spread(files: Sequence[Path]) -> Iterator[Path]:
-    """The files in an order whose every beginning covers all formats and all parts of the list."""
+    """Reorder the files so that every prefix samples all formats and all parts of the list."""
     by_suffix: dict[str, list[Path]] = collections.defaultdict(list)
     for path in dict.fromkeys(files):
         suffix = path.suffix.lower()
@@ -183,7 +183,7 @@ def _spread(files: Sequence[Path]) -> Iterator[Path]:
 
 
 def _version(path: Path) -> tuple[int, int]:
-    """Part of the cache keys: data is listed again in every round, and may have been replaced."""
+    """Return a cache key that changes with the file; data is listed in every round and may have been replaced."""
     with decoding.reading(path):
         status = path.stat()
     return status.st_ctime_ns, status.st_size
@@ -198,13 +198,13 @@ def _header(path: Path, version: tuple[int, int]) -> _Header:
             data = dicom.read_header(path)
             frames, bits = range(dicom.count_frames(data)), int(data.get("BitsAllocated") or 8)
             return _Header(frames, data.Rows * data.Columns, bits > 8, is_binary=data.get("Modality") == "SEG")
-        with Image.open(path) as picture:
+        with Image.open(path) as image:
             return _Header(
-                decoding.list_frames(path) if getattr(picture, "is_animated", False) else (0,),
-                picture.width * picture.height,
-                high_bit_depth.is_high_depth(picture, path),
-                high_bit_depth.is_truncated(picture, path),
-                picture.mode == "1",
+                decoding.list_frames(path) if getattr(image, "is_animated", False) else (0,),
+                image.width * image.height,
+                high_bit_depth.is_high_depth(image, path),
+                high_bit_depth.is_truncated(image, path),
+                image.mode == "1",
             )
 
 
@@ -220,12 +220,12 @@ class _Contrast:
 
 @functools.lru_cache(maxsize=1 << 16)
 def _contrast(path: Path, version: tuple[int, int], frame: int, window: Window | None) -> _Contrast | None:
-    """The contrast of one frame; ``None`` if it is blank."""
-    with decoding.open_frame(path, frame, use_own_window=window is None) as picture:
-        if isinstance(picture, Raster):
-            raster = picture
+    """Measure the contrast of one frame; return ``None`` if it is blank."""
+    with decoding.open_frame(path, frame, use_own_window=window is None) as image:
+        if isinstance(image, Raster):
+            raster = image
         else:  # truncated to 8 bits, and no window applies
-            raster, window = Raster(values_HWC=np.asarray(picture.convert("RGB")), default_window=(0, 255)), None
+            raster, window = Raster(values_HWC=np.asarray(image.convert("RGB")), default_window=(0, 255)), None
     low, high = raster.bounds(window, path)
     values = raster.measured()
     distinct = np.unique(values[:: len(values) >> 18 | 1])

@@ -30,7 +30,7 @@ SUFFIXES = (
     ".avif", ".bmp", ".gif", ".jfif", ".jp2", ".jpe", ".jpeg", ".jpg", ".pbm", ".pgm", ".png", ".ppm", ".tif", ".tiff",
     ".webp",
 )  # fmt: skip
-"""What counts as a picture, beside DICOM files."""
+"""Suffixes of supported image formats other than DICOM."""
 
 MULTI_FRAME_SUFFIXES = (".avif", ".gif", ".png", ".tif", ".tiff", ".webp")
 """Formats with pages or animation. Further images in a JPEG file are previews and depth maps."""
@@ -44,7 +44,7 @@ _LUMA = np.array([0.299, 0.587, 0.114], np.float32)
 def decode(
     path: Path, size: int, channels: Literal[1, 3], *, window: Window | None = None, ground: Ground = "black"
 ) -> U8:
-    """As ``load``, rounded to 8 bits."""
+    """Call ``load`` and round the result to 8 bits."""
     values = load(path, size, channels, window=window, ground=ground)
     return np.rint(values).astype(np.uint8)
 
@@ -59,11 +59,11 @@ def load(
     frame: int | None = None,
     on_unread_frames: Callable[[Path], None] | None = None,
 ) -> U8 | F32:
-    """An image as values from 0 to 255, shape ``(channels, size, size)``: float32 if the file has more than 8 bits.
+    """Load an image as values from 0 to 255, shape ``(channels, size, size)``: float32 for more than 8 bits.
 
     Args:
-        path: The file; one with DICOM's mark or suffix is read as that.
-        size: Height and width wanted.
+        path: The file. It is read as DICOM if it has a DICOM suffix or magic number.
+        size: Output height and width, in pixels.
         channels: 1 for grey, 3 for colour.
         window: The values that become 0 and 255 in greyscale DICOM files and in images of more than 8 bits.
         ground: The background of transparent parts.
@@ -76,13 +76,13 @@ def load(
     from PIL import Image
 
     shape, mode = (size, size), "L" if channels == 1 else "RGB"
-    with open_frame(path, frame, use_own_window=window is None, on_unread_frames=on_unread_frames) as picture:
-        if not isinstance(picture, Raster):
-            whole = _opaque(picture, ground)
+    with open_frame(path, frame, use_own_window=window is None, on_unread_frames=on_unread_frames) as image:
+        if not isinstance(image, Raster):
+            whole = _opaque(image, ground)
             whole = whole if whole.mode == mode else whole.convert(mode)  # which would copy it
             values = np.asarray(whole.resize(shape, Image.Resampling.BILINEAR), np.uint8).reshape(*shape, channels)
             return np.array(values.transpose(2, 0, 1), order="C")  # a copy: Pillow's own memory is not writable
-    levels_HWC = picture.levels(window, path, background=255 * (ground == "white"))
+    levels_HWC = image.levels(window, path, background=255 * (ground == "white"))
     planes = [
         Image.fromarray(plane).resize(shape, Image.Resampling.BILINEAR) for plane in np.moveaxis(levels_HWC, 2, 0)
     ]
@@ -96,7 +96,7 @@ def load(
 def open_frame(
     path: Path, frame: int | None, *, use_own_window: bool, on_unread_frames: Callable[[Path], None] | None = None
 ) -> Iterator[Raster | Image]:
-    """One frame at full size: a Pillow image if it has 8 bits and no window applies to it, otherwise a raster.
+    """Open one frame at full size: a Pillow image if it has 8 bits and no window applies, otherwise a raster.
 
     Raises:
         TaskError: If it is unreadable or too large.
@@ -108,19 +108,19 @@ def open_frame(
             scan = dicom.read(path, frame, use_own_window=use_own_window)
             yield scan if isinstance(scan, Raster) else Image.fromarray(scan)
             return
-        with Image.open(path) as picture:
+        with Image.open(path) as image:
             if frame:
-                picture.seek(frame)
-            may_have_more = frame is None and getattr(picture, "is_animated", False)
+                image.seek(frame)
+            may_have_more = frame is None and getattr(image, "is_animated", False)
             if may_have_more and on_unread_frames and len(list_frames(path)) > 1:
                 on_unread_frames(path)
-            if picture.width * picture.height > MOST_PIXELS:  # Pillow's own limit may be switched off
+            if image.width * image.height > MOST_PIXELS:  # Pillow's own limit may be switched off
                 raise too_large(path)
-            yield high_bit_depth.read(picture, path) or high_bit_depth.upright(picture)
+            yield high_bit_depth.read(image, path) or high_bit_depth.upright(image)
 
 
 def list_frames(path: Path) -> Sequence[int]:
-    """The numbers of a file's pages or frames, without previews and reduced copies. No pixels are decoded.
+    """Return the indices of a file's pages or frames, without previews and reduced copies. No pixels are decoded.
 
     Raises:
         TaskError: If it is unreadable.
@@ -132,11 +132,11 @@ def list_frames(path: Path) -> Sequence[int]:
             return range(dicom.count_frames(dicom.read_header(path)))
         if path.suffix.lower() not in MULTI_FRAME_SUFFIXES:
             return (0,)
-        with Image.open(path) as picture:
-            frames = range(1 if picture.format == "MPO" else getattr(picture, "n_frames", 1))
-            if picture.format != "TIFF":
+        with Image.open(path) as image:
+            frames = range(1 if image.format == "MPO" else getattr(image, "n_frames", 1))
+            if image.format != "TIFF":
                 return frames
-            return [frame for frame in frames if _is_full_page(picture, frame)] or (0,)
+            return [frame for frame in frames if _is_full_page(image, frame)] or (0,)
 
 
 @contextlib.contextmanager
@@ -151,9 +151,9 @@ def reading(path: Path) -> Iterator[None]:
     except (OSError, ValueError, SyntaxError, EOFError, TypeError) as err:  # Pillow raises all of these
         is_tiff = path.suffix.lower() in (".tif", ".tiff") and isinstance(err, UnidentifiedImageError)
         raise TaskError(
-            f"cannot read the picture {path}: {err}",
+            f"cannot read the image {path}: {err}",
             hint="save it with 8 or 16 bits, or as 32-bit greyscale" if is_tiff else "remove it, or replace it",
-            public="a picture cannot be read",
+            public="an image cannot be read",
         ) from err
 
 
@@ -162,11 +162,11 @@ def _is_full_page(tiff: Any, page: int) -> bool:
     return not tiff.tag_v2.get(_SUBFILE_TYPE, 0) & _PREVIEW_OR_MASK
 
 
-def _opaque(picture: Image, ground: Ground) -> Image:
+def _opaque(image: Image, ground: Ground) -> Image:
     from PIL import Image
 
-    if picture.has_transparency_data:
-        whole = picture.convert("RGBA")
+    if image.has_transparency_data:
+        whole = image.convert("RGBA")
         if whole.getchannel("A").getextrema() != (255, 255):
             return Image.alpha_composite(Image.new("RGBA", whole.size, ground), whole)
-    return picture
+    return image

@@ -1,4 +1,4 @@
-"""Pictures in DICOM files, through pydicom: an extra, as only hospitals have them."""
+"""Reads DICOM images for ``decoding``, with pydicom. It is an optional dependency, as only hospitals need it."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from fl.data.images.pixels import MOST_PIXELS, Raster, too_large
 from fl.errors import TaskError
 
 SUFFIXES = (".dcm", ".dic", ".dicom", ".ima")
-"""How scanners and archives name them; many give them no suffix at all, or the end of a number."""
+"""Common DICOM suffixes. Many scanners and archives use no suffix, or a numeric one."""
 
 MARK = b"DICM"
-"""Stands after 128 bytes of anything (DICOM PS3.10, 7.1)."""
+"""The magic number that follows the 128-byte preamble (DICOM PS3.10, 7.1)."""
 
 _FRAME_ATTRIBUTES = {
     "PixelValueTransformationSequence": ("RescaleSlope", "RescaleIntercept"),
@@ -29,10 +29,10 @@ _FRAME_ATTRIBUTES = {
 
 
 def check_installed(files: Iterable[Path]) -> None:
-    """Refuse DICOM files where nothing reads them, before any is opened.
+    """Fail early if there are DICOM files but pydicom is not installed.
 
     Raises:
-        TaskError: Naming the first, and what to install.
+        TaskError: Naming the first DICOM file and the package to install.
     """
     if importlib.util.find_spec("pydicom") is None:
         for path in files:
@@ -40,12 +40,12 @@ def check_installed(files: Iterable[Path]) -> None:
                 raise TaskError(
                     f"{path} is a DICOM file, and pydicom is not installed here",
                     hint="pip install pydicom",
-                    public="the pictures are DICOM files, and pydicom is not installed here",
+                    public="the images are DICOM files, and pydicom is not installed here",
                 )
 
 
 def is_dicom(path: Path) -> bool:
-    """Whether a file is DICOM, by its suffix, or by its mark where the name says nothing.
+    """Whether a file is DICOM, by its suffix or, if the suffix is missing or numeric, by its magic number.
 
     Raises:
         OSError: If it cannot be read.
@@ -60,10 +60,10 @@ def is_dicom(path: Path) -> bool:
 
 
 def read_header(path: Path) -> Any:
-    """The attributes of a file with at least one image; large values, such as the pixels, are read on first access.
+    """Read the attributes of a file that has an image. Large values, such as the pixels, are read on first access.
 
     Raises:
-        TaskError: If it is damaged, has no image, or a too large one.
+        TaskError: If it is damaged, has no image, or its image is too large.
     """
     check_installed([path])
     import pydicom
@@ -78,22 +78,22 @@ def read_header(path: Path) -> Any:
             raise _refused(path, "is damaged", "a DICOM file is damaged") from err
         has_pixels = any(name in data for name in ("PixelData", "FloatPixelData", "DoubleFloatPixelData"))
         if not (has_pixels and data.get("Rows") and data.get("Columns")):
-            kind = getattr(data.get("SOPClassUID"), "name", "") or "nothing that tells what it is"
-            what = f"is a DICOM file without a picture: it holds {kind}"
-            raise _refused(path, what, "a DICOM file holds no picture")
+            kind = getattr(data.get("SOPClassUID"), "name", "") or "data of an unknown SOP class"
+            what = f"is a DICOM file without an image: it holds {kind}"
+            raise _refused(path, what, "a DICOM file holds no image")
         if int(data.Rows) * int(data.Columns) > MOST_PIXELS:
             raise too_large(path)
     return data
 
 
 def count_frames(data: Any) -> int:
-    """The number of frames in a file, from its header."""
+    """Return the number of frames in a file, from its header."""
     with _quiet():
         return max(1, int(data.get("NumberOfFrames") or 1))
 
 
 def read(path: Path, frame: int | None, *, use_own_window: bool) -> Raster | npt.NDArray[np.uint8]:
-    """One frame of a DICOM file: a raster, or an ``(H, W, 3)`` array if it is 8-bit colour.
+    """Read one frame of a DICOM file: a raster, or an ``(H, W, 3)`` array if it is 8-bit colour.
 
     Args:
         path: The file.
@@ -101,7 +101,7 @@ def read(path: Path, frame: int | None, *, use_own_window: bool) -> Raster | npt
         use_own_window: Apply the file's window or VOI LUT. Otherwise values keep their unit (Hounsfield for CT).
 
     Raises:
-        TaskError: If it has no image, several and no ``frame`` is given, or one that no installed decoder reads.
+        TaskError: If it has no image, has several frames but ``frame`` is ``None``, or no installed decoder reads it.
     """
     data = read_header(path)
     from pydicom.pixels import apply_color_lut
@@ -148,9 +148,9 @@ def _pixels(data: Any, path: Path, frame: int) -> npt.NDArray[Any]:
     except Exception as err:  # pydicom raises whatever its decoders do
         kind = getattr(syntax, "name", "an unnamed format")
         raise TaskError(
-            f"cannot read the picture of {path}, which is {kind}: {err}",
+            f"cannot read the image in {path}, which is {kind}: {err}",
             hint="pip install pylibjpeg pylibjpeg-libjpeg pylibjpeg-openjpeg, or save it uncompressed",
-            public=f"a DICOM file is compressed in a way that is not read here ({kind}), or damaged",
+            public=f"a DICOM file uses an unsupported compression ({kind}), or is damaged",
         ) from err
 
 
@@ -167,17 +167,19 @@ def _apply_functional_groups(data: Any, frame: int) -> None:
 
 def _grey(stored: npt.NDArray[Any], data: Any, bits: int, *, use_own_window: bool) -> Raster:
     """Apply the greyscale pipeline of DICOM PS3.3, C.11: the modality LUT, then the VOI LUT or window."""
-    values = _in_unit(stored, data)
+    values = _apply_modality_lut(stored, data)
     own = _own_window(values, data) if use_own_window else None
     window: tuple[float, float] | None = None
     if own:
         values, window = own
     elif data.get("ModalityLUTSequence"):
-        table = _in_unit(np.arange(2 ** min(bits, 16)) - (2 ** (bits - 1) if stored.dtype.kind == "i" else 0), data)
+        table = _apply_modality_lut(
+            np.arange(2 ** min(bits, 16)) - (2 ** (bits - 1) if stored.dtype.kind == "i" else 0), data
+        )
         window = float(table.min()), float(max(table.max(), table.min() + 1))
     elif stored.dtype.kind != "f":
         lowest = -(2 ** (bits - 1)) if stored.dtype.kind == "i" else 0
-        ends = _in_unit(np.array([lowest, lowest + 2**bits - 1]), data)
+        ends = _apply_modality_lut(np.array([lowest, lowest + 2**bits - 1]), data)
         window = float(ends.min()), float(ends.max())  # the slope may be negative
     return Raster(
         values_HWC=values,
@@ -189,7 +191,7 @@ def _grey(stored: npt.NDArray[Any], data: Any, bits: int, *, use_own_window: boo
     )
 
 
-def _in_unit(stored: npt.NDArray[Any], data: Any) -> npt.NDArray[Any]:
+def _apply_modality_lut(stored: npt.NDArray[Any], data: Any) -> npt.NDArray[Any]:
     from pydicom.pixels import apply_modality_lut
 
     if data.get("ModalityLUTSequence"):
@@ -200,7 +202,7 @@ def _in_unit(stored: npt.NDArray[Any], data: Any) -> npt.NDArray[Any]:
 
 
 def _own_window(values: npt.NDArray[Any], data: Any) -> tuple[npt.NDArray[Any], tuple[float, float]] | None:
-    """The values after the file's first VOI LUT or window, with black and white; ``None`` if it has no valid one."""
+    """Apply the file's first VOI LUT or window. Return the values and their range, or ``None`` if none is valid."""
     from pydicom.pixels import apply_voi
 
     if data.get("VOILUTSequence"):
@@ -220,7 +222,7 @@ def _own_window(values: npt.NDArray[Any], data: Any) -> tuple[npt.NDArray[Any], 
 
 
 def _padding(stored: npt.NDArray[Any], data: Any) -> npt.NDArray[np.bool_] | None:
-    """The pixels with the padding value, or in the padding range (DICOM PS3.3, C.7.5.1.1.2)."""
+    """Return a mask of the pixels with the padding value, or in the padding range (DICOM PS3.3, C.7.5.1.1.2)."""
     given = [data.get(name) for name in ("PixelPaddingValue", "PixelPaddingRangeLimit")]
     if not isinstance(given[0], int):
         return None

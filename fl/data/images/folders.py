@@ -1,7 +1,7 @@
-"""Which files of a directory are pictures, of which class and of which person.
+"""Lists the images in a directory of class folders, with their labels and patients, for the task ``images``.
 
-A class has a folder, and its pictures lie there or deeper. Names are compared in one normal form and without regard to
-letter case, as Macs and Windows do. What systems leave beside people's files is passed over.
+Each class has a folder, with images at any depth. Names are compared in Unicode NFC and case-insensitively, as on macOS
+and Windows. Files that operating systems create, such as ``Thumbs.db``, are skipped.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ LEFTOVERS = frozenset(
         "__macosx", "icon\r",  # macOS; its other names begin with a dot
         "thumbs.db", "ehthumbs.db", "ehthumbs_vista.db", "desktop.ini", "$recycle.bin", "system volume information",
         "@eadir", "#recycle", "#snapshot", "@recycle", "@recently-snapshot", "lost+found",  # Synology, QNAP, Linux
-        "dicomdir",  # the list of contents of a DICOM medium
+        "dicomdir",  # the index of a DICOM medium
     }
 )  # fmt: skip
-"""Files and folders that no person made, in small letters; names with a dot in front count, too."""
+"""Lower-case names of system files and folders to skip. Names that start with a dot are skipped too."""
 
 MOST_DEPTH = 16
-"""Folders within each other below that of a class."""
+"""Maximum folder depth below a class folder."""
 
 FOLDER = "folder"
-"""The value of ``task.group`` for data with a folder a person."""
+"""The value of ``task.group`` for data with one subfolder per patient."""
 
 EXCLUDED, WITHOUT_CLASS = "matched by task.exclude", "images outside the class folders"
 """Kinds of skipped files."""
@@ -45,20 +45,20 @@ EXCLUDED, WITHOUT_CLASS = "matched by task.exclude", "images outside the class f
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Pictures:
-    """The pictures of a directory, in the order of classes and then of names."""
+    """The images of a directory, sorted by class and then by name."""
 
     files: Sequence[Path]
-    """Where they are."""
+    """The path of each image."""
 
     labels: I64
-    """The class of each, shape ``(N,)``."""
+    """The class index of each image, shape ``(N,)``."""
 
     names: Sequence[str]
-    """The path of each below the folder of its class (with a label table: below the data directory), in one normal
-    form, with ``/`` between folders."""
+    """Each image's path relative to its class folder (with a label table: to the data directory), in Unicode NFC and
+    with ``/`` as the separator."""
 
     passed_over: collections.Counter[str]
-    """What else lies there: kinds of files, and how many."""
+    """The number of skipped files, by kind."""
 
     table: Path | None = None
     """The table that the labels came from; ``None`` if they are the names of folders."""
@@ -70,7 +70,7 @@ class Pictures:
     """The frame of each example within its file, after ``by_frame``."""
 
     def by_frame(self) -> Pictures:
-        """The same images with one example per page or frame; this reads the header of each file."""
+        """Return the same images with one example per page or frame; this reads the header of each file."""
         pairs = [(index, frame) for index, file in enumerate(self.files) for frame in decoding.list_frames(file)]
         indices = [index for index, _ in pairs]
         return dataclasses.replace(
@@ -84,43 +84,43 @@ class Pictures:
 
     @property
     def others(self) -> str:
-        """What was passed over, in words for the site."""
+        """A description of the skipped files, for the site's owner."""
         return ", ".join(f"{number} {kind}" for kind, number in self.passed_over.most_common())
 
     def groups(self, group: str) -> npt.NDArray[np.str_]:
-        """Whose each picture is, shape ``(N,)``.
+        """Return the patient of each image, shape ``(N,)``.
 
         Args:
-            group: ``folder`` for a folder a person below that of the class, or a regular expression that finds the
-                person in the picture's name; its first group counts if it has one.
+            group: ``folder`` for one subfolder per patient, or a regular expression that finds the patient in the
+                image's name. If it has capture groups, the first one is used.
 
         Raises:
-            TaskError: If a picture is nobody's.
+            TaskError: If an image has no patient.
         """
         if group == FOLDER:
-            people = [name.partition("/")[0] if "/" in name else "" for name in self.names]
+            patients = [name.partition("/")[0] if "/" in name else "" for name in self.names]
         else:
             found = [re.search(group, name) for name in self.names]
-            people = [(match[1] if match.re.groups else match[0]) or "" if match else "" for match in found]
-        if "" in people:
-            file = self.files[people.index("")]
-            wants = "lies in no person's folder" if group == FOLDER else f"has no {group!r} in its name"
+            patients = [(match[1] if match.re.groups else match[0]) or "" if match else "" for match in found]
+        if "" in patients:
+            file = self.files[patients.index("")]
+            problem = "is not in a patient's folder" if group == FOLDER else f"has no {group!r} in its name"
             raise TaskError(
-                f"the picture {file} {wants}",
-                hint="task.group says how a person's pictures are known",
-                public="a picture does not say whose it is, as task.group asks",
+                f"the image {file} {problem}",
+                hint="task.group defines how the patient of an image is identified",
+                public="the path of an image does not identify a patient, as task.group requires",
             )
-        return np.array(people, np.str_)
+        return np.array(patients, np.str_)
 
 
 def find(directory: Path, classes: Sequence[str], exclude: Sequence[str] = ()) -> Pictures:
-    """The pictures of a directory with a folder a class; a class may have none.
+    """List the images of a directory with one folder per class; a class folder may be missing.
 
-    A directory in which one other folder holds all those of the classes, as unpacking a zip makes it, is read as that
-    folder. Files and folders that match a pattern of ``exclude`` are skipped.
+    If all class folders are inside a single wrapper folder, as after unpacking a zip file, that folder is read instead.
+    Files and folders that match a pattern in ``exclude`` are skipped.
 
     Raises:
-        TaskError: If a folder is that of no class, or the directory is unreadable.
+        TaskError: If a folder matches no class, or the directory is unreadable.
     """
     label_of, top = _Labels(classes), directory
     directory, inside = _class_folders(directory, label_of, exclude)
@@ -130,9 +130,9 @@ def find(directory: Path, classes: Sequence[str], exclude: Sequence[str] = ()) -
         label = label_of(folder.name)
         if label is None:
             raise TaskError(
-                f"{folder} is the folder of no class",
+                f"{folder} does not match any class",
                 hint=f"the classes are {', '.join(classes)}; task.exclude skips other folders",
-                public="the data directory has a folder of no class",
+                public="the data directory has a folder that does not match any class",
             )
         above = folder.relative_to(top).parts
         for place, file in walk(folder, (), passed_over):
@@ -143,12 +143,12 @@ def find(directory: Path, classes: Sequence[str], exclude: Sequence[str] = ()) -
     for entry in os.scandir(directory):
         if entry.is_dir():
             continue
-        if _is_leftover(entry.name):
-            passed_over["left by a system"] += 1
+        if _is_system_file(entry.name):
+            passed_over["system file(s)"] += 1
         elif Path(entry.name).suffix.lower() in (*decoding.SUFFIXES, *dicom.SUFFIXES):
             passed_over[EXCLUDED if is_excluded([entry.name], exclude) else WITHOUT_CLASS] += 1
         else:
-            passed_over["beside the folders of the classes"] += 1
+            passed_over["outside the class folders"] += 1
     found.sort()
     return Pictures(
         [file for _, _, file in found],
@@ -194,30 +194,30 @@ def is_excluded(parts: Sequence[str], patterns: Sequence[str]) -> bool:
 
 
 def folders(directory: Path, exclude: Sequence[str] = ()) -> list[Path]:
-    """The folders that people made in a directory, sorted by name, except those that match ``exclude``.
+    """List a directory's subfolders by name, except system folders and those that match ``exclude``.
 
     Raises:
         TaskError: If there is no such directory, or it is unreadable.
     """
     with contextlib.suppress(FileNotFoundError, NotADirectoryError), _readable(directory):
-        inside = [path for path in directory.iterdir() if not _is_leftover(path.name) and path.is_dir()]
+        inside = [path for path in directory.iterdir() if not _is_system_file(path.name) and path.is_dir()]
         inside = [path for path in inside if not is_excluded([path.name, ""], exclude)]
         return sorted(inside, key=lambda path: normal(path.name))
-    raise TaskError(f"there is no directory {directory}", public="the data directory is not there")
+    raise TaskError(f"there is no directory {directory}", public="the data directory does not exist")
 
 
 def normal(name: str) -> str:
-    """A name in the normal form in which most systems write it: ``ö`` as one letter."""
+    """Normalise a name to Unicode NFC, in which ``ö`` is one code point."""
     return name if name.isascii() else unicodedata.normalize("NFC", name)
 
 
 class _Labels:
-    """The number of a class by the name of its folder."""
+    """Maps the name of a folder to its class index."""
 
     def __init__(self, classes: Sequence[str]) -> None:
         self._exact = {normal(name): label for label, name in enumerate(classes)}
         folded = collections.Counter(normal(name).casefold() for name in classes)
-        # Classes that differ in letter case only are told apart by it.
+        # Classes that differ only in letter case need an exact match.
         self._folded = {
             normal(name).casefold(): label for label, name in enumerate(classes) if folded[normal(name).casefold()] == 1
         }
@@ -227,32 +227,32 @@ class _Labels:
         return self._exact.get(name, self._folded.get(name.casefold()))
 
 
-def _is_leftover(name: str) -> bool:
+def _is_system_file(name: str) -> bool:
     return name.startswith(".") or name.casefold() in LEFTOVERS
 
 
 def walk(
-    folder: Path, place: tuple[str, ...], passed_over: collections.Counter[str]
+    folder: Path, place: tuple[str, ...], skipped: collections.Counter[str]
 ) -> Iterator[tuple[tuple[str, ...], Path]]:
-    """The pictures in a folder and deeper, each with its place below the first one."""
+    """Yield ``(relative path parts, path)`` for each image below a folder, and count the skipped files."""
     if len(place) > MOST_DEPTH:
         raise TaskError(
-            f"{folder} lies more than {MOST_DEPTH} folders deep",
-            hint="a link may lead back to a folder above it",
-            public="the folders of the classes are too deep",
+            f"{folder} is more than {MOST_DEPTH} folders deep",
+            hint="check for a symbolic link to a parent folder",
+            public="the class folders are nested too deeply",
         )
     with _readable(folder):
         entries = list(os.scandir(folder))
     for entry in entries:
         path = folder / entry.name
-        if _is_leftover(entry.name):
-            passed_over["left by a system"] += 1
+        if _is_system_file(entry.name):
+            skipped["system file(s)"] += 1
         elif entry.is_dir():
-            yield from walk(path, (*place, normal(entry.name)), passed_over)
+            yield from walk(path, (*place, normal(entry.name)), skipped)
         elif path.suffix.lower() in decoding.SUFFIXES or _is_dicom(path):
             yield (*place, normal(entry.name)), path
         else:
-            passed_over[f"{path.suffix.lower()[:16] or 'without a suffix'}"] += 1
+            skipped[f"{path.suffix.lower()[:16] or 'without a suffix'}"] += 1
 
 
 def _is_dicom(path: Path) -> bool:

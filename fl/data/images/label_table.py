@@ -61,7 +61,7 @@ def candidates(directory: Path) -> list[Path]:
 
 
 def find_table(directory: Path, name: str | None) -> Path | None:
-    """A directory's label table: a shard's, the named one, the only one, or the only one called ``labels``.
+    """Find a directory's label table: a shard's, the named one, the only one, or the only one called ``labels``.
 
     Raises:
         TaskError: If the named one is missing or outside the directory, or the choice is ambiguous.
@@ -87,7 +87,7 @@ def find_table(directory: Path, name: str | None) -> Path | None:
 
 
 def read_classes(path: Path, columns: Columns) -> tuple[str, ...]:
-    """The distinct labels of a table, sorted."""
+    """Return the distinct labels of a table, sorted."""
     table, named = _open(path, columns, SiteTask(), ())
     distinct = {words.plain(text): text for text in sorted(set(_texts(table, named.label)), reverse=True)}
     return tuple(sorted(text for text in distinct.values() if not words.is_missing(text)))
@@ -96,7 +96,7 @@ def read_classes(path: Path, columns: Columns) -> tuple[str, ...]:
 def find(
     directory: Path, path: Path, classes: Sequence[str], columns: Columns, *, exclude: Sequence[str], own: SiteTask
 ) -> Pictures:
-    """The images that a table lists, in the order of classes and then of names.
+    """Return the images that a table lists, in the order of classes and then of names.
 
     Listed files that are missing, and images that are not listed, are skipped with a warning.
 
@@ -184,7 +184,7 @@ class _Named:
 
 
 def _open(path: Path, columns: Columns, own: SiteTask, classes: Sequence[str]) -> tuple[tables.Table, _Named]:
-    """The table, and the columns that are read."""
+    """Open the table, and return it with the names of the columns that are read."""
     require("pyarrow")
     if path.name == SHARD_TABLE:
         named, own = _Named("file", "label", columns.group and "group"), SiteTask()
@@ -212,7 +212,7 @@ def _open(path: Path, columns: Columns, own: SiteTask, classes: Sequence[str]) -
 
 
 def _header(path: Path, columns: Columns) -> list[str]:
-    """The column names of a CSV file; none for other formats, whose columns are ``file`` and ``label`` by default."""
+    """Return a CSV file's column names, or none for other formats, which default to ``file`` and ``label``."""
     if not path.name.lower().endswith((".csv", ".tsv", ".txt", ".gz")):
         return []
     expected = [name for name in dataclasses.astuple(columns) if name] + [*_FILE_COLUMNS, *_LABEL_COLUMNS]
@@ -223,7 +223,7 @@ def _header(path: Path, columns: Columns) -> list[str]:
 
 
 def _usual(header: Sequence[str], usual: Sequence[str]) -> list[str]:
-    """The columns with one of the usual names, in the order of those."""
+    """Return the columns that have one of the ``usual`` names, in that order."""
     by_key = {re.sub(r"[\W_]", "", words.plain(name)): name for name in header}
     return [by_key[key] for key in usual if key in by_key]
 
@@ -233,7 +233,7 @@ def _texts(table: tables.Table, column: str) -> list[str]:
 
 
 class _Index:
-    """Images by the ways in which tables name them: a whole path or its end, with or without suffix, in any case."""
+    """Looks up images by their full path or its tail, with or without the suffix, ignoring case."""
 
     def __init__(self, places: Iterable[_Place], excluded: set[_Place], table_folder: _Place) -> None:
         self._places, self._excluded, self._table_folder = set(places), excluded, table_folder
@@ -245,7 +245,7 @@ class _Index:
                     self._by_ending[key].append(place)
 
     def resolve(self, entry: str, table: tables.Table, column: str, row: int) -> _Place | None:
-        """The image that a cell names; ``None`` if there is none."""
+        """Return the image that a cell names, or ``None`` if there is none."""
         if not entry:
             raise table.empty(column, row, hint="name the image, or delete the row")
         if not is_inside(entry):

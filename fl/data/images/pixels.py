@@ -21,7 +21,7 @@ Window = tuple[float, ...] | Literal["auto"]
 """The values that become black and white; ``auto`` for the lowest and the highest value of each image."""
 
 MOST_PIXELS = 178_956_970
-"""Pixels of a picture: twice the size from which Pillow warns, and where it refuses to go on."""
+"""Maximum pixels per image. It is Pillow's default hard limit, twice the size at which Pillow warns."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,12 +50,12 @@ class Raster:
     """From 0 for transparent to 1 for opaque, with one channel."""
 
     def measured(self) -> npt.NDArray[Any]:
-        """The finite values that are not padding, flattened."""
+        """Return the finite values that are not padding, flattened."""
         values = self.values_HWC.ravel() if self.padding_HWC is None else self.values_HWC[~self.padding_HWC]
         return values[np.isfinite(values)] if values.dtype.kind == "f" else values
 
     def bounds(self, window: Window | None, path: Path) -> tuple[float, float]:
-        """The values that become black and white.
+        """Return the values that become black and white.
 
         Raises:
             TaskError: If neither the file nor ``window`` defines them.
@@ -76,7 +76,7 @@ class Raster:
         )
 
     def levels(self, window: Window | None, path: Path, *, background: float = 0) -> F32:
-        """The values from 0 to 255, shape ``(H, W, C)``; not rounded, so that a wide window loses no detail.
+        """Scale the values to [0, 255], shape ``(H, W, C)``; not rounded, so that a wide window loses no detail.
 
         Raises:
             TaskError: As ``bounds``.
@@ -96,9 +96,9 @@ class Raster:
 
 
 def too_large(path: Path) -> TaskError:
-    """The error for a picture of more than ``MOST_PIXELS``."""
+    """Return the error for an image that exceeds ``MAX_PIXELS``."""
     return TaskError(
-        f"the picture {path} has more than {MOST_PIXELS // 1_000_000} million pixels",
-        hint="cut it into pieces, or save it smaller",
-        public=f"a picture has more than {MOST_PIXELS // 1_000_000} million pixels",
+        f"the image {path} has more than {MOST_PIXELS // 1_000_000} million pixels",
+        hint="split it into tiles, or downscale it",
+        public=f"an image has more than {MOST_PIXELS // 1_000_000} million pixels",
     )

@@ -1,13 +1,13 @@
-"""Tables as people save them: which file it is, how it is written, and what each column holds.
+"""Reads a site's table: finds the file, detects its format, and converts its columns.
 
-``open_table`` detects how one site's file is written (``text`` for CSV and similar files, ``workbook`` for
-spreadsheets, ``json_records``, ``readstat`` for SPSS, Stata and SAS) and gives its columns under the names that the
-run file uses. The run file decides the type of a column, the same at all sites; the content of a file never does.
+``open_table`` detects the format (``text`` for CSV and similar files, ``workbook`` for spreadsheets, ``json_records``,
+``readstat`` for SPSS, Stata and SAS) and returns the columns under the names that the run file uses. The run file
+defines each column's type for all sites; types are never inferred from a file's content.
 
 ``Reader`` adds the settings of a run file and a site: ``rules`` recodes values, and ``checks`` warns of suspicious
 ones.
 
-Rows are counted from 1, without the header and what is above it.
+Rows are counted from 1, excluding the header and any rows above it.
 """
 
 from fl.data.tables.files import find, open_table, passed_over

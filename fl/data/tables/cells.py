@@ -1,4 +1,4 @@
-"""Converts a column of Python values, as the readers of workbooks, JSON and statistics files give them, to Arrow."""
+"""Converts a column of Python values to Arrow, for the readers of workbooks, JSON and statistics files."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from fl.data.tables.words import as_text, is_missing
 
 
 def to_arrow(cells: Sequence[Any], *, is_number: bool) -> Any:
-    """A column in the type that all its cells have, else as texts.
+    """Convert cells to an Arrow array of their common type, or of strings if their types differ.
 
     Args:
-        cells: The values; ``None``, NaN and the empty text are missing.
+        cells: The values; ``None``, NaN and the empty string are missing.
         is_number: Whether words such as ``n/a`` are missing too. In other columns, ``none`` may be a category.
     """
     import pyarrow as pa

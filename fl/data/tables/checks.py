@@ -31,7 +31,7 @@ _MOST_SENTINELS = 6
 
 
 def check_numbers(path: Path, column: str, values_N: F64, factor: float) -> None:
-    """Warn of missing-value codes such as -999: typical codes that lie apart from all other values of the column."""
+    """Warn of missing-value codes such as -999: typical codes that are far from all other values of the column."""
 
     def in_file_unit(value: float) -> str:
         return f"{value / factor:.10g}" if value / factor % 1 < 1e-6 else f"{value / factor:.7g}"
@@ -68,7 +68,7 @@ def check_days(path: Path, column: str, day_N: F64) -> None:
 
 
 def check_parsed_dates(path: Path, column: str, parsed: Mapping[str, days.Parsed], year_cutoff: int | None) -> None:
-    """Warn of a time of day that was dropped, and of two-digit years that land in the future."""
+    """Warn of a time of day that was dropped, and of two-digit years that are read as future dates."""
     if text := next((text for text, it in parsed.items() if np.isnan(it.time_us)), None):
         fix = "write it as 2024-03-01 14:30:00"
         data_warnings.warn(
@@ -152,7 +152,7 @@ def check_yes_no(path: Path, column: str, texts: Iterable[str]) -> None:
 
 
 def find_totals(columns: Iterable[F64]) -> int | None:
-    """The row, from 0, that holds the sums of the other rows: the first row or one of the last three."""
+    """Return the index of a row that holds the sums of the others. Only the first and last three rows are tested."""
     evidence = Counter[int]()
     for values_N in columns:
         size = len(values_N)
@@ -169,7 +169,7 @@ def find_totals(columns: Iterable[F64]) -> int | None:
 
 
 def _strip_extremes(values_N: F64, is_code: Callable[[float], bool]) -> tuple[list[float], float, float]:
-    """The lowest and highest values that look like codes, and the range of the others (NaN if there are none)."""
+    """Return the extreme values that look like codes, and the range of the others (NaN if there are none)."""
     codes: list[float] = []
     while len(values_N):
         low, high = float(np.fmin.reduce(values_N)), float(np.fmax.reduce(values_N))
@@ -222,7 +222,7 @@ def _warn_of_codes(path: Path, column: str, codes: Sequence[str], count: int) ->
 
 
 def _find_lookalike(texts: Sequence[str], names: Sequence[str]) -> tuple[str, str] | None:
-    """A text and a name that are the same number, or of which one abbreviates the other."""
+    """Find a text and a name that are the same number, or of which one abbreviates the other."""
     for name in names:
         word, number = words.plain(name), words.number(name, any_zeros=True)
         for text in texts:

@@ -69,7 +69,7 @@ class Parsed(NamedTuple):
 
 
 def order(texts: Iterable[str]) -> Order | None:
-    """Whether dates with the year last begin with the day or the month: the one that fits all; ``None`` if both do."""
+    """Infer whether year-last dates start with the day or the month; return ``None`` if both orders fit."""
     firsts, seconds = [0], [0]
     for text in texts:
         if (match := _YEAR_LAST.fullmatch(text)) and match["mark"] != ".":
@@ -101,7 +101,7 @@ def parse(text: str, order: Order | None, year_cutoff: int = YEAR_CUTOFF) -> Par
 
 
 def from_arrow(values: Any) -> tuple[F64, F64] | None:
-    """``day`` and ``time_us`` of a column of dates, timestamps or plain ISO 8601 texts; ``None`` for anything else."""
+    """Return ``day`` and ``time_us`` of a column of dates, timestamps or ISO 8601 strings, otherwise ``None``."""
     import pyarrow as pa
     from pyarrow import compute
 
@@ -119,12 +119,12 @@ def from_arrow(values: Any) -> tuple[F64, F64] | None:
 
 
 def as_text(day: float) -> str:
-    """Days since ``EPOCH`` in ISO 8601, with the time of day unless it is midnight."""
+    """Format days since ``EPOCH`` in ISO 8601, with the time of day unless it is midnight."""
     return str(np.datetime64(round(day * 86_400), "s")).replace("T", " ").removesuffix(" 00:00:00")
 
 
 def _month(text: str) -> int:
-    """The number of a month; 0 for an unknown name."""
+    """Return the number of a month, or 0 for an unknown name."""
     if text.isdecimal():
         return int(text)
     return _MONTHS.get(unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode().lower(), 0)

@@ -1,7 +1,7 @@
-"""Files whose rows differ in length, as spreadsheets save them: cells that are empty at the end of a row are left out.
+"""Fallback reader for CSV files with ragged rows, which spreadsheets produce by omitting trailing empty cells.
 
-``pyarrow`` wants as many fields in every row as the header has. Python's own reader doesn't, and is slower: it copies
-the columns that are wanted.
+``pyarrow`` requires every row to have as many fields as the header. When it fails, ``text`` calls this module to copy
+the requested columns with Python's slower ``csv`` module, and then parses the copy.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from fl.errors import TaskError
 
 
 def columns(path: Path, form: Form, places: Sequence[int]) -> tuple[bytes, int]:
-    """Some columns of a file as CSV without a header, in UTF-8; and how many comment lines were passed over.
+    """Return the given columns as headerless UTF-8 CSV, and the number of comment lines that were skipped.
 
     Raises:
-        TaskError: If a row ends before one of them, or has more fields than the header; with its number.
+        TaskError: If a row lacks one of the columns or has more fields than the header; the message names the row.
     """
     copy = io.BytesIO()
     number = comments = 0
@@ -39,20 +39,20 @@ def columns(path: Path, form: Form, places: Sequence[int]) -> tuple[bytes, int]:
                 continue
             number += 1
             if len(row) <= last or any(field.strip() for field in row[width:]):
-                raise _uneven(path, number, len(row), width)
+                raise _ragged_row_error(path, number, len(row), width)
             writer.writerow([row[place] for place in places])
         return copy.getvalue(), comments
 
 
 def is_nothing(line: str, separator: str) -> bool:
-    """Whether a line has only separators, space, or the sign (26) with which DOS ended files."""
+    """Whether a line has only separators, whitespace, or the DOS end-of-file character (0x1A)."""
     return not line.strip(f'{separator}"\x1a \t\r\n')
 
 
-def _uneven(path: Path, number: int, fields: int, width: int) -> TaskError:
-    what = f"row {number} has {fields} fields, and the header {width}"
+def _ragged_row_error(path: Path, number: int, fields: int, width: int) -> TaskError:
+    what = f"row {number} has {fields} fields, but the header has {width}"
     return TaskError(
         f"{path}: {what}",
-        hint="is there a separator too many, or a text with one that needs quotes?",
+        hint="check for an extra separator, or for a value that contains the separator and needs quotes",
         public=what,
     )

@@ -1,4 +1,4 @@
-"""Which file is a site's table, and how it is read."""
+"""Finds the table in a site's data directory and dispatches it to the reader of its format, for ``Reader``."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ _RANKS = (
 """Suffixes by precedence. New formats go last, so that an upgrade never changes which file a site trains on."""
 
 _NOTES = ("readme", "license", "licence", "codebook", "notes")
-"""A text file whose name begins like this describes the table."""
+"""Prefixes of ``.txt`` files that are documentation rather than data."""
 
 _SUFFIXES = tuple(suffix for suffixes in _RANKS for suffix in suffixes)
-_KNOWN = f"a table's name ends in one of {', '.join(_SUFFIXES)}"
+_KNOWN = f"supported suffixes: {', '.join(_SUFFIXES)}"
 
 _STARTS = {
     b"PAR1": ("a Parquet file", PARQUET),
@@ -44,8 +44,8 @@ _STARTS = {
 }
 
 
-def find(directory: Path, whose: str) -> Path:
-    """The one table in a directory, or the file that is given in its place.
+def find(directory: Path, owner: str) -> Path:
+    """Return the table in a directory, or ``directory`` itself if it is a file. ``owner`` names the site in errors.
 
     Raises:
         TaskError: If there is none or more than one, or the directory is unreadable.
@@ -53,7 +53,7 @@ def find(directory: Path, whose: str) -> Path:
     if directory.is_file():
         return directory
     with _readable(directory):
-        # Names that begin so are left-overs of macOS and of spreadsheets that have the table open.
+        # Skip macOS metadata files and the lock files of open spreadsheets.
         files = sorted(path for path in directory.iterdir() if not path.name.startswith((".", "~$")))
     notes = [path for path in files if path.suffix.lower() == ".txt" and path.name.lower().startswith(_NOTES)]
     ranked = ([path for path in files if path.name.lower().endswith(it) and path not in notes] for it in _RANKS)
@@ -62,18 +62,18 @@ def find(directory: Path, whose: str) -> Path:
             return tables[0]
         if tables:
             raise TaskError(
-                f"{whose} has {len(tables)} tables in {directory}: {', '.join(path.name for path in tables)}",
-                hint="leave one there",
-                public=f"{whose} has {len(tables)} tables in its data directory",
+                f"{owner} has {len(tables)} tables in {directory}: {', '.join(path.name for path in tables)}",
+                hint="keep only one table in the directory",
+                public=f"{owner} has {len(tables)} tables in its data directory",
             )
     kinds = "CSV, Parquet or Excel file"
     raise TaskError(
-        f"{whose} has no {kinds} in {directory}", hint=_KNOWN, public=f"{whose} has no {kinds} in its data directory"
+        f"{owner} has no {kinds} in {directory}", hint=_KNOWN, public=f"{owner} has no {kinds} in its data directory"
     )
 
 
 def passed_over(directory: Path) -> list[str]:
-    """Names of other tables beside the one that ``find`` takes."""
+    """Return the names of the other tables in a directory, which ``find`` ignores."""
     if directory.is_file():
         return []
     taken = find(directory, "")
@@ -91,25 +91,25 @@ def open_table(
     header: Sequence[str] | None = None,
     rules: Mapping[str, ColumnRules] | None = None,
 ) -> Table:
-    """Some columns of a table.
+    """Read the given columns of a table.
 
     Args:
-        path: The file; its name says what it is.
-        columns: Those that are wanted.
-        numbers: Which of them are numbers.
-        separator: What to try first between the values of a CSV file.
-        decimal: What separates decimals where no number of the file tells.
-        words: Some that the table may hold; they tell apart encodings that bytes do not.
+        path: The file; its suffix determines the format.
+        columns: The columns to read.
+        numbers: Those of the columns that are numeric.
+        separator: The CSV separator to try first.
+        decimal: The decimal separator to use if the file's numbers are ambiguous.
+        words: Words that may occur in the table, used to choose between ambiguous encodings.
         header: The names of all columns, used if a text file or workbook has no header row.
         rules: How the values of each column are recoded and checked.
 
     Raises:
-        TaskError: If the file is missing, empty, damaged or of another kind, or lacks a column.
+        TaskError: If the file is missing, empty, damaged or in the wrong format for its suffix, or lacks a column.
     """
     require("pyarrow")
     name = path.name.lower()
     if not name.endswith(_SUFFIXES):
-        what = "is no CSV, Parquet or Excel file"
+        what = "is not a CSV, Parquet or Excel file"
         raise TaskError(f"{path} {what}", hint=_KNOWN, public=f"the table {what}")
     request = Request(
         columns=columns,
@@ -142,34 +142,34 @@ def _parquet(path: Path, request: Request) -> Table:
     places = locate(path, request.columns, names)
     table = parquet.read_table(path, columns=[names[place] for place in places.values()])
     found = {column: table.column(names[place]) for column, place in places.items()}
-    # Programs write Parquet files, and programs write decimal points.
+    # Parquet files are written by programs, which use decimal points.
     return Table.of(path, found, request, ["Parquet"], usual=".")
 
 
 def _check_kind(path: Path) -> None:
-    """Refuse a file whose first bytes belong to another kind than its name.
+    """Reject a file whose magic number contradicts its suffix.
 
     Raises:
-        TaskError: With the name that it should have.
+        TaskError: The hint suggests the correct name.
     """
     name = path.name.lower()
     with path.open("rb") as file:
         start = file.read(4)
-    what, suffixes = _STARTS.get(start, ("a text", (*TEXTS, *JSON)))
+    what, suffixes = _STARTS.get(start, ("a text file", (*TEXTS, *JSON)))
     if name.endswith((*suffixes, ".gz")):
         return
     if start.startswith(b"<"):
         raise TaskError(
-            f"{path} is a web page, whatever its name says",
+            f"{path} is a web page, despite its suffix",
             hint="open it in a spreadsheet and save it as .xlsx",
-            public="the table is a web page, whatever its name says",
+            public="the table is a web page, despite its suffix",
         )
-    if what == "a text" and b"\0" in start:
-        return  # its reader says what is wrong
+    if what == "a text file" and b"\0" in start:
+        return  # the reader reports a more specific error
     raise TaskError(
-        f"{path} is {what}, whatever its name says",
-        hint=f"call it {path.name.split('.', 1)[0]}{suffixes[0]}",
-        public=f"the table is {what}, whatever its name says",
+        f"{path} is {what}, despite its suffix",
+        hint=f"rename it to {path.name.split('.', 1)[0]}{suffixes[0]}",
+        public=f"the table is {what}, despite its suffix",
     )
 
 
@@ -181,7 +181,7 @@ def _readable(path: Path) -> Iterator[None]:
     try:
         yield
     except FileNotFoundError as err:
-        raise TaskError(f"there is no {path}", public="the table is not there") from err
+        raise TaskError(f"there is no {path}", public="the table does not exist") from err
     except (OSError, UnicodeError, EOFError, pa.ArrowException) as err:
         reason = (err.strerror if isinstance(err, OSError) else None) or str(err).split("\n", 1)[0]
         raise TaskError(f"cannot read {path}: {reason}", public="the table cannot be read") from err

@@ -1,6 +1,6 @@
-"""How a CSV file is written: encoding, separator, and where its header is.
+"""Detects the format of a CSV file for ``text``: its encoding, separator and header row.
 
-The separator and the header are those with which the columns that the run file names appear.
+The chosen separator and header row are those that reveal the most columns that the run file names.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from fl.data.tables.words import plain
 SEPARATORS = {",": "comma", ";": "semicolon", "\t": "tab", "|": "bar"}
 
 _HEAD = 1 << 22
-"""Bytes at the beginning that tell how the file is written; a header longer than this is no header."""
+"""Bytes read from the start of a file to detect its format; this also limits the length of the header."""
 
 _SAMPLE_ROWS = 300
 
@@ -30,18 +30,18 @@ _LINE_END = re.compile(r"\r\n|\n|\r")
 
 @dataclasses.dataclass(frozen=True)
 class Form:
-    """How a file is written."""
+    """The detected format of a CSV file."""
 
     encoding: str
     separator: str
     has_quotes: bool
     lines_above: int
-    """Lines up to the first row of data, with the header."""
+    """Number of lines before the first data row, including the header."""
     title_rows: int
     names: list[str]
-    """Of all columns, as the header has them."""
+    """The names of all columns, as written in the header."""
     rows: list[list[str]]
-    """The first of the data."""
+    """A sample of the first data rows."""
     has_header: bool = True
 
 
@@ -60,17 +60,17 @@ def open_bytes(path: Path) -> IO[bytes]:
 def form_of(
     path: Path, columns: Sequence[str], separator: str, words: Sequence[str], *, given: Sequence[str] | None = None
 ) -> Form:
-    """How a file is written.
+    """Detect the format of a CSV file.
 
     Args:
         path: The file.
-        columns: Those that are wanted.
-        separator: What to try first between values.
-        words: Some that the file may hold; they tell apart encodings that bytes do not.
+        columns: The columns to look for.
+        separator: The separator to try first.
+        words: Words that may occur in the file, used to choose between ambiguous encodings.
         given: The names of all columns, used if the file has no header row.
 
     Raises:
-        TaskError: If its first line does not end, it holds nothing but zeros, or ``task.header`` does not fit it.
+        TaskError: If its first line is too long, it holds only zeros, or ``task.header`` does not match it.
     """
     with open_bytes(path) as file:
         encoding, has_quotes = encoding_of(file, [*columns, *words])
@@ -81,29 +81,39 @@ def form_of(
     text = start.decode(encoding, errors="ignore")
     lines = _LINE_END.split(text, maxsplit=_SAMPLE_ROWS + header.TITLE_ROWS)
     if len(lines) == 1 and len(start) == _HEAD:
-        raise header.too_many(path, f"more than {max(text.count(mark) for mark in SEPARATORS):,}")
-    del lines[_SAMPLE_ROWS + header.TITLE_ROWS :]  # all the rest, as one
+        raise header.too_many(
+            path, f"more than {max(text.count(candidate_separator) for candidate_separator in SEPARATORS):,}"
+        )
+    del lines[_SAMPLE_ROWS + header.TITLE_ROWS :]  # the unsplit remainder
     found = []
-    for mark in dict.fromkeys([separator, *SEPARATORS]):
-        number, names, there = header.best(_headers(lines, mark), columns)
-        found.append((there, len(names) > 1, mark, number, names))
-        if there == len({plain(name) for name in columns}):
+    for candidate_separator in dict.fromkeys([separator, *SEPARATORS]):
+        number, names, matches = header.best(_headers(lines, candidate_separator), columns)
+        found.append((matches, len(names) > 1, candidate_separator, number, names))
+        if matches == len({plain(name) for name in columns}):
             break
-    # The first of the best: a separator that the run file names comes first.
-    there, _, mark, number, names = max(found, key=lambda one: one[:2])
+    # ``max`` returns the first of equals, so the run file's separator wins a tie.
+    matches, _, candidate_separator, number, names = max(found, key=lambda candidate: candidate[:2])
     if given and not header.is_header(names, columns):
-        mark, number = _without_header(path, lines, given, separator)
-        rows, titles = _rows(_Record(lines[number:], mark)), _count_titles(lines[:number])
-        return Form(encoding, mark, has_quotes, number, titles, _fitted(list(given), rows), rows, False)
-    record = _Record(lines[number:], mark)
+        candidate_separator, number = _without_header(path, lines, given, separator)
+        rows, titles = _rows(_Record(lines[number:], candidate_separator)), _count_titles(lines[:number])
+        return Form(encoding, candidate_separator, has_quotes, number, titles, _fitted(list(given), rows), rows, False)
+    record = _Record(lines[number:], candidate_separator)
     record.next()
     below = number + record.lines
     rows = _rows(record)
-    return Form(encoding, mark, has_quotes, below, _count_titles(lines[:number]), _fitted(list(names), rows), rows)
+    return Form(
+        encoding,
+        candidate_separator,
+        has_quotes,
+        below,
+        _count_titles(lines[:number]),
+        _fitted(list(names), rows),
+        rows,
+    )
 
 
 def _without_header(path: Path, lines: Sequence[str], names: Sequence[str], separator: str) -> tuple[str, int]:
-    """The separator that gives as many fields as there are names, and the line at which the data begins."""
+    """Return the separator that gives one field per name, and the line at which the data begins."""
     widths = {}
     for mark in dict.fromkeys([separator, *SEPARATORS, " "]):
         rows = _rows(_Record(lines, mark))
@@ -131,7 +141,7 @@ def _headers(lines: Sequence[str], separator: str) -> Iterator[tuple[int, list[s
 
 
 class _Record:
-    """Records in lines, by Python's own reader."""
+    """Parses lines into records with Python's ``csv`` module."""
 
     def __init__(self, lines: Sequence[str], separator: str) -> None:
         self._reader = csv.reader((f"{line}\n" for line in lines), delimiter=separator)
@@ -154,7 +164,7 @@ class _Record:
 
 
 def _fitted(names: list[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """The header with as many names as rows have fields, if only empty ones are too few or too many."""
+    """Trim or pad the header to the usual row width, if the surplus names or fields are all empty."""
     if not rows:
         return names
     width = Counter(len(row) for row in rows).most_common(1)[0][0]

@@ -15,7 +15,7 @@ from fl.errors import TaskError
 
 
 def read(path: Path, request: Request) -> Table:
-    """Some columns of a JSON file.
+    """Read the requested columns of a JSON file.
 
     Raises:
         TaskError: If it is not valid JSON, holds no list of objects, or lacks a column.
@@ -47,7 +47,7 @@ def read(path: Path, request: Request) -> Table:
 
 
 def _parse(path: Path) -> tuple[list[dict[str, Any]], str]:
-    """The rows, and the name of the format."""
+    """Return the rows and the name of the format."""
     content = path.read_bytes()
     text = content.decode(json.detect_encoding(content))
     documents, position, decoder = [], 0, json.JSONDecoder()

@@ -1,7 +1,7 @@
-"""Numbers as people write them: 81.5, 81,5, 1.234,5, 1'234.50, 11 250.
+"""Parses locale-specific numbers for ``Table``: 81.5, 81,5, 1.234,5, 1'234.50, 11 250.
 
-A column has one notation. Most numbers show which: 81,5 has a decimal comma, 1.234,5 too. What 11.250 is nobody can
-tell unless another number of the file does.
+A column uses one notation. Most numbers reveal it: 81,5 and 1.234,5 have a decimal comma. A number such as 11.250 is
+ambiguous unless another number in the file settles the notation.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from fl.data.tables.words import MISSING
 Mark = Literal[".", ","]
 
 OTHER: dict[Mark, Mark] = {".": ",", ",": "."}
-"""What separates thousands where the key separates decimals."""
+"""The thousands separator that goes with each decimal separator."""
 
 _SPACES = "[ \u00a0\u2009\u202f'’]"
-"""What separates thousands in either notation; texts never begin or end with it."""
+"""Thousands separators that are valid in either notation."""
 
 _NUMBER = r"^-?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?$|^[+-]?(?i:inf|infinity)$"
 
 
 _QUOTED = r"""^(?:=?"([^"]*)"|'([^']*)')$"""
-"""A text in quotes that its reader left: after a space, or as a formula, which keeps zeros in front."""
+"""Quotes that the CSV parser left in place: after a space, or in a formula that preserves leading zeros."""
 
 
 def trimmed(texts: Any) -> Any:
-    """Texts without space and quotes around, missing ones as nulls."""
+    """Strip surrounding whitespace and quotes, and turn missing-value words into nulls."""
     import pyarrow as pa
     from pyarrow import compute
 
@@ -42,18 +42,18 @@ def trimmed(texts: Any) -> Any:
 
 
 def decimal_mark(columns: Iterable[Any]) -> Mark | None:
-    """The mark before the decimals in columns of texts, by what most telling numbers say; ``None`` if none tells."""
+    """Infer the decimal separator by majority of the unambiguous numbers; return ``None`` on a tie."""
     votes = {".": 0, ",": 0}
     for texts in columns:
         for mark in OTHER:
-            votes[mark] += _count(texts, _telling(mark))
+            votes[mark] += _count(texts, _unambiguous_pattern(mark))
     if votes["."] == votes[","]:
         return None
     return "." if votes["."] > votes[","] else ","
 
 
 def doubtful(texts: Any, *, besides: Mark | None) -> int | None:
-    """The row, from 0, of the first number with one mark, other than ``besides``, and three digits after it: 11.250."""
+    """Return the index of the first ambiguous number, such as 11.250, whose separator is not ``besides``."""
     from pyarrow import compute
 
     marks = OTHER[besides] if besides else ".,"
@@ -67,7 +67,7 @@ def has_marks(texts: Any) -> bool:
 
 
 def parse(texts: Any, decimal: Mark) -> tuple[F64, int | None]:
-    """Trimmed texts as numbers, NaN where one is missing; and the first row, from 0, that is no number."""
+    """Parse trimmed strings. Return the numbers (NaN if missing) and the index of the first invalid one, if any."""
     import pyarrow as pa
     from pyarrow import compute
 
@@ -79,7 +79,7 @@ def parse(texts: Any, decimal: Mark) -> tuple[F64, int | None]:
         if compute.any(is_grouped).as_py():
             texts = compute.if_else(is_grouped, compute.replace_substring_regex(texts, mark, ""), texts)
     if decimal == ",":
-        # A point that separates no thousands makes no number: it must not pass for a decimal one.
+        # A point that is not a thousands separator is invalid here, and must not be read as a decimal point.
         texts = compute.replace_substring(compute.replace_substring(texts, ".", "?"), ",", ".")
     is_number = compute.match_substring_regex(texts, _NUMBER)
     floats = compute.if_else(is_number, texts, pa.scalar(None, texts.type)).cast(pa.float64())
@@ -88,8 +88,8 @@ def parse(texts: Any, decimal: Mark) -> tuple[F64, int | None]:
     return np.asarray(floats.to_numpy(zero_copy_only=False), np.float64), None if row < 0 else int(row)
 
 
-def _telling(decimal: Mark) -> str:
-    """A number that can only be read with this decimal mark."""
+def _unambiguous_pattern(decimal: Mark) -> str:
+    """Return a pattern for numbers that can only be read with this decimal separator."""
     d, t = f"[{decimal}]", f"[{OTHER[decimal]}]"
     grouped = rf"\d{{1,3}}(?:{t}\d{{3}}){{2,}}|\d{{1,3}}(?:{t}\d{{3}})+{d}\d+|\d{{1,3}}(?:{_SPACES}\d{{3}})+{d}\d+"
     return rf"^[-+−]?(?:{grouped}|(?:\d{{4,}}|0+){d}\d+|\d{{0,3}}{d}(?:\d{{1,2}}|\d{{4,}})|\d*{d}\d+[eE][+-]?\d+)$"
@@ -102,5 +102,5 @@ def _count(texts: Any, pattern: str) -> int:
 
 
 def is_usual(texts: Any, mark: Mark) -> bool:
-    """Whether at least half of a column's values have a mark."""
+    """Whether at least half of a column's values contain the separator."""
     return bool(2 * _count(texts, f"[{mark}]") >= len(texts) - texts.null_count)

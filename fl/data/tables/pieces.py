@@ -1,7 +1,7 @@
-"""A large CSV file, parsed piece by piece into columns that are each one array.
+"""Parses a large CSV file in chunks into one contiguous array per column, for ``text``.
 
-Parsed whole, every number is in memory twice, in the parser's blocks and in its column, and fresh memory costs a third
-as much time as parsing. The memory of one piece serves the next.
+Parsing the whole file would hold every number twice, in the parser's blocks and in its column, and allocating fresh
+memory costs a third as much time as parsing. Here each chunk reuses the memory of an earlier one.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ import numpy as np
 from fl.arrays import F64
 
 PIECE_BYTES = 4 << 20
-"""As much as title rows and header may have."""
+"""Chunk size; large enough for the title rows and the header."""
 
 MOST_THREADS = 8
 
 
 def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
-    """A file in which every line feed ends a row, as a ``pyarrow`` table.
+    """Parse a file in which every line feed ends a row, and return a ``pyarrow`` table.
 
     Args:
         path: The file.
-        parser: Makes a table of a stream; it is told whether that begins with the file's first line.
+        parser: Parses a stream into a table. Its second argument is true for the first chunk of the file.
     """
     import pyarrow as pa
 
@@ -36,7 +36,7 @@ def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
     gapped, rows, done_bytes, all_bytes = set[str](), 0, 0, path.stat().st_size
     for table, size_bytes in _parsed(path, parser):
         start, rows, done_bytes = rows, rows + table.num_rows, done_bytes + size_bytes
-        expected = int(1.25 * rows * max(1, all_bytes / done_bytes))  # what stays unused takes no memory
+        expected = int(1.25 * rows * max(1, all_bytes / done_bytes))  # untouched pages use no memory
         for name, column in zip(table.column_names, table.columns, strict=True):
             if column.type not in (pa.float64(), pa.int32()):
                 others.setdefault(name, []).extend(column.chunks)
@@ -54,7 +54,7 @@ def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
 
 
 def _parsed(path: Path, parser: Callable[[Any, bool], Any]) -> Iterator[tuple[Any, int]]:
-    """Each piece as a table, and its size; the next ones are parsed meanwhile, so that no core waits for a copy."""
+    """Yield each chunk's table and size in bytes, parsing ahead in threads so that copying leaves no core idle."""
     import pyarrow as pa
 
     ahead = min(pa.cpu_count(), MOST_THREADS)
@@ -75,5 +75,5 @@ def _pieces(path: Path) -> Iterator[Any]:
         while file.tell() < file.size():
             lines.seek(file.tell() + PIECE_BYTES)
             if not (piece := file.read_buffer(PIECE_BYTES + len(lines.readline()))):
-                return  # somebody has shortened the file meanwhile
+                return  # the file was truncated while it was being read
             yield piece

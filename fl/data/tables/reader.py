@@ -108,7 +108,7 @@ class Reader:
         table = self.open(files.find(directory, f"site {site_id}"), site)
         log.info("%s: read as %s", table.path, table.read_as)
         if others := files.passed_over(directory):
-            log.info("passed over beside it: %s", ", ".join(others))
+            log.info("other tables that were ignored: %s", ", ".join(others))
         return table
 
     def check_private(self) -> None:

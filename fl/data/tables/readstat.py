@@ -24,7 +24,7 @@ FORMATS = {
 
 
 def read(path: Path, request: Request) -> Table:
-    """Some columns of a file.
+    """Read the requested columns of a file.
 
     Raises:
         TaskError: If pyreadstat is not installed, the file is damaged, or it lacks a column.
@@ -65,13 +65,13 @@ def read(path: Path, request: Request) -> Table:
 
 
 def _catalog(path: Path) -> Path | None:
-    """The file beside a SAS data set that holds its value labels."""
+    """Return the catalogue file next to a SAS dataset, which holds its value labels."""
     candidates = (path.with_suffix(".sas7bcat"), path.with_name("formats.sas7bcat"))
     return next((candidate for candidate in candidates if candidate.is_file()), None)
 
 
 def _labels_to_use(labels: Mapping[Any, str], rules: ColumnRules) -> Mapping[Any, str]:
-    """The value labels of a column if the settings name its labels rather than its codes, else nothing.
+    """Return a column's value labels if the settings name its labels rather than its codes.
 
     Only the file's metadata decides, so that no record changes how another record is read.
     """

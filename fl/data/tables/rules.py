@@ -34,7 +34,7 @@ class ColumnRules:
     """Whether suspicious values are reported."""
 
     def recode(self, text: str, *, is_number: bool = False) -> str | None:
-        """The replacement of a value, or the value itself; ``is_number`` if the file stores it as a number."""
+        """Return a value's replacement, or the value itself. Set ``is_number`` if the file stores it as a number."""
         place = self._find[is_number](text) if self.recodings else None
         return text if place is None else self._unique[place][1]
 
@@ -65,7 +65,7 @@ class ColumnRules:
         return result_N
 
     def parsable(self, texts: Any) -> Any:
-        """A text column of numbers, trimmed, without the words that are recoded and the signs of censored values."""
+        """Prepare numeric strings for parsing: trim them, and remove recoded words and the signs of censored values."""
         import pyarrow as pa
         from pyarrow import compute
 
@@ -102,7 +102,7 @@ class ColumnRules:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Request:
-    """What the reader of a file format is asked for; see ``open_table``."""
+    """The arguments that ``open_table`` passes to the reader of a file format."""
 
     columns: Sequence[str]
     numbers: Sequence[str]

@@ -1,4 +1,4 @@
-"""One table that has been read: its columns as numbers, classes, truths, days, choices and keys."""
+"""A loaded table, from which tasks read columns as numbers, classes, categories, booleans, dates or keys."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ MARKS = {".": "decimal point", ",": "decimal comma"}
 
 
 class Table:
-    """Some columns of a table, under the names that the run file uses.
+    """The requested columns of a table, under the names that the run file uses.
 
-    Rows in which all of these are empty are left out, as spreadsheets save them below the last one.
+    Rows in which all these columns are empty are dropped, because spreadsheets save such rows after the last record.
 
     Args:
         path: The file.
         columns: ``pyarrow`` arrays of equal length, by name.
-        numbers: Which of them the run file takes for numbers; they may still be texts.
-        form: How the file is written, in words.
-        left_out: What of it was passed over, in words.
-        decimal: What separates decimals where no number of the file tells.
-        usual: Without ``decimal``: what does so in most files of this kind. A number with the other mark is refused
-            then, and without this one, too, if it could be read in two ways.
+        numbers: The columns that the run file treats as numeric; they may still be stored as strings.
+        form: Descriptions of the file's format, for ``read_as``.
+        left_out: Descriptions of the rows that the reader skipped, for ``read_as``.
+        decimal: The decimal separator to use if the file's numbers are ambiguous.
+        usual: The usual decimal separator of this format, used without ``decimal``. An ambiguous number is then
+            rejected only if it has the other separator; without ``usual``, it is always rejected.
         keeps_empty: Keep the rows in which all of these columns are empty.
         rules: How the values of each column are recoded and checked.
     """
@@ -52,12 +52,12 @@ class Table:
         rules: Mapping[str, ColumnRules] | None = None,
     ) -> None:
         self.path = path
-        self._columns = {name: _plain(values) for name, values in columns.items()}
+        self._columns = {name: _normalised(values) for name, values in columns.items()}
         self._numbers = [name for name in numbers if name in self._columns]
         self._form, self._left_out = list(form), list(left_out)
         self._given, self._usual = decimal, usual
         self.factors: Mapping[str, float] = {}
-        """What numbers of a column are multiplied by, where the file has another unit than the run file."""
+        """Unit conversion factors of the columns whose unit differs from the run file's."""
         self._rows: I64 | None = None
         self._rules = {name: (rules or {}).get(name) or ColumnRules() for name in self._columns}
         self._has_settings = bool(rules)  # errors must not name settings that the calling task lacks
@@ -71,7 +71,7 @@ class Table:
 
     @classmethod
     def of(cls, path: Path, columns: Mapping[str, Any], request: Request, form: Sequence[str], **more: Any) -> Table:
-        """The table that a file reader returns for a request."""
+        """Build the table that a format reader returns for a request."""
         return cls(
             path, columns, numbers=request.numbers, form=form, decimal=request.decimal, rules=request.rules, **more
         )
@@ -85,7 +85,7 @@ class Table:
         return "; ".join([", ".join(form), *(f"{what} left out" for what in self._left_out)])
 
     def row(self, place: int) -> int:
-        """The number of a row in the file, from 1, by its place among those that were read."""
+        """Return the 1-based row number in the file for an index among the kept rows."""
         return place + 1 if self._rows is None else int(self._rows[place])
 
     def has_row(self, row: int) -> bool:
@@ -105,16 +105,16 @@ class Table:
         self._left_out.append(f"{count:,} {what.format(s='s' * (count > 1))}")
 
     def is_missing(self, column: str) -> npt.NDArray[np.bool_]:
-        """Which rows have no value in a column of numbers or classes."""
+        """Return a mask of the rows that have no value in a numeric or class column."""
         if column in self._numbers:
             return np.isnan(self.numbers(column, warns=False))
-        return np.isnan(self._places(column, self._rules[column].listed))
+        return np.isnan(self._indices(column, self._rules[column].listed))
 
     def numbers(self, column: str, *, warns: bool = True) -> F64:
-        """A column as numbers, shape ``(N,)``; NaN where the value is missing.
+        """Return a column as numbers, shape ``(N,)``; NaN where the value is missing.
 
         Raises:
-            TaskError: If a value is no finite number, or can be read as two; with its row.
+            TaskError: If a value is not a finite number or is ambiguous; the message names the row.
         """
         import pyarrow as pa
 
@@ -140,12 +140,12 @@ class Table:
         return array
 
     def codes(self, column: str, classes: Sequence[words.Value]) -> I64:
-        """A column of class names as their places in ``classes``, shape ``(N,)``.
+        """Return a column of class names as indices into ``classes``, shape ``(N,)``.
 
         Raises:
-            TaskError: If a value is missing or none of the classes; with its row.
+            TaskError: If a value is missing or not one of the classes; the message names the row.
         """
-        codes = self._places(column, classes)
+        codes = self._indices(column, classes)
         if not (codes < len(classes)).all():
             row = int(np.argmin(codes < len(classes)))
             if np.isnan(codes[row]):
@@ -155,22 +155,22 @@ class Table:
                 column,
                 row,
                 f"holds {self._cell(column, row)!r}",
-                "which is none of the classes",
-                "holds none of the classes",
+                "which is not one of the classes",
+                "holds an unknown class",
                 hint=f"task.classes names {names}" + "; task.value_map maps other values to them" * self._has_settings,
                 is_hint_public=True,
             )
         return codes.astype(np.int64)
 
     def choices(self, column: str, categories: Sequence[words.Value], *, warns: bool = True) -> F64:
-        """A column of categories as their places, ``len(categories)`` for any other text; NaN where it is missing."""
-        return self._places(column, categories, warns=warns and self._rules[column].warns)
+        """Return a column as indices into ``categories``: ``len(categories)`` for other values, NaN if missing."""
+        return self._indices(column, categories, warns=warns and self._rules[column].warns)
 
     def truths(self, column: str) -> F64:
-        """A column of yes and no, in any spelling, as 1 and 0; NaN where the value is missing.
+        """Return a yes/no column, in any spelling, as 1 and 0; NaN where the value is missing.
 
         Raises:
-            TaskError: If a value is neither; with its row.
+            TaskError: If a value is neither; the message names the row.
         """
 
         def number(text: str) -> float:
@@ -181,7 +181,7 @@ class Table:
             return np.nan if words.is_missing(text) else -1
 
         texts, index = self._distinct(column)
-        truths = _spread(number, texts, index)
+        truths = _map_distinct(number, texts, index)
         if (truths == -1).any():
             row, what = int(np.argmax(truths == -1)), "neither yes nor no"
             raise self.refused(
@@ -198,7 +198,7 @@ class Table:
         return truths
 
     def days(self, column: str, since: datetime.date, *, with_time: bool = False) -> F64:
-        """A column of dates as days since one, shape ``(N,)``; NaN where the value is missing.
+        """Return a column of dates as days since ``since``, shape ``(N,)``; NaN where the value is missing.
 
         Args:
             column: The column.
@@ -206,7 +206,7 @@ class Table:
             with_time: Keep the time of day as a fraction, in UTC if the file gives an offset.
 
         Raises:
-            TaskError: If a value is no date, or can be read as two; with its row.
+            TaskError: If a value is not a date or is ambiguous; the message names the row.
         """
         if not with_time:
             return self._dates(column)[0] - (since - days.EPOCH).days
@@ -214,34 +214,36 @@ class Table:
         return found
 
     def timestamps(self, column: str) -> npt.NDArray[np.datetime64]:
-        """A column of dates with their times, in microseconds; NaT where the value is missing."""
+        """Return a column of dates with their times, in microseconds; NaT where the value is missing."""
         day, time_us = self._dates(column)
         total_us = np.nan_to_num(day).astype(np.int64) * days.DAY_US + np.nan_to_num(time_us).astype(np.int64)
         return np.where(np.isnan(day), np.datetime64("NaT", "us"), total_us.astype("datetime64[us]"))
 
     def keys(self, column: str) -> I64:
-        """A number for each row, the same where the column holds the same text, whatever its case.
+        """Return an integer key for each row; rows with the same text, ignoring case, get the same key.
 
         Raises:
-            TaskError: If a value is missing; with its row.
+            TaskError: If a value is missing; the message names the row.
         """
         numbers: dict[str, int] = {}
-        keys = _spread(lambda text: numbers.setdefault(words.plain(text), len(numbers)), *self._distinct(column))
+        keys = _map_distinct(lambda text: numbers.setdefault(words.plain(text), len(numbers)), *self._distinct(column))
         if (is_missing := np.isnan(keys) | (keys == numbers.get("", -1))).any():
-            raise self.empty(column, int(np.argmax(is_missing)), hint="each row needs one, or none keeps its place")
+            raise self.empty(
+                column, int(np.argmax(is_missing)), hint="every row needs a value, because it determines the split"
+            )
         return keys.astype(np.int64)
 
     def texts(self, column: str) -> Any:
-        """A column as it was read, for a copy of it."""
+        """Return a column's raw Arrow array."""
         return self._columns[column]
 
     def empty(self, column: str, place: int, *, hint: str | None = None) -> TaskError:
-        """The error that a value is missing where there must be one."""
+        """Return the error for a required value that is missing."""
         what = f"column {column} is empty in row {self.row(place)}"
         return TaskError(f"{self.path}: {what}", hint=hint, public=f"{what}; {hint}" if hint else what)
 
     def no_target(self, column: str, place: int) -> TaskError:
-        """The error that a row has no outcome."""
+        """Return the error for a row without a target."""
         fix = 'set task.missing_target = "skip" to leave such rows out' if self._has_settings else "delete the row"
         return self.empty(column, place, hint=f"fill it, or {fix}")
 
@@ -256,7 +258,7 @@ class Table:
         hint: str | None = None,
         is_hint_public: bool = False,
     ) -> TaskError:
-        """The error that a value does not fit; ``public`` says so without it."""
+        """Return the error for an invalid value; ``public`` describes the problem without the value."""
         row = self.row(place)
         return TaskError(
             f"{self.path}: column {column} {holds} in row {row}, {why}",
@@ -266,7 +268,7 @@ class Table:
 
     @functools.cached_property
     def _texts(self) -> dict[str, Any]:
-        """Columns of numbers that are still texts, trimmed."""
+        """The numeric columns that are stored as strings, prepared for parsing."""
         import pyarrow as pa
 
         are_texts = (name for name in self._numbers if pa.types.is_string(self._columns[name].type))
@@ -274,12 +276,12 @@ class Table:
 
     @functools.cached_property
     def _marks(self) -> dict[str, notation.Mark]:
-        """The decimal marks of the columns whose numbers tell theirs."""
+        """The decimal separator of each column whose own numbers reveal it."""
         return {name: mark for name, texts in self._texts.items() if (mark := notation.decimal_mark([texts]))}
 
     @functools.cached_property
     def _is_mixed(self) -> bool:
-        """Whether columns differ, as when they were pasted from two programs; a mark in few numbers is a slip."""
+        """Whether columns use different decimal separators; a separator in only a few values counts as a typo."""
         if len({*self._marks.values()}) < 2:
             return False
         return len({mark for name, mark in self._marks.items() if notation.is_usual(self._texts[name], mark)}) > 1
@@ -287,11 +289,11 @@ class Table:
     @functools.cached_property
     def _decimal(self) -> notation.Mark:
         marks = {*self._marks.values()}
-        told = notation.decimal_mark(self._texts.values()) if len(marks) > 1 else next(iter(marks), None)
-        if mark := told or self._given:
+        inferred = notation.decimal_mark(self._texts.values()) if len(marks) > 1 else next(iter(marks), None)
+        if mark := inferred or self._given:
             return mark
         for column, texts in self._texts.items():
-            self._refuse_doubtful(column, texts, besides=self._usual)
+            self._reject_ambiguous(column, texts, besides=self._usual)
         return self._usual or "."
 
     def _mark_of(self, column: str, texts: Any) -> notation.Mark:
@@ -299,10 +301,10 @@ class Table:
             return self._decimal
         if self._given and notation.doubtful(texts, besides=None) is not None:
             return self._given
-        self._refuse_doubtful(column, texts, besides=None)  # one slip of the hand must not decide what 11.250 is
+        self._reject_ambiguous(column, texts, besides=None)  # one typo must not decide how 11.250 is read
         return notation.decimal_mark([texts]) or "."
 
-    def _refuse_doubtful(self, column: str, texts: Any, *, besides: notation.Mark | None) -> None:
+    def _reject_ambiguous(self, column: str, texts: Any, *, besides: notation.Mark | None) -> None:
         if (place := notation.doubtful(texts, besides=besides)) is not None:
             text = texts[place].as_py()
             whole, split = text.replace(".", "").replace(",", ""), text.replace(",", ".").rstrip("0")
@@ -310,9 +312,9 @@ class Table:
                 column,
                 place,
                 f"holds {text!r}",
-                f"which is {whole} or {split}",
-                "holds a number that can be read with thousands or with decimals",
-                hint="save it without separators of thousands, or set task.decimal to what separates decimals",
+                f"which could be {whole} or {split}",
+                "holds a number whose separator could mark thousands or decimals",
+                hint="save it without thousands separators, or set task.decimal to the decimal separator",
             )
 
     def _cast(self, column: str, values: Any) -> F64:
@@ -324,7 +326,7 @@ class Table:
             is_date = pa.types.is_date(values.type) or pa.types.is_timestamp(values.type)
             raise TaskError(
                 f"{self.path}: column {column} holds values of type {values.type}, not numbers",
-                hint=f'take them for days: dates = {{ {column} = "2020-01-01" }}' if is_date else None,
+                hint=f'declare it as a date column: dates = {{ {column} = "2020-01-01" }}' if is_date else None,
                 public=f"column {column} holds {'dates' if is_date else 'no numbers'}",
             ) from err
         except pa.ArrowInvalid as err:
@@ -333,9 +335,9 @@ class Table:
                 column,
                 place,
                 f"holds {values[place].as_py()}",
-                "which has too many digits for a number to learn from",
+                "which has too many digits for a numeric feature",
                 "holds a number with too many digits",
-                hint="is it a key? leave the column out",
+                hint="if the column is an identifier, leave it out",
             ) from err
         return np.asarray(floats.to_numpy(zero_copy_only=False), np.float64)
 
@@ -347,7 +349,7 @@ class Table:
         elif words.truth(text) is not None:
             hint = "list the column in task.yes_no"
         error = self.refused(
-            column, place, f"holds {text!r}", "which is no number", "holds something else than a number", hint=hint
+            column, place, f"holds {text!r}", "which is not a number", "holds a non-numeric value", hint=hint
         )
         advice = "see task.censored, task.missing_values and task.value_map"
         return TaskError(error.message, hint=hint, public=f"{error.public}; {advice}")
@@ -362,14 +364,14 @@ class Table:
         return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
 
     def _distinct(self, column: str) -> tuple[list[str | None], I64]:
-        """The distinct values of a column as recoded texts, ``None`` for a null; and each row's index among them."""
-        encoded = _whole(self._columns[column]).dictionary_encode()
+        """Return a column's distinct values as recoded strings (``None`` for null), and each row's index into them."""
+        encoded = _concatenated(self._columns[column]).dictionary_encode()
         rules, is_number = self._rules[column], self._is_stored_as_number(column)
         texts = [words.as_text(value) for value in encoded.dictionary.to_pylist()]
         recoded = [None if text is None else rules.recode(text, is_number=is_number) for text in texts]
         return [*recoded, None], encoded.indices.fill_null(len(texts)).to_numpy(zero_copy_only=False)
 
-    def _places(self, column: str, listed: Sequence[words.Value], *, warns: bool = False) -> F64:
+    def _indices(self, column: str, listed: Sequence[words.Value], *, warns: bool = False) -> F64:
         is_number = self._is_stored_as_number(column)
         find = words.places(listed, is_number=is_number)
 
@@ -385,10 +387,10 @@ class Table:
                 if text is not None and not np.isnan(choice(text)):
                     counts[text] += count
             checks.check_categories(self.path, column, listed, counts, is_number=is_number)
-        return _spread(choice, texts, index)
+        return _map_distinct(choice, texts, index)
 
     def _dates(self, column: str) -> tuple[F64, F64]:
-        """``day`` and ``time_us`` of each row; see ``days.Parsed``."""
+        """Return ``day`` and ``time_us`` of each row; see ``days.Parsed``."""
         import pyarrow as pa
 
         if column in self._parsed_dates:
@@ -409,12 +411,12 @@ class Table:
         known = [text for text in texts if text and not words.is_missing(text)]
         order = days.order(known)
         parsed = {text: days.parse(text, order, rules.year_cutoff or days.YEAR_CUTOFF) for text in known}
-        day = _spread(lambda text: parsed[text].day if text in parsed else np.nan, texts, index)
+        day = _map_distinct(lambda text: parsed[text].day if text in parsed else np.nan, texts, index)
         if np.isinf(day).any():
             row = int(np.argmax(np.isinf(day)))
             text, hint = str(texts[index[row]]), "write dates as 2024-03-01"
             if order is None and days.parse(text, "day first").day != np.inf:
-                why = "begins with the day or with the month"
+                why = "could start with the day or the month"
                 raise self.refused(
                     column, row, f"holds {text!r}", f"which {why}", f"holds a date that {why}", hint=hint
                 )
@@ -422,15 +424,15 @@ class Table:
                 column,
                 row,
                 f"holds {text!r}",
-                "which is no date in a known format",
-                "holds something else than a date",
+                "which is not a date in a known format",
+                "holds a value that is not a date",
                 hint=f"{hint}, or name the value in task.missing_values",
             )
         if rules.warns:
             missing = rules.missing_days
             kept = {text: it for text, it in parsed.items() if it.day not in missing}
             checks.check_parsed_dates(self.path, column, kept, rules.year_cutoff)
-        return day, _spread(lambda text: parsed[text].time_us if text in parsed else 0, texts, index)
+        return day, _map_distinct(lambda text: parsed[text].time_us if text in parsed else 0, texts, index)
 
     def _drop_empty_rows(self) -> None:
         import pyarrow as pa
@@ -448,15 +450,15 @@ class Table:
             self.drop(is_empty.to_numpy(zero_copy_only=False), "empty row{s}")
 
 
-def _spread(number: Callable[[str], float], texts: Sequence[str | None], index: I64) -> F64:
-    """A number for each row, computed once for each distinct text; NaN for a null."""
+def _map_distinct(number: Callable[[str], float], texts: Sequence[str | None], index: I64) -> F64:
+    """Apply ``number`` once per distinct string and broadcast the results to the rows; NaN for a null."""
     return np.array([np.nan if text is None else number(text) for text in texts], np.float64)[index]
 
 
-def _plain(values: Any) -> Any:
-    """A column without the dictionary that pandas' categories become; texts of one type and in one piece.
+def _normalised(values: Any) -> Any:
+    """Decode dictionary columns (pandas categoricals), and turn text columns into one contiguous string array.
 
-    Numbers stay in the pieces that they were read in: together they may fill half of the memory.
+    Numeric columns stay chunked, because they may already fill half of the memory.
     """
     import pyarrow as pa
 
@@ -464,10 +466,10 @@ def _plain(values: Any) -> Any:
         values = values.cast(values.type.value_type)
     if pa.types.is_null(values.type) or pa.types.is_large_string(values.type) or pa.types.is_string_view(values.type):
         values = values.cast(pa.string())
-    return _whole(values) if pa.types.is_string(values.type) else values
+    return _concatenated(values) if pa.types.is_string(values.type) else values
 
 
-def _whole(values: Any) -> Any:
+def _concatenated(values: Any) -> Any:
     import pyarrow as pa
 
     if not isinstance(values, pa.ChunkedArray):

@@ -1,7 +1,7 @@
-"""Reading CSV and its kin: how a file is written is found out from the file (``form``).
+"""Reads CSV and similar text tables for ``open_table``; ``csv_format`` detects the format.
 
-What parses it is ``pyarrow``: numbers straight to numbers where they are written plainly, else as texts, which
-``notation`` reads.
+``pyarrow`` parses the file. It converts plainly written numbers directly, and leaves the others as strings for
+``notation`` to parse.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from fl.data.tables.words import MISSING
 
 
 def read(path: Path, request: Request) -> Table:
-    """Some columns of a CSV file.
+    """Read the requested columns of a CSV file.
 
     Raises:
         TaskError: If a column is missing, or a row has more or fewer fields than the header.
@@ -26,57 +26,61 @@ def read(path: Path, request: Request) -> Table:
     form = form_of(path, request.columns, request.separator, request.words, given=request.header)
     places = header.locate(path, request.columns, form.names)
     numbers = [name for name in request.numbers if request.parses_as_number(name)]
-    # Where a comma separates values, none stands before decimals unless it is quoted.
+    # In a comma-separated file, a decimal comma can occur only inside quotes.
     usual: notation.Mark | None = "." if form.separator == "," else None
     mark, kind = _plain_numbers(form, [places[name] for name in numbers], request.decimal, usual)
     parser = _Parser(path, form, places)
     kinds = dict.fromkeys(numbers, kind) if kind else {}
-    whole = {name: "int32" for name in kinds if mark and _begins_whole(form, places[name])}  # parsed a fifth faster
-    plain_numbers = (whole and parser.parse(kinds | whole, mark)) or (kinds and parser.parse(kinds, mark))
-    told = [SEPARATORS.get(form.separator, repr(form.separator))]
+    integer_kinds = {
+        name: "int32" for name in kinds if mark and _starts_with_integers(form, places[name])
+    }  # parsed a fifth faster
+    plain_numbers = (integer_kinds and parser.parse(kinds | integer_kinds, mark)) or (
+        kinds and parser.parse(kinds, mark)
+    )
+    description = [SEPARATORS.get(form.separator, repr(form.separator))]
     if plain_numbers and mark:
-        told.append(MARKS[mark])
-    told.append("utf-8 with a mark" if form.encoding == "utf-8-sig" else form.encoding)
+        description.append(MARKS[mark])
+    description.append("utf-8 with BOM" if form.encoding == "utf-8-sig" else form.encoding)
     if not form.has_header:
-        told.append("no header row")
+        description.append("no header row")
     table = plain_numbers or parser.parse({})
-    passed_over = {"title row": form.title_rows, "comment line": parser.comments}
-    left_out = [f"{number} {what}{'s' * (number > 1)}" for what, number in passed_over.items() if number]
-    return Table.of(path, table, request, told, left_out=left_out, usual=usual)
+    skipped = {"title row": form.title_rows, "comment line": parser.comments}
+    left_out = [f"{number} {what}{'s' * (number > 1)}" for what, number in skipped.items() if number]
+    return Table.of(path, table, request, description, left_out=left_out, usual=usual)
 
 
 def _plain_numbers(
     form: Form, places: Sequence[int], given: notation.Mark | None, usual: notation.Mark | None
 ) -> tuple[notation.Mark | None, str | None]:
-    """How ``pyarrow`` can parse the numbers by itself: the decimal mark and a type; no type where it can't."""
+    """Return the decimal separator and type with which ``pyarrow`` can parse the numbers; no type if it cannot."""
     import pyarrow as pa
 
     fields = [row[place] for row in form.rows for place in places if place < len(row) and not row[place].isdecimal()]
     texts = notation.trimmed(pa.array(fields, pa.string()))
     if not notation.has_marks(texts):
-        return None, "int64"  # a mark further down ends the attempt
+        return None, "int64"  # a separator in a later row causes a fallback to strings
     mark = notation.decimal_mark([texts]) or given
     if mark is None and usual and notation.doubtful(texts, besides=usual) is None:
         mark = usual
     return (mark, "float64") if mark else (None, None)
 
 
-def _begins_whole(form: Form, place: int) -> bool:
+def _starts_with_integers(form: Form, place: int) -> bool:
     return all(row[place].isdecimal() and len(row[place]) < 9 for row in form.rows if place < len(row))
 
 
 class _Parser:
-    """``pyarrow``'s reader on one file, with a count of what it passed over."""
+    """Runs ``pyarrow``'s CSV reader on one file, and counts the skipped comment lines."""
 
     def __init__(self, path: Path, form: Form, places: dict[str, int]) -> None:
         self._path, self._form, self._places = path, form, places
-        self._evened: bytes | None = None
-        """The wanted columns alone, as commas separate them, if rows of the file differ in length."""
-        self._is_uneven = False
+        self._padded_copy: bytes | None = None
+        """A comma-separated copy of the requested columns, if the file has ragged rows."""
+        self._is_ragged = False
         self.comments = 0
 
     def parse(self, numbers: Mapping[str, str], decimal: notation.Mark | None = None) -> dict[str, Any]:
-        """The columns, those of ``numbers`` in the type named there; none at all if one holds something else."""
+        """Parse the columns, with the types in ``numbers``; return an empty dict if a value does not fit its type."""
         import pyarrow as pa
 
         types = {str(place): pa.string() for place in self._places.values()}
@@ -84,8 +88,8 @@ class _Parser:
         try:
             table = self._run(types, decimal)
         except pa.ArrowInvalid:
-            if self._is_uneven and self._evened is None:
-                self._evened, self.comments = evened.columns(self._path, self._form, list(self._places.values()))
+            if self._is_ragged and self._padded_copy is None:
+                self._padded_copy, self.comments = evened.columns(self._path, self._form, list(self._places.values()))
                 return self.parse(numbers, decimal)
             if numbers:
                 return {}
@@ -98,8 +102,8 @@ class _Parser:
 
         form = self._form
         widest = max((sum(map(len, row)) + len(row) for row in form.rows), default=0)
-        has_quotes = form.has_quotes or self._evened is not None
-        if self._evened is None:
+        has_quotes = form.has_quotes or self._padded_copy is not None
+        if self._padded_copy is None:
             self.comments, places, lines_above = 0, list(range(len(form.names))), form.lines_above
             encoding = "utf-8" if form.encoding.startswith("utf-8") else form.encoding
         else:
@@ -117,10 +121,10 @@ class _Parser:
                     encoding=encoding,
                 ),
                 parse_options=arrow.ParseOptions(
-                    delimiter=form.separator if self._evened is None else ",",
+                    delimiter=form.separator if self._padded_copy is None else ",",
                     quote_char='"' if has_quotes else False,
                     newlines_in_values=has_quotes,
-                    invalid_row_handler=self._judge,
+                    invalid_row_handler=self._handle_invalid_row,
                 ),
                 convert_options=arrow.ConvertOptions(
                     include_columns=list(types),
@@ -131,19 +135,19 @@ class _Parser:
                 ),
             )
 
-        if self._evened is not None:
-            return parse(pa.BufferReader(self._evened))
+        if self._padded_copy is not None:
+            return parse(pa.BufferReader(self._padded_copy))
         if not has_quotes and not is_gzip(self._path) and self._path.stat().st_size > pieces.PIECE_BYTES:
             return pieces.parse(self._path, parse)
         with pa.input_stream(str(self._path), compression="gzip" if is_gzip(self._path) else None) as source:
             return parse(source, use_threads=True)
 
-    def _judge(self, row: Any) -> str:
-        """Pass over a line that is no row; stop at a row with too many or too few fields."""
+    def _handle_invalid_row(self, row: Any) -> str:
+        """Skip blank and comment lines; fail on any other row with the wrong number of fields."""
         if evened.is_nothing(row.text, self._form.separator):
             return "skip"
         if row.text.lstrip().startswith("#"):
             self.comments += 1
             return "skip"
-        self._is_uneven = True
+        self._is_ragged = True
         return "error"

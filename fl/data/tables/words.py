@@ -1,4 +1,4 @@
-"""Words in tables: names of columns and classes, truths, and what stands for a value that nobody knows."""
+"""Normalises and matches the text of table cells: column names, classes, yes/no values and missing values."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ MISSING = (
     *("missing", "unknown", "not available", "not done"),
     *("k.a.", "k. a.", "keine angabe", "fehlt", "fehlend", "leer", "unbekannt", "n.b.", "n. b.", "nicht bestimmt"),
     *("n.d.", "n. d.", "nd", "n.r.", "nr", "manquant", "inconnu", "vide", "non renseigné"),
-    # What spreadsheets write for a value that they cannot give, in English, German, French and Italian.
+    # Spreadsheet error values in English, German, French and Italian.
     *("#n/a", "#na", "#null!", "#div/0!", "#value!", "#ref!", "#name?", "#num!"),
     *("#nv", "#wert!", "#bezug!", "#zahl!", "#nul!", "#valeur!", "#nom?", "#nombre!", "#n/d"),
 )
-"""Texts that stand for a value that nobody knows, in small letters."""
+"""Lower-case strings that denote a missing value."""
 
 TRUE = ("true", "1", "yes", "y", "t", "ja", "j", "wahr", "oui", "o", "vrai", "si", "sí", "on", "checked")
 FALSE = ("false", "0", "no", "n", "f", "nein", "falsch", "non", "faux", "off", "unchecked")
@@ -35,7 +35,7 @@ _NUMBER = re.compile(r"[-+]?(?P<zeros>0+(?=\d))?(?:\d+[.,]?\d*|[.,]\d+)(?:(?<=[.
 
 
 def as_text(value: Any) -> str | None:
-    """How a value is written: ``1`` for the numbers 1 and 1.0, ``true`` for true, texts without space around."""
+    """Format a value canonically: ``1`` for 1 and 1.0, ``true`` for true, strings without surrounding space."""
     if value is None or value != value:  # NaN differs from itself
         return None
     if isinstance(value, bool):
@@ -45,40 +45,40 @@ def as_text(value: Any) -> str | None:
     return str(value).strip()
 
 
-_UNSEEN = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff"))
+_INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff"))
 
 
 def plain(text: str) -> str:
-    """A text without what people don't see: stray spaces, letter case, quotes around, the two ways to write ``ö``."""
-    text = unicodedata.normalize("NFKC", text).translate(_UNSEEN).casefold()
+    """Normalise a string for comparison: Unicode form, invisible characters, case, outer quotes and spaces."""
+    text = unicodedata.normalize("NFKC", text).translate(_INVISIBLE).casefold()
     return " ".join(unquoted(text.strip()).split())
 
 
 def unquoted(text: str) -> str:
-    """A text without quotes that stand around it: a space before them makes them part of the text."""
+    """Strip surrounding quotes, which a CSV parser keeps if a space precedes them."""
     return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" else text
 
 
 def is_missing(text: str | None) -> bool:
-    """Whether a text stands for a value that nobody knows."""
+    """Whether a string denotes a missing value."""
     return text is None or plain(text) in MISSING
 
 
 def truth(text: str) -> bool | None:
-    """A spelling of true or false; ``None`` if it is neither."""
+    """Parse a spelling of true or false; return ``None`` if it is neither."""
     word = plain(text)
     value = number(word, any_zeros=True)
     return True if word in TRUE or value == 1 else False if word in FALSE or value == 0 else None
 
 
 def number(text: str, *, any_zeros: bool = False) -> float | None:
-    """The number that a text spells. A leading zero marks a code, which is no number unless ``any_zeros`` is set."""
+    """Parse a number. With a leading zero the string is a code, not a number, unless ``any_zeros`` is set."""
     match = _NUMBER.fullmatch(text.lower())
     return float(text.replace(",", ".")) if match and (any_zeros or not match["zeros"]) else None
 
 
 def places(values: Sequence[Value], *, is_number: bool = False) -> Callable[[str], int | None]:
-    """A function that finds the index of a cell among listed values, ignoring letter case and spaces.
+    """Return a function that finds the index of a cell among listed values, ignoring letter case and spaces.
 
     ``1.0`` matches the number 1, but ``250.10`` does not match the text ``"250.1"``, and ``042`` matches only the text
     ``"042"``. Texts that are all single digits count as numbers. If the values are true and false, so are their

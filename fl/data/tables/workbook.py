@@ -1,4 +1,4 @@
-"""Reading the workbooks of spreadsheets: the one sheet that has the columns which the run file names."""
+"""Reads spreadsheet workbooks for ``open_table``, from the one sheet that has the run file's columns."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from fl.system.extras import require
 
 
 def read(path: Path, request: Request) -> Table:
-    """Some columns of a workbook.
+    """Read the requested columns of a workbook.
 
     Raises:
-        TaskError: If it cannot be read, no sheet has all columns, or two have.
+        TaskError: If it cannot be read, or not exactly one sheet has all the columns.
     """
     require("python_calamine")
     import python_calamine as calamine
@@ -25,28 +25,28 @@ def read(path: Path, request: Request) -> Table:
     columns = request.columns
     wanted = {plain(name) for name in columns}
     best: tuple[int, str, int, list[str], list[list[Any]]] | None = None
-    whole: list[str] = []
+    complete_sheets: list[str] = []
     try:
-        with calamine.CalamineWorkbook.from_path(str(path)) as book:
-            for name in book.sheet_names:
-                rows = book.get_sheet_by_name(name).to_python()
+        with calamine.CalamineWorkbook.from_path(str(path)) as workbook:
+            for name in workbook.sheet_names:
+                rows = workbook.get_sheet_by_name(name).to_python()
                 heads = ((n, [as_text(cell) or "" for cell in row]) for n, row in enumerate(rows[: header.TITLE_ROWS]))
-                number, names, there = header.best(heads, columns)
-                if there == len(wanted):
-                    whole.append(name)
-                if best is None or there > best[0]:
-                    best = there, name, number, list(names), rows
+                number, names, matches = header.best(heads, columns)
+                if matches == len(wanted):
+                    complete_sheets.append(name)
+                if best is None or matches > best[0]:
+                    best = matches, name, number, list(names), rows
     except (calamine.CalamineError, OSError) as err:
         raise TaskError(
             f"cannot read {path}: {err}",
             hint="open it in a spreadsheet and save it again, without a password",
             public="the workbook cannot be read",
         ) from err
-    if len(whole) > 1:
+    if len(complete_sheets) > 1:
         raise TaskError(
-            f"{path} has {len(whole)} sheets with these columns: {', '.join(whole)}",
-            hint="leave one there",
-            public=f"the workbook has {len(whole)} sheets with these columns",
+            f"{path} has {len(complete_sheets)} sheets with these columns: {', '.join(complete_sheets)}",
+            hint="keep only one of these sheets",
+            public=f"the workbook has {len(complete_sheets)} sheets with these columns",
         )
     if best is None or not best[4]:
         raise TaskError(f"{path} is empty", public="the table is empty")

@@ -1,8 +1,8 @@
 """The built-in task ``digits``: handwritten digits, real and small enough for a laptop.
 
 1,797 images of 8 × 8 pixels in 17 grey levels, from the test set of the UCI collection "Optical Recognition
-of Handwritten Digits" (Alpaydin and Kaynak, 1998), which scikit-learn carries. A fixed fifth of them belongs
-to the centre and reaches no site; the rest is the *pool* that is divided among sites.
+of Handwritten Digits" (Alpaydin and Kaynak, 1998), which ships with scikit-learn. A fixed fifth is held out
+for the centre; the rest is the *pool* that is partitioned among the sites.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ class Digits(Task):
     """
 
     network: Literal["cnn", "mlp", "linear"] = "cnn"
-    """Two convolutions before the hidden layer, none, or not even a hidden layer."""
+    """The architecture: two convolutions and a hidden layer (``cnn``), a hidden layer (``mlp``), or ``linear``."""
 
     hidden: int = 64
     """Width of the hidden layer."""
 
     centred: bool = False
-    """Whether each image's own mean is taken off it. With ``[privacy]`` less of a gradient's length is then spent on
-    what all digits have in common."""
+    """Whether to subtract each image's own mean. With ``[privacy]``, less of the clipped gradient norm is then spent on
+    features that all digits share."""
 
     def __post_init__(self) -> None:
         check_range("task.hidden", self.hidden, at_least=1)
 
     def model(self) -> nn.Module:
-        """About 38,000 parameters as a CNN and 5,000 as an MLP, with the default width; 650 if it is linear."""
+        """Build the model: by default about 38,000 parameters as a CNN, 5,000 as an MLP, or 650 if linear."""
         require("torch")
         from torch import nn
 
@@ -74,21 +74,21 @@ class Digits(Task):
         )
 
     def train_data(self, site: Site) -> Dataset[Any]:
-        """Four fifths of the site's digits."""
+        """Return four fifths of the site's digits."""
         return _dataset(*_at_site(site, part="training"), self.centred)
 
     def evaluation_data(self, site: Site) -> Dataset[Any]:
-        """The other fifth of the site's digits."""
+        """Return the other fifth of the site's digits."""
         return _dataset(*_at_site(site, part="evaluation"), self.centred)
 
     def centre_data(self) -> Dataset[Any]:
-        """The 359 digits that no site has."""
+        """Return the 359 digits that no site has."""
         held_out, _ = _division()
         images, labels = _all()
         return _dataset(images[held_out], labels[held_out], self.centred)
 
     def labels(self, source: Path | None) -> I64:
-        """The digits of the pool; there is no other source."""
+        """Return the labels of the pool; ``source`` must be ``None``."""
         return _pool(source)[1]
 
     def write_shard(self, source: Path | None, indices: I64, directory: Path) -> None:
@@ -108,7 +108,7 @@ def _all() -> tuple[F32, I64]:
 
 
 def _division() -> tuple[I64, I64]:
-    """Which digits the centre holds and which form the pool: the same everywhere, whatever the run's seed."""
+    """Return the indices of the centre's digits and of the pool. They do not depend on the run's seed."""
     order = seeding.generator(0, "digits", "held out").permutation(len(_all()[1]))
     held_out = len(order) // 5
     return order[:held_out], order[held_out:]
@@ -117,8 +117,8 @@ def _division() -> tuple[I64, I64]:
 def _pool(source: Path | None) -> tuple[F32, I64]:
     if source is not None:
         raise TaskError(
-            f"the task digits brings its own data and takes none from {source}",
-            public="the task digits brings its own data and takes no other",
+            f"the task digits has built-in data and cannot read {source}",
+            public="the task digits has built-in data and cannot read another dataset",
         )
     _, pool = _division()
     images, labels = _all()
@@ -151,12 +151,12 @@ def _read(site: Site, path: Path) -> tuple[F32, I64]:
     if images.ndim != 3 or images.shape[1:] != (8, 8) or labels.shape != images.shape[:1]:
         raise TaskError(
             f"{path} holds images {list(images.shape)} and labels {list(labels.shape)}, must be [n, 8, 8] and [n]",
-            public=f"{SHARD} holds images and labels of another shape than [n, 8, 8] and [n]",
+            public=f"{SHARD} holds images and labels whose shapes are not [n, 8, 8] and [n]",
         )
     if images.dtype.kind not in "uif" or labels.dtype.kind not in "ui":
         raise TaskError(
             f"{path} holds images of type {images.dtype} and labels of type {labels.dtype}, must be numbers",
-            public=f"{SHARD} holds images or labels that are no numbers",
+            public=f"{SHARD} holds images or labels that are not numbers",
         )
     if labels.size and not 0 <= labels.min() <= labels.max() <= 9:
         raise TaskError(

@@ -37,7 +37,7 @@ __all__ = ["KEPT_BYTES", "SUFFIXES", "Images", "decode"]
 log = logging.getLogger(__name__)
 
 KEPT_BYTES = 1 << 30
-"""How much of a dataset's decoded pictures stays in memory; the rest is decoded each time."""
+"""Size of a dataset's cache of decoded images. Images that do not fit are decoded on every access."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -53,7 +53,7 @@ class Images(Task):
     """The folder names or labels, in the order of the model's outputs; by default those in ``path``, sorted."""
 
     size: int = 32
-    """Height and width that pictures are brought to, in pixels."""
+    """Height and width to which images are resized, in pixels."""
 
     channels: Literal[1, 3] = 3
     """1 for grey, 3 for colour."""
@@ -67,7 +67,7 @@ class Images(Task):
     file's own window, otherwise the range of the data type."""
 
     ground: Ground = "black"
-    """What transparent pictures stand on, ``black`` or ``white``."""
+    """Background colour of transparent images: ``black`` or ``white``."""
 
     group: str | None = None
     """Identifies the patient, so that one patient's images are never used for both training and evaluation. With class
@@ -75,10 +75,10 @@ class Images(Task):
     With a label table: the name of a column."""
 
     path: Path | None = None
-    """A folder that sites without a data directory share."""
+    """A directory of images that is partitioned among the sites that have no data directory."""
 
     centre: Path | None = None
-    """A folder that the centre evaluates on."""
+    """A directory of images for centralised evaluation."""
 
     frames: Literal["first", "middle", "all"] | None = None
     """Which pages or frames of a file are examples. Unset: the first, with a warning; multi-frame DICOM is refused."""
@@ -109,12 +109,12 @@ class Images(Task):
             re.compile(self.group or "")
         except re.error as err:
             raise ConfigError(
-                f"task.group is {self.group!r}, which is no regular expression: {err}", hint='group = "folder"'
+                f"task.group is {self.group!r}, which is not a regular expression: {err}", hint='group = "folder"'
             ) from err
         if len(set(self.classes)) != len(self.classes):
             raise ConfigError("task.classes names a class twice")
         for name in self.classes:
-            # Options come with the run, and a run has no business outside the site's data directory.
+            # Options come from the run file, which must not be able to reach outside the site's data directory.
             if name != Path(name).name or name in ("", ".."):
                 raise ConfigError(f"task.classes names {name!r}, which is not the name of a folder")
             if folders.is_excluded([name], self.exclude or ()):
@@ -125,10 +125,10 @@ class Images(Task):
                 hint='label_file = "labels.csv"',
             )
         if len(self.classes) == 1:
-            raise ConfigError(f"task.classes names only {self.classes[0]}", hint="name two at least")
+            raise ConfigError(f"task.classes names only {self.classes[0]}", hint="name at least two")
 
     def model(self) -> nn.Module:
-        """Three convolutions with group normalisation, which unlike that of the batch has nothing to share."""
+        """Build three convolution blocks with group normalisation, which has no batch statistics to aggregate."""
         require("torch")
         from torch import nn
 
@@ -141,15 +141,15 @@ class Images(Task):
         return nn.Sequential(*layers, pooling, nn.Flatten(), nn.Linear(widths[-1], len(self._classes())))
 
     def train_data(self, site: Site) -> Dataset[Any]:
-        """About four fifths of the site's pictures."""
+        """Return about four fifths of the site's images."""
         return self._at_site(site, "training")
 
     def evaluation_data(self, site: Site) -> Dataset[Any]:
-        """The other fifth of the site's pictures."""
+        """Return the other fifth of the site's images."""
         return self._at_site(site, "evaluation")
 
     def centre_data(self) -> Dataset[Any] | None:
-        """The pictures of ``task.centre``."""
+        """Return the images in ``task.centre``."""
         if self.centre is None:
             return None
         found = self._files(self.centre)
@@ -166,33 +166,33 @@ class Images(Task):
             )
 
     def patients(self, site: Site, part: shards.Part) -> npt.NDArray[np.str_] | None:
-        """The patient of each example, if ``task.group`` is set."""
+        """Return the patient of each example, if ``task.group`` is set."""
         if not self.group:
             return None
         found, _, chosen = self._chosen(site, part)
-        people = self._patients(found)
-        return None if people is None else people[chosen]
+        patient_ids = self._patients(found)
+        return None if patient_ids is None else patient_ids[chosen]
 
     def labels(self, source: Path | None) -> I64:
-        """The class of each example, in the order of classes and then of names."""
+        """Return the class of each example, in the order of classes and then of names."""
         return self._files(self._source(source)).labels
 
     def example_groups(self, source: Path | None) -> npt.NDArray[np.str_] | None:
-        """The patient of each example or, without patients, the file of each page."""
+        """Return the patient of each example or, without patients, the file of each page."""
         if not (self.group or self.frames == "all"):
             return None
         return self._groups(self._files(self._source(source)))
 
     def data_summary(self, site: Site) -> DataSummary:
-        """The default summary, with the source of the labels and the files that were skipped."""
+        """Return the default summary, with the source of the labels and the files that were skipped."""
         summary = summarise(self, site)
         if summary.refused:
             return summary
         found, mine, _ = self._chosen(site, "training")
         notes = [f"labels from {found.table}"] if found.table else []
         notes += [f"skipped: {found.others}"] if found.passed_over else []
-        people = self._patients(found)
-        groups = None if people is None else len(np.unique(people[mine]))
+        patient_ids = self._patients(found)
+        groups = None if patient_ids is None else len(np.unique(patient_ids[mine]))
         return dataclasses.replace(summary, notes=tuple(notes), groups=groups)
 
     def write_shard(self, source: Path | None, indices: I64, directory: Path) -> None:
@@ -219,7 +219,7 @@ class Images(Task):
     def _source(self, source: Path | None) -> Path:
         path = source or self.path
         if path is None:
-            raise TaskError("the task images has no folder to divide", hint='set task.path: path = "pictures"')
+            raise TaskError("the task images has no folder to divide", hint='set task.path: path = "images"')
         return path
 
     def _classes(self) -> tuple[str, ...]:
@@ -227,7 +227,7 @@ class Images(Task):
             return self.classes
         if self.path is None:
             raise TaskError(
-                "the task images does not know its classes",
+                "the task images has no list of classes",
                 hint='set task.classes = ["…", "…"], or task.path',
                 public=True,
             )
@@ -238,8 +238,8 @@ class Images(Task):
                 raise TaskError(f"{table} has fewer than two classes", public="the label table has too few classes")
         elif len(found) < 2:
             raise TaskError(
-                f"{self.path} has {len(found)} folders, and each class needs one",
-                public=f"the folder of pictures has {len(found)} folders, and each class needs one",
+                f"{self.path} has {len(found)} folders, but each class needs one",
+                public=f"the image directory has {len(found)} folders, but each class needs one",
             )
         return found
 
@@ -247,7 +247,7 @@ class Images(Task):
         return label_table.Columns(file=self.file_column, label=self.label_column, group=self.group or None)
 
     def _table(self, directory: Path, *, has_class_folders: bool) -> Path | None:
-        """A directory's label table. Class folders take precedence, unless the run file describes a table."""
+        """Return a directory's label table. Class folders take precedence, unless the run file describes a table."""
         is_described = any((self.label_file, self.file_column, self.label_column))
         if has_class_folders and not is_described and not (directory / label_table.SHARD_TABLE).is_file():
             return None
@@ -260,7 +260,7 @@ class Images(Task):
         return table
 
     def _files(self, directory: Path, own: SiteTask | None = None) -> Pictures:
-        """The examples in a directory; other files are counted in the site's log."""
+        """List the examples in a directory; other files are counted in the site's log."""
         classes, exclude = self._classes(), self.exclude or ()
         has_class_folders = folders.has_class_folders(directory, classes, exclude)
         if table := self._table(directory, has_class_folders=has_class_folders):
@@ -271,7 +271,7 @@ class Images(Task):
             found = folders.find(directory, classes, exclude)
             checks.check_folders(directory, found, inferred_classes=() if self.classes else classes)
         if found.passed_over:
-            log.info("%s: %d pictures; passed over: %s", directory, len(found.files), found.others)
+            log.info("%s: %d images; skipped: %s", directory, len(found.files), found.others)
         return found.by_frame() if self.frames == "all" else found
 
     def _patients(self, found: Pictures) -> npt.NDArray[np.str_] | None:
@@ -280,10 +280,10 @@ class Images(Task):
         return found.groups(self.group) if self.group else None
 
     def _groups(self, found: Pictures) -> npt.NDArray[np.str_] | None:
-        """What no split may divide: a patient's examples or, without patients, the pages of a file."""
-        people = self._patients(found)
-        if people is not None or found.frames is None:
-            return people
+        """Return the groups that a split must keep whole: patients or, without patients, the pages of a file."""
+        patient_ids = self._patients(found)
+        if patient_ids is not None or found.frames is None:
+            return patient_ids
         return np.array([f"{label}/{name}" for label, name in zip(found.labels, found.names, strict=True)], np.str_)
 
     def _at_site(self, site: Site, part: shards.Part) -> Dataset[Any]:
@@ -291,19 +291,19 @@ class Images(Task):
         return self._dataset(found, chosen, checked=mine)
 
     def _chosen(self, site: Site, part: shards.Part) -> tuple[Pictures, I64, I64]:
-        """The examples in the site's directory, the indices of the site's own, and of those in one part."""
+        """Return the directory's examples, the indices that belong to the site, and the indices in ``part``."""
         directory = site.data_dir or self.path
         if directory is None:
             raise TaskError(
                 f"site {site.id} has no data directory, and task.path is not set",
-                hint="give the directory that holds a folder of pictures for each class",
+                hint="give the directory that holds a folder of images for each class",
                 public=True,
             )
         found = self._files(directory, site.task if site.data_dir else None)
-        number, people = len(found.files), self._groups(found)
-        mine = np.arange(number) if site.data_dir else shards.partition(number, site, groups=people)
-        where = f"{directory}, where {found.others} were passed over" if found.passed_over else directory
-        groups = None if people is None else people[mine]
+        number, patient_ids = len(found.files), self._groups(found)
+        mine = np.arange(number) if site.data_dir else shards.partition(number, site, groups=patient_ids)
+        where = f"{directory}, where {found.others} were skipped" if found.passed_over else directory
+        groups = None if patient_ids is None else patient_ids[mine]
 
         def identify() -> identities.Identities:
             if groups is not None and self.group:
@@ -317,7 +317,7 @@ class Images(Task):
         return found, mine, mine[shards.divide(len(mine), site, part, where=where, groups=groups, keys=identify)]
 
     def _dataset(self, found: Pictures, chosen: I64, *, checked: I64) -> Dataset[Any]:
-        """The examples ``chosen``, after checking those in ``checked``, so that both parts give the same warnings."""
+        """Build the dataset of ``chosen`` after checking ``checked``, so that both parts give the same warnings."""
         require("torch", "PIL")
         files = [found.files[index] for index in checked]
         dicom.check_installed(files)
@@ -325,10 +325,10 @@ class Images(Task):
         if masks and checks.check_names([found.names[index] for index in checked], self._classes()):
             masks = False  # one warning is enough
         has_pages = checks.check_files(files, self.window, frames=self.frames is None, masks=masks)
-        return _pictures(found, chosen, self, warns_of_frames=not has_pages)
+        return _lazy_dataset(found, chosen, self, warns_of_frames=not has_pages)
 
 
-def _pictures(found: Pictures, chosen: I64, task: Images, *, warns_of_frames: bool) -> Dataset[Any]:
+def _lazy_dataset(found: Pictures, chosen: I64, task: Images, *, warns_of_frames: bool) -> Dataset[Any]:
     import torch
     from torch.utils.data import Dataset
 
@@ -340,8 +340,8 @@ def _pictures(found: Pictures, chosen: I64, task: Images, *, warns_of_frames: bo
         """Images that are decoded on first access, and then cached while there is room."""
 
         def __init__(self) -> None:
-            self.targets = labels  # as torchvision calls it: who counts classes opens no picture
-            self._kept: dict[int, U8 | F32] = {}
+            self.targets = labels  # as in torchvision, so that counting classes decodes no image
+            self._cache: dict[int, U8 | F32] = {}
             self._room_bytes = KEPT_BYTES
             self._warns_of_frames = warns_of_frames
 
@@ -349,7 +349,7 @@ def _pictures(found: Pictures, chosen: I64, task: Images, *, warns_of_frames: bo
             return len(files)
 
         def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
-            values = self._kept.get(index)
+            values = self._cache.get(index)
             if values is None:
                 values = decoding.load(
                     files[index],
@@ -361,7 +361,7 @@ def _pictures(found: Pictures, chosen: I64, task: Images, *, warns_of_frames: bo
                     on_unread_frames=self._warn_once if self._warns_of_frames else None,
                 )
                 if values.nbytes <= self._room_bytes:
-                    self._kept[index] = values
+                    self._cache[index] = values
                     self._room_bytes -= values.nbytes
             return torch.from_numpy(values / np.float32(127.5) - 1), int(labels[index])
 

@@ -1,11 +1,11 @@
-"""A pretrained model of Hugging Face with low-rank adapters: the one module that knows transformers and peft.
+"""LoRA fine-tuning of a Hugging Face model for the task ``text``; the only module that uses transformers and peft.
 
-An adapter adds ``B @ A`` to a frozen weight (LoRA, Hu et al. 2022). Here ``A`` is frozen too, and only ``B`` is learned
-(FFA-LoRA, Sun et al. 2024): the mean of the sites' ``B`` then gives exactly the mean of their products, which the means
-of two factors do not, so a masked sum is all that the server needs.
+An adapter adds ``B @ A`` to a frozen weight (LoRA, Hu et al. 2022). Here ``A`` is frozen too, and only ``B`` is trained
+(FFA-LoRA, Sun et al. 2024). Averaging the sites' ``B`` then averages the products exactly, which averaging both factors
+would not, so the method works with secure aggregation.
 
-The run file names the folder, so nothing in it is executed: weights are safetensors, and its code is never imported.
-Written for transformers 5.17 and peft 0.22.
+The run file names the model's folder, so nothing in it may be executed: weights must be safetensors, and remote code is
+never imported. Written for transformers 5.17 and peft 0.22.
 
 Shape letters: N texts, T tokens, C classes, V words of the vocabulary.
 """
@@ -32,34 +32,34 @@ from fl import seeding
 from fl.errors import TaskError
 
 NOTHING = -100
-"""In place of a token: behind a text's end, and in targets where nothing is learned. Cross entropy passes it over."""
+"""Marks padding in inputs, and positions without a label in targets. Cross entropy ignores this index."""
 
 _LOCAL = {"local_files_only": True, "trust_remote_code": False}
-_AT_ONCE = 1024
-"""Texts whose tokens are Python's lists at a time."""
+_TOKENISER_BATCH = 1024
+"""The number of texts that are tokenised at a time."""
 
 
 class Adapted(nn.Module):
-    """Tokens ``(N, T)`` in; scores out, of classes ``(N, C)`` or of each next token ``(N, longest, V)``.
+    """A model with adapters; maps tokens ``(N, T)`` to class logits ``(N, C)`` or token logits ``(N, longest, V)``.
 
     Attributes:
         peft: The ``PeftModel``, for ``generate``, ``save_pretrained`` and a ``Trainer``.
-        tokenizer: The base's.
+        tokenizer: The base model's tokenizer.
     """
 
     def __init__(self, adapted: Any, tokenizer: Any, settings: bytes) -> None:
         super().__init__()
         self.peft, self.tokenizer = adapted, tokenizer
-        # The same weights with other words, or another configuration, are another base.
+        # Makes the base's digest depend on the vocabulary and the configuration, not only on the weights.
         self.register_buffer("settings", torch.tensor(list(hashlib.sha256(settings).digest()), dtype=torch.float32))
 
     def forward(self, tokens_NT: Tensor) -> Tensor:
-        """The scores, float32."""
+        """Return the logits as float32."""
         scores: Tensor = self.peft(**self._arguments(tokens_NT)).logits
         return scores.float()
 
     def collate(self, examples: Sequence[tuple[Tensor, Tensor]]) -> dict[str, Tensor]:
-        """Examples of the task as the arguments of ``peft``: a ``data_collator`` for a ``Trainer``."""
+        """Collate examples into the arguments of ``peft``; usable as the ``data_collator`` of a ``Trainer``."""
         tokens_NT, targets = (torch.stack(part) for part in zip(*examples, strict=True))
         arguments = self._arguments(tokens_NT)
         labels = targets if targets.dim() == 1 else targets[:, : arguments["input_ids"].shape[1]]
@@ -92,7 +92,7 @@ class Options(Protocol):
 
 
 def model(task: Options) -> Adapted:
-    """The base with fresh adapters and, for classes, a fresh head; both from the seed of torch's generator.
+    """Load the base model and add new adapters and, for classification, a new head, seeded from torch's generator.
 
     Raises:
         TaskError: If the base cannot be read, or does not fit the task's options.
@@ -103,7 +103,9 @@ def model(task: Options) -> Adapted:
     base.config.pad_token_id = next((it for it in (words.pad_token_id, words.eos_token_id) if it is not None), 0)
     longest = min(words.model_max_length, getattr(base.config, "max_position_embeddings", None) or math.inf)
     if task.max_tokens > longest:
-        raise TaskError(f"task.max_tokens is {task.max_tokens}, and the base reads {longest} at most", public=True)
+        raise TaskError(
+            f"task.max_tokens is {task.max_tokens}, but the base model accepts at most {longest}", public=True
+        )
     heads = [name for name, it in base.named_children() if task.classes and it is not base.base_model and _layers(it)]
     config = peft.LoraConfig(
         task_type="SEQ_CLS" if task.classes else "CAUSAL_LM",
@@ -116,10 +118,10 @@ def model(task: Options) -> Adapted:
     adapted = peft.get_peft_model(base, config)
     for name, parameter in adapted.named_parameters():
         if ".lora_A." in name:
-            _draw(name, parameter.requires_grad_(False))
+            _initialise(name, parameter.requires_grad_(False))
         elif parameter.requires_grad and ".lora_B." not in name:
             parameter.data = parameter.data.float()  # small steps are lost in 16 bits
-            _draw(name, parameter)  # also where the base has a head: nothing of a site's files travels
+            _initialise(name, parameter)  # even if the base has a head, so that no weights of a site's files are sent
         elif ".original_module." in name:
             parameter.data.zero_()  # peft's unused copy of the head, whose random bits differ between processors
     for head in heads:
@@ -129,54 +131,57 @@ def model(task: Options) -> Adapted:
 
 
 def tokenizer(folder: Path) -> Any:
-    """The tokenizer of a base.
+    """Load the tokenizer of a base model.
 
     Raises:
         TaskError: If there is none.
     """
     with _reading(folder):
         found = AutoTokenizer.from_pretrained(folder, **_LOCAL)
-    if len(found) <= len(found.all_special_ids):  # what transformers makes up where the files are missing
+    if len(found) <= len(found.all_special_ids):  # transformers' stub for missing files
         raise TaskError(f"task.base: {folder} has no tokenizer", hint="put its tokenizer.json there", public=True)
     return found
 
 
-def tokens(folder: Path, texts: Sequence[str], most: int) -> Tensor:
-    """Texts to be classified, cut after ``most`` tokens: int32, shape ``(N, most)``."""
-    words, tokens_NT = tokenizer(folder), np.full((len(texts), most), NOTHING, np.int32)
-    for row_T, found in zip(tokens_NT, _encoded(words, texts, most), strict=True):
+def tokens(folder: Path, texts: Sequence[str], max_tokens: int) -> Tensor:
+    """Tokenise texts for classification, truncated to ``max_tokens``: int32, shape ``(N, max_tokens)``."""
+    words, tokens_NT = tokenizer(folder), np.full((len(texts), max_tokens), NOTHING, np.int32)
+    for row_T, found in zip(tokens_NT, _encoded(words, texts, max_tokens), strict=True):
         row_T[: len(found)] = found
     return torch.from_numpy(tokens_NT)
 
 
-def continuations(folder: Path, prompts: Sequence[str], texts: Sequence[str], most: int) -> tuple[Tensor, Tensor]:
-    """Each prompt with its text and the token that ends it; and the same without the prompt, as what is learned.
+def continuations(folder: Path, prompts: Sequence[str], texts: Sequence[str], max_tokens: int) -> tuple[Tensor, Tensor]:
+    """Tokenise each prompt, text and end token. Return the inputs, and targets in which the prompt is masked out.
 
-    Where both are longer than ``most``, the prompt loses its beginning, down to half of that, and the text its end.
+    To fit ``max_tokens``, the prompt is first truncated from the left, to no less than half of that, and then the text
+    from the right.
     """
     words = tokenizer(folder)
-    tokens_NT, targets_NT = np.full((2, len(texts), most), NOTHING, np.int32)
+    tokens_NT, targets_NT = np.full((2, len(texts), max_tokens), NOTHING, np.int32)
     end = [] if words.eos_token_id is None else [words.eos_token_id]
     start = [token for token in words("")["input_ids"][:1] if token == words.bos_token_id]
-    asked = _encoded(words, prompts, None, special=False)
-    for row, (prompt, text) in enumerate(zip(asked, _encoded(words, texts, most, special=False), strict=True)):
-        room = max(most // 2, most - len(text) - len(end)) - len(start)
+    prompt_tokens = _encoded(words, prompts, None, special=False)
+    for row, (prompt, text) in enumerate(
+        zip(prompt_tokens, _encoded(words, texts, max_tokens, special=False), strict=True)
+    ):
+        room = max(max_tokens // 2, max_tokens - len(text) - len(end)) - len(start)
         given = [*start, *prompt[-room:]]
-        whole = [*given, *text, *end][:most]
-        tokens_NT[row, : len(whole)] = whole
-        targets_NT[row, len(given) : len(whole)] = whole[len(given) :]
+        sequence = [*given, *text, *end][:max_tokens]
+        tokens_NT[row, : len(sequence)] = sequence
+        targets_NT[row, len(given) : len(sequence)] = sequence[len(given) :]
     return torch.from_numpy(tokens_NT), torch.from_numpy(targets_NT)
 
 
 def next_token_losses(scores_NTV: Tensor, targets_NT: Tensor) -> Tensor:
-    """The cross entropy of each text, a mean over its tokens that are learned; shape ``(N,)``."""
+    """Return each text's mean cross entropy over its target tokens, shape ``(N,)``."""
     next_NT = _next(targets_NT, scores_NTV.shape[1])
     losses = nn.functional.cross_entropy(scores_NTV.flatten(0, 1), next_NT.flatten(), reduction="none")
     return losses.view_as(next_NT).sum(dim=1) / (next_NT != NOTHING).sum(dim=1).clamp(min=1)
 
 
 def next_token_hits(scores_NTV: Tensor, targets_NT: Tensor) -> Tensor:
-    """The share of each text's tokens that had the highest score; shape ``(N,)``."""
+    """Return each text's next-token accuracy, shape ``(N,)``."""
     next_NT = _next(targets_NT, scores_NTV.shape[1])
     return (scores_NTV.argmax(dim=2) == next_NT).sum(dim=1) / (next_NT != NOTHING).sum(dim=1).clamp(min=1)
 
@@ -186,8 +191,8 @@ def _next(targets_NT: Tensor, longest: int) -> Tensor:
 
 
 def _encoded(words: Any, texts: Sequence[str], most: int | None, *, special: bool = True) -> Iterator[list[int]]:
-    for start in range(0, len(texts), _AT_ONCE):
-        some = list(texts[start : start + _AT_ONCE])
+    for start in range(0, len(texts), _TOKENISER_BATCH):
+        some = list(texts[start : start + _TOKENISER_BATCH])
         options = {"truncation": most is not None, "max_length": most, "add_special_tokens": special}
         yield from words(some, verbose=False, **options)["input_ids"]
 
@@ -201,15 +206,17 @@ def _pretrained(task: Options) -> Any:
         base, loaded = kind.from_pretrained(task.base, output_loading_info=True, **options)
     if not task.classes and {it.is_causal for it in base.modules() if hasattr(it, "is_causal")} == {False}:
         raise TaskError(
-            f"task.base is a {base.config.model_type} model, which reads texts and cannot continue them",
-            hint="set task.classes, or take a causal language model",
+            f"task.base is a {base.config.model_type} model, which is an encoder and cannot generate text",
+            hint="set task.classes, or use a causal language model",
             public=True,
         )
     for name in sorted({*loaded["missing_keys"], *(entry[0] for entry in loaded["mismatched_keys"])}):
-        if ".pooler." in name:  # BERT's, which a model that was trained without it does not bring
-            _draw(name, base.get_parameter(name))
+        if ".pooler." in name:  # BERT checkpoints that were trained without a pooler lack it
+            _initialise(name, base.get_parameter(name))
         elif not task.classes or name.startswith(f"{base.base_model_prefix}."):
-            raise TaskError(f"task.base: {task.base} lacks the weights {name}", hint="copy it anew", public=True)
+            raise TaskError(
+                f"task.base: {task.base} lacks the weights {name}", hint="copy the model again", public=True
+            )
     return base
 
 
@@ -218,30 +225,30 @@ def _layers(module: nn.Module) -> list[str]:
 
 
 def _targets(task: Options, base: Any) -> list[str]:
-    """The layers that get an adapter, by their whole names; peft alone passes a misspelt one over."""
+    """Return the full names of the layers that get an adapter. peft alone would ignore a misspelt name."""
     usual = peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(base.config.model_type)
     layers = [f"{base.base_model_prefix}.{name}" for name in _layers(base.base_model)]
     for target in task.target_modules:
         if not any(name.endswith(f".{target}") for name in layers):
-            there = ", ".join(sorted({name.rpartition(".")[2] for name in layers}))
+            available = ", ".join(sorted({name.rpartition(".")[2] for name in layers}))
             raise TaskError(
-                f"task.target_modules names {target}, which is no linear layer of the base",
-                hint=f"it has {there}",
+                f"task.target_modules names {target}, which is not a linear layer of the base model",
+                hint=f"it has {available}",
                 public=True,
             )
     ends = tuple(f".{target}" for target in task.target_modules or usual or ())
     return [name for name in layers if name.endswith(ends)] or layers
 
 
-def _draw(name: str, parameter: Tensor) -> None:
-    """Start as torch's linear layers do, from whole numbers: the same bits on every processor."""
+def _initialise(name: str, parameter: Tensor) -> None:
+    """Initialise like torch's linear layers, but from integers, so that the result is bit-identical on every CPU."""
     steps = seeding.generator(torch.initial_seed(), name).integers(-(2**15), 2**15, parameter.shape)
     parameter.data.copy_(torch.from_numpy(steps / 2**15 / math.sqrt(parameter.shape[-1]) * (parameter.dim() > 1)))
 
 
 @contextlib.contextmanager
 def _reading(folder: Path) -> Iterator[None]:
-    """Without bars and reports of transformers, and with one line for whatever goes wrong."""
+    """Silence the progress bars and logs of transformers, and turn any loading error into a one-line ``TaskError``."""
     for pattern in ("config.json", "*.safetensors"):
         if not any(folder.glob(pattern)):
             raise TaskError(

@@ -1,4 +1,4 @@
-"""The built-in task ``tabular``: a table at each site, some columns in, one column out.
+"""The built-in task ``tabular``: predicts one column of each site's table from other columns.
 
 Shape letters: N rows, C columns.
 """
@@ -42,12 +42,12 @@ class Tabular(TabularData):
     """A table at each site, such as a CSV, Parquet or Excel file: classification or regression by a small network.
 
     A site's data is the one table in its data directory; a site without one takes its part of ``path``. Without a
-    ``scale`` each site standardises its columns with the mean and deviation of its own training rows, so these never
-    leave it.
+    ``scale``, each site standardises its columns with the mean and standard deviation of its own training rows, which
+    never leave the site.
     """
 
     def model(self) -> nn.Module:
-        """Linear layers with ReLU between them; one output a class, or a single one for a number."""
+        """Build an MLP with ReLU activations and one output per class, or a single output for regression."""
         require("torch")
         from torch import nn
 
@@ -59,15 +59,15 @@ class Tabular(TabularData):
         return nn.Sequential(*layers, nn.Linear(widths[-1], len(self.classes) or 1))
 
     def train_data(self, site: Site) -> Dataset[Any]:
-        """About four fifths of the site's rows."""
+        """Return about four fifths of the site's rows."""
         return self._at_site(site, "training")
 
     def evaluation_data(self, site: Site) -> Dataset[Any]:
-        """The other fifth of the site's rows, standardised as those for training."""
+        """Return the other fifth of the site's rows, standardised with the statistics of the training rows."""
         return self._at_site(site, "evaluation")
 
     def centre_data(self) -> Dataset[Any] | None:
-        """The rows of ``task.centre``."""
+        """Return the rows of ``task.centre``."""
         if self.centre is None:
             return None
         table = self._reader().open(self.centre, without=self.group)
@@ -75,7 +75,7 @@ class Tabular(TabularData):
         return _dataset(self._inputs(table, every, by=every), self.read_targets(table))
 
     def loss(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-        """Cross entropy, or the squared error in units of ``target_std``."""
+        """Return the cross entropy, or the mean squared error in units of ``target_std``."""
         from torch.nn import functional
 
         if self.classes:
@@ -83,7 +83,7 @@ class Tabular(TabularData):
         return functional.mse_loss(model(inputs).squeeze(1), targets)
 
     def metrics(self, outputs: Tensor, targets: Tensor) -> Mapping[str, float]:
-        """The accuracy, or the mean absolute error ``mae`` in the target's own unit.
+        """Return the accuracy, or the mean absolute error ``mae`` in the target's own unit.
 
         Raises:
             TaskError: If training diverged because the target is far from 0.
@@ -94,19 +94,19 @@ class Tabular(TabularData):
         if not math.isfinite(mae) and targets.abs().max().item() > FAR:
             raise TaskError(
                 f"training diverged, because {self.target} is far from 0",
-                hint="set task.target_mean and task.target_std, roughly; fl task check says to what",
+                hint="set task.target_mean and task.target_std to approximate values; fl task check suggests some",
                 public=True,
             )
         return {"mae": mae}
 
     def record_metrics(self, outputs: Tensor, targets: Tensor) -> Mapping[str, Tensor]:
-        """As ``metrics``, of each row."""
+        """Return ``metrics`` for each row."""
         if self.classes:
             return {"accuracy": (outputs.argmax(dim=1) == targets).float()}
         return {"mae": (outputs.squeeze(1) - targets).abs() * self.target_std}
 
     def check_private(self) -> None:
-        """Refuse columns that each site standardises or fills by its own rows.
+        """Reject columns that each site would standardise or impute from its own rows.
 
         Raises:
             TaskError: Naming the columns.
@@ -115,39 +115,39 @@ class Tabular(TabularData):
         own = [name for name in self.columns if name not in (*self.scale, *self.categories, *self.yes_no)]
         if own:
             raise TaskError(
-                f"the task tabular standardises {', '.join(own)} by each site's own mean, which hangs on every record",
-                hint=f"set task.scale from what is publicly known, such as {own[0]} = [54.2, 19.2]",
+                f"the task tabular standardises {', '.join(own)} by each site's mean, which depends on every record",
+                hint=f"set task.scale from public statistics, such as {own[0]} = [54.2, 19.2]",
                 public=True,
             )
         if self.missing == "mean" and {*self.categories, *self.yes_no} - self.shares.keys():
             raise TaskError(
-                'task.missing is "mean", and the mean of a column hangs on every record',
-                hint="leave it out, and fill what is empty; or set task.shares from what is publicly known",
+                'task.missing is "mean", and the mean of a column depends on every record',
+                hint="leave it out, and fill the empty cells; or set task.shares from public statistics",
                 public=True,
             )
 
     def patients(self, site: Site, part: shards.Part) -> I64 | None:
-        """What the site's rows of a part have in ``task.group``."""
+        """Return the ``task.group`` key of each row in ``part``."""
         if self.group is None:
             return None
         table, mine = self.read_table(site)
         return table.keys(self.group)[split_rows(self, table, mine, site)[part]]
 
     def weighted_loss(self, model: nn.Module, inputs: Tensor, targets: Tensor, weights: Tensor) -> Tensor:
-        """Cross entropy with weights; a number has no classes to weigh."""
+        """Return the weighted cross entropy; regression does not support class weights."""
         if self.classes:
             return weighted_cross_entropy(model(inputs), targets, weights)
         return super().weighted_loss(model, inputs, targets, weights)
 
     def predictions(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-        """Scores and classes, or two numbers in the target's own unit."""
+        """Return logits and classes, or predictions and targets in the target's unit."""
         if self.classes:
             return outputs, targets
         mean, std = self.target_mean, self.target_std
         return outputs.squeeze(1).double() * std + mean, targets.double() * std + mean
 
     def labels(self, source: Path | None) -> I64:
-        """The class of each row, or the tenth of all rows that its number falls into."""
+        """Return the class of each row or, for regression, the decile of its target."""
         targets = self.read_targets(self._read(self._source(source)))
         if self.classes:
             return targets
@@ -155,15 +155,15 @@ class Tabular(TabularData):
         return np.searchsorted(tenths, targets).astype(np.int64)
 
     def data_summary(self, site: Site) -> DataSummary:
-        """What a run would read, column by column: kind, missing values, range; and every column that it refuses."""
+        """Summarise each column (kind, missing values, range), and report every column that a run would reject."""
         return tabular_summary.summarise(self, site)
 
     def survey(self, site: Site) -> Survey:
-        """Every column of the site's table that the run file names, and why a run would refuse it."""
+        """Return the columns that the run file names, and the reasons why a run would reject the table."""
         return tabular_survey.survey(self, site)
 
     def example_groups(self, source: Path | None) -> I64 | None:
-        """What rows have in ``task.group``."""
+        """Return the ``task.group`` key of each row."""
         return None if self.group is None else self._read(self._source(source)).keys(self.group)
 
     def write_shard(self, source: Path | None, indices: I64, directory: Path) -> None:
@@ -192,7 +192,7 @@ class Tabular(TabularData):
         return _dataset(self._inputs(table, rows[part], by=rows["training"]), targets)
 
     def _inputs(self, table: tables.Table, rows: I64, *, by: I64) -> F32:
-        """Some rows of the inputs, standardised by other ones, shape ``(len(rows), C)``."""
+        """Return the feature matrix of ``rows``, standardised by the rows ``by``, shape ``(len(rows), C)``."""
         inputs = np.empty((len(rows), len(self.columns) + sum(map(len, self.categories.values()))), np.float32)
         place = 0
         for column in self.columns:

@@ -20,7 +20,7 @@ from fl.tasks import shards
 from fl.tasks.base import Site, Task
 
 FAR = 20
-"""A target further from 0, in units of ``target_std``, makes a network diverge at usual learning rates."""
+"""Targets larger than this, in units of ``target_std``, make a network diverge at usual learning rates."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -31,68 +31,68 @@ class TabularData(Task):
     """The column to predict."""
 
     columns: tuple[str, ...]
-    """The columns to predict from: numbers, unless ``categories``, ``dates`` or ``yes_no`` names them."""
+    """The feature columns. They are numeric unless ``categories``, ``dates`` or ``yes_no`` lists them."""
 
     classes: tuple[str | int | float | bool, ...] = ()
-    """The values that the target takes, in the order of the model's outputs; without them it is a number."""
+    """The target's values, in the order of the model's outputs. Without them, the task is a regression."""
 
     categories: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
-    """For a column of texts: its values, such as ``{ ward = ["surgery", "medicine"] }``.
+    """The values of each categorical column, such as ``{ ward = ["surgery", "medicine"] }``.
 
-    The model gets an input for each, and one for any other text.
+    They are one-hot encoded, with one more input for all other values.
     """
 
     dates: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
-    """For a column of dates: the day that they are counted from, such as ``{ admitted = "2020-01-01" }``.
+    """The reference date of each date column, such as ``{ admitted = "2020-01-01" }``; the feature is days since.
 
     A time of day counts as a fraction of a day.
     """
 
     yes_no: tuple[str, ...] = ()
-    """Columns of yes and no, in any common spelling."""
+    """Boolean columns, in any common spelling of yes and no."""
 
     scale: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
-    """For a column of numbers or dates: its mean and deviation over all sites, such as ``{ age = [54.2, 19.2] }``.
+    """The global mean and standard deviation of each numeric or date column, such as ``{ age = [54.2, 19.2] }``.
 
-    ``data.scale = "all"`` measures them. Without, each site takes those of its own training rows.
+    ``data.scale = "all"`` computes them. Without them, each site uses those of its own training rows.
     """
 
     shares: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
-    """What ``missing = "mean"`` takes at all sites: the share of yes, or of each value of a category and any other.
+    """Global frequencies that ``missing = "mean"`` imputes: of yes, or of each category value and of "other".
 
-    Such as ``{ fever = [0.2], ward = [0.5, 0.4, 0.1] }``; ``data.scale = "all"`` measures them, too.
+    For example, ``{ fever = [0.2], ward = [0.5, 0.4, 0.1] }``. ``data.scale = "all"`` computes them too.
     """
 
     group: str | None = None
-    """A column that says which rows belong together, such as ``patient_id``.
+    """A column that identifies related rows, such as ``patient_id``.
 
     Training and evaluation never share a group, and a row keeps its side when its values are corrected. A column with
     a unique identifier for each row works too. The column is not an input of the model.
     """
 
     hidden: tuple[int, ...] = (64, 32)
-    """Widths of the hidden layers; none makes the model linear."""
+    """Widths of the hidden layers; an empty list gives a linear model."""
 
     missing: Literal["refuse", "mean"] = "refuse"
-    """What to do with an empty value: refuse the table, or take the mean of the column."""
+    """How to handle a missing feature value: ``refuse`` the table, or impute the column's ``mean``."""
 
     target_mean: float = 0.0
-    """For a number: what to subtract before training, the same at all sites."""
+    """For regression: the value subtracted from the target before training, in its unit; the same at all sites."""
 
     target_std: float = 1.0
-    """For a number: what to divide by before training, the same at all sites."""
+    """For regression: the value by which the target is divided, in its unit; the same at all sites."""
 
     path: Path | None = None
-    """A table that sites without a data directory share."""
+    """A table that is partitioned among the sites that have no data directory."""
 
     centre: Path | None = None
-    """A table that the centre evaluates on; columns without a ``scale`` are standardised by themselves."""
+    """A table for centralised evaluation. Columns without a ``scale`` are standardised with its own statistics."""
 
     separator: str = ","
-    """What to try first between the values of a CSV file; each site's own is found out."""
+    """The CSV separator to try first; each site's actual separator is detected."""
 
     decimal: Literal[".", ","] | None = None
-    """What separates decimals in a table whose numbers leave it open, such as 11.250; without it they are refused."""
+    """The decimal separator for tables whose numbers are ambiguous, such as 11.250. Unset: they are rejected."""
 
     # These keys default to None, so that they stay out of the digests that private runs of earlier releases stored.
     header: tuple[str, ...] | None = None
@@ -128,7 +128,7 @@ class TabularData(Task):
         self._reader()
 
     def read_table(self, site: Site) -> tuple[tables.Table, I64]:
-        """The table that a site reads, and which of its rows are the site's."""
+        """Return the site's table, and the indices of the rows that belong to the site."""
         if site.data_dir is not None:
             table = self._reader().open_site(site.data_dir, site.id, site.task)
             return table, np.arange(table.num_rows)
@@ -172,13 +172,13 @@ class TabularData(Task):
         return [*(name for name in self.columns if name not in others), *([] if self.classes else [self.target])]
 
     def check_missing(self, table: tables.Table, column: str, values: F64) -> None:
-        """Refuse a missing value, unless ``task.missing`` says what to take instead."""
+        """Reject missing values, unless ``task.missing`` imputes them."""
         if self.missing == "refuse" and np.isnan(values).any():
             row = int(np.argmax(np.isnan(values)))
             raise table.empty(column, row, hint='fill it, or set task.missing = "mean"')
 
     def read_column(self, table: tables.Table, column: str) -> F64:
-        """One of the inputs as numbers, NaN where one is missing; a category as its place."""
+        """Return a feature column as numbers, with NaN for missing values and categories as indices."""
         if column in self.categories:
             return table.choices(column, self.categories[column])
         if column in self.dates:
@@ -186,7 +186,7 @@ class TabularData(Task):
         return table.truths(column) if column in self.yes_no else table.numbers(column)
 
     def read_targets(self, table: tables.Table) -> npt.NDArray[Any]:
-        """Places in ``task.classes``, int64; or numbers in units of ``target_std``, float32."""
+        """Return indices into ``task.classes`` (int64), or standardised regression targets (float32)."""
         if self.classes:
             return table.codes(self.target, self.classes)
         numbers = table.numbers(self.target)
@@ -212,7 +212,9 @@ def _check_options(task: TabularData) -> None:
     if len(names) == 1:
         raise ConfigError(f"task.classes names only {names[0]}", hint="name two, or none to predict a number")
     if task.group is not None and task.group in (*task.columns, task.target):
-        raise ConfigError(f"task.group is {task.group}, which the model would see", hint="leave it out of task.columns")
+        raise ConfigError(
+            f"task.group is {task.group}, which is also a feature or the target", hint="leave it out of task.columns"
+        )
     _check_kinds(task)
     if len(task.separator) != 1:
         raise ConfigError(f"task.separator is {task.separator!r}, must be one character")
@@ -224,35 +226,35 @@ def _check_kinds(task: TabularData) -> None:
         if column not in task.columns:
             key = next(k for k in ("categories", "dates", "yes_no") if column in getattr(task, k))
             raise ConfigError(
-                f"task.{key} names {column}, which is none of task.columns",
+                f"task.{key} names {column}, which is not in task.columns",
                 hint=unknown("column", column, task.columns).hint,
             )
         if named.count(column) > 1:
-            raise ConfigError(f"column {column} is of two kinds", hint="leave it in one of categories, dates, yes_no")
+            raise ConfigError(f"column {column} has two types", hint="list it in only one of categories, dates, yes_no")
     for column, values in task.categories.items():
         texts = [tables.as_text(value) for value in values] if isinstance(values, (list, tuple)) else []
         if not texts or len(set(texts)) < len(texts):
             raise ConfigError(f"task.categories.{column} is {values!r}, must be a list of different values")
     for column, both in task.scale.items():
         if column not in task.columns or column in task.categories or column in task.yes_no:
-            raise ConfigError(f"task.scale names {column}, which is no column of numbers or dates in task.columns")
+            raise ConfigError(f"task.scale names {column}, which is not a numeric or date column in task.columns")
         numbers = both if isinstance(both, (list, tuple)) and len(both) == 2 else [None]
         if not all(isinstance(number, (int, float)) and math.isfinite(number) for number in numbers) or both[1] <= 0:
             raise ConfigError(
-                f"task.scale.{column} is {both!r}, must be a mean and a deviation above 0",
+                f"task.scale.{column} is {both!r}, must be a mean and a standard deviation above 0",
                 hint=f"{column} = [54.2, 19.2]",
             )
     for column, shares in task.shares.items():
         if column not in (*task.categories, *task.yes_no):
-            raise ConfigError(f"task.shares names {column}, which is none of task.categories or task.yes_no")
+            raise ConfigError(f"task.shares names {column}, which is not in task.categories or task.yes_no")
         wanted = len(task.categories.get(column, ())) + 1
         found = shares if isinstance(shares, (list, tuple)) and len(shares) == wanted else [None]
         if not all(isinstance(share, (int, float)) and 0 <= share <= 1 for share in found):
-            raise ConfigError(f"task.shares.{column} is {shares!r}, must be a list of {wanted} from 0 to 1")
+            raise ConfigError(f"task.shares.{column} is {shares!r}, must be a list of {wanted} numbers from 0 to 1")
     for column, day in task.dates.items():
         try:
             datetime.date.fromisoformat(str(day))
         except ValueError as err:
             raise ConfigError(
-                f"task.dates.{column} is {day!r}, must be a day", hint=f'{column} = "2020-01-01"'
+                f"task.dates.{column} is {day!r}, must be a date", hint=f'{column} = "2020-01-01"'
             ) from err

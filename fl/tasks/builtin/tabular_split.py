@@ -19,7 +19,7 @@ REPEATED = (
 
 
 def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) -> dict[shards.Part, I64]:
-    """A site's rows of a table, for training and for evaluation.
+    """Split a site's rows of a table into a training and an evaluation set.
 
     Raises:
         TaskError: If a column cannot be read, or there is no row to train on.
@@ -34,14 +34,14 @@ def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
 
 
 def of_group(table: tables.Table, column: str, rows: I64) -> Identities:
-    """The identities of rows by their value in a column of identifiers."""
+    """Return the identities of rows by their value in a column of identifiers."""
     _, first, places = np.unique(table.keys(column)[rows], return_index=True, return_inverse=True)
     names = [plain(str(tables.as_text(it))) for it in table.texts(column).take(rows[first]).to_pylist()]
     return Identities(identities.of_keys(names).hashes_N[places], "stable")
 
 
 def _of_values(task: TabularData, table: tables.Table, rows: I64, site: Site) -> Identities:
-    """The identities of rows by their inputs; a numeric target counts as one, because it tells equal inputs apart."""
+    """Identify rows by their features; a numeric target is included, because it distinguishes equal features."""
     is_whole = len(rows) == table.num_rows
     names = sorted(task.columns)
     read = (task.read_column(table, name) for name in names)

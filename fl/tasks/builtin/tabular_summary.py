@@ -1,4 +1,4 @@
-"""What the task ``tabular`` understood of a site's table, for ``fl task check``."""
+"""Summarises how the task ``tabular`` reads a site's table, for ``fl task check``."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from fl.tasks.summary import ColumnSummary, DataSummary, told
 
 T = TypeVar("T")
 Attempt = Callable[[Callable[[], F64 | None]], F64 | None]
-"""Calls something, and notes an error instead of raising it."""
+"""Calls a function, and records an error instead of raising it."""
 
 
 def summarise(task: TabularData, site: Site) -> DataSummary:
-    """Read the table as a run would, but go on after a refusal, so that all of them are told."""
+    """Read the table as a run would, but continue after each error, so that all errors are reported."""
     refused: list[str] = []
 
     def attempt(read: Callable[[], T]) -> T | None:
@@ -44,7 +44,7 @@ def summarise(task: TabularData, site: Site) -> DataSummary:
     columns = [_column(task, table, column, mine, attempt) for column in task.columns]
     notes = [f"{table.path.name} read as: {attempt(lambda: table.read_as)}"]
     if site.data_dir and (others := tables.passed_over(site.data_dir)):
-        notes.append(f"passed over: {', '.join(others)}")
+        notes.append(f"ignored tables: {', '.join(others)}")
     targets = attempt(lambda: task.read_targets(table)[mine])
     classes: dict[str, int] = {}
     if targets is not None and task.classes:
@@ -53,7 +53,7 @@ def summarise(task: TabularData, site: Site) -> DataSummary:
     elif targets is not None:
         numbers = table.numbers(task.target)[mine]
         columns.append(_number(task.target, numbers))
-        notes += _unit(task, numbers)
+        notes += _target_scale_notes(task, numbers)
     return DataSummary(
         training=0 if training is None else len(training),
         evaluation=0 if training is None else len(mine) - len(training),
@@ -97,11 +97,11 @@ def _number(name: str, values: F64, what: str = "number") -> ColumnSummary:
     return ColumnSummary(name=name, what=what, missing=len(values) - len(known), lowest=ends[0], highest=ends[1])
 
 
-def _unit(task: TabularData, numbers: F64) -> list[str]:
-    """What to set for a target that is far from the range in which a network learns."""
+def _target_scale_notes(task: TabularData, numbers: F64) -> list[str]:
+    """Suggest ``target_mean`` and ``target_std`` for a target whose scale would make training diverge."""
     if not len(numbers) or np.abs(numbers - task.target_mean).max() <= FAR * task.target_std:
         return []
     deviation = float(f"{numbers.std() or 1.0:.2g}")
     mean = round(float(numbers.mean()), 1 - math.floor(math.log10(deviation)))
     wanted = f"task.target_mean = {mean} and task.target_std = {deviation}"
-    return [f"{task.target} is far from 0: set {wanted}, or alike, the same for all sites"]
+    return [f"{task.target} is far from 0: set {wanted}, or similar values, the same for all sites"]

@@ -1,4 +1,4 @@
-"""A site's table as a survey: each column of the run file, and what a run would refuse."""
+"""Reads a site's table into a ``Survey`` for federated statistics, with the errors that a run would raise."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ NO_YES = ("no", "yes")
 
 
 def columns_of(task: TabularData) -> tuple[Column, ...]:
-    """The columns that a task names, the target last."""
+    """Return the columns that a task names, the target last."""
     return (*(_column(task, name) for name in task.columns), _target(task))
 
 
 def survey(task: TabularData, site: Site) -> Survey:
-    """Read the table as a run would, but go on after a refusal, so that all of them are told."""
+    """Read the table as a run would, but continue after each error, so that all errors are reported."""
     refused: list[str] = []
 
     def attempt(read: Callable[[], T]) -> T | None:
@@ -42,17 +42,17 @@ def survey(task: TabularData, site: Site) -> Survey:
     if found is None:
         return Survey(columns=columns, unreadable=tuple(refused), refused=tuple(refused))
     table, mine = found
-    whole: dict[str, F64] = {}
+    readable: dict[str, F64] = {}
     for column in columns:
         values = attempt(partial(_read, task, table, column))
         if values is not None:
-            whole[column.name] = values
+            readable[column.name] = values
     key = task.group
     groups = attempt(lambda: table.keys(key)[mine]) if key else None
     unreadable = tuple(dict.fromkeys(refused))
     for name in task.columns:
-        if name in whole:
-            attempt(partial(task.check_missing, table, name, whole[name]))
+        if name in readable:
+            attempt(partial(task.check_missing, table, name, readable[name]))
     attempt(lambda: task.read_targets(table))
     attempt(lambda: split_rows(task, table, mine, site))
     return Survey(
@@ -60,7 +60,7 @@ def survey(task: TabularData, site: Site) -> Survey:
         groups=groups,
         people=None if groups is None else len(np.unique(groups)),
         columns=columns,
-        values={name: values[mine] for name, values in whole.items()},
+        values={name: values[mine] for name, values in readable.items()},
         unreadable=unreadable,
         refused=tuple(dict.fromkeys(refused)),
     )
@@ -81,7 +81,7 @@ def _target(task: TabularData) -> Column:
 
 
 def _read(task: TabularData, table: tables.Table, column: Column) -> F64:
-    """A column in its own unit; of the target also what a run refuses, a missing value or one of no class."""
+    """Read a column in its own unit. Unlike a run, accept missing targets and unknown classes."""
     if column.name != task.target:
         return task.read_column(table, column.name)
     return table.choices(task.target, task.classes, warns=False) if task.classes else table.numbers(task.target)

@@ -1,4 +1,4 @@
-"""The built-in task ``text``: a language model that lies at each site, of which only small adapters travel."""
+"""The built-in task ``text``: fine-tunes a language model stored at each site, and sends only LoRA adapters."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Text(Task):
-    """A table of texts at each site: a pretrained language model learns to classify or to write them, with LoRA.
+    """A table of texts at each site: LoRA fine-tuning of a pretrained language model for classification or generation.
 
     A site's data is the one table in its data directory, as CSV, JSON Lines, Parquet or Excel file; a site without one
     takes its part of ``path``. It needs the extra ``text``.
@@ -38,41 +38,41 @@ class Text(Task):
     """The folder of a Hugging Face model with safetensors weights and its tokenizer, the same at every site."""
 
     text: str = "text"
-    """The column of the texts."""
+    """The column that holds the texts."""
 
     classes: tuple[str | int | bool, ...] = ()
-    """The values of ``target``, in the order of the model's outputs; without them it learns to write ``text``."""
+    """The values of ``target``, in the order of the model's outputs. Without them, the task is text generation."""
 
     target: str = "label"
-    """The column of the classes."""
+    """The column that holds the class labels."""
 
     prompt: str | None = None
-    """Without ``classes``: a column of what comes before each text, such as a question. It is read and not learned."""
+    """For generation: a column with the prompt that precedes each text. It is excluded from the loss."""
 
     group: str | None = None
-    """A column that says which rows belong together, such as ``patient_id``; training and evaluation share no group."""
+    """A column that identifies related rows, such as ``patient_id``; training and evaluation share no group."""
 
     max_tokens: int = 128
-    """Longer texts are cut."""
+    """Maximum sequence length in tokens; longer texts are truncated."""
 
     rank: int = 8
-    """Of each adapter; what travels grows with it."""
+    """The LoRA rank. The size of an update is proportional to it."""
 
     alpha: float | None = None
-    """An adapter's product counts ``alpha / rank`` times; twice the rank unless set."""
+    """The LoRA scaling parameter: an adapter's output is scaled by ``alpha / rank``. Unset: twice the rank."""
 
     target_modules: tuple[str, ...] = ()
     """The linear layers that get an adapter, such as ``["q_proj", "v_proj"]``; unset: peft's choice for the kind of
     model, or all where it has none."""
 
     dtype: Literal["float32", "bfloat16"] = "float32"
-    """What the base is held in; ``bfloat16`` takes half the memory. What is trained is float32 in any case."""
+    """The dtype of the frozen base model; ``bfloat16`` halves its memory. Trained parameters are always float32."""
 
     path: Path | None = None
-    """A table that sites without a data directory share."""
+    """A table that is partitioned among the sites that have no data directory."""
 
     centre: Path | None = None
-    """A table that the centre evaluates on; it then needs the base, too."""
+    """A table for centralised evaluation. The centre then needs the base model too."""
 
     header: tuple[str, ...] | None = None
     """The names of all columns, in order, for tables without a header row."""
@@ -91,42 +91,44 @@ class Text(Task):
         check_range("task.rank", self.rank, at_least=1, at_most=1024)
         check_range("task.alpha", self.alpha, above=0)
         if len(self.classes) == 1:
-            raise ConfigError(f"task.classes names only {self.classes[0]}", hint="name two, or none to write texts")
+            raise ConfigError(
+                f"task.classes names only {self.classes[0]}", hint="name two, or none for text generation"
+            )
         if self.classes and self.prompt:
-            raise ConfigError("task.prompt is for writing texts, and task.classes is set", hint="leave one out")
+            raise ConfigError("task.prompt is for text generation, but task.classes is set", hint="leave one out")
         for what, names in (("task.classes names", self._classes()), ("[task] names the column", self._columns())):
             if twice := next((name for name in names if names.count(name) > 1), None):
                 raise ConfigError(f"{what} {twice} twice")
         self._reader()
 
     def model(self) -> nn.Module:
-        """The base with adapters: see ``fl.tasks.builtin.lora.Adapted``."""
+        """Load the base model with adapters; see ``fl.tasks.builtin.lora.Adapted``."""
         _require()
         from fl.tasks.builtin import lora
 
         return lora.model(self)
 
     def travels(self, name: str, tensor: Tensor) -> bool:
-        """One factor of each adapter, and the head; buffers belong to the base."""
+        """Share only the trained factor of each adapter, and the head; buffers belong to the base."""
         return tensor.requires_grad
 
     def train_data(self, site: Site) -> Dataset[Any]:
-        """About four fifths of the site's texts."""
+        """Return about four fifths of the site's texts."""
         return self._dataset(*self._rows(site, "training"))
 
     def evaluation_data(self, site: Site) -> Dataset[Any]:
-        """The other fifth."""
+        """Return the other fifth of the site's texts."""
         return self._dataset(*self._rows(site, "evaluation"))
 
     def centre_data(self) -> Dataset[Any] | None:
-        """The texts of ``task.centre``."""
+        """Return the texts of ``task.centre``."""
         if self.centre is None:
             return None
         table = self._read(self.centre)
         return self._dataset(table, np.arange(table.num_rows))
 
     def loss(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-        """Cross entropy of the classes, or of the next tokens; each text counts alike, whatever its length."""
+        """Return the class or next-token cross entropy; each text has the same weight, regardless of its length."""
         if self.classes:
             return super().loss(model, inputs, targets)
         from fl.tasks.builtin import lora
@@ -134,17 +136,17 @@ class Text(Task):
         return lora.next_token_losses(model(inputs), targets).mean()
 
     def weighted_loss(self, model: nn.Module, inputs: Tensor, targets: Tensor, weights: Tensor) -> Tensor:
-        """Cross entropy with weights, if there are classes."""
+        """Return the weighted cross entropy; text generation does not support class weights."""
         if not self.classes:
-            raise TaskError("training.class_weights is set, and task.classes is not", hint="leave it out", public=True)
+            raise TaskError("training.class_weights is set, but task.classes is not", hint="leave it out", public=True)
         return weighted_cross_entropy(model(inputs), targets, weights)
 
     def metrics(self, outputs: Tensor, targets: Tensor) -> Mapping[str, float]:
-        """The accuracy: of the classes, or of the next tokens."""
+        """Return the class or next-token accuracy."""
         return {name: values.mean().item() for name, values in self.record_metrics(outputs, targets).items()}
 
     def record_metrics(self, outputs: Tensor, targets: Tensor) -> Mapping[str, Tensor]:
-        """As ``metrics``, of each text."""
+        """Return ``metrics`` for each text."""
         if self.classes:
             return {"accuracy": (outputs.argmax(dim=1) == targets).float()}
         from fl.tasks.builtin import lora
@@ -156,19 +158,19 @@ class Text(Task):
         self._reader().check_private()
 
     def patients(self, site: Site, part: shards.Part) -> I64 | None:
-        """What the site's rows have in ``task.group``."""
+        """Return the ``task.group`` key of each row in ``part``."""
         if self.group is None:
             return None
         table, rows = self._rows(site, part)
         return table.keys(self.group)[rows]
 
     def labels(self, source: Path | None) -> I64:
-        """The class of each text; 0 where there are none."""
+        """Return the class of each text, or 0 for text generation."""
         table = self._read(source)
         return table.codes(self.target, self.classes) if self.classes else np.zeros(table.num_rows, np.int64)
 
     def example_groups(self, source: Path | None) -> I64 | None:
-        """What rows have in ``task.group``."""
+        """Return the ``task.group`` key of each row."""
         return None if self.group is None else self._read(source).keys(self.group)
 
     def write_shard(self, source: Path | None, indices: I64, directory: Path) -> None:
@@ -181,7 +183,7 @@ class Text(Task):
         parquet.write_table(pa.table(columns).take(indices), directory / "shard.parquet")
 
     def data_summary(self, site: Site) -> DataSummary:
-        """The texts and their classes, how many are cut, and whether the base can be used."""
+        """Summarise the texts and classes, count truncated texts, and check that the base model loads."""
         summary = super().data_summary(site)
         if summary.refused:
             return summary
@@ -193,8 +195,8 @@ class Text(Task):
         full = int((self._dataset(table, rows)[:][0][:, -1] >= 0).sum())
         notes = (
             f"read as: {table.read_as}",
-            f"{full:,} of {len(rows):,} texts for training reach task.max_tokens, where they are cut",
-            f"{sum(size for size, it in sizes if it):,} of {sum(size for size, _ in sizes):,} parameters travel",
+            f"{full:,} of {len(rows):,} texts for training reach task.max_tokens, and are truncated",
+            f"{sum(size for size, it in sizes if it):,} of {sum(size for size, _ in sizes):,} parameters are sent",
         )
         groups = len(np.unique(table.keys(self.group))) if self.group else None
         return dataclasses.replace(summary, notes=notes, groups=groups)
@@ -237,7 +239,7 @@ class Text(Task):
         return table, mine[shards.divide(len(mine), site, part, where=table.path, groups=groups, keys=identify)]
 
     def _identities(self, table: tables.Table, rows: I64, site: Site) -> identities.Identities:
-        """What decides a row's side of the split: its group, or its prompt and text without regard to spacing."""
+        """Identify rows for the split by their group, or by their prompt and text, ignoring whitespace."""
         if self.group:
             return of_group(table, self.group, rows)
         columns = [_texts(table, column, rows) for column in (self.prompt, self.text) if column]
@@ -264,12 +266,12 @@ class Text(Task):
 
 
 def _texts(table: tables.Table, column: str, rows: I64) -> list[str]:
-    """As they are written, with the same line ends and accents whatever saved the file."""
+    """Return a column's texts with line endings and Unicode form normalised."""
     values = table.texts(column).take(rows).to_pylist()
     for row, value in zip(rows, values, strict=True):
         if isinstance(value, list | dict | bytes):
             what = f"holds a {type(value).__name__}"
-            raise table.refused(column, int(row), what, "which is no text", "holds no text")
+            raise table.refused(column, int(row), what, "which is not text", "holds a value that is not text")
     texts = (value if isinstance(value, str) else tables.as_text(value) or "" for value in values)
     return [unicodedata.normalize("NFC", text).replace("\r\n", "\n") for text in texts]
 

@@ -1,7 +1,7 @@
-"""Batches: made from a dataset in a seeded order, moved to a device, cut into pieces.
+"""Builds batches from a dataset in a seeded order, moves them to a device and slices them, for the training loop.
 
-A batch is whatever torch's default collation makes of examples: a tensor, or dicts, tuples and lists of
-tensors whose first dimension counts the examples.
+A batch is the result of torch's default collation: a tensor, or dicts, tuples and lists of tensors whose first
+dimension indexes the examples.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ if TYPE_CHECKING:
     from torch.utils.data import Dataset
 
 
-def count(dataset: Dataset[Any], whose: str, purpose: str, *, may_be_empty: bool = False) -> int:
-    """How many examples a dataset has.
+def count(dataset: Dataset[Any], owner: str, purpose: str, *, may_be_empty: bool = False) -> int:
+    """Return the length of a dataset.
 
     Raises:
-        TaskError: Naming whose dataset it is, if it has none or does not know.
+        TaskError: Naming ``owner``, if the dataset is empty or has no length.
     """
     try:
         number = len(dataset)  # type: ignore[arg-type]  # Dataset itself promises no length
     except TypeError as err:
         raise TaskError(
-            f"the {purpose} data of {whose} has no length", hint="give the dataset a __len__", public=True
+            f"the {purpose} data of {owner} has no length", hint="give the dataset a __len__", public=True
         ) from err
     if number == 0 and not may_be_empty:
-        raise TaskError(f"{whose} has no examples for {purpose}", public=True)
+        raise TaskError(f"{owner} has no examples for {purpose}", public=True)
     return number
 
 
 def joined(first: Dataset[Any], second: Dataset[Any]) -> Dataset[Any]:
-    """One after the other; tensors stay tensors, of which a batch is taken at once."""
+    """Concatenate two datasets. Two ``TensorDataset`` objects stay one, because batching it is much faster."""
     import torch
     from torch.utils.data import ConcatDataset, TensorDataset
 
@@ -46,7 +46,7 @@ def joined(first: Dataset[Any], second: Dataset[Any]) -> Dataset[Any]:
 
 
 def num_batches(num_examples: int, batch_size: int, at_most: int | None = None) -> int:
-    """How many batches one pass makes; the last may be smaller."""
+    """Return the number of batches per epoch; the last may be smaller."""
     whole = math.ceil(num_examples / batch_size)
     return whole if at_most is None else min(whole, at_most)
 
@@ -57,16 +57,16 @@ def batches(
     *,
     shuffle: torch.Generator | None = None,
     at_most: int | None = None,
-    takes_one: bool = True,
+    allow_single: bool = True,
 ) -> Iterator[tuple[Any, Any]]:
-    """The batches of one pass, on the CPU, as ``(inputs, targets)``.
+    """Yield the batches of one epoch as ``(inputs, targets)``, on the CPU.
 
     Args:
-        dataset: Gives ``(input, target)`` pairs.
-        batch_size: Examples in a batch; the last may have fewer.
-        shuffle: Where the order is drawn from; without it the order is the dataset's.
-        at_most: End after so many batches.
-        takes_one: Whether a batch may be a single example; else the last one joins the batch before it.
+        dataset: A dataset of ``(input, target)`` pairs.
+        batch_size: Examples per batch; the last may have fewer.
+        shuffle: The generator for shuffling; without it, the dataset's order is kept.
+        at_most: The maximum number of batches.
+        allow_single: Whether a batch may have one example. If not, a last single example joins the previous batch.
     """
     import torch
     from torch.utils.data import DataLoader, TensorDataset
@@ -74,24 +74,24 @@ def batches(
     sized: Any = dataset  # ``count`` has made sure of its length
     if not len(sized):
         return
-    places = torch.split(order(len(sized), shuffle), batch_size)[:at_most]
-    if not takes_one and len(places) > 1 and len(places[-1]) == 1:
-        places = (*places[:-2], torch.cat(places[-2:]))
-    if isinstance(dataset, TensorDataset):  # takes the places of a whole batch at once: many times faster
-        yield from (_pair(dataset[some]) for some in places)
+    index_batches = torch.split(order(len(sized), shuffle), batch_size)[:at_most]
+    if not allow_single and len(index_batches) > 1 and len(index_batches[-1]) == 1:
+        index_batches = (*index_batches[:-2], torch.cat(index_batches[-2:]))
+    if isinstance(dataset, TensorDataset):  # indexing a whole batch at once is many times faster
+        yield from (_pair(dataset[indices]) for indices in index_batches)
         return
-    for batch in DataLoader(dataset, batch_sampler=[some.tolist() for some in places]):
+    for batch in DataLoader(dataset, batch_sampler=[indices.tolist() for indices in index_batches]):
         yield _pair(batch)
 
 
 def ends_with_one(num_examples: int, batch_size: int, at_most: int | None = None) -> bool:
-    """Whether the last batch of a pass is a single example."""
+    """Whether the last batch of an epoch is a single example."""
     seen = num_examples if at_most is None else min(num_examples, at_most * batch_size)
     return (seen - 1) % batch_size == 0
 
 
 def order(num_examples: int, shuffle: torch.Generator | None) -> Tensor:
-    """The order of the examples in one pass, shape ``(num_examples,)``; the next pass draws on where this one ended."""
+    """Return the order of the examples in one epoch, shape ``(num_examples,)``, advancing the generator."""
     import torch
 
     return torch.randperm(num_examples, generator=shuffle) if shuffle else torch.arange(num_examples)
@@ -99,47 +99,49 @@ def order(num_examples: int, shuffle: torch.Generator | None) -> Tensor:
 
 def _pair(batch: Any) -> tuple[Any, Any]:
     if not isinstance(batch, (tuple, list)) or len(batch) != 2:
-        raise TaskError("the dataset gives something else than (input, target) pairs", public=True)
+        raise TaskError("the dataset does not yield (input, target) pairs", public=True)
     return batch[0], batch[1]
 
 
 def size(batch: Any) -> int:
-    """How many examples are in a batch."""
+    """Return the number of examples in a batch."""
     while not hasattr(batch, "shape"):
         batch = next(iter(batch.values() if isinstance(batch, Mapping) else batch))
     return int(batch.shape[0])
 
 
 def piece(batch: Any, start: int, stop: int) -> Any:
-    """Some examples of a batch, sharing its memory."""
-    return _each(batch, lambda tensor: tensor[start:stop])
+    """Return a slice of a batch as a view."""
+    return _map_tensors(batch, lambda tensor: tensor[start:stop])
 
 
 def to(batch: Any, device: torch.device) -> Any:
-    """A batch on a device."""
-    return _each(batch, lambda tensor: tensor.to(device))
+    """Move a batch to a device."""
+    return _map_tensors(batch, lambda tensor: tensor.to(device))
 
 
 def single(example: Any) -> Any:
-    """One example as a batch."""
-    return _each(example, lambda tensor: tensor.unsqueeze(0))
+    """Turn one example into a batch of size 1."""
+    return _map_tensors(example, lambda tensor: tensor.unsqueeze(0))
 
 
 def blank(batch: Any) -> Any:
-    """A batch of the same shapes with nothing in it but zeros."""
-    return _each(batch, lambda tensor: tensor.new_zeros(tensor.shape))
+    """Return a batch of zeros with the same shapes."""
+    return _map_tensors(batch, lambda tensor: tensor.new_zeros(tensor.shape))
 
 
 def detached(batch: Any) -> Any:
-    """Outputs without their graph, in float32 where they are floating-point numbers."""
-    return _each(batch, lambda tensor: tensor.detach().float() if tensor.is_floating_point() else tensor.detach())
+    """Detach outputs from their graph, and convert floating-point tensors to float32."""
+    return _map_tensors(
+        batch, lambda tensor: tensor.detach().float() if tensor.is_floating_point() else tensor.detach()
+    )
 
 
-def _each(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
+def _map_tensors(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
     if isinstance(batch, Mapping):
-        return {key: _each(value, change) for key, value in batch.items()}
+        return {key: _map_tensors(value, change) for key, value in batch.items()}
     if isinstance(batch, tuple) and hasattr(batch, "_fields"):  # a named tuple takes its fields one by one
-        return type(batch)(*(_each(value, change) for value in batch))
+        return type(batch)(*(_map_tensors(value, change) for value in batch))
     if isinstance(batch, (tuple, list)):
-        return type(batch)(_each(value, change) for value in batch)
+        return type(batch)(_map_tensors(value, change) for value in batch)
     return change(batch)

@@ -1,4 +1,4 @@
-"""How many examples of each class a site trains on: what balanced weights are made of."""
+"""Counts a site's training examples per class, from which the server computes balanced class weights."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 
 def count_classes(task: DataSource, site: Site) -> tuple[int, dict[str, float]]:
-    """The examples that a site trains on, and the sums that say how many are of each class.
+    """Return a site's number of training examples, and its class counts as named sums.
 
     Raises:
-        TaskError: If the data is missing or does not fit, or its targets are no classes.
+        TaskError: If the data is missing or invalid, or its targets are not classes.
     """
     dataset = task.train_data(site)
     num_examples = batches.count(dataset, f"site {site.id}", "training")
@@ -33,10 +33,10 @@ def count_classes(task: DataSource, site: Site) -> tuple[int, dict[str, float]]:
 
 
 def count(task: DataSource, dataset: Dataset[Any]) -> tuple[int, ...]:
-    """How many examples are of each class that the model tells apart.
+    """Count the examples of each of the model's classes.
 
     Raises:
-        TaskError: If the targets are no classes.
+        TaskError: If the targets are not classes.
     """
     import torch
 
@@ -46,27 +46,27 @@ def count(task: DataSource, dataset: Dataset[Any]) -> tuple[int, ...]:
         targets_N = _targets(dataset)
     classes = scores.shape[1] if scores.dim() == 2 else 0
     if classes < 2 or targets_N.ndim != 1 or targets_N.dtype.kind not in "iu":
-        raise TaskError("classes cannot be counted: the examples have none, or not one each", public=True)
+        raise TaskError("classes cannot be counted: each example needs exactly one class label", public=True)
     if classes > MOST_CLASSES:
-        raise TaskError(f"classes cannot be counted: there are {classes}, and {MOST_CLASSES} at most can", public=True)
+        raise TaskError(f"classes cannot be counted: there are {classes}, but the limit is {MOST_CLASSES}", public=True)
     if not 0 <= targets_N.min() <= targets_N.max() < classes:
-        raise TaskError(f"classes cannot be counted: an example is of none of the model's {classes}", public=True)
+        raise TaskError(f"classes cannot be counted: a label is outside the model's {classes} classes", public=True)
     return tuple(np.bincount(targets_N, minlength=classes).tolist())
 
 
 def balanced(counts: Sequence[int]) -> tuple[float, ...]:
-    """Weights with which each class counts for as much altogether, and an example for 1 in the mean.
+    """Return class weights that give each class the same total weight, and average 1 over the examples.
 
     Example:
         >>> balanced((90, 10))
         (0.5555555555555556, 5.0)
     """
-    there = sum(1 for count in counts if count)
-    return tuple(sum(counts) / (there * count) if count else 1.0 for count in counts)
+    num_present = sum(1 for count in counts if count)
+    return tuple(sum(counts) / (num_present * count) if count else 1.0 for count in counts)
 
 
 def _targets(dataset: Dataset[Any]) -> I64:
-    """The targets of all examples, without reading the inputs where the dataset allows it, as torchvision's do."""
+    """Return all targets, without reading the inputs if the dataset has ``targets``, as torchvision's do."""
     from torch.utils.data import TensorDataset
 
     if isinstance(dataset, TensorDataset):

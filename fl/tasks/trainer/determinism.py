@@ -1,4 +1,4 @@
-"""The same numbers twice: seeds, threads and algorithms fixed while a site trains, then put back."""
+"""Makes local training reproducible by temporarily fixing seeds, thread counts and torch's algorithms."""
 
 from __future__ import annotations
 
@@ -13,22 +13,21 @@ import numpy as np
 if TYPE_CHECKING:
     import torch
 
-# Seeds, thread counts and the choice of algorithms belong to the process. Two trainings at once in one
-# process would change them under each other, so the second waits.
+# Seeds, thread counts and the choice of algorithms are process-wide. Concurrent trainings would overwrite each other's
+# settings, so they are serialised.
 _one_at_a_time = threading.RLock()
 
 
 @contextlib.contextmanager
 def repeatable(seed: int, device: torch.device, cpu_threads: int) -> Iterator[None]:
-    """Fix everything that a training's result depends on, for as long as the context lasts.
+    """Fix all global state that a training result depends on, for the duration of the context.
 
-    Global generators (torch's of the CPU and of ``device``, NumPy's, Python's) start from ``seed``. On a CPU
-    the number of threads is fixed, and with more than one deterministic algorithms are preferred; an operation that
-    has none warns.
+    The global generators of torch (CPU and ``device``), NumPy and Python are seeded with ``seed``. On a CPU, the thread
+    count is fixed. With several threads, deterministic algorithms are preferred, and an operation without one warns.
 
     Guarantees:
-        On one kind of CPU and one version of torch, the same work gives the same bits. Everything is put back
-        at the end, except a random state of an Apple GPU.
+        Results are bit-identical on the same kind of CPU and version of torch. All state is restored on exit, except
+        the random state of an Apple GPU.
     """
     import torch
 
@@ -51,7 +50,7 @@ def repeatable(seed: int, device: torch.device, cpu_threads: int) -> Iterator[No
                 np.random.seed(seed % 2**32)
                 if on_cpu:
                     torch.set_num_threads(cpu_threads)
-                if on_cpu and cpu_threads > 1:  # one thread adds in one order; and asking takes torch a second at first
+                if on_cpu and cpu_threads > 1:  # one thread is deterministic, and the first call takes a second
                     torch.use_deterministic_algorithms(True, warn_only=True)
                 yield
         finally:

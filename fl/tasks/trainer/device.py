@@ -1,4 +1,4 @@
-"""Which processor trains, and in which precision."""
+"""Selects the torch device and precision from ``training.device`` and ``training.precision``."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ if TYPE_CHECKING:
     import torch
 
 PREFERENCE = ("cuda", "xpu", "mps", "cpu")
-"""What ``auto`` takes: the first of these that is there."""
+"""The order in which ``auto`` tries devices."""
 
 
 def choose(name: str) -> torch.device:
-    """The device that a name asks for.
+    """Resolve a device name.
 
     Args:
         name: ``auto``, or one of ``PREFERENCE``.
 
     Raises:
-        ConfigError: If there is no such name, or that device is not in this machine; the hint names what is.
+        ConfigError: If the name is unknown or the device is unavailable; the hint lists the available devices.
         TaskError: If torch is not installed.
     """
     require("torch")
@@ -30,33 +30,33 @@ def choose(name: str) -> torch.device:
 
     if name not in ("auto", *PREFERENCE):
         raise unknown("device", name, ("auto", *PREFERENCE))
-    there = available()
+    devices = available()
     if name == "auto":
-        return torch.device(there[0])
-    if name not in there:
+        return torch.device(devices[0])
+    if name not in devices:
         raise ConfigError(
-            f"training.device is {name}, and this machine has none",
-            hint=f"there is {', '.join(there)}; auto takes {there[0]}",
+            f"training.device is {name}, but this machine has no such device",
+            hint=f"available: {', '.join(devices)}; auto selects {devices[0]}",
             public=True,
         )
     return torch.device(name)
 
 
 def available() -> list[str]:
-    """The devices of this machine that torch can use, best first; ``cpu`` is always the last."""
+    """List the devices that torch can use, best first; ``cpu`` is always the last."""
     import torch
 
-    is_there = {
+    is_available = {
         "cuda": torch.cuda.is_available(),
         "xpu": torch.xpu.is_available(),
         "mps": torch.backends.mps.is_available(),
         "cpu": True,
     }
-    return [name for name in PREFERENCE if is_there[name]]
+    return [name for name in PREFERENCE if is_available[name]]
 
 
 def choose_precision(name: str, device: torch.device) -> Literal["float32", "bfloat16"]:
-    """The precision of the forward pass; parameters, gradients and updates are float32 either way.
+    """Resolve the precision of the forward pass; parameters, gradients and updates are always float32.
 
     Args:
         name: ``float32``, ``bfloat16``, or ``auto``: bfloat16 on a GPU that computes in it natively, else

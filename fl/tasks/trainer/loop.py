@@ -1,8 +1,8 @@
-"""How one site trains and evaluates: the local half of a round.
+"""Local training and evaluation: a site's half of a round. ``fl.worker`` and the simulator call it.
 
-``train`` takes the global model, takes the steps that the ``[training]`` table asks for and gives the update
-back. It picks device and precision, goes on in smaller pieces when memory runs out (``fl.tasks.trainer.memory``),
-repeats to the bit on a CPU (``fl.tasks.trainer.determinism``) and reports what it cost (``fl.tasks.trainer.meter``).
+``train`` loads the global model, trains it as ``[training]`` specifies, and returns the update. It selects the device
+and precision (``device``), falls back to micro-batches when memory runs out (``memory``), is bit-identical between runs
+on a CPU (``determinism``), and reports its resource use (``meter``).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ Progress = Callable[[int, int], None]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LoopReport:
-    """How a training went on the machine."""
+    """The device and resource use of one local training."""
 
     device: str
     """``cuda``, ``xpu``, ``mps`` or ``cpu``."""
@@ -44,87 +44,87 @@ class LoopReport:
     """Precision of the forward pass."""
 
     micro_batch_size: int
-    """Examples worked on at once in the end; below ``training.batch_size`` if memory ran out."""
+    """The final micro-batch size; below ``training.batch_size`` if memory ran out."""
 
     out_of_memory: int
-    """How often memory ran out and the pieces were halved."""
+    """The number of out-of-memory errors, each of which halved the micro-batch size."""
 
     peak_memory_bytes: int
     """See ``fl.tasks.trainer.meter.Meter``."""
 
     samples_per_s: float
-    """Examples trained on in a second, reading them included."""
+    """Training throughput in examples per second, including data loading."""
 
     wall_s: float
-    """Seconds for everything: building the model, reading data, training."""
+    """Total seconds for building the model, reading data and training."""
 
     energy_j: float | None
-    """Joules that the GPU drew meanwhile; ``None`` where NVML does not tell."""
+    """GPU energy in joules; ``None`` if NVML does not report it."""
 
     cpu_s: float | None
-    """Seconds of cores meanwhile; ``None`` where sites were trained together."""
+    """CPU seconds; ``None`` if several sites were trained in one batched computation."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TrainResult:
-    """What a site answers when it was asked to train."""
+    """The result of one site's local training."""
 
     update: dict[str, F32]
     """Local minus global parameters, float32; not finite where the training diverged."""
 
     num_examples: int
-    """Examples that the site has for training: its weight in the mean."""
+    """The site's number of training examples, which is its weight in the mean."""
 
     metrics: dict[str, float]
-    """Means over the last epoch, ``loss`` and what the task measures, taken while the model was changing."""
+    """``loss`` and the task's metrics, as running means over the last epoch."""
 
     report: LoopReport
-    """How it went on the machine."""
+    """Device and resource use."""
 
     effort: float = 1.0
-    """How many times as many batches it took as ``training`` asks for."""
+    """The number of batches trained, relative to the number that ``training`` specifies."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EvaluationResult:
-    """What a site, or the centre, answers when it was asked to evaluate."""
+    """The result of an evaluation at a site or at the centre."""
 
     num_examples: int
-    """Examples that were evaluated."""
+    """The number of evaluated examples."""
 
     metrics: dict[str, float]
-    """Of them: ``loss``, what the task measures, and what ``[evaluation]`` asks for."""
+    """``loss``, the task's metrics, and those in ``evaluation.metrics``."""
 
     sums: dict[str, float] = dataclasses.field(default_factory=dict, kw_only=True)
-    """What is behind the latter: see ``fl.metrics.pooled``."""
+    """The sums from which ``evaluation.metrics`` are computed; see ``fl.metrics.pooled``."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CentralResult(EvaluationResult):
-    """What training on all data at once reaches."""
+    """The result of the centralised baseline, which trains on all data at once."""
 
     training: TrainResult
-    """How it came about."""
+    """The result of its training."""
 
 
 NO_SINGLE = "Expected more than 1 value per channel"
-"""What torch's normalisations say of a batch of one."""
+"""The error text of torch's batch normalisation for a batch of one example."""
 
 _Means = tuple[int, dict[str, float]]
 """A number of examples, and means over them."""
 
 
 def initial_arrays(task: Task, seed: int, *, with_frozen: bool = True) -> dict[str, F32]:
-    """The parameters that a run starts from: those of a fresh model, the same to the bit for the same seed.
+    """Return a run's initial parameters: those of a new model, bit-identical for the same seed.
 
     Args:
-        task: Gives the model.
-        seed: The run's.
-        with_frozen: Give what is frozen, too, instead of naming it as the base (``fl.tasks.frozen``). What a task's own
-            ``travels`` keeps at the site is never given.
+        task: Builds the model.
+        seed: The run's seed.
+        with_frozen: Include frozen tensors, instead of identifying them as the base (``fl.tasks.frozen``). Tensors that
+            a task's own ``is_shared`` excludes are never included.
 
     Raises:
-        TaskError: If torch is missing or the model has a parameter that cannot travel.
+        TaskError: If torch is missing or the model has a parameter that cannot be aggregated.
     """
     seed = seeding.derive(seed, "initial parameters")
     with repeatable(seed, choose("cpu"), cpu_threads=1):
@@ -146,43 +146,42 @@ def train(
     """Train the global model on a site's data.
 
     Args:
-        task: What to learn.
-        arrays: The global parameters, as ``fl.tasks.trainer.parameters.get`` gives them.
-        site: Whose data to train on.
-        training: How.
-        seed: Everything random hangs on it: the order of the examples, dropout.
-        effort: Take so many times as many batches as ``training`` asks for.
-        progress: Told after each batch.
+        task: The learning problem.
+        arrays: The global parameters, as returned by ``fl.tasks.trainer.parameters.get``.
+        site: The site whose data is used.
+        training: Local training hyperparameters.
+        seed: Seeds all randomness, such as shuffling and dropout.
+        effort: Multiplier on the number of batches that ``training`` specifies.
+        progress: Called after each batch.
 
     Returns:
-        The update and how it came about. A diverging training is no error: its update and loss are reported
-        as they are, and the server leaves them out.
+        The update, metrics and resource use. Divergence is not an error here: the non-finite update and loss are
+        returned, and the server discards them.
 
     Raises:
-        TaskError: If data is missing or does not fit (the site named when it has no examples), if ``arrays``
-            are not of this task's model, if memory does not suffice for one example, or if torch is missing.
-        ConfigError: If ``training.device`` is not in this machine.
+        TaskError: If the data is missing, empty or invalid, ``arrays`` do not match the task's model, one example does
+            not fit in memory, or torch is missing.
+        ConfigError: If ``training.device`` is unavailable.
 
     Guarantees:
-        On one kind of CPU the result is the same to the bit for the same arguments. No global state is left
-        changed.
+        The result is bit-identical for the same arguments on the same kind of CPU. Global state is restored.
     """
     return _train(task, arrays, lambda: task.train_data(site), f"site {site.id}", training, seed, progress, effort)
 
 
 def evaluate(task: Task, arrays: Arrays, dataset: Dataset[Any], training: TrainingConfig) -> EvaluationResult:
-    """Measure a model on a dataset.
+    """Evaluate a model on a dataset.
 
     Args:
-        task: Gives the model, loss and metrics.
+        task: Provides the model, loss and metrics.
         arrays: The parameters to evaluate.
         dataset: For example ``task.evaluation_data(site)`` or ``task.centre_data()``.
         training: Device, precision and batch size.
 
     Raises:
-        TaskError: If the dataset is empty, ``arrays`` are not of this task's model, memory does not suffice
-            for one example, or torch is missing.
-        ConfigError: If ``training.device`` is not in this machine.
+        TaskError: If the dataset is empty, ``arrays`` do not match the task's model, one example does not fit in
+            memory, or torch is missing.
+        ConfigError: If ``training.device`` is unavailable.
     """
     device = choose(training.device)
     import torch
@@ -190,7 +189,7 @@ def evaluate(task: Task, arrays: Arrays, dataset: Dataset[Any], training: Traini
     num_examples = batches.count(dataset, "this dataset", "evaluation")
     with repeatable(0, device, training.cpu_threads), memory.explained(device), torch.no_grad():
         model = parameters.load_model(task, arrays)
-        measured = _Measured(task, model.to(device).eval(), device, choose_precision(training.precision, device))
+        measured = _LossAndMetrics(task, model.to(device).eval(), device, choose_precision(training.precision, device))
         micro_batches = memory.MicroBatches(training.batch_size, device)
         names = training.metrics or ()
 
@@ -210,7 +209,7 @@ def evaluate(task: Task, arrays: Arrays, dataset: Dataset[Any], training: Traini
 
 
 def evaluate_at_site(task: Task, arrays: Arrays, site: Site, training: TrainingConfig) -> EvaluationResult:
-    """Measure a model on a site's evaluation set, which may be empty at a very small site; then there are no metrics.
+    """Evaluate a model on a site's evaluation set. At a very small site it may be empty, giving no metrics.
 
     Raises:
         FLError: As ``evaluate`` does.
@@ -230,22 +229,22 @@ def centralised(
     site: Site | None = None,
     progress: Progress | None = None,
 ) -> CentralResult:
-    """Train on all data at once and evaluate: what a federation is compared with.
+    """Train and evaluate the centralised baseline, with which a federated run is compared.
 
-    Where the task has data at the centre, everything that sites train or evaluate on is trained on, and the
-    centre's data is evaluated. Where it has none, the division of the one site is kept.
+    If the task has data at the centre, the baseline trains on the sites' training and evaluation sets, and evaluates on
+    the centre's data. Otherwise it uses the train/evaluation split of ``site``.
 
     Args:
-        task: What to learn.
-        training: How; its epochs are replaced.
-        epochs: Passes over all examples.
-        seed: Of the initial parameters and of everything random in training.
-        site: One site that has all data; by default the task's common data as a single part.
-        progress: Told after each batch.
+        task: The learning problem.
+        training: Training hyperparameters; ``epochs`` overrides their number of epochs.
+        epochs: The number of epochs.
+        seed: Seeds the initial parameters and all randomness in training.
+        site: A site that has all data; by default the task's shared dataset as a single partition.
+        progress: Called after each batch.
 
     Raises:
         TaskError: As ``train`` and ``evaluate`` do.
-        ConfigError: If ``training.device`` is not in this machine.
+        ConfigError: If ``training.device`` is unavailable.
     """
     arrays = initial_arrays(task, seed)
     whole = site or Site("centre")
@@ -273,36 +272,36 @@ def _train(
     task: Task,
     arrays: Arrays,
     read: Callable[[], Dataset[Any]],
-    whose: str,
+    owner: str,
     training: TrainingConfig,
     seed: int,
     progress: Progress | None,
     effort: float = 1.0,
 ) -> TrainResult:
     device = choose(training.device)
-    with repeatable(seed, device, training.cpu_threads), memory.explained(device), Meter(device) as whole:
+    with repeatable(seed, device, training.cpu_threads), memory.explained(device), Meter(device) as total_meter:
         dataset = read()
-        num_examples = batches.count(dataset, whose, "training")
+        num_examples = batches.count(dataset, owner, "training")
         if effort != 1:
             before, training = training, training.times(effort, num_examples)
             effort = _batches(training, num_examples) / _batches(before, num_examples)
         model = parameters.load_model(task, arrays)
         model.to(device).train()
-        trainer = (_Fitting if has_fit(task) else _Trainer)(task, model, training, device, seed)
+        trainer = (_CustomFit if has_fit(task) else _Trainer)(task, model, training, device, seed)
         with parameters.base_kept(model, arrays), Meter(device) as epochs:
             metrics = trainer.run(dataset, num_examples, progress)
-        model.zero_grad()  # as large as the model, and done with
+        model.zero_grad()  # frees gradients, which are as large as the model
         update = parameters.update(model, arrays)
     report = LoopReport(
         device=device.type,
         precision=trainer.precision,
         micro_batch_size=trainer.micro_batches.size,
         out_of_memory=trainer.micro_batches.halvings,
-        peak_memory_bytes=whole.peak_memory_bytes,
+        peak_memory_bytes=total_meter.peak_memory_bytes,
         samples_per_s=round(trainer.num_seen / epochs.wall_s, 3),
-        wall_s=round(whole.wall_s, 6),
-        energy_j=whole.energy_j,
-        cpu_s=whole.cpu_s,
+        wall_s=round(total_meter.wall_s, 6),
+        energy_j=total_meter.energy_j,
+        cpu_s=total_meter.cpu_s,
     )
     return TrainResult(update, num_examples, metrics, report, effort)
 
@@ -311,8 +310,8 @@ def _batches(training: TrainingConfig, num_examples: int) -> int:
     return training.epochs * batches.num_batches(num_examples, training.batch_size, training.max_batches)
 
 
-class _Fitting:
-    """One round of training by a task's own ``fit``, which is taken to do as ``training`` says."""
+class _CustomFit:
+    """Runs one round with a task's own ``fit``, which is assumed to follow ``training``."""
 
     def __init__(self, task: Task, model: nn.Module, training: TrainingConfig, device: torch.device, seed: int) -> None:
         self.precision = choose_precision(training.precision, device)
@@ -321,7 +320,7 @@ class _Fitting:
         self._task, self._model, self._training, self._seed = task, model, training, seed
 
     def run(self, dataset: Dataset[Any], num_examples: int, progress: Progress | None) -> dict[str, float]:
-        """All of it; what it measured."""
+        """Call ``fit`` and return its metrics."""
         training = self._training
         measured = self._task.fit(self._model, dataset, training, self._seed % 2**32)
         whole = _batches(training, num_examples)
@@ -332,14 +331,14 @@ class _Fitting:
             return {str(name): float(value) for name, value in measured.items()}
         except (AttributeError, TypeError, ValueError) as err:
             raise TaskError(
-                "the task's method fit gave something else than numbers by name",
+                "the task's fit method did not return a mapping from names to numbers",
                 hint='end it with return {"loss": loss}',
                 public=True,
             ) from err
 
 
 class _Trainer:
-    """One round of training: the model, its optimiser and the steps."""
+    """Runs one round with the built-in training loop."""
 
     def __init__(self, task: Task, model: nn.Module, training: TrainingConfig, device: torch.device, seed: int) -> None:
         self.model = model
@@ -347,41 +346,41 @@ class _Trainer:
         self.micro_batches = memory.MicroBatches(training.batch_size, device)
         self.num_seen = 0
         self._training, self._device, self._seed = training, device, seed
-        self._measured = _Measured(task, self.model, device, self.precision, class_weights(training, device))
+        self._measured = _LossAndMetrics(task, self.model, device, self.precision, class_weights(training, device))
         self._optimiser = task.optimiser(self.model.parameters(), training)
         self._trained = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
         self._global = [(w, w.detach().clone()) for w in self._trained] if training.proximal_mu else []
 
     def run(self, dataset: Dataset[Any], num_examples: int, progress: Progress | None) -> dict[str, float]:
-        """All epochs; the means over the last."""
+        """Train all epochs, and return the mean metrics of the last one."""
         import torch
 
         training = self._training
         if batches.ends_with_one(num_examples, training.batch_size, training.max_batches):
-            self._look_at_one(dataset, num_examples)
-        takes_one = self.micro_batches.takes_one
-        # What is random from here on doesn't hang on how the model was made. To seed GPUs torch formats a stack trace.
+            self._check_single_example(dataset, num_examples)
+        allow_single = self.micro_batches.allow_single
+        # Reseed, so that training does not depend on how the model was built. Seeding GPUs formats a stack trace.
         (torch.default_generator if self._device.type == "cpu" else torch).manual_seed(self._seed)
         order = torch.Generator().manual_seed(seeding.derive(self._seed, "order"))
-        per_epoch = batches.num_batches(num_examples, training.batch_size, training.max_batches) - (not takes_one)
+        per_epoch = batches.num_batches(num_examples, training.batch_size, training.max_batches) - (not allow_single)
         seen: list[_Means] = []
         for epoch in range(training.epochs):
             is_last = epoch == training.epochs - 1
             one_pass = batches.batches(
-                dataset, training.batch_size, shuffle=order, at_most=training.max_batches, takes_one=takes_one
+                dataset, training.batch_size, shuffle=order, at_most=training.max_batches, allow_single=allow_single
             )
             for number, batch in enumerate(one_pass, start=1):
                 seen += self._step(batch, measure=is_last)
                 if progress:
                     progress(epoch * per_epoch + number, training.epochs * per_epoch)
-        del self._optimiser, self._global  # each may be as large as the model, and the update needs room
+        del self._optimiser, self._global  # each may be as large as the model, and the update needs the memory
         return _mean(seen)
 
-    def _look_at_one(self, dataset: Dataset[Any], num_examples: int) -> None:
-        """Find out whether the model takes a batch of one, which batch normalisation has nothing to compare with.
+    def _check_single_example(self, dataset: Dataset[Any], num_examples: int) -> None:
+        """Test whether the model accepts a batch of one example, which batch normalisation does not.
 
         Raises:
-            TaskError: If it doesn't, and there is no other batch that the example could join.
+            TaskError: If it does not, and there is no other batch to merge the example into.
         """
         import torch
         from torch.utils.data import Subset
@@ -394,7 +393,7 @@ class _Trainer:
             return
         except ValueError as err:
             if NO_SINGLE not in str(err):
-                return  # whatever it is, it is no matter of one example, and training will say it
+                return  # unrelated to the batch size; training will raise it again
         finally:
             with torch.no_grad():
                 for buffer, before in zip(self.model.buffers(), kept, strict=True):
@@ -402,14 +401,14 @@ class _Trainer:
         if num_examples == 1 or self._training.batch_size == 1:
             few = "training.batch_size is 1" if num_examples > 1 else "this site has one example"
             raise TaskError(
-                f"the model trains on no batch of a single example, and {few}",
-                hint="batch normalisation needs two at least; group normalisation does not",
+                f"the model cannot train on a batch of one example, but {few}",
+                hint="batch normalisation needs at least two; group normalisation does not",
                 public=True,
             )
-        self.micro_batches.takes_one = False
+        self.micro_batches.allow_single = False
 
     def _step(self, batch: Any, *, measure: bool) -> list[_Means]:
-        """One step of the optimiser; what was measured, if asked (measuring waits for a GPU)."""
+        """Take one optimiser step. Return metrics only if ``measure`` is set, because they synchronise the GPU."""
         import torch
 
         num_examples = batches.size(batch)
@@ -430,22 +429,22 @@ class _Trainer:
                 pieces.append((stop - start, self._measured.metrics()))
 
         self.micro_batches.run(num_examples, start=start, piece=piece)
-        self._pull_towards_global()
+        self._add_proximal_gradient()
         if self._training.max_gradient_norm is not None:
             torch.nn.utils.clip_grad_norm_(self._trained, self._training.max_gradient_norm)
         self._optimiser.step()
         self.num_seen += num_examples
         return pieces
 
-    def _pull_towards_global(self) -> None:
-        """FedProx: the gradient of ``mu / 2 * |local - global|**2`` (Li et al. 2020, eq. 2)."""
+    def _add_proximal_gradient(self) -> None:
+        """Add FedProx's gradient of ``mu / 2 * |local - global|**2`` (Li et al. 2020, eq. 2)."""
         for parameter, at_start in self._global:
             if parameter.grad is not None:
                 parameter.grad.add_(parameter.detach() - at_start, alpha=self._training.proximal_mu)
 
 
-class _Measured:
-    """A model with its task's loss, which keeps the outputs that the loss was made from for the metrics."""
+class _LossAndMetrics:
+    """Computes a task's loss, and captures the model's outputs with a hook so that metrics can reuse them."""
 
     def __init__(
         self,
@@ -458,7 +457,7 @@ class _Measured:
         self._task, self._model, self._weights = task, model, weights
         self._device_type, self._is_bfloat16 = device.type, precision == "bfloat16"
         self._outputs: Any = None
-        # Weakly, because a model that holds what holds it stays in memory until Python looks for such circles.
+        # A weak reference, because a cycle would keep the model in memory until the next garbage collection.
         remember = weakref.WeakMethod(self._remember)
 
         def hook(module: nn.Module, inputs: Any, outputs: Any) -> None:
@@ -468,7 +467,7 @@ class _Measured:
         model.register_forward_hook(hook)
 
     def loss(self, batch: tuple[Any, Any]) -> Tensor:
-        """The mean loss over a batch on the device."""
+        """Return the mean loss of a batch that is on the device."""
         import torch
 
         self._inputs, self._targets = batch
@@ -482,38 +481,38 @@ class _Measured:
         return loss
 
     def metrics(self) -> dict[str, float]:
-        """What the task measures on the batch of the last ``loss``, and that loss."""
-        measured = self._task.metrics(self._seen(), self._targets)
+        """Return the task's metrics and the loss for the batch of the last ``loss`` call."""
+        measured = self._task.metrics(self._last_outputs(), self._targets)
         return {**{name: float(value) for name, value in measured.items()}, "loss": self._loss.item()}
 
     def sums(self, names: Sequence[str]) -> dict[str, float]:
-        """The sums behind metrics of ``fl.metrics.pooled``, and of the task's own, for the last batch."""
-        outputs, found = self._seen(), dict[str, float]()
+        """Return the sums for pooled metrics (``fl.metrics.pooled``) and ratio metrics, for the last batch."""
+        outputs, found = self._last_outputs(), dict[str, float]()
         of_classes = [name for name in names if name in pooled.OF_CLASSES]
         of_numbers = [name for name in names if name in pooled.OF_NUMBERS]
         if of_classes or of_numbers:
-            said, there = (it.double().cpu().numpy() for it in self._task.predictions(outputs, self._targets))
+            predicted, actual = (it.double().cpu().numpy() for it in self._task.predictions(outputs, self._targets))
             if of_classes:
-                found |= pooled.sums_of_classes(of_classes, said, there)
+                found |= pooled.sums_of_classes(of_classes, predicted, actual)
             if of_numbers:
-                found |= pooled.sums_of_numbers(said, there)
+                found |= pooled.sums_of_numbers(predicted, actual)
         if own := [name for name in names if name not in (*of_classes, *of_numbers)]:
             quotients = self._task.quotients(outputs, self._targets)
             for name in own:
                 if name not in quotients:
                     raise TaskError(
-                        f"evaluation.metrics names {name}, which the task {type(self._task).__name__} does not measure",
-                        hint="its method quotients gives it",
+                        f"evaluation.metrics names {name}, which the task {type(self._task).__name__} does not compute",
+                        hint="return it from the task's ratio_metrics method",
                         public=True,
                     )
                 found[f"{name}/above"], found[f"{name}/below"] = map(float, quotients[name])
         return found
 
-    def _seen(self) -> Any:
-        """What the model made of the batch of the last ``loss``."""
+    def _last_outputs(self) -> Any:
+        """Return the model's outputs for the batch of the last ``loss`` call."""
         import torch
 
-        if self._outputs is None:  # the task's loss used parts of the model, never the whole
+        if self._outputs is None:  # the task's loss called only submodules, so the hook did not fire
             with (
                 torch.no_grad(),
                 torch.autocast(self._device_type, torch.bfloat16, enabled=self._is_bfloat16),
@@ -526,20 +525,20 @@ class _Measured:
 
 
 def class_weights(training: TrainingConfig, device: torch.device) -> Tensor | None:
-    """How much an example of each class counts in the loss, shape ``(C,)``, if they don't count alike.
+    """Return the class weights as a tensor of shape ``(C,)``, or ``None`` if classes are unweighted.
 
     Raises:
-        TaskError: If they are to be balanced, and the numbers have not come with the round.
+        TaskError: If they are ``balanced``, but the server has not replaced that with numbers.
     """
     import torch
 
     if training.class_weights == "balanced":
-        raise TaskError("training.class_weights is balanced, and nobody has counted the classes", public=True)
+        raise TaskError("training.class_weights is balanced, but the classes have not been counted", public=True)
     return None if training.class_weights is None else torch.tensor(training.class_weights, device=device)
 
 
 def _mean(seen: list[_Means]) -> dict[str, float]:
-    """The means over all examples."""
+    """Combine per-batch means into means over all examples."""
     num_examples = sum(number for number, _ in seen)
     names = dict.fromkeys(name for _, means in seen for name in means)
     return {name: sum(number * means[name] for number, means in seen) / num_examples for name in names}

@@ -1,8 +1,8 @@
-"""What to do when memory runs out: cut the batch into smaller pieces and go on.
+"""Out-of-memory recovery for the training loop: split the batch into micro-batches and accumulate gradients.
 
-The batch stays the same: gradients of its pieces, each weighted by its share of the examples, add up to the
-gradient of the batch. (Layers that look at the whole batch, batch normalisation above all, see the pieces
-instead; prefer group normalisation, which also federates better.)
+The effective batch is unchanged, because the micro-batch gradients, weighted by their share of the examples, add up to
+the batch gradient. Layers that use batch statistics, such as batch normalisation, see the micro-batches instead. Prefer
+group normalisation, which also works better in federated training.
 """
 
 from __future__ import annotations
@@ -20,36 +20,35 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# How the allocators of a CPU, of oneDNN and of Apple's GPUs say it: they raise a plain RuntimeError.
-_WORDS = ("can't allocate memory", "out of memory", "bad_alloc", "could not create a memory object")
+# The allocators of the CPU, oneDNN and Apple GPUs raise a plain RuntimeError with one of these messages.
+_OOM_MESSAGES = ("can't allocate memory", "out of memory", "bad_alloc", "could not create a memory object")
 
 
 class MicroBatches:
-    """Runs batches in pieces of at most ``size`` examples, and halves ``size`` whenever memory runs out.
+    """Runs batches as micro-batches of at most ``size`` examples, and halves ``size`` whenever memory runs out.
 
     Attributes:
-        size: Examples in a piece; it never grows again.
-        halvings: How often memory ran out.
-        takes_one: Whether a piece may be a single example; else the last one joins the piece before it.
+        size: The micro-batch size; it never grows again.
+        halvings: The number of out-of-memory errors.
+        allow_single: Whether a micro-batch may have one example. If not, it joins the previous one.
     """
 
     def __init__(self, size: int, device: torch.device) -> None:
         self.size = size
         self.halvings = 0
-        self.takes_one = True
+        self.allow_single = True
         self._device = device
 
     def run(self, num_examples: int, *, start: Callable[[], None], piece: Callable[[int, int], None]) -> None:
         """Run one batch.
 
         Args:
-            num_examples: How many examples the batch has.
-            start: Called before the first piece, again after memory ran out: forget what pieces have done so
-                far.
-            piece: Works on examples ``start`` to ``stop`` of the batch.
+            num_examples: The size of the batch.
+            start: Called before the first micro-batch, and after an out-of-memory error, to reset partial results.
+            piece: Processes the examples from ``start`` to ``stop`` of the batch.
 
         Raises:
-            TaskError: If memory does not suffice for one example.
+            TaskError: If one example does not fit in memory.
         """
         while True:
             start()
@@ -59,13 +58,13 @@ class MicroBatches:
             self._halve(min(self.size, num_examples), problem)
 
     def _attempt(self, num_examples: int, piece: Callable[[int, int], None]) -> str | None:
-        """Run the pieces; what ran out, if something did.
+        """Run the micro-batches, and return the out-of-memory message if one fails.
 
-        Only the text leaves this frame: the exception would keep the activations of the failed piece alive.
+        Only the message is returned, because the exception would keep the failed micro-batch's activations alive.
         """
         try:
             firsts = list(range(0, num_examples, self.size))
-            if not self.takes_one and len(firsts) > 1 and firsts[-1] == num_examples - 1:
+            if not self.allow_single and len(firsts) > 1 and firsts[-1] == num_examples - 1:
                 firsts.pop()
             for first, stop in itertools.pairwise([*firsts, num_examples]):
                 piece(first, stop)
@@ -82,12 +81,12 @@ class MicroBatches:
             raise TaskError(
                 f"out of memory on {self._device.type} with one example at a time: {problem}",
                 hint="use a smaller model or smaller inputs, or a machine with more memory",
-                public=f"out of memory on {self._device.type} with one example at a time: it needs smaller ones",
+                public=f"out of memory on {self._device.type} with one example at a time: use a smaller model",
             )
         self.size = failed // 2
         self.halvings += 1
         log.warning(
-            "out of memory on %s with %d examples at once: going on with %d, the gradient stays the same",
+            "out of memory on %s with %d examples at once: continuing with %d, the gradient stays the same",
             self._device.type,
             failed,
             self.size,
@@ -98,7 +97,7 @@ class MicroBatches:
 
 @contextlib.contextmanager
 def explained(device: torch.device) -> Iterator[None]:
-    """Say what it means when memory runs out where smaller pieces cannot help.
+    """Convert out-of-memory errors that smaller micro-batches cannot fix into a ``TaskError`` with a hint.
 
     Raises:
         TaskError: In place of an allocator's exception.
@@ -108,7 +107,7 @@ def explained(device: torch.device) -> Iterator[None]:
     except (RuntimeError, MemoryError) as err:
         if not is_out_of_memory(err):
             raise
-        reason = str(err).split("\n", 1)[0] or "nothing left"
+        reason = str(err).split("\n", 1)[0] or "out of memory"
         raise TaskError(
             f"the model, its gradients and its optimiser do not fit into the memory of {device.type}: {reason}",
             hint="use a smaller model, an optimiser with less state, or a machine with more memory",
@@ -117,10 +116,10 @@ def explained(device: torch.device) -> Iterator[None]:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether an exception says that an allocator had nothing left."""
+    """Whether an exception is an out-of-memory error."""
     import torch
 
     if isinstance(error, (MemoryError, torch.OutOfMemoryError)):
         return True
     text = str(error).lower()
-    return isinstance(error, RuntimeError) and any(words in text for words in _WORDS)
+    return isinstance(error, RuntimeError) and any(words in text for words in _OOM_MESSAGES)

@@ -1,4 +1,4 @@
-"""What a training cost: time, memory, energy."""
+"""Measures the time, memory and energy of local training, for the site's report."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 
 
 class Meter:
-    """Measures from entering the context until leaving it; the values are there afterwards.
+    """A context manager that measures resource use; the attributes are set on exit.
 
     Attributes:
-        wall_s: Seconds that passed.
-        peak_memory_bytes: On a GPU the most that torch held there meanwhile; on a CPU (and an Apple GPU,
-            which keeps no peak) the most that this process ever had resident.
-        energy_j: Joules that the whole GPU drew, its other users included; ``None`` where NVML does not tell.
-        cpu_s: Seconds of cores, all threads of this process together.
+        wall_s: Elapsed seconds.
+        peak_memory_bytes: On a GPU, torch's peak allocation within the context. On a CPU or an Apple GPU, which tracks
+            no peak, the peak resident set size over the process's lifetime.
+        energy_j: Joules that the whole GPU used, including other processes; ``None`` if NVML does not report it.
+        cpu_s: CPU seconds of all threads of this process.
     """
 
     wall_s = 0.0
@@ -57,7 +57,7 @@ class Meter:
 
 
 def wait_for(device: torch.device) -> None:
-    """Let a device finish what was asked of it, so that a clock read next tells the truth."""
+    """Synchronise a device, so that timings include its queued work."""
     import torch
 
     if device.type != "cpu":
@@ -65,10 +65,10 @@ def wait_for(device: torch.device) -> None:
 
 
 def energy_counter(device: torch.device) -> Callable[[], float | None]:
-    """A function that reads how many joules a GPU has drawn since its driver was loaded.
+    """Return a function that reads the joules that a GPU has used since its driver was loaded.
 
-    It gives ``None`` for anything but an NVIDIA GPU that counts (Volta and newer, not a MIG slice), or
-    without NVML.
+    The function returns ``None`` without NVML, or unless the device is an NVIDIA GPU with an energy counter (Volta or
+    newer, and not a MIG slice).
     """
     if device.type != "cuda":
         return lambda: None

@@ -1,7 +1,7 @@
-"""The optimisers of the ``[training]`` table: torch's own steps without torch's classes.
+"""SGD, Adam and AdamW for the training loop, built on torch's functional optimiser API.
 
-Whoever makes a class of ``torch.optim`` imports torch's compiler, which takes half as long as torch itself, and 70 MiB.
-The steps are functions beside those classes, give the same bits, and need none of that.
+Instantiating a ``torch.optim`` class imports torch's compiler, which adds half of torch's own import time and 70 MiB.
+The functional API gives bit-identical results without that import.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ BETA_1, BETA_2, EPSILON = 0.9, 0.999, 1e-8
 
 
 class Optimiser(Protocol):
-    """What a round of training needs of an optimiser; those of ``torch.optim`` have it."""
+    """The optimiser interface that the training loop needs; ``torch.optim`` optimisers implement it."""
 
     def zero_grad(self) -> None:
-        """Forget the gradients."""
+        """Reset the gradients."""
         ...
 
     def step(self) -> object:
-        """Move the parameters along their gradients."""
+        """Perform one optimisation step."""
         ...
 
 
 class SGD:
-    """Stochastic gradient descent, with momentum and weight decay if the table has them: ``torch.optim.SGD``.
+    """Equivalent of ``torch.optim.SGD``, with optional momentum and weight decay.
 
     Args:
-        parameters: What is trained; those without a gradient stay as they are.
-        training: The constants.
+        parameters: The parameters to train; those without a gradient are not changed.
+        training: The hyperparameters.
     """
 
     def __init__(self, parameters: Iterable[nn.Parameter], training: TrainingConfig) -> None:
@@ -47,21 +47,21 @@ class SGD:
         self._velocities: dict[Tensor, Tensor | None] = {}
 
     def zero_grad(self) -> None:
-        """Forget the gradients."""
+        """Reset the gradients."""
         for parameter in self._parameters:
             parameter.grad = None
 
     def step(self) -> None:
-        """Move the parameters along their gradients."""
+        """Perform one optimisation step."""
         pairs = [(parameter, parameter.grad) for parameter in self._parameters if parameter.grad is not None]
         with torch.no_grad():
-            self._move([parameter for parameter, _ in pairs], [gradient for _, gradient in pairs])
+            self._update([parameter for parameter, _ in pairs], [gradient for _, gradient in pairs])
 
-    def _move(self, parameters: list[Tensor], gradients: list[Tensor]) -> None:
-        it, velocities = self._training, [self._velocities.get(parameter) for parameter in parameters]
+    def _update(self, parameters: list[Tensor], gradients: list[Tensor]) -> None:
+        config, velocities = self._training, [self._velocities.get(parameter) for parameter in parameters]
         sgd(
-            parameters, gradients, velocities, lr=it.learning_rate, momentum=it.momentum,
-            weight_decay=it.weight_decay, dampening=0, nesterov=False, maximize=False,
+            parameters, gradients, velocities, lr=config.learning_rate, momentum=config.momentum,
+            weight_decay=config.weight_decay, dampening=0, nesterov=False, maximize=False,
         )  # fmt: skip
         self._velocities.update(zip(parameters, velocities, strict=True))
 
@@ -73,14 +73,14 @@ class Adam(SGD):
         super().__init__(parameters, training)
         self._states: dict[Tensor, tuple[Tensor, Tensor, Tensor]] = {}
 
-    def _move(self, parameters: list[Tensor], gradients: list[Tensor]) -> None:
-        it = self._training
-        for parameter in parameters:  # not for those that are frozen: they may be most of a model
+    def _update(self, parameters: list[Tensor], gradients: list[Tensor]) -> None:
+        config = self._training
+        for parameter in parameters:  # no state for frozen parameters, which may be most of a model
             if parameter not in self._states:
                 self._states[parameter] = torch.zeros_like(parameter), torch.zeros_like(parameter), torch.tensor(0.0)
         means, squares, taken = ([self._states[parameter][part] for parameter in parameters] for part in range(3))
         adam(
-            parameters, gradients, means, squares, [], taken, lr=it.learning_rate, weight_decay=it.weight_decay,
-            decoupled_weight_decay=it.optimiser == "adamw", beta1=BETA_1, beta2=BETA_2, eps=EPSILON, amsgrad=False,
+            parameters, gradients, means, squares, [], taken, lr=config.learning_rate, weight_decay=config.weight_decay,
+            decoupled_weight_decay=config.optimiser == "adamw", beta1=BETA_1, beta2=BETA_2, eps=EPSILON, amsgrad=False,
             maximize=False,
         )  # fmt: skip

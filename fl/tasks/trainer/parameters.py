@@ -1,8 +1,8 @@
-"""What travels of a model: floating-point tensors of its ``state_dict()``, as float32, in that order.
+"""Converts between torch models and the arrays that are sent: the floating-point ``state_dict()`` tensors, as float32.
 
-Integers (a count of batches seen) stay at their site: a mean of them means nothing. Arrays that name a base
-(``fl.tasks.frozen``) are those that ``Task.travels`` chose; the rest is made at each site and compared by its digest.
-Arrays that name none are the whole model, with what is frozen.
+Integer buffers, such as a batch counter, stay at the site, because their mean is meaningless. Arrays that identify a
+base (``fl.tasks.frozen``) hold only the tensors that ``Task.is_shared`` selects; each site builds the rest and checks
+its digest. Arrays without a base are the whole model, including frozen tensors.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 HASHING_THREADS = 8
-"""For a base of gigabytes: together they are faster than the disk that it came from."""
+"""Threads that hash a large base; together they are faster than the disk."""
 
 
 def get(model: nn.Module, like: Container[str] | None = None) -> dict[str, F32]:
-    """The parameters and floating-point buffers of a model, as copies; with ``like``, those that it names.
+    """Copy a model's parameters and floating-point buffers; with ``like``, only those that it names.
 
     Raises:
         TaskError: If one is complex, which no strategy can average as float32.
@@ -45,22 +45,22 @@ def get(model: nn.Module, like: Container[str] | None = None) -> dict[str, F32]:
 
 
 def travelling(task: Task, model: nn.Module, seed: int) -> dict[str, F32]:
-    """What travels of a fresh model that was made with this seed, and the entry that names the rest, if there is any.
+    """Return the shared tensors of a model built with ``seed``, plus the base's marker entry if any are frozen.
 
     Raises:
-        TaskError: If nothing travels.
+        TaskError: If no tensor is shared.
     """
-    arrays = get(model, _chosen(task, model))
+    arrays = get(model, _shared_tensors(task, model))
     if not (frozen := _frozen(model, arrays)):
         return arrays
     if not arrays:
-        raise TaskError("all of the model is frozen", hint="let something require a gradient", public=True)
+        raise TaskError("all of the model is frozen", hint="set requires_grad on at least one parameter", public=True)
     size_bytes = sum({tensor.data_ptr(): tensor.nbytes for tensor in frozen.values()}.values())  # tied ones once
     return arrays | {FrozenBase(_digest(frozen), size_bytes, seed).entry: np.empty(0, np.float32)}
 
 
 def whole_model(task: Task, entry: str) -> dict[str, F32] | None:
-    """All tensors of a fresh model with the base that ``entry`` names; ``None`` if the task has its own ``travels``.
+    """Return all tensors of a new model with the base ``entry``; ``None`` if the task overrides ``is_shared``.
 
     Raises:
         OtherBaseError: If the frozen part here differs from that base.
@@ -70,12 +70,12 @@ def whole_model(task: Task, entry: str) -> dict[str, F32] | None:
         return None
     with repeatable(base.seed, choose("cpu"), cpu_threads=1):
         model = task.model()
-    _check_base(model, _chosen(task, model), base)
+    _check_base(model, _shared_tensors(task, model), base)
     return get(model)
 
 
 def update(model: nn.Module, arrays: Arrays) -> dict[str, F32]:
-    """How far a model has moved from the arrays that were put into it, in their layout."""
+    """Return the model's parameters minus the ``arrays`` that were loaded into it, in the same layout."""
     names, moved = dict.fromkeys(arrays), dict[str, F32]()
     for name, tensor in _floating(model).items():
         if name in names:
@@ -85,15 +85,15 @@ def update(model: nn.Module, arrays: Arrays) -> dict[str, F32]:
 
 
 def load_model(task: Task, arrays: Arrays | Path | str) -> nn.Module:
-    """A task's whole model, on the CPU, with the parameters of a run in it.
+    """Build a task's model on the CPU and load a run's parameters into it.
 
     Args:
-        task: With the options of that run.
+        task: The task, with the options of that run.
         arrays: The parameters, or their safetensors file.
 
     Raises:
-        OtherBaseError: If the frozen part here is another one than the run's.
-        TaskError: If the parameters are of another model.
+        OtherBaseError: If the local frozen base differs from the run's.
+        TaskError: If the parameters do not match the model.
         JournalError: If the file cannot be read.
     """
     if isinstance(arrays, Path | str):
@@ -105,32 +105,32 @@ def load_model(task: Task, arrays: Arrays | Path | str) -> nn.Module:
         return model
     with repeatable(base.seed, choose("cpu"), cpu_threads=1):
         model = task.model()
-    chosen = _chosen(task, model)
+    chosen = _shared_tensors(task, model)
     _check_base(model, chosen, base)
-    _put(chosen, arrays, base)
+    _load_into(chosen, arrays, base)
     return model
 
 
 def set(model: nn.Module, arrays: Arrays) -> None:  # noqa: A001  (parameters.set mirrors parameters.get)
-    """Put arrays into a model, each in the type and on the device of the tensor that it replaces.
+    """Load arrays into a model, converting each to the dtype and device of the tensor that it replaces.
 
     Raises:
-        TaskError: If a name is missing or too many, a shape is wrong, or the arrays name another base than the model
-            has; the model is then as it was.
+        TaskError: If a name is missing or unexpected, a shape is wrong, or the base differs. The model is then
+            unchanged.
     """
     tensors = _floating(model)
     if base := base_of(arrays):
         tensors = {name: tensors[name] for name in arrays if name in tensors}
         _check_base(model, tensors, base)
-    _put(tensors, arrays, base)
+    _load_into(tensors, arrays, base)
 
 
 @contextlib.contextmanager
 def base_kept(model: nn.Module, arrays: Arrays) -> Iterator[None]:
-    """Refuse a training that changed what does not travel: that would be lost without a word.
+    """Check that the enclosed training does not modify frozen tensors, because such changes would be silently lost.
 
     Raises:
-        TaskError: At the end, naming the tensor.
+        TaskError: On exit, naming the modified tensor.
     """
 
     def samples() -> dict[str, bytes]:
@@ -141,24 +141,24 @@ def base_kept(model: nn.Module, arrays: Arrays) -> Iterator[None]:
     yield
     if changed := next((name for name, sample in samples().items() if sample != before.get(name)), None):
         raise TaskError(
-            f"training changed {changed}, which does not travel",
-            hint="have the task's method travels choose it, or keep it frozen",
+            f"training changed {changed}, which is not shared with the server",
+            hint="select it in the task's is_shared method, or keep it frozen",
             public=True,
         )
 
 
-def _put(tensors: Mapping[str, Tensor], arrays: Arrays, base: FrozenBase | None) -> None:
+def _load_into(tensors: Mapping[str, Tensor], arrays: Arrays, base: FrozenBase | None) -> None:
     import torch
 
     shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()} | ({base.entry: (0,)} if base else {})
     theirs = Layout.of(arrays)
     if shapes != dict(theirs.entries):
         raise TaskError(
-            f"these parameters are not of this model: {Layout(tuple(shapes.items())).difference(theirs)}",
+            f"these parameters do not match this model: {Layout(tuple(shapes.items())).difference(theirs)}",
             hint="the centre and the sites must use the same task with the same options",
             public=True,
         )
-    with torch.no_grad(), warnings.catch_warnings(action="ignore", category=UserWarning):  # of read-only maps
+    with torch.no_grad(), warnings.catch_warnings(action="ignore", category=UserWarning):  # about read-only maps
         for name, tensor in tensors.items():
             tensor.copy_(torch.from_numpy(np.asarray(arrays[name], order="C")))
     if isinstance(arrays, FileArrays):
@@ -173,28 +173,28 @@ def _floating(model: nn.Module) -> dict[str, Tensor]:
     return {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point()}
 
 
-def _chosen(task: Task, model: nn.Module) -> dict[str, Tensor]:
+def _shared_tensors(task: Task, model: nn.Module) -> dict[str, Tensor]:
     return {name: tensor for name, tensor in _floating(model).items() if task.travels(name, tensor)}
 
 
-def _frozen(model: nn.Module, travels: Container[str]) -> dict[str, Tensor]:
-    """The rest of a model, with quantised weights and without counters."""
+def _frozen(model: nn.Module, shared: Container[str]) -> dict[str, Tensor]:
+    """Return the tensors that are not shared, including quantised weights but not integer counters."""
     from torch import nn
 
     return {
         name: tensor
         for name, tensor in model.state_dict(keep_vars=True).items()
-        if name not in travels and (tensor.is_floating_point() or isinstance(tensor, nn.Parameter))
+        if name not in shared and (tensor.is_floating_point() or isinstance(tensor, nn.Parameter))
     }
 
 
-def _check_base(model: nn.Module, travels: Container[str], base: FrozenBase) -> None:
-    if (here := _digest(_frozen(model, travels))) != base.digest:
+def _check_base(model: nn.Module, shared: Container[str], base: FrozenBase) -> None:
+    if (here := _digest(_frozen(model, shared))) != base.digest:
         raise OtherBaseError(here, base.digest)
 
 
 def _digest(tensors: Mapping[str, Tensor]) -> str:
-    """Of what is in memory and will be computed with, whichever files it came from."""
+    """Hash the tensors as they are in memory, regardless of the files that they came from."""
     if sum(tensor.nbytes for tensor in tensors.values()) < 1 << 24:
         each = list(map(_hashed, tensors.values()))
     else:

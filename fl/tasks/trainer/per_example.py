@@ -1,15 +1,15 @@
-"""Sums over a site's records to which no record adds more than a bounded share: what a private round adds noise to.
+"""Sums of clipped per-example gradients and metrics: the bounded-sensitivity sums to which a private round adds noise.
 
-A site takes no steps of its own here. For each record the gradient of the loss at the global model is cut to length 1,
-and all of them are added; so one record, whatever is in it, moves the sum by no more than that. Metrics are sums of the
-same kind, over the records that a site keeps for evaluation.
+``fl.worker`` calls this instead of the training loop; the site takes no local steps. Each record's gradient at the
+global model is divided by ``clip`` and clipped to L2 norm 1, so one record changes the sum by at most 1. Metrics are
+bounded sums of the same kind over the evaluation records.
 
-Each record goes through the model alone (``torch.func.vmap``), as a batch of one, unless ``record_layers`` knows that
-its layers keep records apart. What would let records meet all the same
-is refused: layers that look at the whole batch, and buffers that one batch leaves to the next.
+Each record passes through the model as a batch of one (``torch.func.vmap``), unless ``per_example_layers`` has a faster
+path for the model's layers. Models that could still mix records are rejected: layers that use batch statistics, and
+buffers that carry state from one batch to the next.
 
-Where patients are hidden, a record counts as one over the number of its patient's. Cutting comes before that mean, so
-that neither a patient nor any part of their records moves the sum by more than 1.
+For patient-level privacy, a record is weighted by 1 / (number of its patient's records). Clipping precedes this mean,
+so that neither a patient nor any subset of their records changes the sum by more than 1.
 
 Shape letters: N records, B records at once, P trained parameters, M metrics.
 """
@@ -41,22 +41,22 @@ from fl.tasks.trainer.device import choose
 from fl.tasks.training import TrainingConfig
 
 Loss = Callable[[nn.Module, Any, Any], Tensor]
-"""Of a model, inputs and targets: as ``Task.loss``."""
+"""A function of model, inputs and targets, like ``Task.loss``."""
 
 Piece = Callable[[tuple[Any, Any], Tensor], Tensor]
-"""The sum over some records with their weights, which are float64 and on the CPU."""
+"""Computes the weighted sum over a micro-batch; the weights are float64 and on the CPU."""
 
 AT_ONCE = 64
-"""Most records in one sum of float32. Rounding moves the sum of two neighbours by up to ``B**2 * 2**-23``."""
+"""Maximum records per float32 sum. Rounding changes the sums of neighbouring datasets by up to ``B**2 * 2**-23``."""
 
 LARGE_RECORD = 2048
-"""Values of an input from which on a CPU takes fewer records at once, so that they stay in its cache."""
+"""Input size from which a CPU processes fewer records at a time, so that they stay in its cache."""
 
 FULL = 1 - 2**-10
-"""The length to which a longer gradient is cut: 1, less what rounding can add."""
+"""The L2 norm to which gradients are clipped: 1, minus a margin for rounding errors."""
 
 SHORTEST_CLIP = 1e-9
-"""Below it, squares that are too small for float32 would make a gradient seem shorter than it is."""
+"""The smallest allowed ``clip``. Below it, squares underflow in float32 and norms would be underestimated."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ class RecordSum:
     """Shape ``(P,)`` for gradients and ``(M,)`` for metrics."""
 
     num_examples: int
-    """How many records, or patients, are in it."""
+    """The number of records or patients in the sum."""
 
     names: tuple[str, ...] = ()
     """The tensors whose gradients these are, in order."""
@@ -75,20 +75,19 @@ class RecordSum:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Records:
-    """What is summed over."""
+    """A dataset together with the privacy unit of each record."""
 
     dataset: Dataset[Any]
 
     owners_N: I64
-    """Who is hidden with each record, counted from 0 without gaps: the record itself, or its patient."""
+    """Each record's privacy unit (the record itself, or its patient), numbered from 0 without gaps."""
 
     @classmethod
     def of(cls, task: Task, site: Site, part: shards.Part, protects: str = "record") -> Records:
-        """A site's records for training or for evaluation.
+        """Load a site's training or evaluation records.
 
         Raises:
-            TaskError: If there are none to train on, or the task tells patients apart where the run doesn't hide them,
-                or the other way round.
+            TaskError: If there are no training records, or the task's patients do not match ``protects``.
         """
         task.check_private()
         patients = task.patients(site, part)
@@ -98,7 +97,7 @@ class Records:
         if patients is None:
             return cls(dataset, np.arange(number))
         if np.shape(patients) != (number,):
-            raise TaskError(f"the task's method patients does not name one for each {part} example", public=True)
+            raise TaskError(f"the task's patients method must return one patient for each {part} example", public=True)
         if part == "evaluation" and np.isin(patients, np.asarray(task.patients(site, "training"))).any():
             raise TaskError(
                 "a patient has examples for training and for evaluation, and would count twice",
@@ -108,11 +107,11 @@ class Records:
         return cls(dataset, np.unique(patients, return_inverse=True)[1])
 
     def __len__(self) -> int:
-        """How many are hidden."""
+        """Return the number of privacy units."""
         return int(self.owners_N.max(initial=-1)) + 1
 
     def in_turn(self, turn: int, turns: int, seed: int) -> Records:
-        """One of so many equal parts, drawn from a secret seed; nobody is in two."""
+        """Return part ``turn`` of ``turns`` equal, disjoint parts of the privacy units, drawn from a secret seed."""
         is_in = np.random.default_rng(seed).permutation(len(self)) % turns == turn
         places = np.flatnonzero(is_in[self.owners_N])
         whole = self.dataset
@@ -121,7 +120,7 @@ class Records:
 
 
 def check_task(task: Task, table: Mapping[str, Any], protects: str) -> nn.Module:
-    """Refuse what every site would of a task and its ``[task]`` table, as far as that takes no data. Returns a model.
+    """Run the privacy checks of a task and its ``[task]`` table that need no data, and return the task's model.
 
     Raises:
         TaskError: Naming the layer or the option.
@@ -136,27 +135,27 @@ def check_task(task: Task, table: Mapping[str, Any], protects: str) -> nn.Module
 
 
 def check_unit(protects: str, *, has_patients: bool) -> None:
-    """Refuse to hide patients that nobody tells apart, or records alone that belong together.
+    """Check that the privacy unit matches the data: ``patient`` needs patient ids, and ``record`` forbids groups.
 
     Raises:
-        TaskError: Saying what to set.
+        TaskError: The hint names the setting to change.
     """
     if protects == "patient" and not has_patients:
         raise TaskError(
-            'privacy.protects is "patient", and the task does not say whose each example is',
-            hint="set task.group, or write the task's method patients",
+            'privacy.protects is "patient", but the task does not identify the patient of each example',
+            hint="set task.group, or implement the task's patients method",
             public=True,
         )
     if protects == "record" and has_patients:
         raise TaskError(
-            "task.group divides a site's examples by how many people there are, which hangs on every record",
+            "task.group splits a site's examples by patient, so the split depends on every record",
             hint='set privacy.protects = "patient", or leave it out',
             public=True,
         )
 
 
 def trained(model: nn.Module) -> tuple[str, ...]:
-    """The names of the tensors that are trained, in the order in which parameters travel."""
+    """Return the names of the trainable tensors, in ``state_dict()`` order."""
     wanted = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
     return tuple(name for name in model.state_dict() if name in wanted)
 
@@ -171,36 +170,35 @@ def sum_gradients(
     seed: int,
     records: Records | None = None,
 ) -> RecordSum:
-    """The gradients of the loss at a model, one for each training record, each cut to length 1, and added.
+    """Sum the per-example gradients of the training records, each divided by ``clip`` and clipped to L2 norm 1.
 
     Args:
-        task: Gives the model, the loss and the site's records.
+        task: Provides the model, the loss and the site's records.
         arrays: The global model.
-        site: Whose records.
-        training: Device and threads; nothing else of it counts.
-        clip: The length from which on a gradient counts as one; a shorter one counts in proportion.
-        seed: What a model draws while it trains, such as dropout, hangs on it. Nobody else may know it.
-        records: Which, if not each of the site's for itself.
+        site: The site whose records are used.
+        training: Only its device and thread count are used.
+        clip: The clipping norm. A gradient of at least this norm is scaled to norm 1, a smaller one by ``1 / clip``.
+        seed: Seeds the model's randomness, such as dropout. It must be secret.
+        records: The records to sum over; by default all of the site's training records, with record-level privacy.
 
     Raises:
-        TaskError: If the model or the task lets one record into what is made of another, naming the layer; if the
-            model cannot be taken record by record, the site has no records, or ``arrays`` are not of this model.
+        TaskError: If the model or the task mixes records (naming the layer), the model cannot run on single records,
+            the site has no records, or ``arrays`` do not match the model.
 
     Guarantees:
-        With any one record replaced by another of the same shapes, the sum changes by a vector no longer than 2; by
-        one that counts for nothing, no longer than 1. A gradient that is not finite counts for nothing, and nobody is
-        told.
+        Replacing one record with another of the same shapes changes the sum by at most 2 in L2 norm; replacing it with
+        one that contributes zero, by at most 1. A non-finite gradient contributes zero, and this is not reported.
     """
     records = Records.of(task, site, "training") if records is None else records
     with _prepared(task, arrays, records.dataset, training, seed) as (model, device):
-        names = _among(model, arrays)
+        names = _trained_names(model, arrays)
         return RecordSum(clipped_sum(model, task.loss, records, names, clip, device), len(records), names)
 
 
 def clipped_sum(
     model: nn.Module, loss: Loss, records: Records, names: Sequence[str], clip: float, device: torch.device
 ) -> F64:
-    """What ``sum_gradients`` adds up, of a model that ``check_model`` has passed, shape ``(P,)``."""
+    """Compute the sum for ``sum_gradients``, shape ``(P,)``. The model must have passed ``check_model``."""
     if not clip >= SHORTEST_CLIP:
         raise ValueError(f"clip is {clip}, must be at least {SHORTEST_CLIP}")
     if not names:
@@ -214,7 +212,7 @@ def clipped_sum(
         one: Tensor = torch.func.functional_call(module, dict(tensors), (inputs, targets))
         return one
 
-    of_each = _OfEach(lambda *record: list(torch.func.grad(of_one)(tensors, *record).values()))
+    of_each = _PerRecord(lambda *record: list(torch.func.grad(of_one)(tensors, *record).values()))
 
     def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
         with torch.autocast(device.type, enabled=False):
@@ -224,17 +222,17 @@ def clipped_sum(
                     found = list(of_each(*batch))
             return torch.cat(cut_and_add(found, clip, weights))
 
-    return _added(records, device, piece, sum(tensor.numel() for tensor in tensors.values()))
+    return _sum_records(records, device, piece, sum(tensor.numel() for tensor in tensors.values()))
 
 
 def sum_of_tensors(
     model: nn.Module, loss: Loss, inputs: Tensor, targets: Tensor, clip: float, patients: Any
 ) -> RecordSum:
-    """As ``sum_gradients``, for a program without a task: see ``fl.flower.privacy.clipped_sum``."""
-    whose = np.arange(len(inputs)) if patients is None else np.asarray(patients)
-    if not 0 < len(inputs) == len(targets) or whose.shape != (len(inputs),):
+    """Like ``sum_gradients``, for an app without a task; see ``fl.flower.privacy.clipped_sum``."""
+    units = np.arange(len(inputs)) if patients is None else np.asarray(patients)
+    if not 0 < len(inputs) == len(targets) or units.shape != (len(inputs),):
         raise TaskError("clipped_sum needs records, and one target and patient for each", public=True)
-    records, names = Records(TensorDataset(inputs, targets), np.unique(whose, return_inverse=True)[1]), trained(model)
+    records, names = Records(TensorDataset(inputs, targets), np.unique(units, return_inverse=True)[1]), trained(model)
     with repeatable(secrets.randbits(63), inputs.device, torch.get_num_threads()):
         check_model(loss, model, records.dataset)
         return RecordSum(clipped_sum(model, loss, records, names, clip, inputs.device), len(records), names)
@@ -243,10 +241,10 @@ def sum_of_tensors(
 def cut_update(
     task: Task, arrays: Arrays, site: Site, training: TrainingConfig, *, clip: float, seed: int
 ) -> RecordSum:
-    """A whole site as one record: the update of its training, over ``clip``, and no longer than 1.
+    """For site-level privacy: train normally, divide the update by ``clip``, and clip it to L2 norm 1.
 
-    A training that fails or diverges counts for nothing, and only the site's log says so: a server could send models
-    on which that hangs on the data.
+    A training that fails or diverges contributes zero, and is reported only in the site's log, because a server could
+    send models whose failure depends on the data.
 
     Raises:
         TaskError: If the site has no records, or the model has buffers that change, which noise would spoil.
@@ -254,7 +252,7 @@ def cut_update(
     dataset = task.train_data(site)
     batches.count(dataset, f"site {site.id}", "training")
     with _prepared(task, arrays, dataset, training, seed) as (model, _):
-        names = _among(model, arrays)
+        names = _trained_names(model, arrays)
     del model
     try:
         update = loop.train(task, arrays, site, training, seed=seed).update
@@ -264,8 +262,8 @@ def cut_update(
     return RecordSum(cut(np.concatenate([update[name].ravel() for name in names]), clip), 1, names)
 
 
-def _among(model: nn.Module, arrays: Arrays) -> tuple[str, ...]:
-    """Those of the arrays that are trained."""
+def _trained_names(model: nn.Module, arrays: Arrays) -> tuple[str, ...]:
+    """Return the names in ``arrays`` that are trainable."""
     is_trained = set(trained(model))
     return tuple(name for name in arrays if name in is_trained)
 
@@ -280,19 +278,19 @@ def sum_metrics(
     seed: int = 0,
     records: Records | None = None,
 ) -> RecordSum:
-    """Metrics of a model, one value for each evaluation record, each brought to the range from 0 to 1, and added.
+    """Sum per-example metrics over the evaluation records, each scaled to the range from 0 to 1.
 
     Args:
-        task: Gives the model and ``record_metrics``.
+        task: Provides the model and ``record_metrics``.
         arrays: The global model.
-        site: Whose records.
-        training: Device and threads.
-        limits: The largest value of each metric; what is above it, or no number, counts as that much.
+        site: The site whose records are used.
+        training: Only its device and thread count are used.
+        limits: The upper bound of each metric. Larger values and NaN count as the bound.
         seed: As for ``sum_gradients``.
-        records: Likewise.
+        records: The records to sum over; by default all of the site's evaluation records.
 
     Raises:
-        TaskError: As ``sum_gradients`` does, and if the task does not measure one of the metrics on single records.
+        TaskError: As ``sum_gradients`` does, and if the task does not compute one of the metrics per record.
     """
     records = Records.of(task, site, "evaluation") if records is None else records
     if not (len(records) and limits):  # a site with one record trains on it
@@ -308,14 +306,14 @@ def sum_metrics(
             for name in limits:
                 if name not in found:
                     raise TaskError(
-                        f"privacy.metric_limits names {name}, which the task {type(task).__name__} does not measure "
-                        f"on single records",
-                        hint=f"it measures {', '.join(found)}; leave the others out, or write record_metrics",
+                        f"privacy.metric_limits names {name}, which the task {type(task).__name__} does not compute "
+                        f"per record",
+                        hint=f"it computes {', '.join(found)}; leave the others out, or implement record_metrics",
                         public=True,
                     )
             return [found[name].reshape(()) for name in limits]
 
-        measured = _OfEach(measure)
+        measured = _PerRecord(measure)
         most = torch.tensor(list(limits.values()), device=device)
 
         def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
@@ -325,44 +323,44 @@ def sum_metrics(
                 values = torch.stack([value.float() for value in each], dim=1) / most
             return weights @ values.nan_to_num(nan=1.0).clamp(0, 1).cpu().double()
 
-        return RecordSum(_added(records, device, piece, len(limits)), len(records))
+        return RecordSum(_sum_records(records, device, piece, len(limits)), len(records))
 
 
 def cut_and_add(
     gradients: Sequence[per_example_layers.Gradient], clip: float, weights: Tensor | None = None
 ) -> list[Tensor]:
-    """Cut each record's gradient to length ``FULL`` over all tensors, and add them up.
+    """Clip each record's gradient to L2 norm ``CLIP_NORM`` over all tensors, and sum the results.
 
     Args:
-        gradients: Of each tensor. They are left as they are: two may be the same memory.
+        gradients: The per-example gradients of each tensor. Not modified, because two may share memory.
         clip: See ``sum_gradients``.
-        weights: How much each record counts, at most 1, shape ``(B,)``.
+        weights: The weight of each record, at most 1, shape ``(B,)``.
     """
-    # Factors are float64: there no square of a float32 is lost, and no setting of torch rounds a product.
+    # Factors are float64, so that no float32 square underflows and no torch setting lowers a product's precision.
     parts = [
         [factor.double() for factor in it] if isinstance(it, tuple) else [it.float().reshape(len(it), -1)]
         for it in gradients
     ]
-    # torch adds a sum in pairs, a norm one by one: that would lose more than FULL allows in a large model.
+    # torch computes sums pairwise but norms sequentially, whose error would exceed the margin in a large model.
     squares = [functools.reduce(torch.mul, ((factor * factor).sum(1) for factor in part)).float() for part in parts]
-    lengths = torch.stack(squares).sum(0).sqrt()
-    is_finite = lengths.isfinite()
+    norms = torch.stack(squares).sum(0).sqrt()
+    is_finite = norms.isfinite()
     if not bool(is_finite.all()):
         parts = [[torch.where(is_finite.unsqueeze(1), factor, 0.0) for factor in part] for part in parts]
-    share = torch.where(is_finite, FULL / lengths.clamp(min=clip), 0.0)
-    share = (share if weights is None else share * weights.to(share)).unsqueeze(1)
-    return [((first * share).T @ rest[0]).flatten() if rest else (first * share).sum(0) for first, *rest in parts]
+    scale = torch.where(is_finite, FULL / norms.clamp(min=clip), 0.0)
+    scale = (scale if weights is None else scale * weights.to(scale)).unsqueeze(1)
+    return [((first * scale).T @ rest[0]).flatten() if rest else (first * scale).sum(0) for first, *rest in parts]
 
 
-class _OfEach:
-    """A function of a batch of one, for each record: by ``vmap``, or in a loop where the model branches on values."""
+class _PerRecord:
+    """Maps a function of a batch of one over records: with ``vmap``, or in a loop if the model branches on values."""
 
     def __init__(self, of_one: Callable[[Any, Any], list[Tensor]]) -> None:
         self._of_one = of_one
-        self._nothing: list[Tensor] | None = None
+        self._nan_result: list[Tensor] | None = None
 
     def __call__(self, *batch: Any) -> list[Tensor]:
-        if self._nothing is None:
+        if self._nan_result is None:
             try:
                 return list(
                     torch.func.vmap(lambda *one: self._of_one(*batches.single(one)), randomness="different")(*batch)
@@ -370,18 +368,19 @@ class _OfEach:
             except RuntimeError as err:
                 if memory.is_out_of_memory(err):
                     raise
-            # A model that fails on an empty record is broken, and that may be told.
-            self._nothing = [
+            # Failing on an all-zero record does not depend on the data, so that error may be reported.
+            self._nan_result = [
                 torch.full_like(it.float(), torch.nan)
                 for it in self._of_one(*batches.blank(batches.piece(batch, 0, 1)))
             ]
         each = (
-            self._alone(batches.piece(batch, place, place + 1)) or self._nothing for place in range(batches.size(batch))
+            self._try_record(batches.piece(batch, place, place + 1)) or self._nan_result
+            for place in range(batches.size(batch))
         )
         return [torch.stack(parts) for parts in zip(*each, strict=True)]
 
-    def _alone(self, record: Any) -> list[Tensor] | None:
-        """Nothing if the model fails on it: a server could send one that fails on a certain record only."""
+    def _try_record(self, record: Any) -> list[Tensor] | None:
+        """Return ``None`` if the model fails: a server could send a model that fails only on a certain record."""
         try:
             return self._of_one(*record)
         except Exception as err:  # a user's model may raise anything
@@ -406,22 +405,22 @@ class _Loss(nn.Module):
 def _prepared(
     task: Task, arrays: Arrays, dataset: Dataset[Any], training: TrainingConfig, seed: int
 ) -> Iterator[tuple[nn.Module, torch.device]]:
-    """The model on its device, checked; everything that a result depends on is fixed meanwhile."""
+    """Load and check the model, move it to its device, and keep computation deterministic within the context."""
     device = choose(training.device)
     with repeatable(seed, device, training.cpu_threads), memory.explained(device):
         model = parameters.load_model(task, arrays)
         check_model(task, model, dataset)
-        torch.manual_seed(seed)  # what is random from here on doesn't hang on how the model was made
+        torch.manual_seed(seed)  # so that later randomness does not depend on how the model was built
         yield model.to(device), device
 
 
 def check_model(task: Task | Loss, model: nn.Module, dataset: Dataset[Any]) -> None:
-    """Refuse a model in which records meet.
+    """Reject a model that mixes information between records.
 
     Args:
-        task: Gives the loss, or is it.
-        model: On the device of the records.
-        dataset: Of whose first record only the shape is looked at.
+        task: The task, or its loss function.
+        model: The model, on the device of the records.
+        dataset: Only the shape of its first record is used.
 
     Raises:
         TaskError: Naming the layer.
@@ -436,11 +435,11 @@ def check_model(task: Task | Loss, model: nn.Module, dataset: Dataset[Any]) -> N
     for name, buffer in model.named_buffers():
         if not torch.equal(buffer, before[name]):
             layer = name.rpartition(".")[0]
-            raise _refused(model, layer, "keeps something of each batch for the next", "use a layer without a memory")
+            raise _refused(model, layer, "carries state from one batch to the next", "use a stateless layer")
 
 
 def check_layers(model: nn.Module) -> None:
-    """What ``check_model`` refuses without a look at a record."""
+    """Run the checks of ``check_model`` that need no record."""
     model.train()
     for name, module in model.named_modules():
         if isinstance(module, _BatchNorm) and module.training:
@@ -466,16 +465,16 @@ def _refused(model: nn.Module, layer: str, what: str, hint: str) -> TaskError:
     return TaskError(f"{name} {what}", hint=hint, public=True)
 
 
-def _added(records: Records, device: torch.device, piece: Piece, size: int) -> F64:
-    """The sums of all pieces, added in float64."""
+def _sum_records(records: Records, device: torch.device, piece: Piece, size: int) -> F64:
+    """Add up the sums of all micro-batches in float64."""
     micro_batches, total = memory.MicroBatches(AT_ONCE, device), np.zeros(size)
     weights = torch.from_numpy(1 / np.bincount(records.owners_N)[records.owners_N])
     for batch, some in zip(batches.batches(records.dataset, AT_ONCE), torch.split(weights, AT_ONCE), strict=True):
-        total += _of_batch(batch, some, micro_batches, device, piece, size)
+        total += _sum_batch(batch, some, micro_batches, device, piece, size)
     return total
 
 
-def _of_batch(
+def _sum_batch(
     batch: Any, weights: Tensor, micro_batches: memory.MicroBatches, device: torch.device, piece: Piece, size: int
 ) -> F64:
     found: F64 = np.zeros(size)
@@ -485,7 +484,7 @@ def _of_batch(
 
     def add(start: int, stop: int) -> None:
         some = batches.to(batches.piece(batch, start, stop), device)
-        np.add(found, _apart(piece, some, weights[start:stop]), out=found)
+        np.add(found, _checked_sum(piece, some, weights[start:stop]), out=found)
 
     values = batch[0][0].numel() if isinstance(batch[0], Tensor) else 0
     if device.type == "cpu" and values >= LARGE_RECORD:
@@ -494,13 +493,13 @@ def _of_batch(
     return found
 
 
-def _apart(piece: Piece, batch: tuple[Any, Any], weights: Tensor) -> np.ndarray[Any, Any]:
-    """A piece's sum; an operation of the model that torch knows for whole batches only is the task's error."""
+def _checked_sum(piece: Piece, batch: tuple[Any, Any], weights: Tensor) -> np.ndarray[Any, Any]:
+    """Compute a micro-batch's sum; an operation that torch supports only on whole batches becomes a ``TaskError``."""
     try:
         return piece(batch, weights).detach().cpu().numpy()
     except RuntimeError as err:
         if memory.is_out_of_memory(err):
             raise
-        words = "the model, or its loss, cannot be taken record by record"
+        problem = "the model, or its loss, cannot run on single records"
         reason = str(err).split("\n", 1)[0]
-        raise TaskError(f"{words}: {reason}", hint="try other layers", public=words) from err
+        raise TaskError(f"{problem}: {reason}", hint="try other layers", public=problem) from err

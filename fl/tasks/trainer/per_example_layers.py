@@ -1,8 +1,8 @@
-"""Each record's gradient from one backward pass, for a row of torch's own layers under cross entropy.
+"""Fast per-example gradients from one backward pass, for an ``nn.Sequential`` of standard layers with cross entropy.
 
-None of these layers lets records meet, so the gradient of the summed loss at a layer's output has a row a record. With
-the layer's input that gives the record's gradient of its weights (Goodfellow 2015). Any other model goes through
-``torch.func.vmap`` in ``fl.tasks.trainer.per_example``, which gives the same numbers more slowly.
+None of these layers mixes records, so the gradient of the summed loss at a layer's output has one row per record.
+Together with the layer's input, that gives each record's weight gradient (Goodfellow 2015). For any other model, the
+caller ``fl.tasks.trainer.per_example`` uses ``torch.func.vmap``, which gives the same result more slowly.
 
 Shape letters: B records, I inputs and O outputs of a layer.
 """
@@ -21,18 +21,18 @@ from fl.tasks.base import Task
 from fl.tasks.builtin.tabular import Tabular
 
 Gradient = Tensor | tuple[Tensor, Tensor]
-"""Of one tensor, for each record: shape ``(B, …)``; or ``(B, O)`` and ``(B, I)``, whose outer products it is."""
+"""Per-example gradients of one tensor: shape ``(B, …)``, or the outer-product factors ``(B, O)`` and ``(B, I)``."""
 
 _DIMENSIONS: dict[type[nn.Module], int | None] = {
     nn.Linear: 2,
     **dict.fromkeys((nn.Conv2d, nn.GroupNorm, nn.MaxPool2d, nn.AvgPool2d, nn.AdaptiveAvgPool2d), 4),
     **dict.fromkeys((nn.Flatten, nn.ReLU, nn.Tanh, nn.GELU, nn.Sigmoid, nn.Dropout), None),
 }
-"""What each layer's input must have: with one less, a convolution would take the records for its channels."""
+"""The required input rank of each layer. With one dimension less, a convolution would treat records as channels."""
 
 
 def knows(model: nn.Module) -> bool:
-    """Whether a model is a row of these layers, each as torch made it."""
+    """Whether a model is an ``nn.Sequential`` of unmodified supported layers."""
     return type(model) is nn.Sequential and _is_plain(model) and all(map(_is_known, model))
 
 
@@ -43,7 +43,7 @@ def is_cross_entropy(loss: Any) -> bool:
 
 
 def metrics(task: Task, model: Any, inputs: Any, targets: Any) -> dict[str, Tensor]:
-    """Each record's metrics, shape ``(B,)``; none unless layers, shapes, loss and metrics are all known."""
+    """Return per-example metrics, shape ``(B,)``; none unless layers, shapes, loss and metrics are all supported."""
     is_ours = getattr(task.record_metrics, "__func__", None) in (Task.record_metrics, Tabular.record_metrics)
     if not (is_ours and is_cross_entropy(task.loss) and knows(model) and isinstance(inputs, Tensor)):
         return {}
@@ -58,36 +58,41 @@ def metrics(task: Task, model: Any, inputs: Any, targets: Any) -> dict[str, Tens
 
 
 def gradients(model: Any, names: Sequence[str], inputs: Any, targets: Any) -> list[Gradient] | None:
-    """Each record's gradient of the named tensors of a model that it ``knows``; ``None`` if the shapes don't fit."""
+    """Return per-example gradients of the named tensors of a supported model; ``None`` if shapes are unsupported."""
     if not (isinstance(inputs, Tensor) and isinstance(targets, Tensor)):
         return None
     wanted = [(model.get_submodule(layer), kind) for layer, _, kind in (name.partition(".") for name in names)]
     layers = dict.fromkeys(layer for layer, _ in wanted)
-    came, left, values = {}, {}, inputs
+    layer_inputs, layer_outputs, values = {}, {}, inputs
     with torch.enable_grad():
         for layer in model:
             if _DIMENSIONS[type(layer)] not in (None, values.dim()):
                 return None
             before, values = values, layer(values)
             if layer in layers:
-                came[layer], left[layer] = before.detach(), values
+                layer_inputs[layer], layer_outputs[layer] = before.detach(), values
         if values.dim() != 2:
             return None
         loss = functional.cross_entropy(values, targets, reduction="sum")
-    back = dict(zip(left, torch.autograd.grad(loss, list(left.values())), strict=True))
-    return [_of_weight(it, came[it], back[it]) if kind == "weight" else _by_channel(back[it]) for it, kind in wanted]
+    output_gradients = dict(zip(layer_outputs, torch.autograd.grad(loss, list(layer_outputs.values())), strict=True))
+    return [
+        _of_weight(it, layer_inputs[it], output_gradients[it])
+        if kind == "weight"
+        else _by_channel(output_gradients[it])
+        for it, kind in wanted
+    ]
 
 
-def _of_weight(layer: Any, inputs: Tensor, back: Tensor) -> Gradient:
+def _of_weight(layer: Any, inputs: Tensor, output_gradients: Tensor) -> Gradient:
     if isinstance(layer, nn.Linear):
-        return back, inputs
+        return output_gradients, inputs
     if isinstance(layer, nn.GroupNorm):
-        return _by_channel(functional.group_norm(inputs, layer.num_groups, eps=layer.eps).mul_(back))
+        return _by_channel(functional.group_norm(inputs, layer.num_groups, eps=layer.eps).mul_(output_gradients))
     number, (outputs, *rest) = len(inputs), layer.weight.shape
-    found: Tensor = conv2d_weight(  # type: ignore[no-untyped-call]  # a group of channels a record
+    found: Tensor = conv2d_weight(  # type: ignore[no-untyped-call]  # one channel group per record
         inputs.flatten(0, 1)[None],
         (number * outputs, *rest),
-        back.flatten(0, 1)[None],
+        output_gradients.flatten(0, 1)[None],
         layer.stride,
         layer.padding,
         layer.dilation,
@@ -109,7 +114,7 @@ def _is_known(layer: nn.Module) -> bool:
 
 
 def _is_plain(module: nn.Module) -> bool:
-    """Whether nobody has hung code or tensors of their own on it."""
+    """Whether a module has no hooks, replaced ``forward`` or extra parameters."""
     own = {name for name, _ in module.named_parameters(recurse=False)}
     usual = set() if isinstance(module, nn.Sequential) else {"weight", "bias"}
     return own <= usual and not any(
