@@ -1,8 +1,8 @@
-"""Every change that an operator makes, by whatever way: the API, the dashboard, a command.
+"""Operator actions: every state change requested through the API, the dashboard or a command.
 
-A module a subject, all with one ``ActionContext``. Each change writes who made it into the audit, in the transaction
-that makes it. Who may make it is the caller's to check (``server.api.auth``); what a run file names is checked here
-(``authorisation``).
+There is one module per subject, and all share one ``ActionContext``. Each action writes its audit log entry in the same
+transaction as the change. The caller checks the user's role (``server.api.auth``); the paths and code that a run file
+names are authorised here (``authorisation``).
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ _RENAMED = {
 
 
 class Actions:
-    """All changes, by subject.
+    """All operator actions, grouped by subject.
 
     Args:
-        registrar: Who belongs to the federation; its store is where everything is.
-        live: Who watches is told of each change.
-        poke: Called after a change of a run, so that the scheduler need not wait for its next look.
+        registrar: The site registry, which also provides the store.
+        live: Hub to which each change is published.
+        poke: Called after a run changes, to wake the scheduler before its next poll.
         now: The clock, for tests.
     """
 
@@ -65,7 +65,7 @@ class Actions:
     if not TYPE_CHECKING:
 
         def __getattr__(self, name):
-            """A method of release 0.1.0, which had no subjects: ``approve`` is now ``sites.approve``."""
+            """Resolve a method name of release 0.1.0, which had no subjects: ``approve`` is now ``sites.approve``."""
             subjects = (f"{subject}.{name}" for subject, value in vars(self).items() if hasattr(value, name))
             path = _RENAMED.get(name) or next(subjects, None)
             if path is None or name.startswith("_"):

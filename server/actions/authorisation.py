@@ -3,7 +3,7 @@
 The centre reads files and imports modules with its own permissions. Every run that a remote user starts or resumes
 therefore passes through ``RunAuthoriser`` before anything that it names is opened or imported:
 
-* A model must belong to a run that the user can see, or lie in a path granted to the run's project.
+* A model must belong to a run that the user can see, or be in a path granted to the run's project.
 * Any other path must be granted to the run's project (``server.settings.projects``). Admins need no grant.
 * A strategy named by import path must be built in, Flower's, or granted. Admins need no grant.
 * An evaluation or vote may repeat the ``[task]`` settings of the run that trained its model. It must do so for a custom
@@ -48,7 +48,7 @@ _REGISTRY_FILE = re.compile(r"([1-9][0-9]{0,8})\.safetensors")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Permissions:
-    """What a remote user may name."""
+    """A remote user's role and visible projects."""
 
     is_admin: bool
     visible: Visible
@@ -85,7 +85,7 @@ class RunAuthoriser:
 
     Args:
         session: A read transaction.
-        home: The server's home.
+        home: The server's state directory.
         project: The run's project.
         permissions: The user's permissions.
         require_models: Whether model files must exist. A resumed run no longer needs its initial model.
@@ -181,7 +181,7 @@ class RunAuthoriser:
                 hint="fl model list shows your models; a run keeps its last journal.keep_models checkpoints",
             )
         raise ConfigError(
-            f"{setting.key}: {setting.value[:200]} is not in models/ or runs/ of the server's home",
+            f"{setting.key}: {setting.value[:200]} is not in models/ or runs/ of the centre's state directory",
             hint=f"fl model list shows your models; an admin can add others to projects.{self._project}.paths",
         )
 
@@ -192,8 +192,8 @@ class RunAuthoriser:
     def _is_granted(self, path: Path) -> bool:
         """Whether a resolved path lies within a grant.
 
-        A grant of a directory that contains the home, ``runs/`` or ``models/`` does not extend to them, because they
-        hold the centre's keys and every project's results.
+        A grant of a directory that contains the state directory, ``runs/`` or ``models/`` does not extend to them,
+        because they hold the centre's keys and every project's results.
         """
         shared = [folder.resolve() for folder in (self._home.path, self._home.runs, self._home.models)]
         overlapping = [folder for folder in shared if path.is_relative_to(folder) or folder.is_relative_to(path)]
@@ -211,7 +211,7 @@ class RunAuthoriser:
         except ConfigError as err:  # its message may name other projects and their paths
             log.error("cannot read the grants of project %s: %s", self._project, err.message)
             raise ConfigError(
-                "the centre's server.toml is invalid", hint="an admin finds the cause in the control room's log"
+                "the centre's server.toml is invalid", hint="an admin can find the cause in the control plane's log"
             ) from None
 
 

@@ -1,4 +1,4 @@
-"""What all changes share: the registry with its store, who watches, the clock."""
+"""Dependencies shared by all actions: the registrar and its store, the event hub and the clock."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from server.store import Store
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ActionContext:
-    """What changes are made with."""
+    """Dependencies of an action."""
 
     registrar: Registrar
     live: EventHub
     poke: Callable[[], None]
-    """Has the scheduler look at once."""
+    """Wakes the scheduler."""
     now: Callable[[], float]
 
     @property
     def store(self) -> Store:
-        """Where everything is."""
+        """The centre's database."""
         return self.registrar.registry.store
 
     @property
     def home(self) -> Home:
-        """The server's home."""
+        """The centre's state directory."""
         return self.registrar.home
 
     def publish(self, topic: Topic, name: str, project: str = "", **facts: Any) -> None:
-        """Tell who watches of a change that has been committed."""
+        """Publish a committed change to live subscribers."""
         self.live.publish(topic, name, project=project, **facts)
         self.live.publish("audit", name)
         if topic == "run":

@@ -1,4 +1,4 @@
-"""Changes of models: which one a name, such as ``production``, points at."""
+"""Model registry actions: point an alias such as ``production`` at a model, or roll the alias back."""
 
 from __future__ import annotations
 
@@ -20,21 +20,17 @@ from server.views.models import model_before, model_file
 
 
 class ModelActions:
-    """Changes of models' names.
-
-    Args:
-        context: What they are made with.
-    """
+    """Actions on model aliases."""
 
     def __init__(self, context: ActionContext) -> None:
         self._context = context
 
     def set_alias(self, actor: Actor, name: str, model: int) -> None:
-        """Have a name point at a model, whose file is then kept in the home's ``models/``.
+        """Point an alias at a model, and copy the model's file to ``models/`` in the state directory.
 
         Raises:
-            ConfigError: If there is no such model, or the name cannot be one.
-            StorageError: If the file cannot be copied; the name stays as it was.
+            ConfigError: If the model does not exist or the alias name is invalid.
+            StorageError: If the file cannot be copied; the alias is then unchanged.
         """
         names.MODEL.check(name)
         with self._context.store.write() as session:
@@ -43,27 +39,27 @@ class ModelActions:
                 raise ConfigError(f"no model {model}", hint="fl model list")
             run = session.get_one(Run, row.run)
             self._keep_file(model_file(self._context.home, row, run.name), model)
-            before = _points_at(session, name)
+            before = _alias_target(session, name)
             session.add(Alias(name=name, model=model, by=actor.who, at_s=self._context.now()))
             audit.append(session, actor, "model.promote", name, before={"model": before}, after={"model": model})
             project = run.project
         self._context.publish("model", str(model), project, alias=name)
 
     def roll_back_alias(self, actor: Actor, name: str) -> None:
-        """Have a name point at the model that it pointed at before.
+        """Point an alias at its previous model.
 
         Raises:
-            ConfigError: If there is no such name, or no model before.
+            ConfigError: If the alias does not exist or has no previous model.
         """
         with self._context.store.write() as session:
-            now = _points_at(session, name)
-            if now is None:
-                raise ConfigError(f"no model is called {name[:63]}", hint="fl model list")
+            current = _alias_target(session, name)
+            if current is None:
+                raise ConfigError(f"no alias {name[:63]}", hint="fl model list")
             before = model_before(session, name)
             if before is None:
-                raise ConfigError(f"{name} has pointed at model {now} from the beginning", hint="fl model promote")
+                raise ConfigError(f"{name} has no version before model {current}", hint="fl model promote")
             session.add(Alias(name=name, model=before, by=actor.who, at_s=self._context.now()))
-            audit.append(session, actor, "model.rollback", name, before={"model": now}, after={"model": before})
+            audit.append(session, actor, "model.rollback", name, before={"model": current}, after={"model": before})
             project = session.get_one(Run, session.get_one(Model, before).run).project
         self._context.publish("model", str(before), project, alias=name)
 
@@ -82,5 +78,5 @@ class ModelActions:
             raise storage_error(target, err) from err
 
 
-def _points_at(session: Session, name: str) -> int | None:
+def _alias_target(session: Session, name: str) -> int | None:
     return session.scalar(select(Alias.model).where(Alias.name == name).order_by(Alias.number.desc()).limit(1))

@@ -1,6 +1,6 @@
-"""Changes of runs: submit, pause, stop, resume.
+"""Run actions: submit, pause, stop, resume. Called by the API and the dashboard.
 
-A run is only put into a state here; ``server.scheduler`` sees to it that it gets there.
+An action only records the desired state; ``server.scheduler`` reconciles the run with it.
 """
 
 from __future__ import annotations
@@ -37,11 +37,7 @@ from server.views.page import Visible
 
 
 class RunActions:
-    """Changes of runs.
-
-    Args:
-        context: What they are made with.
-    """
+    """Actions on runs."""
 
     def __init__(self, context: ActionContext) -> None:
         self._context = context
@@ -57,16 +53,16 @@ class RunActions:
         sites: Mapping[str, str] | None = None,
         start_s: float = 0.0,
     ) -> str:
-        """Put a run into the queue; its journal is made now, so that it has its name.
+        """Queue a run. Its journal is created immediately, which assigns the run's name.
 
         Args:
-            actor: Who.
+            actor: The submitter.
             wanted: A run file's text, or its tables.
-            beside: Directory with the module of a task of one's own, and where relative paths begin.
-            project: Whose run it is.
-            priority: Higher starts first, within a project.
-            sites: Labels that a site must have to take part; all sites without any.
-            start_s: Not before then, seconds since 1970; 0 at once.
+            beside: Directory that contains the custom task's module; also the base of relative paths.
+            project: The project that owns the run.
+            priority: Higher values start first within a project.
+            sites: Labels that a site must have to take part; empty selects all sites.
+            start_s: Earliest start as a Unix time; 0 for immediately.
 
         Returns:
             The run's name.
@@ -80,7 +76,7 @@ class RunActions:
         config = self._authorised(actor, project, RunConfig.from_dict(_tables(wanted)))
         config = journals.checked(config, beside or self._context.home.path.resolve())
         if sites:
-            chosen = dataclasses.replace(config.round, sites=self._labelled(sites, config.round.sites))
+            chosen = dataclasses.replace(config.round, sites=self._sites_with_labels(sites, config.round.sites))
             config = dataclasses.replace(config, round=chosen)
         task = str(config.task["name"])
         if config.measure and config.measure.models:
@@ -88,10 +84,10 @@ class RunActions:
         files = plugins.module_files(task, beside) if ":" in task else {}
         if ":" in task and not files:
             raise ConfigError(
-                f"task.name is {task!r}, and its module did not come along", hint="fl run start FILE here"
+                f"task.name is {task!r}, and its module was not submitted", hint="run fl run start FILE at the centre"
             )
-        journal = journals.create(self._folder(), config)
-        with _removed_if_refused(journal):
+        journal = journals.create(self._runs_dir(), config)
+        with _removed_on_failure(journal):
             plugins.keep(
                 {**files, **plugins.files_beside(str(config.strategy["name"]), beside)}, journal / plugins.KEPT
             )
@@ -119,27 +115,27 @@ class RunActions:
         priority: int = 0,
         start_s: float = 0.0,
     ) -> str:
-        """Put any Flower app into the queue, as it is; it has no journal, and decides itself which sites it asks.
+        """Queue an unmodified Flower app. It has no journal and samples its sites itself.
 
         Args:
-            actor: Who.
+            actor: The submitter.
             directory: The app, with its ``pyproject.toml``.
-            changes: To its run config.
-            project: As for ``submit``; the rest too.
-            priority: Likewise.
-            start_s: Likewise.
+            changes: Overrides of the app's run config.
+            project: The project that owns the run.
+            priority: Higher values start first within a project.
+            start_s: Earliest start as a Unix time; 0 for immediately.
 
         Returns:
             The run's name.
 
         Raises:
-            ConfigError: If it is no Flower app, or a change is of a key that it does not have.
-            StorageError: If it cannot be written.
+            ConfigError: If the directory is not a Flower app, or an override names an unknown key.
+            StorageError: If the app bundle cannot be written.
         """
         check_project(project)
         app, title, config = fab.prepared(directory, changes, secagg=self._context.home.secagg)
-        folder = dated(self._folder(), title.rpartition("/")[2][:64])
-        with _removed_if_refused(folder):
+        folder = dated(self._runs_dir(), title.rpartition("/")[2][:64])
+        with _removed_on_failure(folder):
             folder.mkdir(parents=True)
             write_atomic(folder / BUNDLE, app)
             row = Run(
@@ -156,28 +152,28 @@ class RunActions:
         return folder.name
 
     def pause(self, actor: Actor, name: str) -> None:
-        """End a run for now.
+        """Pause a run.
 
         Raises:
-            BusyError: If it is in a state that has no such move, or a Flower app, which would begin anew.
+            BusyError: If the run's state does not allow it, or it is a Flower app, which cannot resume.
         """
         with self._context.store.read() as session:
             if _run(session, name).kind == "app":
                 raise BusyError(f"{name} is a Flower app, and cannot be paused", hint=f"fl run stop {name}")
-        self._move(actor, name, "pause")
+        self._transition(actor, name, "pause")
 
     def stop(self, actor: Actor, name: str) -> None:
-        """End a run; as ``pause``."""
-        self._move(actor, name, "stop")
+        """Stop a run; raises ``BusyError`` if its state does not allow it."""
+        self._transition(actor, name, "stop")
 
     def resume(self, actor: Actor, name: str) -> None:
-        """Put a run back into the queue; as ``pause``.
+        """Queue a paused, stopped or failed run again.
 
         Raises:
             ConfigError: If the run names something that its project may no longer use.
         """
         self._authorise_again(actor, name)
-        self._move(actor, name, "resume")
+        self._transition(actor, name, "resume")
 
     def default_project(self, wanted: str | Mapping[str, Any], visible: Visible) -> str:
         """The project of a run whose request names none.
@@ -197,7 +193,7 @@ class RunActions:
         return "default"
 
     def _enqueue(self, actor: Actor, row: Run, facts: Mapping[str, Any]) -> None:
-        """Write a new run down, and who wanted it."""
+        """Insert a new run and its audit log entry."""
         row.state, row.submitted_by, row.submitted_s = "queued", actor.who, self._context.now()
         row.changed_s = row.submitted_s
         asked = {"project": row.project, "priority": row.priority, "start_s": row.start_s, **facts}
@@ -206,18 +202,18 @@ class RunActions:
             audit.append(session, actor, "run.start", row.name, after=asked)
         self._context.publish("run", row.name, row.project, state="queued")
 
-    def _folder(self) -> Path:
-        """Where journals lie."""
+    def _runs_dir(self) -> Path:
+        """Return the directory of journals, creating it if necessary."""
         folder = self._context.home.runs.resolve()
         folder.mkdir(exist_ok=True)
         return folder
 
-    def _move(self, actor: Actor, name: str, trigger: Trigger) -> None:
+    def _transition(self, actor: Actor, name: str, trigger: Trigger) -> None:
         with self._context.store.write() as session:
             row = _run(session, name)
             before = cast(State, row.state)
             row.state = after(before, trigger, run=name)
-            row.changed_s, row.reason = self._context.now(), f"{trigger} asked by {actor.who}"
+            row.changed_s, row.reason = self._context.now(), f"{trigger} requested by {actor.who}"
             if row.state in ("stopped", "paused"):
                 row.finished_s = self._context.now() if row.state == "stopped" else None
             elif trigger == "resume":
@@ -226,14 +222,14 @@ class RunActions:
             project, state = row.project, row.state
         self._context.publish("run", name, project, state=state)
 
-    def _labelled(self, labels: Mapping[str, str], among: Collection[str]) -> tuple[str, ...]:
-        """The sites that have all the labels now; the run's file keeps their names, so it is the same when resumed."""
+    def _sites_with_labels(self, labels: Mapping[str, str], among: Collection[str]) -> tuple[str, ...]:
+        """Return the sites that have all the labels now. The run stores their ids, so resuming keeps the selection."""
         with self._context.store.read() as session:
             rows = session.execute(select(Site.id, Site.labels).where(Site.state != "revoked").order_by(Site.id)).all()
         found = [site for site, of in rows if labels.items() <= json.loads(of).items() and (not among or site in among)]
         if not found:
             words = ", ".join(f"{key}={value}" for key, value in sorted(labels.items()))
-            raise ConfigError(f"no site has the labels {words[:200]}", hint="fl site label SITE KEY=VALUE gives it one")
+            raise ConfigError(f"no site has the labels {words[:200]}", hint="add one: fl site label SITE KEY=VALUE")
         return tuple(found)
 
     def _modules_of(self, model: Path) -> Path | None:
@@ -265,7 +261,7 @@ class RunActions:
             if run.kind == "app" or submitter is None or submitter.is_admin or (requester and requester.is_admin):
                 return
             try:
-                tables = load_config(home.runs / name)  # has the initial model's path after the home was moved
+                tables = load_config(home.runs / name)  # its model path is valid even if the directory moved
             except JournalError:
                 tables = json.loads(run.config)
             authoriser = RunAuthoriser(session, home, run.project, submitter, require_models=False)
@@ -273,8 +269,8 @@ class RunActions:
 
 
 @contextlib.contextmanager
-def _removed_if_refused(folder: Path) -> Iterator[None]:
-    """Leave nothing of a run that could not be written down as a whole."""
+def _removed_on_failure(folder: Path) -> Iterator[None]:
+    """Remove the run's directory if the submission fails."""
     try:
         yield
     except OSError as err:

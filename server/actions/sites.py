@@ -1,4 +1,4 @@
-"""Changes of sites: invite, approve, quarantine, revoke, rename, label."""
+"""Site actions: invite, approve, quarantine, revoke, rename, label. Called by the API, dashboard and ``fl site``."""
 
 from __future__ import annotations
 
@@ -19,20 +19,16 @@ from server.store.tables import Site
 
 
 class SiteActions:
-    """Changes of sites.
-
-    Args:
-        context: What they are made with.
-    """
+    """Actions on sites."""
 
     def __init__(self, context: ActionContext) -> None:
         self._context, self._registrar = context, context.registrar
 
     def invite(self, actor: Actor, site: str, *, hours: float | None = None) -> JoinToken:
-        """Invite a site; the token is shown this once.
+        """Invite a site and return its join token, which cannot be retrieved later.
 
         Raises:
-            ConfigError: If there is a site of that id, or it cannot be one.
+            ConfigError: If the id is invalid or already in use.
         """
         with self._context.store.write() as session:
             token = join_tokens.invite(self._rules(hours), site)
@@ -41,7 +37,7 @@ class SiteActions:
         return token
 
     def reinvite(self, actor: Actor, site: str, *, hours: float | None = None) -> JoinToken:
-        """Invite a site again that lost its keys, slept past its certificate's end, or was revoked.
+        """Issue a new join token for a site that lost its keys, whose certificate expired, or that was revoked.
 
         Raises:
             ConfigError: If there is no such site.
@@ -55,13 +51,13 @@ class SiteActions:
         return token
 
     def rename(self, actor: Actor, site: str, new: str) -> tuple[JoinToken, list[str]]:
-        """Give a site another id; it is out until it joins again.
+        """Change a site's id. The site cannot connect until it enrols again.
 
         Returns:
-            The token with which it does, shown this once, and what else was done, in lines.
+            The new join token, which cannot be retrieved later, and one message per follow-up step.
 
         Raises:
-            ConfigError: If there is no such site, or another with that id.
+            ConfigError: If the site does not exist or the new id is in use.
         """
         with self._context.store.write() as session:
             before = {"id": site, **_state(find(session, site))}
@@ -73,13 +69,13 @@ class SiteActions:
         return token, self._apply(site)
 
     def approve(self, actor: Actor, site: str, fingerprint: str) -> list[str]:
-        """Let a site in that waits.
+        """Approve a pending enrolment.
 
         Returns:
-            What else was done, and what could not be, in lines.
+            One message per follow-up step that succeeded or failed.
 
         Raises:
-            ConfigError: If it does not wait, or with other keys.
+            ConfigError: If the site is not pending, or the fingerprint does not match its keys.
         """
         with self._context.store.write() as session:
             before = _state(find(session, site))
@@ -89,10 +85,10 @@ class SiteActions:
         return self._apply(site)
 
     def refuse(self, actor: Actor, site: str, reason: str = "") -> None:
-        """Say no to a site that waits.
+        """Reject a pending enrolment.
 
         Raises:
-            ConfigError: If it does not wait.
+            ConfigError: If the site is not pending.
         """
         with self._context.store.write() as session:
             enrolment.refuse(self._registrar.enrolment, site, reason=reason, by=actor.who)
@@ -100,7 +96,7 @@ class SiteActions:
         self._context.publish("site", site)
 
     def quarantine(self, actor: Actor, site: str, reason: str = "") -> list[str]:
-        """Give a site no more work; returns as ``approve``.
+        """Stop sending work to a site; returns messages like ``approve``.
 
         Raises:
             ConfigError: If there is no such site, or it is not active.
@@ -108,31 +104,31 @@ class SiteActions:
         return self._change_site(actor, site, "quarantine", lambda: self._registrar.registry.quarantine(site, reason))
 
     def release(self, actor: Actor, site: str) -> list[str]:
-        """End a quarantine; returns as ``approve``.
+        """Release a site from quarantine; returns messages like ``approve``.
 
         Raises:
-            ConfigError: If there is none.
+            ConfigError: If the site is not quarantined.
         """
         return self._change_site(actor, site, "release", lambda: self._registrar.registry.release(site))
 
     def revoke(self, actor: Actor, site: str, reason: str = "") -> list[str]:
-        """Let a site in no longer; returns as ``approve``.
+        """Revoke a site's access; returns messages like ``approve``.
 
         Raises:
-            ConfigError: If there is no such site, or it is revoked.
+            ConfigError: If there is no such site, or it is already revoked.
         """
         return self._change_site(actor, site, "revoke", lambda: self._registrar.registry.revoke(site, reason))
 
     def label(self, actor: Actor, site: str, labels: Mapping[str, str | None]) -> None:
-        """Give a site labels, by which runs choose sites.
+        """Set or remove the labels by which runs select a site.
 
         Args:
-            actor: Who.
-            site: Which.
-            labels: New values; ``None`` takes a label away. Others stay.
+            actor: The operator.
+            site: The site's id.
+            labels: New values; ``None`` removes a label. Other labels are kept.
 
         Raises:
-            ConfigError: If there is no such site, or a label cannot be one.
+            ConfigError: If there is no such site, or a label is invalid.
         """
         for key, value in labels.items():
             names.LABEL.check(key)
@@ -141,11 +137,11 @@ class SiteActions:
         with self._context.store.write() as session:
             row = find(session, site)
             before = json.loads(row.labels)
-            now = {key: value for key, value in {**before, **labels}.items() if value is not None}
-            if len(now) > max(names.MOST_LABELS, len(before)):
-                raise ConfigError(f"{site} would have {len(now)} labels, at most {names.MOST_LABELS} are possible")
-            row.labels, row.holds_until_s = json.dumps(now, sort_keys=True), 0.0
-            audit.append(session, actor, "site.label", site, before={"labels": before}, after={"labels": now})
+            merged = {key: value for key, value in {**before, **labels}.items() if value is not None}
+            if len(merged) > max(names.MOST_LABELS, len(before)):
+                raise ConfigError(f"{site} would have {len(merged)} labels, but the limit is {names.MOST_LABELS}")
+            row.labels, row.holds_until_s = json.dumps(merged, sort_keys=True), 0.0
+            audit.append(session, actor, "site.label", site, before={"labels": before}, after={"labels": merged})
         self._context.publish("site", site)
 
     def _change_site(self, actor: Actor, site: str, action: str, change: Callable[[], None]) -> list[str]:
@@ -157,7 +153,7 @@ class SiteActions:
         return self._apply(site)
 
     def _apply(self, site: str) -> list[str]:
-        """Bring roster and nodes in line, as far as they can be reached, and tell the gateway."""
+        """Update the roster and SuperLink's nodes, where reachable, and notify the gateway."""
         self._registrar.registry.changed()
         lines = self._registrar.apply()
         self._context.publish("site", site)

@@ -1,7 +1,7 @@
-"""Changes of users, and of what they sign in with: access tokens and sessions.
+"""User actions: accounts, roles, access tokens and browser sessions. Called by the API and ``fl user``.
 
-A secret (an access token, a session's cookie) is shown once to whom it belongs; the store has its SHA-256. They are
-256 random bits, so a slow hash would protect nothing more.
+A secret (an access token or a session cookie) is shown once to its owner, and the store keeps only its SHA-256.
+Secrets have 256 random bits, so a slow password hash would add no protection.
 """
 
 from __future__ import annotations
@@ -26,29 +26,29 @@ from server.store.audit import Actor
 from server.store.tables import AccessToken, User, WebSession
 from server.views.models import NewToken
 
-TOKEN_PREFIX = "fl_"  # noqa: S105  # how a token begins, so that scanners for leaked secrets know one
+TOKEN_PREFIX = "fl_"  # noqa: S105  # a fixed prefix, so that secret scanners recognise leaked tokens
 TOKEN_DAYS = 90.0
 MOST_TOKEN_DAYS = 730.0
 LOCAL = "local"
-"""Name of the operator at the server itself; nobody else can have it."""
+"""Reserved user name of the local operator on the centre's host."""
 
 DAY_S = 86_400.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Person:
-    """Somebody who is known."""
+    """An authenticated user."""
 
     number: int
     name: str
     role: Role
     projects: tuple[str, ...] | None
-    """Projects whose runs they see; ``None`` for all."""
+    """Projects whose runs the user can see; ``None`` for all."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NewSession:
-    """A browser that has just signed in."""
+    """A newly created browser session."""
 
     secret: str
     """The cookie's value, shown once."""
@@ -57,15 +57,15 @@ class NewSession:
 
 
 def digest(secret: str) -> str:
-    """What the store has of a secret."""
+    """Return the hash under which a secret is stored."""
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
 class UserActions:
-    """Changes of users, tokens and sessions, each with its row in the audit.
+    """Actions on users, tokens and sessions, each recorded in the audit log.
 
     Args:
-        store: Where they are.
+        store: The centre's database.
         now: The clock, for tests.
     """
 
@@ -76,24 +76,24 @@ class UserActions:
     # ---- users ----
 
     def add_user(self, actor: Actor, name: str, role: str = "viewer", projects: Sequence[str] = ("*",)) -> None:
-        """Make a user, who can do nothing before they get a token or sign in at the identity provider.
+        """Create a user, who then needs an access token or an identity provider account to sign in.
 
         Raises:
-            ConfigError: If there is one of that name, or role or projects cannot be.
+            ConfigError: If the name is in use, or the role or a project is invalid.
         """
         check_role(role)
-        shown = check_projects(projects)
+        project_names = check_projects(projects)
         names.USER.check(name)
         if name == LOCAL:
-            raise ConfigError(f"{name} is the operator at the server itself", hint="choose another name")
+            raise ConfigError(f"{name} is reserved for the local operator", hint="choose another name")
         with self.store.write() as session:
             if session.scalar(select(User).where(User.name == name)):
-                raise ConfigError(f"there is a user {name}", hint=f"fl user role {name} {role}")
-            session.add(User(name=name, role=role, projects=json.dumps(shown), created_s=self.now()))
-            audit.append(session, actor, "user.add", name, after={"role": role, "projects": shown})
+                raise ConfigError(f"user {name} already exists", hint=f"fl user role {name} {role}")
+            session.add(User(name=name, role=role, projects=json.dumps(project_names), created_s=self.now()))
+            audit.append(session, actor, "user.add", name, after={"role": role, "projects": project_names})
 
     def set_role(self, actor: Actor, name: str, role: str, projects: Sequence[str] | None = None) -> None:
-        """Change what a user may do, and on which projects; holds from their next request on.
+        """Change a user's role and projects, effective from their next request.
 
         Raises:
             ConfigError: If there is no such user, or it is the last admin.
@@ -103,7 +103,7 @@ class UserActions:
             user = find_user(session, name)
             before = {"role": user.role, "projects": json.loads(user.projects)}
             if user.role == "admin" and role != "admin":
-                _keep_an_admin(session, user)
+                _check_not_last_admin(session, user)
             user.role = role
             if projects is not None:
                 user.projects = json.dumps(check_projects(projects))
@@ -111,16 +111,16 @@ class UserActions:
             audit.append(session, actor, "user.role", name, before=before, after=after)
 
     def disable_user(self, actor: Actor, name: str) -> None:
-        """Let a user in no longer: tokens and sessions end with it. Their name stays in the audit, and is taken.
+        """Disable a user and revoke their tokens and sessions. The name stays in the audit log and stays reserved.
 
         Raises:
-            ConfigError: If there is no such user, it is disabled, or the last admin.
+            ConfigError: If the user does not exist, is already disabled, or is the last admin.
         """
         with self.store.write() as session:
             user = find_user(session, name)
             if user.disabled_s is not None:
-                raise ConfigError(f"{name} is disabled", hint=f"fl user enable {name}")
-            _keep_an_admin(session, user)
+                raise ConfigError(f"{name} is already disabled", hint=f"fl user enable {name}")
+            _check_not_last_admin(session, user)
             user.disabled_s = self.now()
             for token in session.scalars(
                 select(AccessToken).where(AccessToken.user == user.number, AccessToken.revoked_s.is_(None))
@@ -130,7 +130,7 @@ class UserActions:
             audit.append(session, actor, "user.disable", name)
 
     def enable_user(self, actor: Actor, name: str) -> None:
-        """Let a user in again, with new tokens.
+        """Enable a disabled user, who then needs new tokens.
 
         Raises:
             ConfigError: If there is no such user, or it is not disabled.
@@ -145,13 +145,13 @@ class UserActions:
     # ---- tokens ----
 
     def add_token(self, actor: Actor, user: str, name: str = "", *, days: float = TOKEN_DAYS) -> NewToken:
-        """Make an access token.
+        """Create an access token.
 
         Args:
-            actor: Who.
-            user: Whose.
-            name: What it is for.
-            days: How long it is good.
+            actor: The requester.
+            user: The token's owner.
+            name: A label for the token's purpose.
+            days: Validity period.
 
         Raises:
             ConfigError: If there is no such user, or it is disabled.
@@ -172,27 +172,27 @@ class UserActions:
         return NewToken(secret, user, name[:64], expires_s)
 
     def revoke_token(self, actor: Actor, user: str, id: str) -> None:
-        """End an access token, from the next request on.
+        """Revoke an access token, effective from the next request.
 
         Args:
-            actor: Who.
-            user: Whose.
+            actor: The requester.
+            user: The token's owner.
             id: The first 12 characters of its hash, as lists show them.
 
         Raises:
-            ConfigError: If there is no such token that is good.
+            ConfigError: If the user has no such active token.
         """
         with self.store.write() as session:
             row = find_user(session, user)
             tokens = session.scalars(select(AccessToken).where(AccessToken.user == row.number)).all()
             found = [token for token in tokens if len(id) >= 8 and token.sha256.startswith(id)]
             if len(found) != 1 or found[0].revoked_s is not None:
-                raise ConfigError(f"{user} has no token {id[:12]} that is good", hint="fl user list")
+                raise ConfigError(f"{user} has no active token {id[:12]}", hint="fl user list")
             found[0].revoked_s = self.now()
             audit.append(session, actor, "token.revoke", user, before={"id": id[:12], "name": found[0].name})
 
     def find_token(self, secret: str) -> Person | None:
-        """Whose token this is; ``None`` if it is nobody's, was revoked or has expired, or its user is disabled."""
+        """Return a token's owner; ``None`` if the token is unknown, revoked or expired, or the user is disabled."""
         with self.store.read() as session:
             token = session.get(AccessToken, digest(secret))
             if token is None or token.revoked_s is not None or token.expires_s < self.now():
@@ -201,7 +201,7 @@ class UserActions:
             used_s = token.used_s or 0.0
         if user.disabled_s is not None:
             return None
-        if self.now() - used_s > 60:  # once a minute is exact enough, and cheap
+        if self.now() - used_s > 60:  # at most one write per minute
             with self.store.write() as session:
                 session.get_one(AccessToken, token.sha256).used_s = self.now()
         return person(user)
@@ -209,19 +209,19 @@ class UserActions:
     # ---- sessions ----
 
     def open_session(self, actor: Actor, user: Person, *, hours: float) -> NewSession:
-        """Sign a browser in. A session ends after its hours, however often it is used."""
+        """Create a browser session. It expires after ``hours``, regardless of activity."""
         secret, csrf, now_s = secrets.token_urlsafe(32), secrets.token_urlsafe(32), self.now()
         with self.store.write() as session:
             session.execute(delete(WebSession).where(WebSession.expires_s < now_s))
-            made = WebSession(
+            row = WebSession(
                 sha256=digest(secret), user=user.number, csrf=csrf, created_s=now_s, expires_s=now_s + hours * 3600
             )
-            session.add(made)
+            session.add(row)
             audit.append(session, actor, "session.open", user.name)
         return NewSession(secret, csrf, now_s + hours * 3600)
 
     def find_session(self, secret: str) -> tuple[Person, str] | None:
-        """Whose session a cookie is, and its CSRF token; ``None`` if it is over or was never."""
+        """Return the user and CSRF token of a session cookie; ``None`` if the session is unknown or expired."""
         with self.store.read() as session:
             found = session.get(WebSession, digest(secret))
             if found is None or found.expires_s < self.now():
@@ -230,7 +230,7 @@ class UserActions:
         return None if user.disabled_s is not None else (person(user), found.csrf)
 
     def close_session(self, actor: Actor, secret: str) -> None:
-        """Sign a browser out; nothing if it isn't signed in."""
+        """Delete a browser session, if it exists."""
         with self.store.write() as session:
             found = session.get(WebSession, digest(secret))
             if found is not None:
@@ -240,55 +240,55 @@ class UserActions:
     def sign_in_from_provider(
         self, actor: Actor, subject: str, name: str, role: str, projects: Sequence[str]
     ) -> Person:
-        """The user who was proved by the identity provider; made at the first time, changed when the groups changed.
+        """Return the user that the identity provider authenticated, creating it or updating its role and projects.
 
         Args:
-            actor: The user, from where.
-            subject: Issuer and subject: what identifies them, whatever their name is.
-            name: What they are called, if nobody is.
-            role: By their groups.
-            projects: By their groups.
+            actor: The user and the client address.
+            subject: Issuer and subject, which identify the user regardless of the name.
+            name: Preferred user name; gets a suffix if it is in use.
+            role: The role mapped from the user's groups.
+            projects: The projects mapped from the user's groups.
 
         Raises:
-            ConfigError: If they are disabled here.
+            ConfigError: If the user is disabled at this centre.
         """
         check_role(role)
-        shown = check_projects(projects)
+        project_names = check_projects(projects)
         with self.store.write() as session:
             user = session.scalar(select(User).where(User.subject == subject))
             if user is None:
                 user = User(
                     name=_free_name(session, name),
                     role=role,
-                    projects=json.dumps(shown),
+                    projects=json.dumps(project_names),
                     subject=subject,
                     created_s=self.now(),
                 )
                 session.add(user)
-                audit.append(session, actor, "user.add", user.name, after={"role": role, "projects": shown})
+                audit.append(session, actor, "user.add", user.name, after={"role": role, "projects": project_names})
             elif user.disabled_s is not None:
-                raise ConfigError(f"{user.name} is disabled here", hint="ask an admin: fl user enable")
-            elif (user.role, json.loads(user.projects)) != (role, shown):
+                raise ConfigError(f"{user.name} is disabled at this centre", hint="ask an admin: fl user enable")
+            elif (user.role, json.loads(user.projects)) != (role, project_names):
                 before = {"role": user.role, "projects": json.loads(user.projects)}
-                user.role, user.projects = role, json.dumps(shown)
-                after = {"role": role, "projects": shown}
+                user.role, user.projects = role, json.dumps(project_names)
+                after = {"role": role, "projects": project_names}
                 audit.append(session, actor, "user.role", user.name, before=before, after=after)
             session.flush()
             return person(user)
 
 
 def person(user: User) -> Person:
-    """A user's row as who they are."""
+    """Convert a user row to a ``Person``."""
     projects = tuple(json.loads(user.projects))
     everything = user.role == "admin" or "*" in projects
     return Person(user.number, user.name, cast(Role, user.role), None if everything else projects)
 
 
 def find_user(session: Session, name: str) -> User:
-    """A user's row.
+    """Return a user's row.
 
     Raises:
-        ConfigError: If there is none, with the nearest name.
+        ConfigError: If the user does not exist; the hint suggests the closest name.
     """
     row = session.scalar(select(User).where(User.name == name))
     if row is None:
@@ -297,39 +297,39 @@ def find_user(session: Session, name: str) -> User:
 
 
 def check_projects(projects: Sequence[str]) -> list[str]:
-    """Projects as they are stored.
+    """Validate project names and return them sorted and without duplicates.
 
     Raises:
-        InputError: If there is none, or one cannot be.
+        InputError: If the list is empty or a name is invalid.
     """
     if not projects:
-        raise InputError("a user without projects sees nothing", hint='"*" is all projects')
+        raise InputError("a user needs at least one project", hint='"*" means all projects')
     for project in projects:
         check_project(project, also_all=True)
     return sorted(set(projects))
 
 
 def check_project(project: str, *, also_all: bool = False) -> str:
-    """A project's name.
+    """Validate and return a project name.
 
     Raises:
-        InputError: If it cannot be one.
+        InputError: If the name is invalid.
     """
     return project if also_all and project == "*" else names.PROJECT.check(project)
 
 
-def _keep_an_admin(session: Session, user: User) -> None:
+def _check_not_last_admin(session: Session, user: User) -> None:
     if user.role != "admin":
         return
     admins = session.scalar(
         select(func.count()).select_from(User).where(User.role == "admin", User.disabled_s.is_(None))
     )
     if admins == 1 and user.disabled_s is None:
-        raise ConfigError(f"{user.name} is the last admin", hint="make another one first: fl user role NAME admin")
+        raise ConfigError(f"{user.name} is the last admin", hint="add another admin first: fl user role NAME admin")
 
 
 def _free_name(session: Session, name: str) -> str:
-    """A name that nobody has: the provider's names are theirs to choose, and must not be somebody else's here."""
+    """Return an unused user name. The provider chooses its names freely, so they may collide with existing users."""
     base = "".join(letter if re.match(r"[A-Za-z0-9._@+-]", letter) else "-" for letter in name).strip("-._@+")[:56]
     base, number = base or "user", 1
     found = base if base != LOCAL else f"{base}-2"

@@ -1,4 +1,4 @@
-"""The API of the control room: REST under ``/api/v1``, server-sent events, ``/metrics``. See ``docs/reference/api.md``.
+"""The control plane's API: REST under ``/api/v1``, server-sent events, ``/metrics``. See ``docs/reference/api.md``.
 
-``app`` makes the application; ``server.web`` adds its pages to the same one and uses the same sign-in.
+``app`` creates the FastAPI application; ``server.web`` adds the dashboard to it and shares its authentication.
 """

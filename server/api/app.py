@@ -1,4 +1,4 @@
-"""Puts the API together."""
+"""Builds the FastAPI application from its routers and middleware. Called by the control plane process."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 PREFIX = "/api/v1"
 DESCRIPTION = """\
-What the dashboard shows and does, for programs. Sign in with `Authorization: Bearer TOKEN`; `fl user token NAME` makes
-one. Lists come in pages: hand `next` back as `after`. Errors are `application/problem+json` with `detail` (what and
-where) and `hint` (what to do). All times are seconds since 1970, all sizes bytes; a name's unit is its ending.
+Programmatic access to everything in the dashboard. Authenticate with `Authorization: Bearer TOKEN`; create a token
+with `fl user token NAME`. Lists are paginated: pass `next` as `after`. Errors are `application/problem+json` with
+`detail` (the cause) and `hint` (the fix). Timestamps are Unix times, sizes are bytes, and a field's suffix is its unit.
 """
 
 
@@ -47,21 +47,21 @@ def create_app(
     local_token: str = "",
     log: run_output.Reader | None = None,
 ) -> FastAPI:
-    """The application, without the dashboard's pages.
+    """Create the application, without the dashboard's pages.
 
     Args:
-        home: The server's home.
-        store: What it shows.
-        actions: What it changes things with.
-        live: What it tells of.
-        access: Who gets in.
-        oidc_config: The identity provider; none without it.
-        prices: What energy and time cost.
-        weights: How much each project is due in the queue.
-        public_url: Under which browsers reach it.
+        home: The centre's state directory.
+        store: The centre's database.
+        actions: Performs all changes.
+        live: Source of server-sent events.
+        access: Authentication settings and rate limits.
+        oidc_config: The identity provider, if any.
+        prices: Prices of energy and compute time.
+        weights: Each project's fair-share weight in the queue.
+        public_url: External URL of the control plane.
         is_secure: Whether it is served over HTTPS.
         local_token: SHA-256 of the local operator's token (``server.actions.users.digest``); empty for none.
-        log: Reads what runs printed; from the home's SuperLink without it.
+        log: Reads run logs; defaults to reading from the local SuperLink.
 
     Raises:
         ConfigError: If a secret's file cannot be used.
@@ -72,12 +72,12 @@ def create_app(
         version=__version__,
         description=DESCRIPTION,
         openapi_url=f"{PREFIX}/openapi.json",
-        docs_url=None,  # both take their scripts from elsewhere
+        docs_url=None,  # Swagger UI and ReDoc load scripts from a CDN
         redoc_url=None,
         generate_unique_id_function=_operation_id,
         responses={
-            "4XX": {"description": "Refused: problem+json", "content": {errors.MEDIA_TYPE: {}}},
-            503: {"description": "The store or SuperLink does not answer now", "content": {errors.MEDIA_TYPE: {}}},
+            "4XX": {"description": "Request rejected: problem+json", "content": {errors.MEDIA_TYPE: {}}},
+            503: {"description": "The store or SuperLink is unavailable", "content": {errors.MEDIA_TYPE: {}}},
         },
     )
     app.state.context = Context(
@@ -108,7 +108,7 @@ def create_app(
 
 
 def _health(request: Request) -> PlainTextResponse:
-    """Whether the control room works: 200 once the store answers, 503 while it doesn't."""
+    """Health check: 200 if the store is reachable, otherwise 503."""
     with context_of(request).store.read() as session:
         session.connection()
     return PlainTextResponse("ok\n")

@@ -1,7 +1,8 @@
-"""Who asks: an access token (``Authorization: Bearer``), or a browser's session cookie with a CSRF token for changes.
+"""Authentication and role checks for API and dashboard routes, as FastAPI dependencies.
 
-Roles: a *viewer* looks at runs of their projects; an *operator* starts and ends them, and, if their projects are all,
-looks after sites; an *admin* does everything. The operator at the server itself (``HOME/control.json``) is an admin.
+A request carries an access token (``Authorization: Bearer``) or a session cookie, which needs a CSRF token for changes.
+A *viewer* reads the runs of their projects. An *operator* also starts and stops runs and, with access to all projects,
+manages sites. An *admin* can do everything. The local operator (token in ``HOME/control.json``) is an admin.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ from server.views.page import NotFoundError, Visible
 
 SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
 CSRF_HEADER = "X-CSRF-Token"
-SIGN_IN_HINT = "sign in, or send Authorization: Bearer TOKEN with a token of fl user token"
+SIGN_IN_HINT = "sign in, or send Authorization: Bearer TOKEN with a token from fl user token"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Current:
-    """Who asks."""
+    """The user who makes a request."""
 
     name: str
     role: Role
     visible: Visible
-    """Projects whose runs they see; ``None`` for all."""
+    """Projects whose runs the user can see; ``None`` for all."""
     via: Via
     """``web`` for a browser's session, ``cli`` for the local operator, else ``api``."""
     address: str
@@ -44,34 +45,35 @@ class Current:
 
     @property
     def actor(self) -> Actor:
-        """The same, for the audit."""
+        """The user as recorded in the audit log."""
         return Actor(who=self.name, via=self.via, address=self.address)
 
     def may(self, role: Role) -> bool:
-        """Whether they have a role, or a higher one."""
+        """Return whether the user has this role or a higher one."""
         return not (self.is_anonymous and role != "viewer") and ROLES.index(self.role) >= ROLES.index(role)
 
     @property
     def may_change_sites(self) -> bool:
-        """Whether they look after sites, which belong to no project."""
+        """Whether the user may manage sites, which are shared by all projects."""
         return self.may("operator") and self.visible is None
 
     def check(self, role: Role) -> None:
-        """Refuse who has not the role.
+        """Require a role.
 
         Raises:
-            SignInError: If nobody is signed in.
-            ForbiddenError: If the role is a lower one.
+            SignInError: If the request is anonymous.
+            ForbiddenError: If the user's role is too low.
         """
         if self.is_anonymous and role != "viewer":
             raise SignInError("not signed in", hint=SIGN_IN_HINT)
         if not self.may(role):
             raise ForbiddenError(
-                f"{self.name} is {self.role}, this needs {role}", hint=f"an admin can: fl user role {self.name} {role}"
+                f"{self.name} has the role {self.role}, but this requires {role}",
+                hint=f"ask an admin to run: fl user role {self.name} {role}",
             )
 
     def check_sites(self) -> None:
-        """Refuse who does not look after sites.
+        """Require permission to manage sites.
 
         Raises:
             SignInError, ForbiddenError: As ``check``.
@@ -79,74 +81,74 @@ class Current:
         self.check("operator")
         if self.visible is not None:
             raise ForbiddenError(
-                f"{self.name} sees some projects only, and sites belong to all",
-                hint=f"an admin can: fl user role {self.name} operator --project '*'",
+                f"{self.name} needs access to all projects to manage sites",
+                hint=f"ask an admin to run: fl user role {self.name} operator --project '*'",
             )
 
     def check_project(self, project: str) -> None:
-        """Refuse a project that they cannot see.
+        """Require access to a project.
 
         Raises:
-            NotFoundError: The same as for one that isn't there.
+            NotFoundError: If the user has no access; indistinguishable from a project that does not exist.
         """
         if self.visible is not None and project not in self.visible:
             known = ", ".join(sorted(self.visible)) or "none"
-            raise NotFoundError(f"no project {project[:63]}", hint=f"yours: {known}")
+            raise NotFoundError(f"no project {project[:63]}", hint=f"your projects: {known}")
 
 
 def current_user(request: Request) -> Current:
-    """Who asks, for routes that anybody signed in may use.
+    """Authenticate a request and apply the rate limit for changes.
 
     Raises:
-        SignInError: If nobody is signed in, and looking needs it.
-        ForbiddenError: If a change by a browser lacks its CSRF token, or comes from another site's page.
-        TooOftenError: After too many changes, or wrong tokens.
+        SignInError: If the user is not signed in and anonymous viewing is off.
+        ForbiddenError: If a browser's change lacks its CSRF token or is cross-origin.
+        TooOftenError: After too many changes or invalid tokens.
     """
     context = context_of(request)
-    found = _find(request, context)
+    found = _authenticate(request, context)
     if request.method not in SAFE:
         context.writes.check(found.name, what=f"changes by {found.name}")
     return found
 
 
 def signed_in(request: Request) -> Current | None:
-    """Who asks, or nobody; for pages that look different then. Does not check CSRF: only for ``GET``."""
+    """Return the requesting user, or ``None`` if not signed in. Use only for ``GET``: forms need a CSRF check."""
     try:
-        return _find(request, context_of(request))
+        return _authenticate(request, context_of(request))
     except (SignInError, ForbiddenError):
         return None
 
 
 def check_csrf(request: Request, current: Current, given: str) -> None:
-    """Refuse a change by a browser that does not come from our own page.
+    """Reject a browser's change that does not originate from the dashboard.
 
     Args:
-        request: It.
-        current: Who asks.
-        given: The token from the header or the form.
+        request: The request.
+        current: The requesting user.
+        given: The CSRF token from the header or the form.
 
     Raises:
-        ForbiddenError: If it is not the session's, or the page is another site's.
+        ForbiddenError: If the token does not match the session, or the request is cross-origin.
     """
     check_origin(request)
     if not current.csrf or not hmac.compare_digest(given.encode(), current.csrf.encode()):
-        hint = f"load the page again; programs send {CSRF_HEADER}, or a token instead of a cookie"
-        raise ForbiddenError("the CSRF token is missing or not this session's", hint=hint)
+        hint = f"reload the page; API clients send {CSRF_HEADER}, or a token instead of a cookie"
+        raise ForbiddenError("the CSRF token is missing or invalid", hint=hint)
 
 
 def check_origin(request: Request) -> None:
-    """Refuse a request that a page of another site makes.
+    """Reject a cross-origin request.
 
     Raises:
-        ForbiddenError: If it is one.
+        ForbiddenError: If the ``Origin`` header does not match ``Host``.
     """
     origin = request.headers.get("origin")
     if origin and urllib.parse.urlsplit(origin).netloc != request.headers.get("host", ""):
-        raise ForbiddenError(f"the page of {origin[:80]} cannot change anything here")
+        raise ForbiddenError(f"cross-origin request from {origin[:80]} is not allowed")
 
 
 def needs(role: Role) -> Callable[[Current], Current]:
-    """A dependency: who asks, if they have a role."""
+    """Return a dependency that yields the requesting user and requires a role."""
 
     def dependency(current: Annotated[Current, Depends(current_user)]) -> Current:
         current.check(role)
@@ -156,7 +158,7 @@ def needs(role: Role) -> Callable[[Current], Current]:
 
 
 def needs_sites(current: Annotated[Current, Depends(current_user)]) -> Current:
-    """A dependency: who asks, if they look after sites."""
+    """Return the requesting user, who must be allowed to manage sites (a dependency)."""
     current.check_sites()
     return current
 
@@ -168,28 +170,28 @@ SiteKeeper = Annotated[Current, Depends(needs_sites)]
 
 
 def cookie_name(context: Context) -> str:
-    """Of the session's cookie; with ``__Host-`` no other host and no plain HTTP can set it."""
+    """Return the session cookie's name. The ``__Host-`` prefix stops other hosts and plain HTTP from setting it."""
     return "__Host-fedfleet" if context.is_secure else "fedfleet"
 
 
 def address_of(request: Request) -> str:
-    """From where a request comes."""
+    """Return the client's address."""
     return request.client.host if request.client else ""
 
 
 def bearer_of(request: Request) -> str | None:
-    """The access token of a request; ``None`` without one."""
+    """Return the request's bearer token, if any."""
     scheme, _, secret = request.headers.get("authorization", "").partition(" ")
     return secret.strip() if scheme.lower() == "bearer" else None
 
 
 def find_token(context: Context, secret: str, address: str) -> Current | None:
-    """Who has an access token; ``None`` if it is nobody's. Wrong ones are counted, and then refused for a while.
+    """Return the owner of an access token, or ``None``. Invalid tokens are rate-limited per address.
 
     Raises:
-        TooOftenError: After too many wrong ones from an address.
+        TooOftenError: After too many invalid tokens from one address.
     """
-    context.sign_ins.check_only(address, what=f"wrong tokens from {address}")
+    context.sign_ins.check_only(address, what=f"invalid tokens from {address}")
     if context.local_token and hmac.compare_digest(digest(secret), context.local_token):
         return Current(name=LOCAL, role="admin", visible=None, via="cli", address=address)
     person = context.actions.users.find_token(secret)
@@ -200,7 +202,7 @@ def find_token(context: Context, secret: str, address: str) -> Current | None:
 
 
 def of_person(person: Person, *, via: Via, address: str, csrf: str = "") -> Current:
-    """Somebody who is known, as who asks."""
+    """Convert an authenticated user to the requesting user."""
     return Current(
         name=person.name,
         role=person.role,
@@ -212,24 +214,24 @@ def of_person(person: Person, *, via: Via, address: str, csrf: str = "") -> Curr
     )
 
 
-def _find(request: Request, context: Context) -> Current:
+def _authenticate(request: Request, context: Context) -> Current:
     address = address_of(request)
     if (secret := bearer_of(request)) is not None:
         found = find_token(context, secret, address)
         if found is None:
-            raise SignInError("this token is not good: unknown, expired or revoked", hint="fl user token NAME")
+            raise SignInError("the access token is unknown, expired or revoked", hint="fl user token NAME")
         return found
     cookie = request.cookies.get(cookie_name(context))
     if cookie:
         session = context.actions.users.find_session(cookie)
         if session is not None:
             current = of_person(session[0], via="web", address=address, csrf=session[1])
-            # Pages send their forms with the token as a field, and check it themselves (``check_csrf``).
+            # Dashboard forms send the CSRF token as a field, and their routes call ``check_csrf`` themselves.
             if request.method not in SAFE and request.url.path.startswith("/api/"):
                 check_csrf(request, current, request.headers.get(CSRF_HEADER, ""))
             return current
         if not context.access.anonymous_view:
-            raise SignInError("the session is over", hint="sign in again")
+            raise SignInError("the session has expired", hint="sign in again")
     if context.access.anonymous_view:
         return Current(name="anonymous", role="viewer", visible=None, via="web", address=address, is_anonymous=True)
     raise SignInError("not signed in", hint=SIGN_IN_HINT)

@@ -1,4 +1,4 @@
-"""What all requests share."""
+"""Application state shared by all API and dashboard requests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Context:
-    """The control room behind the API."""
+    """The control plane's services and settings, as routes use them."""
 
     home: Home
     store: Store
@@ -33,11 +33,11 @@ class Context:
     oidc: OidcConfig | None = None
     prices: Prices = NO_PRICES
     weights: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    """How much each project is due in the queue."""
+    """Each project's fair-share weight in the queue."""
     public_url: str = ""
-    """Under which browsers reach the control room, e.g. ``https://fl.example.org``; for the identity provider."""
+    """External URL of the control plane, e.g. ``https://fl.example.org``; the base of the OIDC redirect URI."""
     is_secure: bool = True
-    """Whether it is served over HTTPS: cookies are then sent over nothing else."""
+    """Whether it is served over HTTPS; cookies then have the ``Secure`` attribute."""
     local_token: str = ""
     """SHA-256 of the local operator's token (``HOME/control.json``); empty for none."""
     sign_ins: Limit
@@ -45,6 +45,6 @@ class Context:
 
 
 def context_of(request: Request) -> Context:
-    """The context of a request."""
+    """Return the context of the request's application."""
     context: Context = request.app.state.context
     return context

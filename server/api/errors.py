@@ -1,4 +1,4 @@
-"""Errors on the wire: ``application/problem+json`` (RFC 9457) with what went wrong, where, and what to do."""
+"""Maps exceptions to HTTP responses: ``application/problem+json`` (RFC 9457), or an HTML page for browsers."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ MEDIA_TYPE = "application/problem+json"
 
 
 class SignInError(RefusedError):
-    """Nobody is signed in, or with something that is no longer good."""
+    """The request has no credentials, or invalid ones."""
 
 
 class ForbiddenError(RefusedError):
-    """Signed in, and not allowed to."""
+    """The user is authenticated but lacks permission."""
 
 
 class TooOftenError(RefusedError):
-    """Asked more often than is allowed.
+    """A rate limit was exceeded.
 
     Args:
-        message: What and where.
-        again_after_s: When to ask again.
+        message: The limit that was exceeded.
+        again_after_s: Delay before a retry can succeed.
     """
 
     def __init__(self, message: str, *, again_after_s: float) -> None:
-        super().__init__(message, hint=f"ask again in {again_after_s:.0f} s")
+        super().__init__(message, hint=f"retry in {again_after_s:.0f} s")
         self.again_after_s = again_after_s
 
 
@@ -58,20 +58,20 @@ STATUSES: tuple[tuple[type[FLError], int], ...] = (
     (StorageError, 503),
     (UnreachableError, 503),
 )
-"""The first that fits; 500 for the others."""
+"""HTTP status by error class. The first match applies; the default is 500."""
 
 
 def status_of(error: FLError) -> int:
-    """The status of an error."""
+    """Return the HTTP status of an error."""
     return next((status for kind, status in STATUSES if isinstance(error, kind)), 500)
 
 
 Page = Callable[[Request, FLError, int], Response]
-"""Draws an error for people; ``app.state.error_page``, set by the dashboard."""
+"""Renders an error as HTML; the dashboard sets one as ``app.state.error_page``."""
 
 
 def problem(request: Request, error: FLError) -> Response:
-    """An error as the API answers it; as a page for a browser, outside the API proper."""
+    """Return an error as problem+json, or as an HTML page if the client accepts HTML."""
     status = status_of(error)
     if (page := _page(request, error, status)) is not None:
         return page
@@ -82,11 +82,11 @@ def problem(request: Request, error: FLError) -> Response:
         headers["Retry-After"] = f"{max(1, round(error.again_after_s))}"
     elif status == 503:
         headers["Retry-After"] = "5"
-    return _answer(request, status, type(error).__name__, error.message, error.hint, headers)
+    return _problem_response(request, status, type(error).__name__, error.message, error.hint, headers)
 
 
 def _page(request: Request, error: FLError, status: int) -> Response | None:
-    """The error as a page, for a browser; ``None`` for a program."""
+    """Return the error as an HTML page; ``None`` if the client does not accept HTML."""
     page: Page | None = getattr(request.app.state, "error_page", None)
     if page is None or "text/html" not in request.headers.get("accept", ""):
         return None
@@ -94,7 +94,7 @@ def _page(request: Request, error: FLError, status: int) -> Response | None:
 
 
 def install(app: FastAPI) -> None:
-    """Have an application answer all errors so."""
+    """Register the exception handlers."""
 
     @app.exception_handler(FLError)
     def _ours(request: Request, error: FLError) -> Response:
@@ -105,33 +105,33 @@ def install(app: FastAPI) -> None:
         first = error.errors()[0]
         where = ".".join(str(part) for part in first["loc"])
         words = str(first["msg"])
-        said = f"{where}: {words[:1].lower()}{words[1:]}"[:300]
-        if (page := _page(request, InputError(said), 422)) is not None:
+        message = f"{where}: {words[:1].lower()}{words[1:]}"[:300]
+        if (page := _page(request, InputError(message), 422)) is not None:
             return page
-        return _answer(request, 422, "InputError", said, "see /api/v1/openapi.json", {})
+        return _problem_response(request, 422, "InputError", message, "see /api/v1/openapi.json", {})
 
     @app.exception_handler(HTTPException)
     def _http(request: Request, error: HTTPException) -> Response:
-        words = {404: "nothing is here", 405: f"{request.method} is not possible here"}
-        said = words.get(error.status_code, str(error.detail).lower())
-        if (page := _page(request, InputError(said), error.status_code)) is not None:
+        words = {404: "not found", 405: f"method {request.method} is not allowed"}
+        message = words.get(error.status_code, str(error.detail).lower())
+        if (page := _page(request, InputError(message), error.status_code)) is not None:
             return page
-        return _answer(request, error.status_code, "InputError", said, None, dict(error.headers or {}))
+        return _problem_response(request, error.status_code, "InputError", message, None, dict(error.headers or {}))
 
     @app.exception_handler(SQLAlchemyError)
     def _store(request: Request, error: SQLAlchemyError) -> Response:
         log.error("the store failed: %s", error)
-        down = StorageError("the store does not answer", hint="it is tried again with the next request")
+        down = StorageError("the store is unavailable", hint="retry; each request reconnects")
         return problem(request, down)
 
     @app.exception_handler(Exception)
     def _bug(request: Request, error: Exception) -> Response:
-        log.error("a bug in %s %s", request.method, request.url.path, exc_info=error)
-        said = "this is a bug of fedfleet; its log has the trace"
-        return _page(request, FLError(said), 500) or _answer(request, 500, "Bug", said, None, {})
+        log.error("unhandled exception in %s %s", request.method, request.url.path, exc_info=error)
+        message = "internal error (a bug in fedfleet); the control plane's log has the traceback"
+        return _page(request, FLError(message), 500) or _problem_response(request, 500, "Bug", message, None, {})
 
 
-def _answer(
+def _problem_response(
     request: Request, status: int, kind: str, message: str, hint: str | None, headers: Mapping[str, str]
 ) -> Response:
     body = {

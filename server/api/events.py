@@ -1,4 +1,4 @@
-"""``/api/v1/events``: what changes, as server-sent events, within a second of the change."""
+"""``/api/v1/events``: streams changes as server-sent events, within a second of each change."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ TOPICS = ("run", "round", "reply", "metric", "site", "model", "queue", "audit", 
 OF_RUNS = frozenset({"run", "round", "reply", "metric", "model"})
 OF_ADMINS = frozenset({"audit", "user"})
 CHECK_EVERY_S = 60.0
-"""Between two looks at whether the watcher may still watch."""
+"""Interval between permission checks of an open stream."""
 
 
 class EventStream(StreamingResponse):
-    """Said as its own type, so that the OpenAPI document names it."""
+    """A separate response class, so that the OpenAPI document shows the media type."""
 
     media_type = "text/event-stream"
 
@@ -35,14 +35,14 @@ class EventStream(StreamingResponse):
 @router.get("/events", response_class=EventStream)
 async def events(
     request: Request,
-    run: Annotated[str, Query(max_length=128, description="Only of this run.")] = "",
+    run: Annotated[str, Query(max_length=128, description="Only events of this run.")] = "",
     topic: Annotated[list[str] | None, Query(description=f"Only these topics: {', '.join(TOPICS)}.")] = None,
     last_event_id: Annotated[str, Header(max_length=64)] = "",
 ) -> EventStream:
-    """Tell what changes, from now on, or from `Last-Event-ID` on.
+    """Stream changes from now on, or since `Last-Event-ID`.
 
-    An event's name is its topic, its data JSON: `topic`, `name`, `at_s` and what is new. An event `again` says that
-    changes were missed: load everything again. A comment comes every 15 s.
+    An event's name is its topic. Its data is JSON: `topic`, `name`, `at_s` and the changed values. An `again` event
+    means that changes were missed, so reload everything. A keep-alive comment is sent every 15 s.
     """
     context = context_of(request)
     current = await run_in_threadpool(current_user, request)
@@ -50,7 +50,7 @@ async def events(
         raise InputError(f"no topic {sorted(unknown)[0][:40]}", hint=f"one of {', '.join(TOPICS)}")
     name = await run_in_threadpool(_name, context, current, run) if run else ""
     if context.live.watching >= context.access.viewers:
-        raise TooOftenError(f"{context.live.watching} live views are open, as many as may be", again_after_s=30)
+        raise TooOftenError(f"{context.live.watching} live views are open, which is the limit", again_after_s=30)
     topics = frozenset(topic or TOPICS)
 
     def wants(change: Change) -> bool:
@@ -64,14 +64,14 @@ async def events(
 
 
 def may_see(current: Current, change: Change) -> bool:
-    """Whether somebody may be told of a change."""
+    """Return whether a user may receive a change event."""
     if change.topic in OF_ADMINS:
         return current.may("admin")
     return current.visible is None or change.topic not in OF_RUNS or change.project in current.visible
 
 
 async def _stream(request: Request, current: Current, batches: AsyncIterator[Batch]) -> AsyncIterator[bytes]:
-    """The batches as text. The stream ends within about a minute after the user's role or projects change."""
+    """Encode the batches. The stream ends within about a minute after the user's role or projects change."""
     checked = time.monotonic()
     async for batch in batches:
         if time.monotonic() - checked > CHECK_EVERY_S:

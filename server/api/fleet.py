@@ -1,4 +1,4 @@
-"""Rollouts to the sites' hosts, as ``fl fleet`` tells of them: kept in the audit."""
+"""The route through which ``fl fleet`` records its rollouts in the audit log."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ Fleet = Annotated[str, InPath(max_length=63, pattern=r"^[A-Za-z0-9][A-Za-z0-9._-
 
 
 class RolloutNote(BaseModel):
-    """What a rollout came to."""
+    """One step of a rollout."""
 
     model_config = ConfigDict(extra="forbid")
 
-    rollout: Annotated[str, Field(min_length=1, max_length=60, description="Its id.")]
+    rollout: Annotated[str, Field(min_length=1, max_length=60, description="The rollout's id.")]
     what: Literal["begin", "resume", "wave", "end", "rollback"]
-    version: Annotated[str, Field(max_length=64, description="The release that sites get.")]
-    status: Annotated[str, Field(max_length=32, description="Of the rollout now.")]
-    wave: Annotated[str, Field(max_length=64, description="Which wave is done.")] = ""
+    version: Annotated[str, Field(max_length=64, description="The release being deployed.")]
+    status: Annotated[str, Field(max_length=32, description="The rollout's current status.")]
+    wave: Annotated[str, Field(max_length=64, description="The completed wave.")] = ""
     reason: Annotated[str, Field(max_length=500)] = ""
     sites: Annotated[
         dict[str, Annotated[int, Field(ge=0)]], Field(max_length=20, description="How many sites have each status.")
@@ -34,6 +34,6 @@ class RolloutNote(BaseModel):
 
 @router.post("/fleets/{fleet}/rollouts", status_code=204)
 def note_rollout(request: Request, current: SiteKeeper, fleet: Fleet, note: RolloutNote) -> None:
-    """Write down that a rollout began, finished a wave, or ended."""
+    """Record that a rollout started, completed a wave, or ended."""
     facts = note.model_dump(exclude={"rollout", "what"}, exclude_defaults=True)
     context_of(request).actions.server.note_rollout(current.actor, f"{fleet}/{note.rollout}", note.what, facts)

@@ -1,4 +1,4 @@
-"""How often somebody may ask: a bucket of allowances each, filled again over time."""
+"""Token-bucket rate limiting for sign-ins and changes, per user or client address."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from collections.abc import Callable
 from server.api.errors import TooOftenError
 
 MOST_BUCKETS = 10_000
-"""Askers that are remembered; those who have not asked for longest are forgotten first."""
+"""Maximum number of buckets; the least recently used is evicted first."""
 
 
 class Limit:
-    """So many times a minute, in any pattern.
+    """A rate limit with one token bucket per key.
 
     Args:
-        per_minute: How often; as many at once after a pause.
+        per_minute: Sustained rate, and also the burst size.
         now: The clock, for tests.
     """
 
@@ -26,30 +26,30 @@ class Limit:
         self._lock = threading.Lock()
 
     def check(self, who: str, *, what: str) -> None:
-        """Count one time, or refuse it.
+        """Consume one token, or reject the request.
 
         Raises:
-            TooOftenError: With when to ask again.
+            TooOftenError: If the bucket is empty.
         """
         with self._lock:
             left = self._left(who)
             if left < 1:
-                raise TooOftenError(f"{what} too often", again_after_s=(1 - left) / self._per_s)
+                raise TooOftenError(f"too many {what}", again_after_s=(1 - left) / self._per_s)
             self._put(who, left - 1)
 
     def check_only(self, who: str, *, what: str) -> None:
-        """Refuse who has no times left, without counting one.
+        """Reject the request if the bucket is empty, without consuming a token.
 
         Raises:
-            TooOftenError: With when to ask again.
+            TooOftenError: If the bucket is empty.
         """
         with self._lock:
             left = self._left(who)
         if left < 1:
-            raise TooOftenError(f"{what} too often", again_after_s=(1 - left) / self._per_s)
+            raise TooOftenError(f"too many {what}", again_after_s=(1 - left) / self._per_s)
 
     def count(self, who: str) -> None:
-        """Count one time without refusing it."""
+        """Consume one token without rejecting the request."""
         with self._lock:
             self._put(who, max(0.0, self._left(who) - 1))
 

@@ -1,8 +1,8 @@
-"""``/metrics`` for Prometheus: drawn from the store at each scrape, so that it says what the dashboard says.
+"""``/metrics`` for Prometheus, read from the store at each scrape so that it matches the dashboard.
 
-Label sets are bounded: sites are counted by condition, and only those with a problem are named (``MOST_NAMED``); only
-active runs have series of their own. What grows with history (rounds, replies, durations) is summed once: a round that
-is over is read once in the life of the process.
+Label cardinality is bounded: sites are counted by condition, only sites with a problem are named (``MOST_NAMED``), and
+only active runs have their own series. Totals that grow with history (rounds, replies, durations) are cached, so a
+scrape does not read completed rounds again.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ from server.views.waits import waits
 
 LOOPBACK = frozenset({"127.0.0.1", "::1", "::ffff:127.0.0.1"})
 MOST_NAMED = 50
-"""Sites with a problem, active runs, projects and error codes that have series of their own."""
+"""Maximum number of problem sites, active runs, projects and error codes that get their own series."""
 MOST_METRICS = 20
-"""Metrics of one run."""
+"""Maximum number of model metrics per run."""
 SOON_S = 2 * 86_400.0
 BUCKETS_S = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0, 10_000.0)
 STEPS = ("wait", "fold", "round")
-"""``wait``: from the opening of a round until enough sites answered; ``fold``: their updates into the next model;
-``round``: from the opening to the commit."""
+"""``wait``: from the start of a round until enough sites replied; ``fold``: aggregation of their updates;
+``round``: from the start to the commit."""
 
 
 def install(app: FastAPI) -> None:
@@ -80,7 +80,7 @@ def install(app: FastAPI) -> None:
 
 
 def _check(request: Request, secret: str) -> None:
-    """Refuse who may not read metrics."""
+    """Require permission to read metrics."""
     who = context_of(request).access.metrics
     if who == "anonymous" or (who == "loopback" and address_of(request) in LOOPBACK):
         return
@@ -88,17 +88,17 @@ def _check(request: Request, secret: str) -> None:
         return
     current = current_user(request)
     if current.visible is not None:
-        raise ForbiddenError(f"{current.name} sees some projects only, and metrics are of all")
+        raise ForbiddenError(f"{current.name} needs access to all projects to read metrics")
 
 
 @dataclasses.dataclass(slots=True)
 class _History:
-    """Sums over rounds that are over."""
+    """Totals over a run's completed rounds."""
 
     until: int = 0
-    """The last round that is in them."""
+    """The last round included."""
     is_whole: bool = False
-    """Whether the run was over when they were made."""
+    """Whether the run had finished when the totals were computed."""
     rounds: int = 0
     received_bytes: int = 0
     replies: Count[tuple[str, str]] = dataclasses.field(default_factory=Count)
@@ -110,7 +110,7 @@ class _History:
 
 
 class _Collector:
-    """Reads the store when Prometheus asks."""
+    """A Prometheus collector that reads the store on each scrape."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -118,28 +118,28 @@ class _Collector:
         self._lock = threading.Lock()
 
     def describe(self) -> list[Family]:
-        """Nothing: registering must not read the store."""
+        """Return no descriptions, so that registration does not read the store."""
         return []
 
     def collect(self) -> Iterator[Family]:
-        """All families."""
+        """Yield all metric families."""
         begun, now_s = time.perf_counter(), time.time()
-        yield InfoMetricFamily("fedfleet", "The release that runs.", value={"version": __version__})
+        yield InfoMetricFamily("fedfleet", "The running fedfleet version.", value={"version": __version__})
         with self._context.store.read() as session:
             yield from _sites(session, now_s)
             yield from _runs(session, now_s)
             ending = sum(1 for _ in budgets(session, now_s))
-            yield _gauge("budgets_ending_sites", "Sites whose budget for the day is less than a round takes.", ending)
+            yield _gauge("budgets_ending_sites", "Sites with too little daily budget left for a round.", ending)
             with self._lock:
                 yield from self._totals(session)
         yield from self._certificates(now_s)
-        yield _gauge("live_viewers", "Live views that are open.", self._context.live.watching)
+        yield _gauge("live_viewers", "Open event streams.", self._context.live.watching)
         took = time.perf_counter() - begun
-        yield _gauge("scrape_seconds", "What it took to read the store for this scrape.", took)
+        yield _gauge("scrape_seconds", "Time taken to read the store for this scrape.", took)
 
     def _certificates(self, now_s: float) -> Iterator[Family]:
         family = GaugeMetricFamily(
-            "fedfleet_centre_certificate_left_seconds", "Life left of the centre's own certificates.", labels=["of"]
+            "fedfleet_centre_certificate_left_seconds", "Time until the centre's certificates expire.", labels=["of"]
         )
         chain = self._context.home.gateway / "server.crt"
         if chain.exists():
@@ -153,7 +153,7 @@ class _Collector:
             known = self._history.get(number, _History())
             if known.is_whole and state in FINISHED:
                 continue
-            # Late replies change rounds that are over: a run is summed anew when it ends, and when it goes on.
+            # Late replies change completed rounds, so recompute a run's totals when it finishes or resumes.
             fresh = _History() if state in FINISHED or known.is_whole else known
             _add(session, fresh, number, done if state not in FINISHED else 2**31)
             fresh.is_whole = state in FINISHED
@@ -162,7 +162,7 @@ class _Collector:
 
 
 def _add(session: Session, to: _History, run: int, until: int) -> None:
-    """Add the rounds of a run behind those that are in already."""
+    """Add the run's rounds up to ``until`` that the totals do not include yet."""
     if until <= to.until:
         return
     span = (to.until + 1, until)
@@ -190,17 +190,15 @@ def _add(session: Session, to: _History, run: int, until: int) -> None:
 
 
 def _families(histories: list[_History]) -> Iterator[Family]:
-    yield _counter("rounds", "Rounds that were committed.", sum(one.rounds for one in histories))
-    yield _counter(
-        "received_bytes", "Bytes of updates that were taken in.", sum(one.received_bytes for one in histories)
-    )
+    yield _counter("rounds", "Committed rounds.", sum(one.rounds for one in histories))
+    yield _counter("received_bytes", "Bytes of updates received.", sum(one.received_bytes for one in histories))
     replies: Count[tuple[str, str]] = Count()
     codes: Count[str] = Count()
     for one in histories:
         replies += one.replies
         codes += one.codes
     family = CounterMetricFamily(
-        "fedfleet_replies", "Sites' parts in phases of rounds, by what became of them.", labels=["phase", "outcome"]
+        "fedfleet_replies", "Site replies by round phase and outcome.", labels=["phase", "outcome"]
     )
     for (phase, outcome), count in sorted(replies.items()):
         family.add_metric([phase, outcome], count)
@@ -211,7 +209,7 @@ def _families(histories: list[_History]) -> Iterator[Family]:
     if len(codes) > MOST_NAMED:
         family.add_metric(["other"], sum(codes.values()) - sum(n for _, n in codes.most_common(MOST_NAMED)))
     yield family
-    steps = HistogramMetricFamily("fedfleet_step_seconds", "How long steps of rounds took.", labels=["step"])
+    steps = HistogramMetricFamily("fedfleet_step_seconds", "Duration of each step of a round.", labels=["step"])
     for step in STEPS:
         total, buckets = 0, []
         for place, bound in enumerate((*BUCKETS_S, math.inf)):
@@ -223,13 +221,13 @@ def _families(histories: list[_History]) -> Iterator[Family]:
 
 def _sites(session: Session, now_s: float) -> Iterator[Family]:
     conditions, named = problems(session, now_s, most=MOST_NAMED)
-    family = GaugeMetricFamily("fedfleet_sites", "Sites by what they do now.", labels=["condition"])
+    family = GaugeMetricFamily("fedfleet_sites", "Sites by current condition.", labels=["condition"])
     for condition in get_args(Condition):
         family.add_metric([condition], conditions.get(condition, 0))
     yield family
     family = GaugeMetricFamily(
         "fedfleet_site_problem",
-        f"1 for each of up to {MOST_NAMED} sites that need somebody.",
+        f"1 for each of up to {MOST_NAMED} sites that need attention.",
         labels=["site", "condition"],
     )
     for site, condition in named:
@@ -245,18 +243,20 @@ def _sites(session: Session, now_s: float) -> Iterator[Family]:
     is_soon = case((ends.c.end_s < now_s + SOON_S, 1), else_=0)
     soon, first_s = session.execute(select(func.sum(is_soon), func.min(ends.c.end_s))).one()
     yield _gauge(
-        "certificates_ending_sites", "Active sites whose certificate ends within two days, or has.", int(soon or 0)
+        "certificates_ending_sites",
+        "Active sites whose certificate has expired or expires within two days.",
+        int(soon or 0),
     )
     if first_s is not None:
-        yield _gauge("certificate_soonest_left_seconds", "Life left of the one that ends first.", first_s - now_s)
+        yield _gauge("certificate_soonest_left_seconds", "Time until a site certificate next expires.", first_s - now_s)
     up, down, calls = session.execute(
         select(func.sum(Counter.up_bytes), func.sum(Counter.down_bytes), func.sum(Counter.calls))
     ).one()
-    traffic = CounterMetricFamily("fedfleet_link_bytes", "Bytes through the gateway, as sites see it.", labels=["way"])
+    traffic = CounterMetricFamily("fedfleet_link_bytes", "Bytes that sites uploaded and downloaded.", labels=["way"])
     traffic.add_metric(["up"], int(up or 0))
     traffic.add_metric(["down"], int(down or 0))
     yield traffic
-    yield _counter("link_calls", "Calls of sites to the gateway.", int(calls or 0))
+    yield _counter("link_calls", "RPCs from sites to the gateway.", int(calls or 0))
 
 
 def _runs(session: Session, now_s: float) -> Iterator[Family]:
@@ -269,12 +269,12 @@ def _runs(session: Session, now_s: float) -> Iterator[Family]:
     queued = session.execute(
         select(Run.project, func.count(), func.min(Run.changed_s)).where(due).group_by(Run.project)
     ).all()
-    family = GaugeMetricFamily("fedfleet_queue_runs", "Runs that wait for a place.", labels=["project"])
+    family = GaugeMetricFamily("fedfleet_queue_runs", "Queued runs that are due to start.", labels=["project"])
     for project, count, _ in sorted(queued, key=lambda row: -row[1])[:MOST_NAMED]:
         family.add_metric([project], count)
     yield family
     oldest = min((row[2] for row in queued), default=now_s)
-    yield _gauge("queue_oldest_seconds", "How long the first of them has waited.", now_s - oldest)
+    yield _gauge("queue_oldest_seconds", "How long the oldest queued run has waited.", now_s - oldest)
     active = session.scalars(
         select(Run).where(Run.state.in_(sorted(ACTIVE))).order_by(Run.number.desc()).limit(MOST_NAMED)
     ).all()
@@ -287,20 +287,20 @@ def _active(session: Session, now_s: float, active: Any) -> Iterator[Family]:
         name: GaugeMetricFamily(f"fedfleet_run_{name}", words, labels=labels)
         for name, words in (
             ("rounds_done", "Rounds that an active run has committed."),
-            ("rounds_wanted", "Rounds that it is to do."),
-            ("lives", "How often it was handed to SuperLink: more than once after a crash or a pause."),
-            ("cohort_sites", "Sites asked in its present round."),
-            ("survivor_sites", "Sites in the round that closed last."),
-            ("quorum_sites", "Sites needed in its present round."),
-            ("attempts", "Attempts at its present round."),
-            ("idle_seconds", "Since its last round was opened, closed or committed."),
-            ("waits_seconds", "Since it waits for sites that are away; 0 while it waits for none."),
-            ("waits_until_seconds", "When it goes on without the sites that it waits for, seconds since 1970."),
-            ("fold_bytes_per_second", "Speed at which the updates of its last round were folded."),
+            ("rounds_wanted", "Rounds that the run is configured for."),
+            ("lives", "Submissions of the run to SuperLink; more than 1 after a crash or a pause."),
+            ("cohort_sites", "Sites selected for the current round."),
+            ("survivor_sites", "Sites that contributed to the last closed round."),
+            ("quorum_sites", "Sites required in the current round."),
+            ("attempts", "Attempts at the current round."),
+            ("idle_seconds", "Time since the last round was opened, closed or committed."),
+            ("waits_seconds", "How long the run has been waiting for offline sites; 0 if it is not waiting."),
+            ("waits_until_seconds", "Unix time at which the run continues without the sites that it is waiting for."),
+            ("fold_bytes_per_second", "Aggregation throughput in the last round."),
         )
     }
     values = GaugeMetricFamily(
-        "fedfleet_run_metric", "The last value of a metric of its model.", labels=[*labels, "place", "metric"]
+        "fedfleet_run_metric", "The latest value of a model metric.", labels=[*labels, "place", "metric"]
     )
     waiting = waits(session, now_s, active)
     for run in active:
@@ -339,9 +339,9 @@ def _active(session: Session, now_s: float, active: Any) -> Iterator[Family]:
     yield values
 
 
-def _gauge(name: str, words: str, value: float) -> Family:
-    return GaugeMetricFamily(f"fedfleet_{name}", words, value=value)
+def _gauge(name: str, help_text: str, value: float) -> Family:
+    return GaugeMetricFamily(f"fedfleet_{name}", help_text, value=value)
 
 
-def _counter(name: str, words: str, value: float) -> Family:
-    return CounterMetricFamily(f"fedfleet_{name}", words, value=value)
+def _counter(name: str, help_text: str, value: float) -> Family:
+    return CounterMetricFamily(f"fedfleet_{name}", help_text, value=value)

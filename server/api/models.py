@@ -1,4 +1,4 @@
-"""Models: look, download, give a name to, move a name back."""
+"""API routes of the model registry: list and download models, set and roll back aliases."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from server.views.page import MOST, NotFoundError, Page
 
 router = APIRouter(tags=["models"])
 
-Reference = Annotated[str, InPath(max_length=63, description="A model's number, or a name that points at it.")]
+Reference = Annotated[str, InPath(max_length=63, description="A model's number, or an alias.")]
 AliasName = Annotated[str, InPath(max_length=63, pattern=r"^[A-Za-z][A-Za-z0-9._-]{0,62}$")]
 
 
 class Target(BaseModel):
-    """The model that a name shall point at."""
+    """The model that an alias should point at."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -42,9 +42,9 @@ def list_models(
     current: Viewer,
     run: Annotated[str, Query(max_length=128)] = "",
     limit: Annotated[int, Query(ge=1, le=MOST)] = 50,
-    after: Annotated[str, Query(max_length=64, description="`next` of the page before.")] = "",
+    after: Annotated[str, Query(max_length=64, description="`next` of the previous page.")] = "",
 ) -> Page[views.ModelRow]:
-    """The models that are kept, the newest first, each with its lineage."""
+    """List the stored models with their lineage, newest first."""
     context = context_of(request)
     with context.store.read() as session:
         return views.models(session, context.home, run=run, limit=limit, after=after, visible=current.visible)
@@ -52,39 +52,40 @@ def list_models(
 
 @router.get("/models/{reference}")
 def show_model(request: Request, current: Viewer, reference: Reference) -> views.ModelRow:
-    """One model."""
+    """Get one model."""
     return _model(request, current, reference)
 
 
 @router.get("/models/{reference}/file", response_class=ModelFile)
 def download_model(request: Request, current: Viewer, reference: Reference) -> ModelFile:
-    """A model's file, safetensors; its `ETag` is its digest."""
+    """Download a model as safetensors; the `ETag` is its digest."""
     found = _model(request, current, reference)
     path = Path(found.path)
     if not path.is_file():
         raise NotFoundError(
-            f"the file of model {found.number} is gone: {path.name}", hint="a named model is kept: fl model promote"
+            f"the file of model {found.number} no longer exists: {path.name}",
+            hint="fl model promote keeps a model's file",
         )
     return ModelFile(path, filename=f"{found.run}-round-{found.round}.safetensors", headers={"ETag": found.digest})
 
 
 @router.get("/aliases")
 def list_aliases(request: Request, current: Viewer) -> tuple[views.AliasRow, ...]:
-    """The names of models, each with the one that it points at now."""
+    """List the aliases and their current models."""
     with context_of(request).store.read() as session:
         return views.aliases(session, visible=current.visible)
 
 
 @router.get("/aliases/{name}")
 def show_alias(request: Request, current: Viewer, name: AliasName) -> tuple[views.AliasRow, ...]:
-    """All moves of a name, the newest first."""
+    """Get the history of an alias, newest first."""
     with context_of(request).store.read() as session:
         return views.alias_history(session, name, visible=current.visible)
 
 
 @router.put("/aliases/{name}", status_code=204)
 def set_alias(request: Request, current: Operator, name: AliasName, target: Target) -> None:
-    """Have a name point at a model."""
+    """Point an alias at a model."""
     found = _model(request, current, str(target.model))
     check_alias(request, current, name)
     context_of(request).actions.models.set_alias(current.actor, name, found.number)
@@ -92,7 +93,7 @@ def set_alias(request: Request, current: Operator, name: AliasName, target: Targ
 
 @router.post("/aliases/{name}/rollback", status_code=204)
 def roll_back_alias(request: Request, current: Operator, name: AliasName) -> None:
-    """Have a name point at the model before."""
+    """Point an alias at its previous model."""
     check_alias(request, current, name, must_exist=True)
     context_of(request).actions.models.roll_back_alias(current.actor, name)
 
@@ -111,4 +112,4 @@ def check_alias(request: Request, current: Current, name: str, *, must_exist: bo
     if alias is None and (exists or must_exist):
         raise NotFoundError(f"no alias {name}", hint="fl model list")
     if alias is not None and must_exist and alias.before is None:
-        raise ConfigError(f"{name} has pointed at model {alias.model} from the beginning", hint="fl model promote")
+        raise ConfigError(f"{name} has no version before model {alias.model}", hint="fl model promote")

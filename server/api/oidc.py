@@ -1,12 +1,12 @@
-"""Sign-in at an identity provider: OpenID Connect, authorisation code flow with PKCE (RFC 7636), groups become roles.
+"""Single sign-on with OpenID Connect: the authorisation code flow with PKCE (RFC 7636). Groups map to roles.
 
-``/api/v1/oidc/start`` sends the browser to the provider; it comes back to ``/api/v1/oidc/callback`` with a code, which
-is exchanged for an ID token. Believed is only what stands in a token that the provider signed for us (``aud``), for
-this very sign-in (``nonce``), begun by this very browser (``state``, in a cookie).
+``/api/v1/oidc/start`` redirects the browser to the provider, which redirects it to ``/api/v1/oidc/callback`` with a
+code. The code is exchanged for an ID token. The token is trusted only if the provider signed it for this client
+(``aud``) and this sign-in (``nonce``), and the same browser started the sign-in (``state``, in a cookie).
 
-What a sign-in needs to be ended stands in that browser's cookie, and nowhere here: it may come back to another
-process, and sign-ins that are begun and left cost nothing. Who changes his own cookie ends his own sign-in; a code is
-taken once, by the provider.
+The state of a pending sign-in is stored only in that cookie, so any API replica can handle the callback and abandoned
+sign-ins use no memory. Tampering with the cookie only breaks the user's own sign-in. The provider accepts each code
+once.
 """
 
 from __future__ import annotations
@@ -47,18 +47,18 @@ START, CALLBACK = "/api/v1/oidc/start", "/api/v1/oidc/callback"
 WITHIN_S = 600.0
 """How long a sign-in at the provider may take."""
 KEPT_S = 3600.0
-"""How long the provider's addresses and keys are kept."""
+"""How long the provider's discovery document and keys are cached."""
 AGAIN_S = 1.0
-"""Keys are fetched again after this time at the earliest, so that wrong tokens cause no storm."""
+"""Minimum interval between key fetches, so that invalid tokens cannot flood the provider."""
 TIMEOUT_S = 10.0
 LEEWAY_S = 60
 ALGORITHMS = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA", "Ed25519"]
-"""Only those with a public key: a token signed with our own secret would be anybody's who knows that."""
+"""Asymmetric algorithms only: anyone who knows the client secret could forge a token signed with it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Pending:
-    """A sign-in that was begun."""
+    """The state of a pending sign-in."""
 
     state: str
     nonce: str
@@ -67,12 +67,12 @@ class Pending:
     until_s: float
 
     def __str__(self) -> str:
-        """As a cookie has it."""
+        """Encode the state as a cookie value."""
         return base64.urlsafe_b64encode(json.dumps(dataclasses.asdict(self)).encode()).decode().rstrip("=")
 
     @classmethod
     def of(cls, cookie: str) -> Pending | None:
-        """What a cookie says; ``None`` if nothing can be made of it."""
+        """Decode a cookie value; ``None`` if it is malformed."""
         try:
             facts = json.loads(base64.urlsafe_b64decode(cookie + "=" * (-len(cookie) % 4)))
             texts = {name: str(facts[name]) for name in ("state", "nonce", "verifier", "to")}
@@ -85,7 +85,7 @@ class Provider:
     """The identity provider.
 
     Args:
-        config: Where it is, and what we are called there.
+        config: The issuer and the client's credentials.
 
     Raises:
         ConfigError: If the secret's file cannot be used.
@@ -102,35 +102,35 @@ class Provider:
         self._refuses_groups = False
 
     def addresses(self) -> dict[str, Any]:
-        """Its endpoints, from its discovery document.
+        """Return the provider's discovery document.
 
         Raises:
-            UnreachableError: If it does not answer, or is another issuer than we were told.
+            UnreachableError: If the provider is unreachable or reports a different issuer than configured.
         """
         with self._lock:
             if self._found is None or time.monotonic() - self._found[0] > KEPT_S:
                 where = self.config.issuer.rstrip("/") + "/.well-known/openid-configuration"
                 found = self._json("GET", where)
                 if found.get("issuer") != self.config.issuer:
-                    raise UnreachableError(f"{where} is of the issuer {str(found.get('issuer'))[:100]!r}")
+                    raise UnreachableError(f"{where} reports a different issuer: {str(found.get('issuer'))[:100]!r}")
                 self._found = (time.monotonic(), found)
             return self._found[1]
 
     def scopes(self) -> list[str]:
-        """What it is asked for: ``groups`` of the default only where it has that."""
+        """Return the scopes to request. The default ``groups`` scope is included only if the provider supports it."""
         if self.config.scopes != SCOPES:
             return list(self.config.scopes)
         has_groups = "groups" in (self.addresses().get("scopes_supported") or ()) and not self._refuses_groups
         return [scope for scope in SCOPES if scope != "groups" or has_groups]
 
     def refused_scopes(self) -> bool:
-        """It refused what it was asked for; whether it can be asked for less."""
+        """Record that the provider rejected the scopes, and return whether a retry without ``groups`` is possible."""
         can_ask_for_less = "groups" in self.scopes() and self.config.scopes == SCOPES
         self._refuses_groups = True
         return can_ask_for_less
 
     def address(self, state: str, nonce: str, verifier: str, back: str) -> str:
-        """Where to send the browser."""
+        """Return the authorisation URL to redirect the browser to."""
         challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest()).rstrip(b"=").decode()
         query = {
             "response_type": "code",
@@ -146,11 +146,11 @@ class Provider:
         return f"{endpoint}{'&' if '?' in endpoint else '?'}{urllib.parse.urlencode(query)}"
 
     def claims(self, code: str, pending: Pending, back: str) -> dict[str, Any]:
-        """What the provider says of who signed in.
+        """Exchange the code and return the user's verified claims.
 
         Raises:
-            SignInError: If the code, or the token that it is exchanged for, is not good.
-            UnreachableError: If the provider does not answer.
+            SignInError: If the code or the ID token is invalid.
+            UnreachableError: If the provider is unreachable.
         """
         form = {
             "grant_type": "authorization_code",
@@ -163,17 +163,17 @@ class Provider:
         answer = self._json(
             "POST", str(self.addresses()["token_endpoint"]), data=form, auth=auth if self._secret else None
         )
-        claims = self._read(str(answer.get("id_token", "")), pending.nonce)
+        claims = self._verify_id_token(str(answer.get("id_token", "")), pending.nonce)
         wanted = (self.config.groups_claim, self.config.name_claim)
         userinfo = self.addresses().get("userinfo_endpoint")
         if userinfo and any(name not in claims for name in wanted) and answer.get("access_token"):
             bearer = {"Authorization": f"Bearer {answer['access_token']}"}
             try:
                 more = self._json("GET", str(userinfo), headers=bearer)
-            except (SignInError, UnreachableError) as err:  # who it is, the ID token has said
-                log.warning("%s tells nothing more of a user: %s", self.config.issuer, err.message)
+            except (SignInError, UnreachableError) as err:  # the ID token already identifies the user
+                log.warning("the userinfo request to %s failed: %s", self.config.issuer, err.message)
                 more = {}
-            if more.get("sub") == claims["sub"]:  # else it is somebody else's (OpenID Connect Core, 5.3.2)
+            if more.get("sub") == claims["sub"]:  # otherwise the response must be ignored (OpenID Connect Core, 5.3.2)
                 claims = {**more, **claims}
         return claims
 
@@ -181,7 +181,7 @@ class Provider:
         """Close connections."""
         self._client.close()
 
-    def _read(self, token: str, nonce: str) -> dict[str, Any]:
+    def _verify_id_token(self, token: str, nonce: str) -> dict[str, Any]:
         rules = jwt.JWTClaimsRegistry(
             leeway=LEEWAY_S,
             iss={"essential": True, "value": self.config.issuer},
@@ -195,17 +195,17 @@ class Provider:
             claims = dict(self._decode(token))
             rules.validate(claims)
         except (JoseError, ValueError) as err:
-            log.warning("an ID token of %s is not good: %s", self.config.issuer, err)
-            raise SignInError(f"the identity provider's token is not good: {err}"[:200], hint="sign in again") from err
+            log.warning("invalid ID token from %s: %s", self.config.issuer, err)
+            raise SignInError(f"the identity provider's token is invalid: {err}"[:200], hint="sign in again") from err
         audience = claims["aud"]
         if isinstance(audience, list) and len(audience) > 1 and claims.get("azp") != self.config.client_id:
-            raise SignInError("the identity provider's token is for somebody else", hint="sign in again")
+            raise SignInError("the identity provider's token was issued for another client", hint="sign in again")
         return claims
 
     def _decode(self, token: str) -> Mapping[str, Any]:
         try:
             return jwt.decode(token, self._key_set(fresh=False), algorithms=ALGORITHMS).claims
-        except (JoseError, ValueError):  # perhaps the provider has new keys
+        except (JoseError, ValueError):  # the provider may have rotated its keys
             return jwt.decode(token, self._key_set(fresh=True), algorithms=ALGORITHMS).claims
 
     def _key_set(self, *, fresh: bool) -> KeySet:
@@ -223,9 +223,9 @@ class Provider:
             found = answer.json()
         except (httpx.HTTPError, ValueError) as err:
             words = f"the identity provider {host} cannot be reached: {type(err).__name__}"
-            raise UnreachableError(words, hint="sign in with a token meanwhile") from err
+            raise UnreachableError(words, hint="sign in with an access token instead") from err
         if not isinstance(found, dict) or answer.status_code >= 500:
-            raise UnreachableError(f"the identity provider {host} answered {answer.status_code}")
+            raise UnreachableError(f"the identity provider {host} returned status {answer.status_code}")
         if answer.status_code >= 400:
             words = str(found.get("error_description") or found.get("error") or answer.status_code)[:200]
             raise SignInError(f"the identity provider refused: {words}", hint="sign in again")
@@ -233,10 +233,10 @@ class Provider:
 
 
 def key_set(found: Any) -> KeySet:
-    """A provider's keys, without those of a kind that we do not know: telematics networks publish brainpool curves.
+    """Import a provider's keys, skipping unsupported types such as the brainpool curves of telematics networks.
 
     Raises:
-        SignInError: If none is left.
+        SignInError: If no key is supported.
     """
     keys = []
     for one in found if isinstance(found, list) else ():
@@ -244,29 +244,29 @@ def key_set(found: Any) -> KeySet:
             keys.append(JWKRegistry.import_key(one))
         except (JoseError, ValueError, KeyError, TypeError) as err:
             kind = {name: one.get(name) for name in ("kty", "crv", "kid")} if isinstance(one, dict) else one
-            log.info("a key of the identity provider is passed over: %s: %r", str(kind)[:200], err)
+            log.info("skipping an unsupported key of the identity provider: %s: %r", str(kind)[:200], err)
     if not keys:
-        raise SignInError("the identity provider has no key that can be used here", hint="an admin reads the log")
+        raise SignInError("the identity provider has no supported signing key", hint="ask an admin to check the log")
     return KeySet(keys)
 
 
 def role_of(config: OidcConfig, groups: Sequence[str]) -> str:
-    """The highest role of some groups; empty if they have none."""
-    known = _without_stroke(config.roles)
+    """Return the highest role that the groups map to, else the default role, which may be empty."""
+    known = _without_leading_slash(config.roles)
     roles = [known[group] for group in groups if group in known] or [config.default_role]
     return max(roles, key=lambda role: ROLES.index(role) if role else -1)
 
 
 def projects_of(config: OidcConfig, groups: Sequence[str]) -> list[str]:
-    """The projects of some groups together; all where no group of the configuration has any."""
+    """Return the union of the groups' projects; all projects if no mapping is configured."""
     if not config.projects:
         return ["*"]
-    known = _without_stroke(config.projects)
+    known = _without_leading_slash(config.projects)
     return sorted({name for group in groups for name in known.get(group, ())})
 
 
-def _without_stroke(table: Mapping[str, T]) -> dict[str, T]:
-    """A table by group, whether its groups are written as Keycloak does, ``/fl-admins``, or without the stroke."""
+def _without_leading_slash(table: Mapping[str, T]) -> dict[str, T]:
+    """Strip the leading slash from group names, which Keycloak writes as ``/fl-admins``."""
     return {group.removeprefix("/"): value for group, value in table.items()}
 
 
@@ -281,18 +281,18 @@ def install(app: FastAPI, config: OidcConfig) -> None:
     def start(request: Request, to: Annotated[str, Query(max_length=500)] = "/") -> Response:
         context = context_of(request)
         state, nonce, verifier = (secrets.token_urlsafe(32) for _ in range(3))
-        target = provider.address(state, nonce, verifier, _back(request, context))
-        answer = RedirectResponse(target, 303)
-        answer.set_cookie(
+        target = provider.address(state, nonce, verifier, _redirect_uri(request, context))
+        response = RedirectResponse(target, 303)
+        response.set_cookie(
             _cookie(context),
             str(Pending(state, nonce, verifier, local_path(to), time.time() + WITHIN_S)),
             max_age=int(WITHIN_S),
             path="/",
             secure=context.is_secure,
             httponly=True,
-            samesite="lax",  # it has to come along when the provider sends the browser back
+            samesite="lax",  # the cookie must be sent on the redirect from the provider
         )
-        return answer
+        return response
 
     def callback(
         request: Request,
@@ -303,40 +303,40 @@ def install(app: FastAPI, config: OidcConfig) -> None:
     ) -> Response:
         context, address = context_of(request), address_of(request)
         context.sign_ins.check(address, what=f"sign-ins from {address}")
-        begun = Pending.of(request.cookies.get(_cookie(context), ""))
-        is_ours = begun is not None and hmac.compare_digest(begun.state.encode(), state.encode())
-        if begun is None or not is_ours or begun.until_s < time.time():
-            raise SignInError("this sign-in was not begun here, or took too long", hint="sign in again")
+        pending = Pending.of(request.cookies.get(_cookie(context), ""))
+        is_ours = pending is not None and hmac.compare_digest(pending.state.encode(), state.encode())
+        if pending is None or not is_ours or pending.until_s < time.time():
+            raise SignInError("this sign-in was not started in this browser, or has expired", hint="sign in again")
         if error == "invalid_scope" and provider.refused_scopes():
-            return RedirectResponse(f"{START}?{urllib.parse.urlencode({'to': local_path(begun.to)})}", 303)
+            return RedirectResponse(f"{START}?{urllib.parse.urlencode({'to': local_path(pending.to)})}", 303)
         if error == "invalid_scope":
-            words = f"the identity provider refuses the scopes {' '.join(provider.scopes())}: {error_description}"
-            raise SignInError(words[:300], hint="an admin sets [oidc] scopes")
+            message = f"the identity provider refuses the scopes {' '.join(provider.scopes())}: {error_description}"
+            raise SignInError(message[:300], hint="ask an admin to set [oidc] scopes")
         if error or not code:
-            words = f"the identity provider refused: {error or 'no code'} {error_description}".rstrip()
-            raise SignInError(words[:300], hint="sign in again")
-        claims = provider.claims(code, begun, _back(request, context))
+            message = f"the identity provider refused: {error or 'no code'} {error_description}".rstrip()
+            raise SignInError(message[:300], hint="sign in again")
+        claims = provider.claims(code, pending, _redirect_uri(request, context))
         groups = groups_of(config, claims)
         role = role_of(config, groups)
         name = next((str(claims[key]) for key in (config.name_claim, "email", "sub") if claims.get(key)), "user")
         if not role:
             shown = ", ".join(groups[:10]) or "none"
-            why = ": too many for the token, have the provider send only those of this application"
-            words = f"{name} has no role here; groups: {shown}{why if has_left_out(config, claims) else ''}"
-            raise SignInError(words[:300], hint="an admin sets [oidc] roles")
+            why = ": too many for the token, configure the provider to send only this application's groups"
+            message = f"{name} has no role here; groups: {shown}{why if has_left_out(config, claims) else ''}"
+            raise SignInError(message[:300], hint="ask an admin to set [oidc] roles")
         projects = projects_of(config, groups) if role != "admin" else ["*"]
         if not projects:
-            raise SignInError(f"{name} has no project here"[:300], hint="an admin sets [oidc] projects")
+            raise SignInError(f"{name} has no project here"[:300], hint="ask an admin to set [oidc] projects")
         actor = Actor(who=name, via="web", address=address)
         person = context.actions.users.sign_in_from_provider(
             actor, f"{config.issuer} {claims['sub']}"[:255], name, role, projects
         )
         actor = Actor(who=person.name, via="web", address=address)
         session = context.actions.users.open_session(actor, person, hours=context.access.session_hours)
-        answer = RedirectResponse(local_path(begun.to), 303)
-        answer.delete_cookie(_cookie(context), path="/", secure=context.is_secure, httponly=True, samesite="lax")
-        set_cookie(context, answer, session)
-        return answer
+        response = RedirectResponse(local_path(pending.to), 303)
+        response.delete_cookie(_cookie(context), path="/", secure=context.is_secure, httponly=True, samesite="lax")
+        set_cookie(context, response, session)
+        return response
 
     app.add_api_route(START, start, include_in_schema=False)
     app.add_api_route(CALLBACK, callback, include_in_schema=False)
@@ -344,9 +344,9 @@ def install(app: FastAPI, config: OidcConfig) -> None:
 
 
 def groups_of(config: OidcConfig, claims: Mapping[str, Any]) -> list[str]:
-    """The groups in some claims, and the e-mail address as one more, if the provider has verified it.
+    """Return the groups in the claims, plus the e-mail address if the provider has verified it.
 
-    Keycloak writes a group with its path, ``/fl-admins``: the first stroke is left out.
+    Keycloak writes a group with its path, ``/fl-admins``: the leading slash is removed.
     """
     found = claims.get(config.groups_claim) or []
     groups = [str(group).removeprefix("/") for group in (found if isinstance(found, list) else [found])]
@@ -354,20 +354,20 @@ def groups_of(config: OidcConfig, claims: Mapping[str, Any]) -> list[str]:
 
 
 def has_left_out(config: OidcConfig, claims: Mapping[str, Any]) -> bool:
-    """Whether a provider says that there are groups, but not which: Entra ID does with more than 200."""
+    """Return whether the provider omitted the list of groups, as Entra ID does for more than 200."""
     elsewhere = claims.get("_claim_names")
     return claims.get("hasgroups") is True or (isinstance(elsewhere, dict) and config.groups_claim in elsewhere)
 
 
 def local_path(to: str) -> str:
-    """A path of ours to go on to; the start page for anything that leads elsewhere."""
+    """Return a safe redirect target: ``to`` if it is a local path, otherwise ``/``."""
     parts = urllib.parse.urlsplit(to)
     if parts.scheme or parts.netloc or not to.startswith("/") or to.startswith(("//", "/\\")) or "\\" in to:
         return "/"
     return to
 
 
-def _back(request: Request, context: Context) -> str:
+def _redirect_uri(request: Request, context: Context) -> str:
     return (context.public_url or str(request.base_url).rstrip("/")) + CALLBACK
 
 

@@ -1,4 +1,4 @@
-"""What a run's ServerApp printed, in pieces: from SuperLink, which keeps it."""
+"""Reads the log of a run's ServerApp incrementally from SuperLink, for the API and the dashboard."""
 
 from __future__ import annotations
 
@@ -12,50 +12,50 @@ WAIT_S = 2.0
 
 
 class Reader(Protocol):
-    """Reads what a run printed; ``read`` with a home, or ``from_control_room``."""
+    """Reads a run's log: ``read`` bound to a state directory, or the result of ``from_control_plane``."""
 
     def __call__(self, name: str, flower_run: str | None, *, after: float = 0.0) -> tuple[str, float, bool]:
         """See ``read``."""
 
 
 def read(home: Home, name: str, flower_run: str | None, *, after: float = 0.0) -> tuple[str, float, bool]:
-    """What was printed since a time.
+    """Return a run's log output since a timestamp.
 
     Args:
-        home: The server's home.
+        home: The centre's state directory.
         name: The run's name, for errors.
-        flower_run: Flower's number of the run's present or last life.
-        after: Seconds since 1970, as an earlier call gave it; 0 for everything.
+        flower_run: Flower's run id of the current or last attempt.
+        after: The Unix time returned by the previous call; 0 for the whole log.
 
     Returns:
-        The text, the time to ask with next, and whether the run is over.
+        The text, the ``after`` value for the next call, and whether the run has finished.
 
     Raises:
-        UnreachableError: If SuperLink does not run, or does not know the run any more.
+        UnreachableError: If SuperLink is not running or no longer has the run.
     """
     if not flower_run:
-        raise UnreachableError(f"run {name} has not started, and printed nothing", hint=f"fl run show {name}")
+        raise UnreachableError(f"run {name} has not started, so it has no log", hint=f"fl run show {name}")
     with home.connect() as control:
         run = control.run(int(flower_run))
-        # SuperLink answers when there is something new, or when the run ends: nobody is held up for that.
+        # SuperLink blocks until there is new output or the run ends, so use a short timeout.
         with contextlib.suppress(FLError):
             for text, latest in control.log(int(flower_run), after=after, silence_s=WAIT_S):
                 return text, latest, False
         return "", after, bool(run and run.is_finished)
 
 
-def from_control_room(home: Home, room: str) -> Reader:
-    """A reader that asks the control room beside SuperLink, which nobody else can ask.
+def from_control_room(home: Home, url: str) -> Reader:
+    """Return a reader for API replicas: it calls the main control plane, because only that can reach SuperLink.
 
     Args:
-        home: The home that both share; it has the token of the local operator.
-        room: Where that control room is.
+        home: The shared state directory, which contains the local operator's token.
+        url: The URL of that control plane.
     """
 
     def read(name: str, flower_run: str | None, *, after: float = 0.0) -> tuple[str, float, bool]:
         from server.client import Client
 
-        with Client.of_home(home.path, at=room) as client:
+        with Client.of_home(home.path, at=url) as client:
             found = client.log(name, after=after)
         return found.text, found.after, found.is_finished
 

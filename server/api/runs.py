@@ -1,4 +1,4 @@
-"""Runs: look, start, pause, stop, resume, compare."""
+"""API routes for runs: list, show, start, pause, stop, resume and compare; also the queue and resource usage."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from server.views.rounds import RoundRow, Timeline, rounds, timeline
 router = APIRouter(tags=["runs"])
 
 Name = Annotated[str, InPath(max_length=128, description="A run's name or number.")]
-Limit = Annotated[int, Query(ge=1, le=MOST, description="Rows of the page.")]
-After = Annotated[str, Query(max_length=64, description="`next` of the page before.")]
+Limit = Annotated[int, Query(ge=1, le=MOST, description="Page size.")]
+After = Annotated[str, Query(max_length=64, description="`next` of the previous page.")]
 Number = Annotated[int | None, Query(ge=0, le=2**31 - 1)]
 
 
@@ -36,7 +36,7 @@ class RunRequest(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     file: Annotated[str, Field(max_length=1_000_000, description="The run file, TOML.")] = ""
-    config: Annotated[dict[str, Any] | None, Field(description="The same as tables, instead of `file`.")] = None
+    config: Annotated[dict[str, Any] | None, Field(description="The run file as JSON, instead of `file`.")] = None
     project: Annotated[
         str, Field(max_length=63, description="If omitted, an evaluation or vote belongs to its model's project.")
     ] = "default"
@@ -44,32 +44,32 @@ class RunRequest(BaseModel):
     sites: Annotated[
         dict[str, str], Field(max_length=50, description="Labels that a site must have to take part.")
     ] = {}
-    start_s: Annotated[float, Field(ge=0, le=1e11, description="Not before then, seconds since 1970; 0 at once.")] = 0
+    start_s: Annotated[float, Field(ge=0, le=1e11, description="Earliest start, Unix time; 0 for now.")] = 0
     beside: Annotated[
         str | None,
-        Field(max_length=4096, description="Directory with a task of one's own; from the server's machine only."),
+        Field(max_length=4096, description="Directory of a custom task; local operator only."),
     ] = None
     app: Annotated[
         str | None,
-        Field(max_length=4096, description="Directory of a Flower app, instead; from the server's machine only."),
+        Field(max_length=4096, description="Directory of a Flower app to run instead; local operator only."),
     ] = None
     app_config: Annotated[
-        dict[str, bool | int | float | str], Field(max_length=200, description="Changes to the app's run config.")
+        dict[str, bool | int | float | str], Field(max_length=200, description="Overrides of the app's run config.")
     ] = {}
 
 
 class RunName(BaseModel):
-    """A run that was made or changed."""
+    """A run that was created or changed."""
 
     name: str
 
 
 class Log(BaseModel):
-    """What a run's ServerApp printed."""
+    """Log output of a run's ServerApp."""
 
     text: str
     after: float
-    """Hand it back for what is printed from here on."""
+    """Pass as `after` to get subsequent output."""
     is_finished: bool
 
 
@@ -83,7 +83,7 @@ def list_runs(
     limit: Limit = 50,
     after: After = "",
 ) -> Page[views.RunRow]:
-    """The runs, the newest first."""
+    """List runs, newest first."""
     with context_of(request).store.read() as session:
         return views.runs(
             session,
@@ -98,47 +98,47 @@ def list_runs(
 
 
 @router.post("/runs", status_code=201)
-def start_run(request: Request, current: Operator, wanted: RunRequest) -> RunName:
-    """Start a run: it waits in the queue for its place and time."""
-    if (bool(wanted.file), wanted.config is not None, wanted.app is not None).count(True) != 1:
-        raise InputError("a run needs one of file, config and app", hint="file is the text of a run file")
-    actions, run_file, project = context_of(request).actions, wanted.file or wanted.config or {}, wanted.project
-    if "project" not in wanted.model_fields_set:
+def start_run(request: Request, current: Operator, body: RunRequest) -> RunName:
+    """Submit a run to the queue."""
+    if (bool(body.file), body.config is not None, body.app is not None).count(True) != 1:
+        raise InputError("a run needs exactly one of file, config and app", hint="file is the text of a run file")
+    actions, run_file, project = context_of(request).actions, body.file or body.config or {}, body.project
+    if "project" not in body.model_fields_set:
         project = actions.runs.default_project(run_file, current.visible)
     check_project(project)
     current.check_project(project)
-    if (wanted.beside is not None or wanted.app is not None) and current.name != LOCAL:
+    if (body.beside is not None or body.app is not None) and current.name != LOCAL:
         raise ForbiddenError(
-            "a directory of the server can be named from the server's machine only",
-            hint="fl run start there, or install the task at the server and the sites",
+            "only the local operator can name a directory on the centre's host",
+            hint="run fl run start on that host, or install the task at the centre and the sites",
         )
-    if wanted.app is not None:
-        if wanted.sites:
-            raise InputError("a Flower app decides itself which sites it asks", hint="leave sites out")
+    if body.app is not None:
+        if body.sites:
+            raise InputError("a Flower app samples its sites itself", hint="omit sites")
         name = actions.runs.submit_app(
             current.actor,
-            Path(wanted.app),
-            wanted.app_config,
+            Path(body.app),
+            body.app_config,
             project=project,
-            priority=wanted.priority,
-            start_s=wanted.start_s,
+            priority=body.priority,
+            start_s=body.start_s,
         )
         return RunName(name=name)
     name = actions.runs.submit(
         current.actor,
         run_file,
-        beside=Path(wanted.beside) if wanted.beside else None,
+        beside=Path(body.beside) if body.beside else None,
         project=project,
-        priority=wanted.priority,
-        sites=wanted.sites,
-        start_s=wanted.start_s,
+        priority=body.priority,
+        sites=body.sites,
+        start_s=body.start_s,
     )
     return RunName(name=name)
 
 
 @router.get("/runs/{name}")
 def show_run(request: Request, current: Viewer, name: Name) -> views.RunDetail:
-    """One run in full; its rounds and curves are asked for by themselves."""
+    """Get the details of a run; rounds and curves have separate routes."""
     context = context_of(request)
     with context.store.read() as session:
         return views.run(session, time.time(), name, visible=current.visible, prices=context.prices)
@@ -146,14 +146,14 @@ def show_run(request: Request, current: Viewer, name: Name) -> views.RunDetail:
 
 @router.get("/runs/{name}/rounds")
 def list_rounds(request: Request, current: Viewer, name: Name, limit: Limit = 100, after: After = "") -> Page[RoundRow]:
-    """The rounds of a run, the newest first."""
+    """List the rounds of a run, newest first."""
     with context_of(request).store.read() as session:
         return rounds(session, name, limit=limit, after=after, visible=current.visible)
 
 
 @router.get("/runs/{name}/timeline")
 def show_timeline(request: Request, current: Viewer, name: Name, first: Number = None, last: Number = None) -> Timeline:
-    """Who did what when, in some rounds; the last ten without `first`."""
+    """Get each site's activity in a range of rounds; the last ten unless `first` is given."""
     with context_of(request).store.read() as session:
         return timeline(session, name, first=first, last=last, now_s=time.time(), visible=current.visible)
 
@@ -166,14 +166,14 @@ def show_curves(
     place: Annotated[Literal["", "training", "sites", "centre"], Query()] = "",
     metric: Annotated[str, Query(max_length=64)] = "",
 ) -> dict[str, views.Curve]:
-    """Metrics over the rounds, by `place/metric`: round and value; a value that is not finite is null."""
+    """Get metrics by `place/metric` as pairs of round and value; non-finite values are null."""
     with context_of(request).store.read() as session:
         return views.curves(session, name, place=place, metric=metric, visible=current.visible)
 
 
 @router.get("/runs/{name}/log")
 def show_log(request: Request, current: Viewer, name: Name, after: Annotated[float, Query(ge=0, le=1e11)] = 0.0) -> Log:
-    """What the run's ServerApp printed in its present or last life, since `after`."""
+    """Get the ServerApp's log of the run's current or last attempt, since `after`."""
     context = context_of(request)
     with context.store.read() as session:
         run = find_run(session, name, current.visible)
@@ -183,7 +183,7 @@ def show_log(request: Request, current: Viewer, name: Name, after: Annotated[flo
 
 @router.get("/runs/{name}/measured")
 def show_measured(request: Request, current: Viewer, name: Name) -> dict[str, Any]:
-    """What sites have answered, of a run that asks about their data (`[measure]`)."""
+    """Get the result of a federated analytics or evaluation run (`[measure]`)."""
     context = context_of(request)
     with context.store.read() as session:
         run = find_run(session, name, current.visible)
@@ -192,31 +192,31 @@ def show_measured(request: Request, current: Viewer, name: Name) -> dict[str, An
 
 @router.post("/runs/{name}/pause", status_code=202)
 def pause_run(request: Request, current: Operator, name: Name) -> RunName:
-    """End a run at the end of what it does, to be resumed by hand."""
-    found = _found(request, current, name)
+    """Pause a run after its current step, until it is resumed manually."""
+    found = _visible_run_name(request, current, name)
     context_of(request).actions.runs.pause(current.actor, found)
     return RunName(name=found)
 
 
 @router.post("/runs/{name}/stop", status_code=202)
 def stop_run(request: Request, current: Operator, name: Name) -> RunName:
-    """End a run; one with a journal can be resumed."""
-    found = _found(request, current, name)
+    """Stop a run. A run with a journal can be resumed later."""
+    found = _visible_run_name(request, current, name)
     context_of(request).actions.runs.stop(current.actor, found)
     return RunName(name=found)
 
 
 @router.post("/runs/{name}/resume", status_code=202)
 def resume_run(request: Request, current: Operator, name: Name) -> RunName:
-    """Put a run that is paused, stopped or failed back into the queue, to go on where it ended."""
-    found = _found(request, current, name)
+    """Resume a paused, stopped or failed run from where it ended."""
+    found = _visible_run_name(request, current, name)
     context_of(request).actions.runs.resume(current.actor, found)
     return RunName(name=found)
 
 
 @router.get("/queue")
 def show_queue(request: Request, current: Viewer) -> tuple[queues.Queued, ...]:
-    """The runs that wait, in the order in which they start."""
+    """List queued runs in start order."""
     context = context_of(request)
     with context.store.read() as session:
         return queues.queue(session, time.time(), visible=current.visible, weights=context.weights)
@@ -228,7 +228,7 @@ def compare_runs(
     current: Viewer,
     run: Annotated[list[str], Query(min_length=2, max_length=10, description="Names of two to ten runs.")],
 ) -> views.Compared:
-    """Runs side by side: the settings in which they differ, their curves, what they used."""
+    """Compare runs: differing settings, curves and resource usage."""
     context = context_of(request)
     with context.store.read() as session:
         return views.compare(session, time.time(), run, visible=current.visible, prices=context.prices)
@@ -243,7 +243,7 @@ def show_usage(
     site: Annotated[str, Query(max_length=63)] = "",
     limit: Limit = 100,
 ) -> tuple[usages.UsageRow, ...]:
-    """Energy where it was measured, time, bytes and cost; those that used most first."""
+    """Get resource usage: energy (where measured), time, bytes and cost, highest first."""
     context = context_of(request)
     with context.store.read() as session:
         return usages.usage(
@@ -251,7 +251,7 @@ def show_usage(
         )
 
 
-def _found(request: Request, current: Current, name: str) -> str:
-    """A run's own name, if who asks may see it."""
+def _visible_run_name(request: Request, current: Current, name: str) -> str:
+    """Resolve a run's name or number to its name, if the user may see the run."""
     with context_of(request).store.read() as session:
         return find_run(session, name, current.visible).name

@@ -1,4 +1,4 @@
-"""Headers that every answer has, and a bound on what a request may send; plain ASGI, so that streams stay streams."""
+"""Middleware that adds security headers and limits the request size. Plain ASGI, so that streams are not buffered."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CSP = "; ".join(
         "frame-ancestors 'none'",
     )
 )
-"""Nothing inline, nothing from elsewhere."""
+"""Allows no inline or third-party content."""
 
 HEADERS: tuple[tuple[bytes, bytes], ...] = (
     (b"content-security-policy", CSP.encode()),
@@ -30,16 +30,16 @@ HEADERS: tuple[tuple[bytes, bytes], ...] = (
 )
 SECURE: tuple[tuple[bytes, bytes], ...] = ((b"strict-transport-security", b"max-age=31536000"),)
 PRIVATE = (b"cache-control", b"no-store")
-"""For answers that do not say otherwise: they are of who asked."""
+"""The default for responses without their own cache policy, because they are specific to the user."""
 
 LONGEST_BODY = 2 * 1024 * 1024
 
 
 class Security:
-    """Wraps an application.
+    """ASGI middleware for security headers and the request size limit.
 
     Args:
-        app: It.
+        app: The wrapped application.
         is_secure: Whether it is served over HTTPS.
     """
 
@@ -48,25 +48,25 @@ class Security:
         self._headers = HEADERS + (SECURE if is_secure else ())
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request."""
+        """Handle a request."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        taken = 0
+        received_bytes = 0
         is_refused = False
 
-        async def limited() -> Message:
-            nonlocal taken, is_refused
+        async def receive_limited() -> Message:
+            nonlocal received_bytes, is_refused
             message = await receive()
             if message["type"] == "http.request":
-                taken += len(message.get("body", b""))
-                if taken > LONGEST_BODY:
+                received_bytes += len(message.get("body", b""))
+                if received_bytes > LONGEST_BODY:
                     is_refused = True
                     return {"type": "http.disconnect"}
             return message
 
-        async def headed(message: Message) -> None:
-            if is_refused:  # the application saw a client that went away, whatever it says of that
+        async def send_with_headers(message: Message) -> None:
+            if is_refused:  # the application saw a disconnect; discard its response
                 return
             if message["type"] == "http.response.start":
                 given = {name.lower() for name, _ in message.get("headers", ())}
@@ -76,16 +76,16 @@ class Security:
 
         length = dict(scope["headers"]).get(b"content-length", b"0")
         if not length.isdigit() or int(length) > LONGEST_BODY:
-            await _too_long(headed)
+            await _too_long(send_with_headers)
             return
         try:
-            await self._app(scope, limited, headed)
+            await self._app(scope, receive_limited, send_with_headers)
         except Exception:
             if not is_refused:
                 raise
         if is_refused:
             is_refused = False
-            await _too_long(headed)
+            await _too_long(send_with_headers)
 
 
 async def _too_long(send: Send) -> None:

@@ -1,4 +1,4 @@
-"""Sites: look, invite, let in, quarantine, revoke."""
+"""API routes for sites: list, invite, approve, quarantine, revoke, rename and label."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ class NewSite(_Strict):
     """A site to invite."""
 
     id: Annotated[str, Field(min_length=1, max_length=63)]
-    hours: Annotated[float | None, Field(gt=0, le=720, description="How long its join token can be used.")] = None
+    hours: Annotated[float | None, Field(gt=0, le=720, description="Validity of the join token.")] = None
 
 
 class Invitation(BaseModel):
-    """A join token: shown once, works once. Send it as you would a password."""
+    """A single-use join token that is shown only once. Treat it like a password."""
 
     site: str
     token: str
@@ -41,15 +41,15 @@ class Invitation(BaseModel):
 
 
 class Approval(_Strict):
-    """Let a site in: with the fingerprint that its owner sees."""
+    """The key fingerprint that the site's owner sees, required for approval."""
 
     fingerprint: Annotated[str, Field(min_length=1, max_length=64)]
 
 
 class Again(_Strict):
-    """Another join token."""
+    """A request for a new join token."""
 
-    hours: Annotated[float | None, Field(gt=0, le=720, description="How long its join token can be used.")] = None
+    hours: Annotated[float | None, Field(gt=0, le=720, description="Validity of the join token.")] = None
 
 
 class NewId(_Strict):
@@ -59,16 +59,16 @@ class NewId(_Strict):
 
 
 class Labels(_Strict):
-    """Labels to give a site, and to take away."""
+    """Labels to set or remove."""
 
     labels: Annotated[
         dict[str, Annotated[str, Field(max_length=63)] | None],
-        Field(max_length=50, description="New values; null takes a label away; others stay."),
+        Field(max_length=50, description="New values; null removes a label; other labels are kept."),
     ]
 
 
 class Because(_Strict):
-    """Why; the site's owner gets to read it."""
+    """The reason for an action, which is shown to the site's owner."""
 
     reason: Annotated[str, Field(max_length=500)] = ""
 
@@ -77,13 +77,13 @@ class Because(_Strict):
 def list_sites(
     request: Request,
     current: Viewer,
-    text: Annotated[str, Query(max_length=128, description="Part of an id, of the words or of a label.")] = "",
+    text: Annotated[str, Query(max_length=128, description="Part of an id, status text or label.")] = "",
     state: Annotated[str, Query(max_length=16, description="A condition, a level or a state.")] = "",
-    label: Annotated[list[str] | None, Query(max_length=20, description="`key=value`, all of them.")] = None,
+    label: Annotated[list[str] | None, Query(max_length=20, description="`key=value`; all must match.")] = None,
     limit: Annotated[int, Query(ge=1, le=MOST)] = MOST,
-    after: Annotated[str, Query(max_length=63, description="`next` of the page before.")] = "",
+    after: Annotated[str, Query(max_length=63, description="`next` of the previous page.")] = "",
 ) -> views.Fleet:
-    """The sites by id, each with its condition in words and what to type."""
+    """List sites by id, each with its condition and a suggested command."""
     labels = labels_from(label or ())
     with context_of(request).store.read() as session:
         return views.fleet(
@@ -100,71 +100,71 @@ def list_sites(
 
 @router.get("/sites/{id}")
 def show_site(request: Request, current: Viewer, id: Id) -> views.SiteDetail:
-    """One site in full."""
+    """Get the details of a site."""
     with context_of(request).store.read() as session:
         return views.site(session, time.time(), id, visible=current.visible)
 
 
 @router.post("/sites", status_code=201)
 def add_site(request: Request, current: SiteKeeper, wanted: NewSite) -> Invitation:
-    """Invite a site: the answer has its join token, which is shown this once."""
+    """Invite a site. The response contains its join token, which is shown only once."""
     return _invitation(context_of(request).actions.sites.invite(current.actor, wanted.id, hours=wanted.hours))
 
 
 @router.post("/sites/{id}/approve", status_code=204)
 def approve_site(request: Request, current: SiteKeeper, id: Id, given: Approval) -> None:
-    """Let a site in that waits."""
-    _check(request, current, id)
+    """Approve a pending site."""
+    _require_site(request, current, id)
     context_of(request).actions.sites.approve(current.actor, id, given.fingerprint)
 
 
 @router.post("/sites/{id}/refuse", status_code=204)
 def refuse_site(request: Request, current: SiteKeeper, id: Id, given: Because) -> None:
-    """Say no to a site that waits; its token is used up."""
-    _check(request, current, id)
+    """Reject a pending site; its join token cannot be used again."""
+    _require_site(request, current, id)
     context_of(request).actions.sites.refuse(current.actor, id, given.reason)
 
 
 @router.post("/sites/{id}/quarantine", status_code=204)
 def quarantine_site(request: Request, current: SiteKeeper, id: Id, given: Because) -> None:
-    """Give a site no more work; it stays connected."""
-    _check(request, current, id)
+    """Quarantine a site: it stays connected but receives no work."""
+    _require_site(request, current, id)
     context_of(request).actions.sites.quarantine(current.actor, id, given.reason)
 
 
 @router.post("/sites/{id}/release", status_code=204)
 def release_site(request: Request, current: SiteKeeper, id: Id) -> None:
-    """End a quarantine."""
-    _check(request, current, id)
+    """Release a site from quarantine."""
+    _require_site(request, current, id)
     context_of(request).actions.sites.release(current.actor, id)
 
 
 @router.post("/sites/{id}/revoke", status_code=204)
 def revoke_site(request: Request, current: SiteKeeper, id: Id, given: Because) -> None:
-    """Let a site in no longer, from its next message on; its keys never come back."""
-    _check(request, current, id)
+    """Revoke a site, effective from its next message. Its keys are never accepted again."""
+    _require_site(request, current, id)
     context_of(request).actions.sites.revoke(current.actor, id, given.reason)
 
 
 @router.post("/sites/{id}/rejoin")
 def rejoin_site(request: Request, current: SiteKeeper, id: Id, given: Again) -> Invitation:
-    """Another join token for a site that lost its keys, slept too long, or was revoked; shown this once."""
-    _check(request, current, id)
+    """Issue a new join token, shown once, for a site with lost keys, an expired certificate or revoked access."""
+    _require_site(request, current, id)
     return _invitation(context_of(request).actions.sites.reinvite(current.actor, id, hours=given.hours))
 
 
 @router.post("/sites/{id}/rename")
 def rename_site(request: Request, current: SiteKeeper, id: Id, given: NewId) -> Invitation:
-    """Give a site another id; it is out until it joins again, with the token of the answer."""
-    _check(request, current, id)
+    """Change a site's id. The site must enrol again with the returned join token."""
+    _require_site(request, current, id)
     token, _ = context_of(request).actions.sites.rename(current.actor, id, given.id)
     return _invitation(token)
 
 
 @router.patch("/sites/{id}/labels", status_code=204)
 def label_site(request: Request, current: SiteKeeper, id: Id, given: Labels) -> None:
-    """Give a site labels, by which runs choose sites."""
-    _check(request, current, id)
+    """Set or remove the labels by which runs select a site."""
+    _require_site(request, current, id)
     context_of(request).actions.sites.label(current.actor, id, given.labels)
 
 
@@ -173,7 +173,7 @@ def _invitation(token: JoinToken) -> Invitation:
 
 
 def labels_from(given: list[str] | tuple[str, ...]) -> dict[str, str]:
-    """Labels written as ``key=value``.
+    """Parse ``key=value`` labels.
 
     Raises:
         InputError: If one has no ``=``.
@@ -182,12 +182,12 @@ def labels_from(given: list[str] | tuple[str, ...]) -> dict[str, str]:
     for text in given:
         key, equals, value = text.partition("=")
         if not equals or not key:
-            raise InputError(f"label {text[:80]!r} is none", hint="key=value")
+            raise InputError(f"invalid label {text[:80]!r}", hint="use key=value")
         labels[key] = value
     return labels
 
 
-def _check(request: Request, current: SiteKeeper, id: str) -> None:
-    """Refuse a site that is not there, as such."""
+def _require_site(request: Request, current: SiteKeeper, id: str) -> None:
+    """Raise ``NotFoundError`` if the site does not exist."""
     with context_of(request).store.read() as session:
         views.site(session, time.time(), id, visible=current.visible)

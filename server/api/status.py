@@ -1,4 +1,4 @@
-"""How everything is, on one screen."""
+"""``/api/v1/status``: the health summary that ``fl status`` prints."""
 
 from __future__ import annotations
 
@@ -15,6 +15,6 @@ router = APIRouter(tags=["status"])
 
 @router.get("/status")
 def show_status(request: Request, current: Viewer) -> troubles.Status:
-    """What is wrong, worst first, in one sentence and in full; and the runs under way."""
+    """Get the overall health: a summary, the problems in order of severity, and the active runs."""
     with context_of(request).store.read() as session:
         return troubles.status(session, time.time(), visible=current.visible)

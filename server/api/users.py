@@ -1,4 +1,4 @@
-"""Users, tokens, sessions, and the audit."""
+"""API routes for users, access tokens, browser sessions and the audit log."""
 
 from __future__ import annotations
 
@@ -40,24 +40,24 @@ class _Strict(BaseModel):
 
 
 class SignIn(_Strict):
-    """What a browser signs in with."""
+    """The credentials for a browser session."""
 
     token: Annotated[str, Field(min_length=1, max_length=256)]
 
 
 class Me(BaseModel):
-    """Who asks."""
+    """The authenticated user."""
 
     name: str
     role: Role
     projects: list[str]
     """`*` for all."""
     csrf: str
-    """What a browser sends as `X-CSRF-Token` with changes; empty with a token."""
+    """The value that a browser sends as `X-CSRF-Token` with changes; empty for token authentication."""
 
 
 class NewUser(_Strict):
-    """A user to make."""
+    """A user to create."""
 
     name: Annotated[str, Field(min_length=1, max_length=64)]
     role: Role = "viewer"
@@ -65,21 +65,21 @@ class NewUser(_Strict):
 
 
 class NewRole(_Strict):
-    """What a user may do from now on."""
+    """A user's new role and projects."""
 
     role: Role
     projects: Projects | None = None
 
 
 class WantedToken(_Strict):
-    """A token to make."""
+    """An access token to create."""
 
-    name: Annotated[str, Field(max_length=64, description="What it is for.")] = ""
+    name: Annotated[str, Field(max_length=64, description="The token's purpose.")] = ""
     days: Annotated[float, Field(gt=0, le=MOST_TOKEN_DAYS)] = TOKEN_DAYS
 
 
 class Token(BaseModel):
-    """An access token; shown this once."""
+    """An access token, shown only once."""
 
     token: str
     user: str
@@ -88,31 +88,31 @@ class Token(BaseModel):
 
 
 class Verified(BaseModel):
-    """How the audit stands."""
+    """The result of verifying the audit log."""
 
     holds: bool
     rows: int
     chain: str
-    """The last chain value: write it down elsewhere."""
+    """The last hash of the chain; record it outside the centre."""
     problem: str = ""
 
 
 class Lines(StreamingResponse):
-    """JSON, one object a line."""
+    """JSON Lines: one object per line."""
 
     media_type = "application/x-ndjson"
 
 
 @router.get("/me")
 def show_me(current: Viewer) -> Me:
-    """Who asks, and what they may."""
+    """Get the authenticated user's name, role and projects."""
     projects = ["*"] if current.visible is None else sorted(current.visible)
     return Me(name=current.name, role=current.role, projects=projects, csrf=current.csrf)
 
 
 @router.post("/session")
 def open_session(request: Request, response: Response, given: SignIn) -> Me:
-    """Sign a browser in with an access token: sets a cookie that scripts cannot read."""
+    """Exchange an access token for a browser session in an HttpOnly cookie."""
     context = context_of(request)
     check_origin(request)
     person, session = sign_in(context, given.token, address_of(request))
@@ -131,44 +131,44 @@ def close_session(request: Request, response: Response, current: Viewer) -> None
 
 @router.get("/users")
 def list_users(request: Request, current: Admin) -> tuple[views.UserRow, ...]:
-    """Everybody who may sign in, with their tokens, whose secrets are nowhere."""
+    """List users and their tokens; the token secrets are not stored."""
     with context_of(request).store.read() as session:
         return views.users(session)
 
 
 @router.post("/users", status_code=201)
 def add_user(request: Request, current: Admin, wanted: NewUser) -> None:
-    """Make a user."""
+    """Create a user."""
     context_of(request).actions.users.add_user(current.actor, wanted.name, wanted.role, wanted.projects)
 
 
 @router.put("/users/{name}/role", status_code=204)
 def set_role(request: Request, current: Admin, name: Name, wanted: NewRole) -> None:
-    """Change what a user may do, from their next request on."""
+    """Change a user's role and projects, effective from their next request."""
     context_of(request).actions.users.set_role(current.actor, name, wanted.role, wanted.projects)
 
 
 @router.post("/users/{name}/disable", status_code=204)
 def disable_user(request: Request, current: Admin, name: Name) -> None:
-    """Let a user in no longer; their tokens and sessions end."""
+    """Disable a user and revoke their tokens and sessions."""
     context_of(request).actions.users.disable_user(current.actor, name)
 
 
 @router.post("/users/{name}/enable", status_code=204)
 def enable_user(request: Request, current: Admin, name: Name) -> None:
-    """Let a user in again, with new tokens."""
+    """Enable a disabled user, who then needs new tokens."""
     context_of(request).actions.users.enable_user(current.actor, name)
 
 
 @router.post("/users/{name}/tokens", status_code=201)
 def add_token(request: Request, current: Viewer, name: Name, wanted: WantedToken) -> Token:
-    """Make an access token: one's own, or, as an admin, anybody's."""
+    """Create an access token for yourself or, as an admin, for any user."""
     if name != current.name or current.is_anonymous:
         current.check("admin")
     if current.name == LOCAL == name:
         raise ForbiddenError("the local operator has no tokens", hint="fl user add NAME --role admin")
-    made = context_of(request).actions.users.add_token(current.actor, name, wanted.name, days=wanted.days)
-    return Token(token=made.secret, user=made.user, name=made.name, expires_s=made.expires_s)
+    token = context_of(request).actions.users.add_token(current.actor, name, wanted.name, days=wanted.days)
+    return Token(token=token.secret, user=token.user, name=token.name, expires_s=token.expires_s)
 
 
 @router.delete("/users/{name}/tokens/{id}", status_code=204)
@@ -178,7 +178,7 @@ def revoke_token(
     name: Name,
     id: Annotated[str, InPath(min_length=8, max_length=64, pattern="^[0-9a-f]+$")],
 ) -> None:
-    """End an access token: one's own, or, as an admin, anybody's."""
+    """Revoke one of your access tokens or, as an admin, any user's."""
     if name != current.name or current.is_anonymous:
         current.check("admin")
     context_of(request).actions.users.revoke_token(current.actor, name, id)
@@ -189,12 +189,12 @@ def list_audit(
     request: Request,
     current: Admin,
     who: Annotated[str, Query(max_length=64)] = "",
-    action: Annotated[str, Query(max_length=64, description="Such as `run.stop`, or `run` for all of them.")] = "",
+    action: Annotated[str, Query(max_length=64, description="Such as `run.stop`, or `run` for all run actions.")] = "",
     subject: Annotated[str, Query(max_length=128)] = "",
     limit: Annotated[int, Query(ge=1, le=MOST)] = 100,
-    after: Annotated[str, Query(max_length=64, description="`next` of the page before.")] = "",
+    after: Annotated[str, Query(max_length=64, description="`next` of the previous page.")] = "",
 ) -> Page[views.AuditRow]:
-    """Every change of anything, the newest first."""
+    """List audit log entries, newest first."""
     with context_of(request).store.read() as session:
         return views.audit(session, who=who, action=action, subject=subject, limit=limit, after=after)
 
@@ -203,9 +203,9 @@ def list_audit(
 def verify_audit(
     request: Request,
     current: Admin,
-    expect: Annotated[str | None, Query(pattern="^[0-9a-f]{64}$", description="A chain value noted earlier.")] = None,
+    expect: Annotated[str | None, Query(pattern="^[0-9a-f]{64}$", description="A previously recorded hash.")] = None,
 ) -> Verified:
-    """Compute the chain again, and name the first row that does not hold."""
+    """Verify the audit log's hash chain, and report the first invalid row."""
     with context_of(request).store.read() as session:
         try:
             rows, chain = audit.verify(audit.rows(session), expect=expect)
@@ -216,21 +216,21 @@ def verify_audit(
 
 @router.get("/audit/export", response_class=Lines)
 def export_audit(request: Request, current: Admin, after: Annotated[int, Query(ge=0, le=2**31 - 1)] = 0) -> Lines:
-    """All rows behind a number, as JSON lines, in order."""
+    """Export the audit log rows numbered above `after` as JSON Lines, in order."""
     return Lines(_lines(context_of(request), after))
 
 
 def sign_in(context: Context, token: str, address: str) -> tuple[Person, NewSession]:
-    """Open a session for whoever has a token. The local operator's opens none: it is for programs.
+    """Create a session for the owner of an access token. The local operator's token is for programs and is rejected.
 
     Raises:
-        SignInError: If the token is nobody's.
-        TooOftenError: After too many tries from an address.
+        SignInError: If the token is invalid.
+        TooOftenError: After too many attempts from one address.
     """
     context.sign_ins.check_only(address, what=f"sign-ins from {address}")
     found = find_token(context, token.strip(), address)
     if found is None or found.name == LOCAL:
-        raise SignInError("this token is not good: unknown, expired or revoked", hint="fl user token NAME")
+        raise SignInError("the access token is unknown, expired or revoked", hint="fl user token NAME")
     visible = None if found.visible is None else tuple(found.visible)
     person = Person(found.number, found.name, found.role, visible)
     actor = Actor(who=person.name, via="web", address=address)
@@ -244,7 +244,7 @@ def sign_out(context: Context, request: Request, actor: Actor) -> None:
 
 
 def set_cookie(context: Context, response: Response, session: NewSession) -> None:
-    """Hand a session to a browser."""
+    """Set the session cookie on a response."""
     response.set_cookie(
         cookie_name(context),
         session.secret,

@@ -1,4 +1,4 @@
-"""The control room's API for Python programs."""
+"""Python client for the control plane's REST API."""
 
 from typing import TYPE_CHECKING
 

@@ -1,12 +1,12 @@
-"""A typed client of the control room's API: what ``fl run``, ``fl model``, ``fl user`` and ``fl audit`` use.
+"""A typed client for the control plane's API, used by ``fl run``, ``fl model``, ``fl user`` and ``fl audit``.
 
-Answers are the dataclasses of ``server.views``; refusals are raised as the errors that the server meant, so that a
-command says the same as it would have said at the server.
+Responses are parsed into the dataclasses of ``server.views``. Error responses are raised as the exception that the
+server raised, so that a command prints the same error locally and remotely.
 
 Example::
 
-    with Client.of_home(Path(".fedfleet/server")) as room:
-        for run in room.runs(state="active"):
+    with Client.of_home(Path(".fedfleet/server")) as client:
+        for run in client.runs(state="active"):
             print(run.name, run.words)
 """
 
@@ -37,19 +37,19 @@ from server.client.events import Event, events_of
 T = TypeVar("T")
 
 CONTROL = "control.json"
-"""In the server's home: ``url``, ``ca`` (a file) and ``token`` of the local operator; 0600, while it runs."""
+"""Written (0600) to the state directory while the control plane runs: ``url``, ``ca`` and the local ``token``."""
 
 TIMEOUT_S = 30.0
 SILENCE_S = 40.0
-"""After which a stream of events is dead: it says a word every 15 s."""
+"""Read timeout of an event stream; the server sends a keep-alive every 15 s."""
 AGAIN_S = 1.0
 PATIENCE_S = 600.0
-"""How long a control room is waited for that is started again: on a busy node an upgrade takes minutes."""
+"""How long to wait for a restarting control plane; an upgrade on a busy node takes minutes."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verified:
-    """How the audit stands."""
+    """The result of verifying the audit log."""
 
     holds: bool
     rows: int
@@ -59,7 +59,7 @@ class Verified:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Log:
-    """What a run's ServerApp printed."""
+    """Log output of a run's ServerApp."""
 
     text: str
     after: float
@@ -68,7 +68,7 @@ class Log:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunState:
-    """Where a run stands, and the same in a sentence."""
+    """A run's state and its status text."""
 
     state: str
     words: str
@@ -76,7 +76,7 @@ class RunState:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Me:
-    """Who asks."""
+    """The authenticated user."""
 
     name: str
     role: str
@@ -85,13 +85,13 @@ class Me:
 
 
 class Client:
-    """A connection to the control room.
+    """A connection to the control plane.
 
     Args:
-        url: Where it is, e.g. ``https://fl.example.org:8444``.
+        url: The control plane's URL, e.g. ``https://fl.example.org:8444``.
         token: An access token.
-        ca: Authorities that vouch for its certificate, PEM; the system's without it.
-        name: The name in its certificate, where that is not the URL's.
+        ca: PEM file of trusted CA certificates; defaults to the system's trust store.
+        name: The host name in the server certificate, if it differs from the URL's.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class Client:
             try:
                 verify = ssl.create_default_context(cafile=str(ca))
             except (OSError, ssl.SSLError) as err:
-                raise ConfigError(f"cannot use the authorities in {ca}: {err}") from err
+                raise ConfigError(f"cannot load the CA certificates in {ca}: {err}") from err
         self._http = httpx.Client(
             base_url=f"{self.url}/api/v1",
             verify=verify,
@@ -122,14 +122,14 @@ class Client:
 
     @classmethod
     def of_home(cls, home: Path, *, at: str | None = None) -> Client:
-        """The control room that runs from a server's home, as the local operator.
+        """Connect as the local operator to the control plane that runs from a state directory.
 
         Args:
-            home: The server's home.
-            at: Its URL, where the one that it wrote down is another machine's.
+            home: The centre's state directory.
+            at: The URL to use instead of the recorded one, if the control plane runs on another host.
 
         Raises:
-            UnreachableError: If none runs.
+            UnreachableError: If the control plane is not running.
         """
         try:
             facts = json.loads((home / CONTROL).read_text(encoding="utf-8"))
@@ -137,19 +137,21 @@ class Client:
             name = urlsplit(facts["url"]).hostname if at else None
             return cls(at or facts["url"], facts["token"], ca=ca, name=name)
         except FileNotFoundError as err:
-            raise UnreachableError(f"no control room runs in {home}", hint=f"fl server up --home {home}") from err
+            raise UnreachableError(
+                f"no control plane is running in {home}", hint=f"fl server up --home {home}"
+            ) from err
         except (OSError, ValueError, KeyError) as err:
             raise UnreachableError(f"cannot read {home / CONTROL}: {err}") from err
 
     @classmethod
     def at(cls, url: str, token_file: Path, *, ca: Path | None = None) -> Client:
-        """A control room anywhere, with a token in a file that only its owner can read.
+        """Connect to a control plane by URL, with an access token from a file that only its owner can read.
 
         Raises:
             ConfigError: If the file cannot be used.
         """
         if not url.startswith(("https://", "http://")):
-            raise ConfigError(f"{url[:100]!r} is no address of a control room", hint="https://HOST:8444")
+            raise ConfigError(f"{url[:100]!r} is not a valid control plane URL", hint="https://HOST:8444")
         return cls(url, read_secret(token_file), ca=ca)
 
     def close(self) -> None:
@@ -164,179 +166,179 @@ class Client:
     ) -> None:
         self.close()
 
-    # ---- looking ----
+    # ---- queries ----
 
     def me(self) -> Me:
-        """Who asks."""
+        """Return the authenticated user."""
         return self._get(Me, "/me")
 
     def status(self) -> views.troubles.Status:
-        """How everything is: one sentence, and what is wrong, worst first."""
+        """Return the health summary and the problems in order of severity."""
         return self._get(views.troubles.Status, "/status")
 
     def fleet(self, **wanted: Any) -> views.fleet.Fleet:
-        """The sites; ``wanted`` as the API's ``/sites`` takes it."""
+        """Return one page of sites; keyword arguments are the query parameters of ``/sites``."""
         return self._get(views.fleet.Fleet, "/sites", **wanted)
 
     def site(self, site: str) -> views.fleet.SiteDetail:
-        """One site."""
-        return self._get(views.fleet.SiteDetail, f"/sites/{_part(site)}")
+        """Return the details of a site."""
+        return self._get(views.fleet.SiteDetail, f"/sites/{_segment(site)}")
 
     def runs(self, *, limit: int | None = None, **wanted: Any) -> list[views.runs.RunRow]:
-        """The runs, the newest first, of all pages; ``wanted`` as ``/runs`` takes it."""
+        """Return the runs of all pages, newest first; keyword arguments are the query parameters of ``/runs``."""
         return self._pages(views.runs.RunRow, "/runs", limit, **wanted)
 
     def run(self, name: str) -> views.runs.RunDetail:
-        """One run."""
-        return self._get(views.runs.RunDetail, f"/runs/{_part(name)}")
+        """Return the details of a run."""
+        return self._get(views.runs.RunDetail, f"/runs/{_segment(name)}")
 
     def run_state(self, name: str) -> RunState:
-        """Where a run stands; without the half second in which ``run`` imports what describes the rest."""
-        row = self._get(dict[str, Any], f"/runs/{_part(name)}")["row"]
+        """Return a run's state, without the half second that ``run`` needs to import its result types."""
+        row = self._get(dict[str, Any], f"/runs/{_segment(name)}")["row"]
         return RunState(row["state"], row["words"])
 
     def rounds(self, name: str, *, limit: int | None = None) -> list[views.rounds.RoundRow]:
-        """The rounds of a run, the newest first."""
-        return self._pages(views.rounds.RoundRow, f"/runs/{_part(name)}/rounds", limit)
+        """Return the rounds of a run, newest first."""
+        return self._pages(views.rounds.RoundRow, f"/runs/{_segment(name)}/rounds", limit)
 
     def timeline(self, name: str, **wanted: Any) -> views.rounds.Timeline:
-        """Who did what when."""
-        return self._get(views.rounds.Timeline, f"/runs/{_part(name)}/timeline", **wanted)
+        """Return each site's activity in a range of rounds."""
+        return self._get(views.rounds.Timeline, f"/runs/{_segment(name)}/timeline", **wanted)
 
     def curves(self, name: str) -> dict[str, list[tuple[int, float | None]]]:
-        """Metrics over the rounds, by ``place/metric``."""
-        return self._get(dict[str, list[tuple[int, float | None]]], f"/runs/{_part(name)}/curves")
+        """Return metrics per round, keyed by ``place/metric``."""
+        return self._get(dict[str, list[tuple[int, float | None]]], f"/runs/{_segment(name)}/curves")
 
     def measured(self, name: str) -> dict[str, Any]:
-        """What sites have answered, of a run that asks about their data."""
-        return self._get(dict[str, Any], f"/runs/{_part(name)}/measured")
+        """Return the result of a federated analytics or evaluation run."""
+        return self._get(dict[str, Any], f"/runs/{_segment(name)}/measured")
 
     def queue(self) -> tuple[views.queue.Queued, ...]:
-        """The runs that wait, in the order in which they start."""
+        """Return the queued runs in start order."""
         return self._get(tuple[views.queue.Queued, ...], "/queue")
 
     def compare(self, names: Sequence[str]) -> views.runs.Compared:
-        """Runs side by side."""
+        """Compare the settings, curves and resource usage of runs."""
         return self._get(views.runs.Compared, "/compare", run=list(names))
 
     def usage(self, **wanted: Any) -> tuple[views.usage.UsageRow, ...]:
-        """What was used; ``wanted`` as ``/usage`` takes it."""
+        """Return resource usage; keyword arguments are the query parameters of ``/usage``."""
         return self._get(tuple[views.usage.UsageRow, ...], "/usage", **wanted)
 
     def log(self, name: str, *, after: float = 0.0) -> Log:
-        """What a run's ServerApp printed."""
-        return self._get(Log, f"/runs/{_part(name)}/log", after=after)
+        """Return the log of a run's ServerApp since the Unix time ``after``."""
+        return self._get(Log, f"/runs/{_segment(name)}/log", after=after)
 
     def models(self, *, limit: int | None = None, **wanted: Any) -> list[views.models.ModelRow]:
-        """The models that are kept."""
+        """Return the models in the registry."""
         return self._pages(views.models.ModelRow, "/models", limit, **wanted)
 
     def model(self, reference: str) -> views.models.ModelRow:
-        """A model by its number or name."""
-        return self._get(views.models.ModelRow, f"/models/{_part(reference)}")
+        """Return a model by number or alias."""
+        return self._get(views.models.ModelRow, f"/models/{_segment(reference)}")
 
     def download(self, reference: str) -> Iterator[bytes]:
-        """A model's file, in pieces."""
-        with self._errors(), self._http.stream("GET", f"/models/{_part(reference)}/file") as answer:
-            self._check(answer)
-            yield from answer.iter_bytes(1 << 20)
+        """Yield a model's safetensors file in chunks."""
+        with self._errors(), self._http.stream("GET", f"/models/{_segment(reference)}/file") as response:
+            self._check(response)
+            yield from response.iter_bytes(1 << 20)
 
     def aliases(self) -> tuple[views.models.AliasRow, ...]:
-        """The names of models."""
+        """Return the model aliases."""
         return self._get(tuple[views.models.AliasRow, ...], "/aliases")
 
     def users(self) -> tuple[views.models.UserRow, ...]:
-        """Everybody who may sign in."""
+        """Return all users."""
         return self._get(tuple[views.models.UserRow, ...], "/users")
 
     def audit(self, *, limit: int | None = None, **wanted: Any) -> list[views.models.AuditRow]:
-        """Changes, the newest first."""
+        """Return audit log entries, newest first."""
         return self._pages(views.models.AuditRow, "/audit", limit, **wanted)
 
     def verify_audit(self, expect: str | None = None) -> Verified:
-        """Whether the audit holds."""
+        """Verify the audit log's hash chain."""
         return self._get(Verified, "/audit/verify", **({"expect": expect} if expect else {}))
 
     def export_audit(self, after: int = 0) -> Iterator[str]:
-        """All rows behind a number as JSON, in order."""
-        with self._errors(), self._http.stream("GET", "/audit/export", params={"after": after}) as answer:
-            self._check(answer)
-            yield from answer.iter_lines()
+        """Yield the audit log rows numbered above ``after`` as JSON, in order."""
+        with self._errors(), self._http.stream("GET", "/audit/export", params={"after": after}) as response:
+            self._check(response)
+            yield from response.iter_lines()
 
     def events(self, **wanted: Any) -> Generator[Event, None, None]:
-        """What happens, from now on, for ever; also over a restart of the control room, which is told as ``away``.
+        """Yield live events indefinitely. If the control plane is unreachable, yield ``away`` once and reconnect.
 
         Raises:
-            UnreachableError: If it stays away for ten minutes.
+            UnreachableError: If the control plane stays unreachable for ten minutes.
         """
-        last, heard, is_away = "", time.monotonic(), False
+        last_id, last_event_at, is_unreachable = "", time.monotonic(), False
         while True:
-            headers = {"Last-Event-ID": last} if last else {}
+            headers = {"Last-Event-ID": last_id} if last_id else {}
             timeout = httpx.Timeout(TIMEOUT_S, read=SILENCE_S)
             try:
                 with (
                     self._errors(),
-                    self._http.stream("GET", "/events", params=wanted, headers=headers, timeout=timeout) as answer,
+                    self._http.stream("GET", "/events", params=wanted, headers=headers, timeout=timeout) as response,
                 ):
-                    self._check(answer)
-                    for number, event in events_of(answer.iter_lines()):
-                        last, is_away = number or last, False
+                    self._check(response)
+                    for number, event in events_of(response.iter_lines()):
+                        last_id, is_unreachable = number or last_id, False
                         yield event
-                        heard = time.monotonic()  # whatever the caller did meanwhile
+                        last_event_at = time.monotonic()  # after the yield, so that the caller's time is not counted
             except UnreachableError:
-                if time.monotonic() - heard > PATIENCE_S:
+                if time.monotonic() - last_event_at > PATIENCE_S:
                     raise
-                if not is_away:
-                    is_away = True
+                if not is_unreachable:
+                    is_unreachable = True
                     yield Event("away", {})
             time.sleep(AGAIN_S)
 
-    # ---- changing ----
+    # ---- changes ----
 
     def start_run(self, **wanted: Any) -> str:
-        """Start a run; ``wanted`` as ``POST /runs`` takes it. Returns its name."""
+        """Start a run and return its name; keyword arguments are the body of ``POST /runs``."""
         return str(self._change("POST", "/runs", wanted)["name"])
 
     def change_run(self, name: str, what: str) -> str:
         """``pause``, ``stop`` or ``resume`` a run. Returns its name."""
-        return str(self._change("POST", f"/runs/{_part(name)}/{what}")["name"])
+        return str(self._change("POST", f"/runs/{_segment(name)}/{what}")["name"])
 
     def set_alias(self, name: str, model: int) -> None:
-        """Have a name point at a model."""
-        self._change("PUT", f"/aliases/{_part(name)}", {"model": model})
+        """Point an alias at a model."""
+        self._change("PUT", f"/aliases/{_segment(name)}", {"model": model})
 
     def roll_back_alias(self, name: str) -> None:
-        """Have a name point at the model before."""
-        self._change("POST", f"/aliases/{_part(name)}/rollback")
+        """Point an alias at its previous model."""
+        self._change("POST", f"/aliases/{_segment(name)}/rollback")
 
     def add_user(self, name: str, role: str, projects: Sequence[str]) -> None:
-        """Make a user."""
+        """Create a user."""
         self._change("POST", "/users", {"name": name, "role": role, "projects": list(projects)})
 
     def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> None:
-        """Change what a user may do."""
+        """Change a user's role and, optionally, projects."""
         body = {"role": role, **({"projects": list(projects)} if projects is not None else {})}
-        self._change("PUT", f"/users/{_part(name)}/role", body)
+        self._change("PUT", f"/users/{_segment(name)}/role", body)
 
     def change_user(self, name: str, what: str) -> None:
         """``disable`` or ``enable`` a user."""
-        self._change("POST", f"/users/{_part(name)}/{what}")
+        self._change("POST", f"/users/{_segment(name)}/{what}")
 
     def add_token(self, user: str, name: str, days: float) -> views.models.NewToken:
-        """Make an access token."""
-        made = self._change("POST", f"/users/{_part(user)}/tokens", {"name": name, "days": days})
-        return views.models.NewToken(made["token"], made["user"], made["name"], made["expires_s"])
+        """Create an access token."""
+        token = self._change("POST", f"/users/{_segment(user)}/tokens", {"name": name, "days": days})
+        return views.models.NewToken(token["token"], token["user"], token["name"], token["expires_s"])
 
     def revoke_token(self, user: str, id: str) -> None:
-        """End an access token."""
-        self._change("DELETE", f"/users/{_part(user)}/tokens/{_part(id)}")
+        """Revoke an access token."""
+        self._change("DELETE", f"/users/{_segment(user)}/tokens/{_segment(id)}")
 
-    # ---- how ----
+    # ---- HTTP ----
 
     def _get(self, kind: type[T], path: str, **params: Any) -> T:
         with self._errors():
-            answer = self._check(self._http.get(path, params=params))
-            return cast(T, _adapter(cast(Hashable, kind)).validate_json(answer.content))
+            response = self._check(self._http.get(path, params=params))
+            return cast(T, _adapter(cast(Hashable, kind)).validate_json(response.content))
 
     def _pages(self, kind: type[T], path: str, limit: int | None, **params: Any) -> list[T]:
         found: list[T] = []
@@ -352,15 +354,15 @@ class Client:
 
     def _change(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> dict[str, Any]:
         with self._errors():
-            answer = self._check(self._http.request(method, path, json=body))
-            return dict(answer.json()) if answer.content and answer.content != b"null" else {}
+            response = self._check(self._http.request(method, path, json=body))
+            return dict(response.json()) if response.content and response.content != b"null" else {}
 
-    def _check(self, answer: httpx.Response) -> httpx.Response:
-        """An answer, unless it is a refusal, which is raised as what the server meant."""
-        if answer.is_success:
-            return answer
-        answer.read()
-        raise refusal(self.url, answer)
+    def _check(self, response: httpx.Response) -> httpx.Response:
+        """Return a successful response; otherwise raise the server's error."""
+        if response.is_success:
+            return response
+        response.read()
+        raise refusal(self.url, response)
 
     def _errors(self) -> AbstractContextManager[None]:
         return errors_of(self.url)
@@ -371,24 +373,24 @@ def _adapter(kind: Any) -> TypeAdapter[Any]:
     return TypeAdapter(kind)
 
 
-def _part(name: str) -> str:
-    """A name as one part of a path."""
+def _segment(name: str) -> str:
+    """Quote a name as one segment of a URL path."""
     from urllib.parse import quote
 
     if name in ("", ".", ".."):
-        raise InputError(f"{name!r} is no name")
+        raise InputError(f"{name!r} is not a valid name")
     return quote(name, safe="")
 
 
 def server_url() -> str | None:
-    """The control room that the environment names (``FEDFLEET_SERVER``)."""
+    """Return the control plane's URL from ``FEDFLEET_SERVER``, if set."""
     return os.environ.get("FEDFLEET_SERVER") or None
 
 
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        """``NewToken``, for programs that take it from here; see ``server.views``."""
+        """Import ``NewToken`` lazily for programs that import it from here; see ``server.views``."""
         if name != "NewToken":
             raise AttributeError(name)
         return views.models.NewToken

@@ -1,4 +1,4 @@
-"""What goes wrong between a client and the control room, as the errors that the server meant."""
+"""Converts the API client's connection failures and error responses to ``fl.errors`` exceptions."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ BY_STATUS: dict[int, type[FLError]] = {
     429: RefusedError,
     503: StorageError,
 }
-"""For what no error of ours is named in the answer."""
+"""Fallback by HTTP status, if the response does not name a class of ``fl.errors``."""
 
 
 @contextlib.contextmanager
 def errors_of(url: str) -> Iterator[None]:
-    """Turn what a connection raises into our errors.
+    """Convert transport and validation errors to ``UnreachableError``.
 
     Raises:
-        UnreachableError: If the control room does not answer, or answers what this release does not know.
+        UnreachableError: If the control plane is unreachable, or this release cannot parse its response.
     """
     try:
         yield
@@ -36,22 +36,22 @@ def errors_of(url: str) -> Iterator[None]:
         words = str(err) or type(err).__name__
         hint = None
         if "CERTIFICATE_VERIFY_FAILED" in words:
-            hint = "--ca names the authority's certificate: authorities.pem in gateway/ of the server's home"
-        raise UnreachableError(f"the control room at {url} does not answer: {words}", hint=hint) from err
+            hint = "pass the CA certificate with --ca: gateway/authorities.pem in the centre's state directory"
+        raise UnreachableError(f"the control plane at {url} is unreachable: {words}", hint=hint) from err
     except ValidationError as err:
         hint = "use the same release of fedfleet at both ends"
-        raise UnreachableError(f"{url} answered what this fl does not know", hint=hint) from err
+        raise UnreachableError(f"{url} sent a response that this release cannot parse", hint=hint) from err
 
 
 def refusal(url: str, answer: httpx.Response) -> FLError:
-    """The error that an answer stands for, which was read to its end."""
+    """Return the exception for an error response whose body has been read."""
     try:
         facts = answer.json()
     except ValueError:
         facts = {}
     if not isinstance(facts, dict) or "detail" not in facts:
-        words = f"{url} answered {answer.status_code}, and not as a control room"
-        return UnreachableError(words, hint="is --server right?")
+        words = f"{url} returned status {answer.status_code} and does not look like a control plane"
+        return UnreachableError(words, hint="check --server")
     kind = getattr(fl.errors, str(facts.get("title")), None)
     if not (isinstance(kind, type) and issubclass(kind, FLError)):
         kind = BY_STATUS.get(answer.status_code, FLError)

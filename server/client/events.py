@@ -1,4 +1,4 @@
-"""What the control room tells while it happens, as ``server.client`` hears it: server-sent events."""
+"""Parses the control plane's server-sent events for ``server.client``."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import Any
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Event:
-    """Something that happened, as the control room tells it."""
+    """A live event from the control plane."""
 
     topic: str
-    """``again`` when some were missed; ``alive`` for a sign of life; ``away`` when the control room stops answering."""
+    """Special topics: ``again`` (events were missed), ``alive`` (keep-alive), ``away`` (connection lost)."""
     facts: Mapping[str, Any]
 
 
 def events_of(lines: Iterator[str]) -> Iterator[tuple[str, Event]]:
-    """Server-sent events from their lines, each with its id; the id alone is a sign of life."""
+    """Parse lines into pairs of id and event; an event without data is a keep-alive."""
     number, topic, data = "", "message", ""
     for line in lines:
         field, _, value = line.partition(":")

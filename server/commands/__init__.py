@@ -1,1 +1,1 @@
-"""Commands of the centre: `fl up`, `fl demo`, `fl run`."""
+"""The centre's commands: ``fl up``, ``demo``, ``run``, ``model``, ``data``, ``server``, ``user`` and others."""

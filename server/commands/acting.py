@@ -1,4 +1,4 @@
-"""Changes that a command makes in a server's home, control room or none: in the audit, as the API's are."""
+"""Lets commands run audited actions directly on the centre's store, whether or not the control plane is running."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def acting(home: Path | None) -> Iterator[tuple[Actions, Actor]]:
-    """What the API and the dashboard use too, on this home's store, and who sits here."""
+    """Yield the actions for a state directory's store, and the local user as their actor."""
     from server.actions import Actions
     from server.store.audit import Actor
 
@@ -31,7 +31,7 @@ def acting(home: Path | None) -> Iterator[tuple[Actions, Actor]]:
 
 
 def operator() -> str:
-    """The name of whoever runs this command."""
+    """Return the name of the operating system user."""
     try:
         return getpass.getuser()
     except (KeyError, OSError):  # a container's user has no name

@@ -1,4 +1,4 @@
-"""``fl server api``: more of the API and the dashboard, beside a control room that runs elsewhere."""
+"""``fl server api``: an additional replica of the API and dashboard for a control plane that runs elsewhere."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ app = typer.Typer()
 @app.command()
 def api(
     beside: Annotated[
-        str, typer.Option("--beside", metavar="URL", help="The control room of the same home: https://HOST:8444.")
+        str, typer.Option("--beside", metavar="URL", help="URL of the main control plane: https://HOST:8444.")
     ],
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Where it listens. [dim]default: control.listen of server.toml[/]")
+        str, typer.Option(metavar="HOST:PORT", help="Listen address. [dim]default: control.listen of server.toml[/]")
     ] = "",
     home: HomeOption = None,
 ) -> None:
-    """Serve the API and the dashboard beside the control room of fl server up, until it is told to end.
+    """Run an additional replica of the API and dashboard.
 
-    There can be many. All see one home, on a volume that they share, and one store in PostgreSQL. Whichever is asked
-    answers; what happens at one is told by all.
+    Any number of replicas can run next to fl server up. They share its state directory on one volume and its
+    PostgreSQL store. Any replica can serve any request, and live events reach the clients of all replicas.
     """
     if not beside.startswith(("https://", "http://")):
-        raise ConfigError(f"--beside is {beside[:100]!r}, no address of a control room", hint="https://HOST:8444")
+        raise ConfigError(f"--beside is {beside[:100]!r}, which is not a control plane URL", hint="https://HOST:8444")
     from server.control_room.process import run_api
 
     with ending_politely(), contextlib.suppress(KeyboardInterrupt):

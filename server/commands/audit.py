@@ -1,4 +1,4 @@
-"""``fl audit``: every change of anything, by whom, and whether the log holds."""
+"""``fl audit``: list, verify and export the audit log, through the API or directly from the store."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, cho
 if TYPE_CHECKING:
     from server.store import Store
 
-app = typer.Typer(help="Every change of anything, by whom, in a log that shows when it was altered.")
+app = typer.Typer(help="List, verify and export the tamper-evident audit log.")
 
-BY_HAND = "note the last chain value down elsewhere, and check it later with fl audit verify --expect"
+BY_HAND = "record the last chain hash outside the centre, and check it later with fl audit verify --expect"
 
 
 @app.command("list")
 def list_rows(
-    who: Annotated[str, typer.Option(help="Only by this user.")] = "",
-    action: Annotated[str, typer.Option(help="Such as run.stop, or run for all of them.")] = "",
-    subject: Annotated[str, typer.Option(help="Only to this run, site or user.")] = "",
-    limit: Annotated[int, typer.Option(min=1, help="How many at most.")] = 50,
+    who: Annotated[str, typer.Option(help="Only changes by this user.")] = "",
+    action: Annotated[str, typer.Option(help="Only this action, such as run.stop, or run for all run actions.")] = "",
+    subject: Annotated[str, typer.Option(help="Only changes to this run, site or user.")] = "",
+    limit: Annotated[int, typer.Option(min=1, help="Maximum number of entries.")] = 50,
     home: Home = None,
     server: Server = None,
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """List changes, the newest first."""
+    """List audit log entries, newest first."""
     from fl.secagg.roster import iso
     from server.commands.run_client import as_plain
     from server.views import models
 
     wanted = {"who": who, "action": action, "subject": subject}
-    with maybe(choose_home(home), server, token_file, ca) as room:
-        if room is not None:
-            found = room.audit(limit=limit, **wanted)
+    with maybe(choose_home(home), server, token_file, ca) as client:
+        if client is not None:
+            found = client.audit(limit=limit, **wanted)
         else:
             with _store(home).read() as session:
                 found = list(models.audit(session, limit=min(limit, 1000), **wanted).items)
@@ -60,49 +60,52 @@ def list_rows(
         )
         for row in found
     ]
-    console.print_table(["row", "when", "who", "from", "action", "to", ""], rows)
+    console.print_table(["row", "time", "user", "from", "action", "subject", "changes"], rows)
 
 
 @app.command()
 def verify(
-    expect: Annotated[str | None, typer.Option(metavar="CHAIN", help="A chain value noted earlier.")] = None,
+    expect: Annotated[str | None, typer.Option(metavar="CHAIN", help="A previously recorded chain hash.")] = None,
     home: Home = None,
     server: Server = None,
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Compute the chain again; ends with 1 and the first row that does not hold, if one was altered or removed."""
+    """Verify the audit log's hash chain.
+
+    If a row was altered or removed, prints the first invalid row and exits with status 1.
+    """
     from server.store import audit
 
-    with maybe(choose_home(home), server, token_file, ca) as room:
-        if room is not None:
-            said = room.verify_audit(expect)
-            if not said.holds:
-                raise audit.AuditError(said.problem)
-            rows, chain = said.rows, said.chain
+    with maybe(choose_home(home), server, token_file, ca) as client:
+        if client is not None:
+            result = client.verify_audit(expect)
+            if not result.holds:
+                raise audit.AuditError(result.problem)
+            rows, chain = result.rows, result.chain
         else:
             with _store(home).read() as session:
                 rows, chain = audit.verify(audit.rows(session), expect=expect)
     if as_json:
         console.print_json({"holds": True, "rows": rows, "chain": chain})
         return
-    console.say(f"{rows} rows hold; {BY_HAND}")
+    console.say(f"{rows} rows verified; {BY_HAND}")
     console.out.print(chain, markup=False, soft_wrap=True)
 
 
 @app.command()
 def export(
-    out: Annotated[Path | None, typer.Argument(metavar="FILE", help="Where to; stdout without it.")] = None,
-    after: Annotated[int, typer.Option(min=0, help="Only rows behind this number.")] = 0,
+    out: Annotated[Path | None, typer.Argument(metavar="FILE", help="Output file; default: stdout.")] = None,
+    after: Annotated[int, typer.Option(min=0, help="Only rows after this number.")] = 0,
     home: Home = None,
     server: Server = None,
     token_file: TokenFile = None,
     ca: CaFile = None,
 ) -> None:
-    """Write all rows as JSON, one a line, in order, each with its chain value."""
-    with maybe(choose_home(home), server, token_file, ca) as room:
-        lines = room.export_audit(after) if room is not None else _lines(home, after)
+    """Export the audit log as JSON Lines, with chain hashes."""
+    with maybe(choose_home(home), server, token_file, ca) as client:
+        lines = client.export_audit(after) if client is not None else _lines(home, after)
         if out is None:
             for line in lines:
                 console.out.print(line, markup=False, soft_wrap=True)
@@ -124,14 +127,14 @@ def _lines(home: Path | None, after: int) -> Iterator[str]:
 
 
 def _store(home: Path | None) -> Store:
-    """The store of a home where no control room runs."""
+    """Open the store directly, for when the control plane is not running."""
     from server.home import choose
 
     return choose(home).open_store()
 
 
 def _changed(before: dict[str, object], after: dict[str, object]) -> str:
-    """What changed, in a few words."""
+    """Summarise the changed values in at most 120 characters."""
     words = []
     for key in dict.fromkeys((*before, *after)):
         old, new = before.get(key), after.get(key)

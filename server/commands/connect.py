@@ -1,4 +1,4 @@
-"""Which control room a command speaks to: that of a home on this machine, or that of ``--server``."""
+"""Shared connection options: commands use the control plane of a local state directory, or that of ``--server``."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ if TYPE_CHECKING:
 
 CONTROL = "control.json"
 CENTRE = "server"
-"""The centre's home in the home of ``fl up``."""
+"""The centre's state directory within that of ``fl up``."""
 ANSWERS_WITHIN_S = 5.0
 TOKEN_VARIABLE, CA_VARIABLE, SERVER_VARIABLE = "FEDFLEET_TOKEN_FILE", "FEDFLEET_CA_FILE", "FEDFLEET_SERVER"
 
 Home = Annotated[
     Path | None,
-    typer.Option("--home", help="Home of the centre or the federation. [dim]default: .fedfleet, .fedfleet/server[/]"),
+    typer.Option("--home", help="State directory of the centre or fl up. [dim]default: .fedfleet, .fedfleet/server[/]"),
 ]
 Server = Annotated[
-    str | None, typer.Option("--server", metavar="URL", help="A control room elsewhere. [dim]FEDFLEET_SERVER[/]")
+    str | None, typer.Option("--server", metavar="URL", help="URL of a remote control plane. [dim]FEDFLEET_SERVER[/]")
 ]
 TokenFile = Annotated[
     Path | None,
@@ -40,14 +40,14 @@ TokenFile = Annotated[
 ]
 CaFile = Annotated[
     Path | None,
-    typer.Option("--ca", help="Authority of --server's certificate; the system's without. [dim]FEDFLEET_CA_FILE[/]"),
+    typer.Option("--ca", help="CA certificate of --server; default: system CAs. [dim]FEDFLEET_CA_FILE[/]"),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-Sites = Annotated[str, typer.Option(metavar="ID,ID…", help="Only these sites; all that are online without it.")]
+Sites = Annotated[str, typer.Option(metavar="ID,ID…", help="Only these sites; default: all online sites.")]
 
 
 def choose_home(option: Path | None) -> Path:
-    """The home that runs are started in: the option, else of the environment, else ``fl up``'s or the centre's here."""
+    """Return the state directory: the option, else the environment's, else the default of ``fl up`` or the centre."""
     if option is not None:
         return option
     for name in (discovery.HOME_VARIABLE, VARIABLE):
@@ -58,13 +58,13 @@ def choose_home(option: Path | None) -> Path:
 
 
 def is_of_up(home: Path) -> bool:
-    """Whether a home is that of a running ``fl up``, which has the centre's own home in it."""
+    """Return whether a state directory belongs to a running ``fl up``, and so contains the centre's."""
     return not (home / CONTROL).exists() and (home / CENTRE / CONTROL).exists()
 
 
 @contextlib.contextmanager
 def maybe(home: Path, server: str | None, token_file: Path | None, ca: Path | None) -> Iterator[Client | None]:
-    """The control room that is meant, or nothing if none runs.
+    """Yield a client for the selected control plane, or ``None`` if no local one is running.
 
     Raises:
         ConfigError: If there is a URL without a token.
@@ -72,7 +72,7 @@ def maybe(home: Path, server: str | None, token_file: Path | None, ca: Path | No
     check_exists(token_file, ca)
     url = server or os.environ.get(SERVER_VARIABLE)
     centre = home / CENTRE if is_of_up(home) else home
-    if url is None and not _is_there(centre / CONTROL):
+    if url is None and not _is_listening(centre / CONTROL):
         yield None
         return
     from server.client import Client
@@ -80,7 +80,9 @@ def maybe(home: Path, server: str | None, token_file: Path | None, ca: Path | No
     if url is not None:
         file = token_file or _path(TOKEN_VARIABLE)
         if file is None:
-            raise ConfigError("--server needs an access token", hint="--token-file FILE; fl user token NAME makes one")
+            raise ConfigError(
+                "--server needs an access token", hint="create one with fl user token NAME, and pass --token-file FILE"
+            )
         client = Client.at(url, file, ca=ca or _path(CA_VARIABLE))
     else:
         client = Client.of_home(centre)
@@ -90,29 +92,29 @@ def maybe(home: Path, server: str | None, token_file: Path | None, ca: Path | No
 
 @contextlib.contextmanager
 def needed(home: Path | None, server: str | None, token_file: Path | None, ca: Path | None) -> Iterator[Client]:
-    """The control room that is meant.
+    """Yield a client for the selected control plane.
 
     Raises:
-        UnreachableError: If none runs.
+        UnreachableError: If none is running.
     """
     where = choose_home(home)
     with maybe(where, server, token_file, ca) as client:
         if client is None:
             begin = "fl server up" if (where / "server.toml").exists() else "fl up"
             missing = ": no such directory" if home is not None and not home.exists() else ""
-            raise UnreachableError(f"no federation runs in {where}{missing}", hint=f"{begin} --home {where}")
+            raise UnreachableError(f"no federation is running in {where}{missing}", hint=f"{begin} --home {where}")
         yield client
 
 
-def _is_there(file: Path) -> bool:
-    """Whether something listens where a control room wrote that it does: one that was killed leaves its file behind."""
+def _is_listening(file: Path) -> bool:
+    """Return whether the address in ``control.json`` is listening; a killed control plane leaves a stale file."""
     try:
         url = urlsplit(json.loads(file.read_text(encoding="utf-8"))["url"])
         socket.create_connection((url.hostname or "", url.port or 443), ANSWERS_WITHIN_S).close()
     except (FileNotFoundError, ConnectionRefusedError):
         return False
     except (OSError, ValueError, KeyError, TypeError):
-        pass  # the client says what is wrong
+        pass  # the client reports the error
     return True
 
 

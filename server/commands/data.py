@@ -1,4 +1,4 @@
-"""``fl data``: what the sites' data looks like, before anything is trained on it."""
+"""``fl data``: options of the data validation and federated statistics commands, implemented in ``data_client``."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import typer
 from fl.system import memory
 from server.commands.connect import AsJson, CaFile, Home, Server, Sites, TokenFile, needed
 
-app = typer.Typer(help="Ask all sites about their data: is it ready, what does it look like.", no_args_is_help=True)
+app = typer.Typer(help="Validate site data and compute federated statistics.", no_args_is_help=True)
 
 Masked = Annotated[
     bool,
     typer.Option(
-        "--secagg", help="Learn the sum over all sites and nothing else, also if the run file says otherwise."
+        "--secagg", help="Use secure aggregation even if the run file does not: the centre sees only the sum."
     ),
 ]
 RunFile = Annotated[Path, typer.Argument(metavar="RUN.toml", help="The run file, which names the columns.")]
@@ -37,7 +37,10 @@ def check(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Ask each site whether its data is ready for a run; ends with 3 if one is not. No value leaves a site."""
+    """Check that each site's data is ready for a run.
+
+    Exits with status 3 if a site is not ready. No data value leaves a site.
+    """
     from server.commands import data_client
 
     config = data_client.question(file, "readiness", sites=sites)
@@ -55,9 +58,14 @@ def describe(
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
-    html: Annotated[Path | None, typer.Option(metavar="FILE", help="Write a page with histograms, too.")] = None,
+    html: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Also write an HTML report with histograms.")
+    ] = None,
 ) -> None:
-    """Describe the columns of all sites together: rows, missing values, mean, deviation, quantiles, categories."""
+    """Compute column statistics across all sites.
+
+    Reports rows, missing values, mean, standard deviation, quantiles and categories.
+    """
     from server.commands import data_client
 
     config = data_client.question(file, "statistics", sites=sites, secagg=secagg)
@@ -75,7 +83,10 @@ def scale(
     token_file: TokenFile = None,
     ca: CaFile = None,
 ) -> None:
-    """Print the mean and deviation of each column over all sites, as a table for the run file: one scale for all."""
+    """Compute the values for global standardisation.
+
+    Prints each column's mean and standard deviation across all sites, as a table for the run file.
+    """
     from server.commands import data_client
 
     config = data_client.question(file, "statistics", sites=sites, secagg=secagg)

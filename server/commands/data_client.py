@@ -1,4 +1,4 @@
-"""What ``fl data`` does at a control room: a run that asks instead of training, and its answer as tables."""
+"""Implements ``fl data``: submits a federated analytics run to the control plane and prints its result."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ if TYPE_CHECKING:
     from server.client import Client
 
 WAIT_S = 30.0
-"""How long sites that are offline are waited for: somebody sits in front of it."""
+"""How long to wait for offline sites; short, because the command is interactive."""
 SOONER = 100
-"""Priority over runs of the same project that wait: an answer takes seconds."""
+"""Queue priority of a query: it takes only seconds, so it goes ahead of the project's other runs."""
 
 
 def question(
     file: Path, what: Literal["readiness", "statistics"], *, sites: str = "", secagg: bool = False
 ) -> RunConfig:
-    """A run file as a question to its sites, or to those that are named, with commas between them.
+    """Turn a run file into a query of its sites, or of the comma-separated ``sites``.
 
     Raises:
         ConfigError: If the run file cannot be used.
@@ -49,15 +49,15 @@ def question(
 
 
 def named(sites: str) -> tuple[str, ...]:
-    """The sites of an option ``--sites``."""
+    """Parse the value of ``--sites``."""
     return tuple(site.strip() for site in sites.split(",") if site.strip())
 
 
 def check(client: Client, file: Path, config: RunConfig, *, as_json: bool) -> None:
-    """Ask each site whether it is ready.
+    """Query each site's readiness and print the result.
 
     Raises:
-        SitesError: If one is not.
+        SitesError: If a site is not ready.
     """
     found = ask(client, config, beside=file.resolve().parent)
     ready, without = found["ready"], found["without"]
@@ -71,18 +71,20 @@ def check(client: Client, file: Path, config: RunConfig, *, as_json: bool) -> No
     if without:
         raise SitesError(
             f"{len(without)} of {len(ready) + len(without)} sites are not ready",
-            hint="their owners see more: fl task check RUN.toml --data DIR, at the site",
+            hint="for details, run at the site: fl task check RUN.toml --data DIR",
         )
 
 
 def describe(client: Client, file: Path, config: RunConfig, *, as_json: bool, html: Path | None = None) -> None:
-    """Show what the columns of all sites look like together, and write it as a page if there is a file for one.
+    """Print column statistics across all sites, and optionally write an HTML report.
 
     Raises:
-        ConfigError: If that cannot be, before any site is asked.
+        ConfigError: If ``html`` is not a usable path; checked before the query starts.
     """
     if html and (html.is_dir() or not html.parent.is_dir()):
-        raise ConfigError(f"--html {html} is a directory, or in none that exists", hint="--html data.html")
+        raise ConfigError(
+            f"--html {html} is a directory, or its parent directory does not exist", hint="--html data.html"
+        )
     found = ask(client, config, beside=file.resolve().parent)
     if html:
         write_atomic(html, data.render(found, config.run.name.removeprefix("statistics-")))
@@ -113,10 +115,10 @@ def describe(client: Client, file: Path, config: RunConfig, *, as_json: bool, ht
 
 
 def say_without(found: Mapping[str, Any]) -> None:
-    """Name the sites that are not in an answer, and say what the others have paid for it."""
+    """Print the privacy cost, omitted statistics, excluded sites and warnings of a result."""
     if promise := found.get("privacy"):
-        off = f", each off by about {found['noise']:.0f}" if "noise" in found else ""
-        console.say(f"the sites have paid {promise}; counts are of {found['protects']}s{off}")
+        off = f", each with noise of about {found['noise']:.0f}" if "noise" in found else ""
+        console.say(f"the sites have spent {promise}; counts are of {found['protects']}s{off}")
     for column in found.get("columns", ()):
         if omission := data.omission(column):
             console.say(f"some statistics of {column['name']} are omitted: {omission}")
@@ -126,19 +128,19 @@ def say_without(found: Mapping[str, Any]) -> None:
 
 
 def say_warnings(found: Mapping[str, Any]) -> None:
-    """Print the warnings of an answer on stderr."""
+    """Print the warnings of a result on stderr."""
     for warning in found.get("warnings", ()):
         console.warn(warning)
 
 
 def scale(client: Client, file: Path, config: RunConfig) -> None:
-    """Print what ``[task.scale]`` of a run file takes; a column that does not vary has no scale.
+    """Print a ``[task.scale]`` table for the run file, omitting constant columns.
 
     Raises:
-        ConfigError: If the task has no columns of numbers.
+        ConfigError: If the task is not tabular.
     """
     if config.task["name"] != "tabular":
-        raise ConfigError(f"task.name is {config.task['name']}, and only tabular has a scale")
+        raise ConfigError(f"task.name is {config.task['name']}, but only the tabular task supports standardisation")
     found, lines = ask(client, config, beside=file.resolve().parent), ["[task.scale]"]
     for column in found["columns"]:
         if column["name"] == config.task["target"] or not column.get("deviation"):
@@ -158,22 +160,22 @@ def scale(client: Client, file: Path, config: RunConfig) -> None:
 
 
 def ask(client: Client, config: RunConfig, *, beside: Path | None = None) -> dict[str, Any]:
-    """Put a question into the queue, wait for its end, and return the answer.
+    """Submit a query, wait for it to finish, and return its result.
 
     Args:
-        client: The control room.
-        config: The run that asks.
-        beside: Where the module of a task of one's own lies, on this machine.
+        client: The control plane client.
+        config: The query's run configuration.
+        beside: Local directory of the custom task's module.
 
     Raises:
-        RunError: If there is none.
+        RunError: If the run does not complete.
     """
     is_here = beside is not None and client.me().name == "local"
     name = client.start_run(config=config.to_dict(), priority=SOONER, **({"beside": str(beside)} if is_here else {}))
-    with console.busy("asking the sites"):
+    with console.busy("querying the sites"):
         row = last_state(client, name)
     if row.state != "completed":
-        raise RunError(f"the sites' answers did not come together: {row.words}", hint=f"fl run log {name}")
+        raise RunError(f"the query did not complete: {row.words}", hint=f"fl run log {name}")
     return {"run": name, **client.measured(name)}
 
 

@@ -1,4 +1,4 @@
-"""``fl demo``: its options and its first line. What it does (``demo_run``) takes seconds to import."""
+"""``fl demo``: options and output. The implementation (``demo_run``) is imported late, because that takes seconds."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ SEED = 2
 def demo(
     sites: Annotated[int, typer.Option(help="Number of sites.")] = 3,
     rounds: Annotated[int, typer.Option(help="Number of rounds.")] = ROUNDS,
-    seed: Annotated[int, typer.Option(help="Seed of everything that is random.")] = SEED,
-    home: Annotated[Path | None, typer.Option(help="Where all files go. [dim]default: .fedfleet[/]")] = None,
+    seed: Annotated[int, typer.Option(help="Random seed.")] = SEED,
+    home: Annotated[Path | None, typer.Option(help="State directory. [dim]default: .fedfleet[/]")] = None,
     no_secagg: Annotated[
-        bool, typer.Option("--no-secagg", help="Let the server see each site's update. Rounds are quicker.")
+        bool, typer.Option("--no-secagg", help="Disable secure aggregation: faster, but the server sees each update.")
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
 ) -> None:
-    """Train one model over several sites on this computer, and compare it with central training.
+    """Run a demo of federated versus centralised training.
 
-    A SuperLink and real SuperNodes, each with its own part of 1,797 real handwritten digits.
+    Starts a SuperLink and real SuperNodes on this computer, each with its own partition of 1,797 handwritten digits.
     """
     home = choose_home(home)
     console.say(f"starting a SuperLink and {sites} sites in {home}")
@@ -47,7 +47,7 @@ def _print(result: dict[str, Any]) -> None:
     accuracy, central = 100 * result["accuracy"], 100 * result["central_accuracy"]
     sent, received = console.human_bytes(result["sent_bytes"]), console.human_bytes(result["received_bytes"])
     rows = [
-        ("accuracy", f"{accuracy:.1f} % over the sites, {central:.1f} % with all data in one place"),
+        ("accuracy", f"{accuracy:.1f} % federated, {central:.1f} % centralised"),
         ("took", f"{console.human_seconds(result['seconds'])} for {result['rounds']} rounds"),
         ("traffic", f"{sent} to the sites, {received} back; no example left its site"),
         ("model", result["model"]),

@@ -1,4 +1,4 @@
-"""What ``fl demo`` does: a federation, a run on real data, and what central training reaches."""
+"""Implements ``fl demo``: starts a local federation, trains on digits, and compares with centralised training."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ from server.local.shards import ShardsConfig
 TASK = "digits"
 EPOCHS = 6
 TRAINING = {"epochs": EPOCHS, "learning_rate": 0.05, "batch_size": 32}
-# Sites differ in their labels, as real ones do, and plain averaging still copes.
+# Non-IID labels, as at real sites, but mild enough for FedAvg.
 SPLIT = SplitConfig(kind="dirichlet", alpha=3.0, minimum=50)
 SHOWN_EVERY_S = 1.0
 TICK_S = 0.2
 
 
 def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) -> dict[str, Any]:
-    """A federation, a run on it, and central training for comparison.
+    """Start a federation, train on it, and train a centralised baseline.
 
     Returns:
-        The outcome in plain data.
+        A JSON-serialisable summary.
 
     Raises:
         ConfigError: If there are too few sites for secure aggregation.
@@ -54,32 +54,32 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
     config = run_config(sites=sites, rounds=rounds, seed=seed, secagg=secagg)
     data = ShardsConfig(task=TASK, split=SPLIT, seed=seed)
     federation_config = FederationConfig(home=home, sites=sites, data=data, shares_imports=True)
-    with ending_politely(), _centrally_meanwhile(config) as central:
+    with ending_politely(), _background_baseline(config) as central:
         with contextlib.ExitStack() as ends:
             with console.busy("still starting"):
                 federation = ends.enter_context(LocalFederation(federation_config, say=console.say))
             with Client.of_home(federation.server.path) as client:
                 journal = federation.runs / client.start_run(config=config.to_dict())
-            seen = "the sum of the updates and nothing else" if secagg else "each site's update"
+            seen = "only the sum of the updates" if secagg else "each site's update"
             console.say(f"run {journal.name}: {rounds} rounds, {EPOCHS} epochs each at every site")
             console.say(f"the server sees {seen}")
             trained = central()
             state = _watch(federation, journal)
-        console.say("all processes are ended; training centrally on all data, for comparison")
+        console.say("all processes have stopped; training centrally on all data, for comparison")
         with console.busy("training centrally"):
             reference = trained.result()
     return summary(journal, state, reference, report.write(journal), seconds=time.monotonic() - began)
 
 
 def run_config(*, sites: int, rounds: int, seed: int, secagg: bool) -> RunConfig:
-    """The demo's run, as a run file would say it.
+    """Return the demo's run configuration.
 
     Raises:
         ConfigError: If there are too few sites for secure aggregation.
     """
     if secagg and sites < MIN_SITES:
         raise ConfigError(
-            f"--sites is {sites}, secure aggregation needs at least {MIN_SITES}: of a sum of two, each site knows both",
+            f"--sites is {sites}, but secure aggregation needs at least {MIN_SITES}: a sum of two reveals both updates",
             hint="--sites 3, or --no-secagg",
         )
     tables: dict[str, Any] = {
@@ -87,7 +87,7 @@ def run_config(*, sites: int, rounds: int, seed: int, secagg: bool) -> RunConfig
         "run": {"name": "demo", "rounds": rounds, "seed": seed},
         "training": TRAINING,
         "round": {"min_online": sites},
-        # The centre's own digits, which reach no site, are what central training is judged by as well.
+        # The centre's held-out digits, which no site receives, also evaluate the centralised baseline.
         "evaluation": {"sites_every": 0, "centre_every": 1},
     }
     if secagg:
@@ -96,71 +96,71 @@ def run_config(*, sites: int, rounds: int, seed: int, secagg: bool) -> RunConfig
 
 
 @contextlib.contextmanager
-def _centrally_meanwhile(config: RunConfig) -> Iterator[Callable[[], Future[Mapping[str, float]]]]:
-    """Gives what begins central training in a thread, for the core that rounds leave idle; it ends with the block."""
+def _background_baseline(config: RunConfig) -> Iterator[Callable[[], Future[Mapping[str, float]]]]:
+    """Yield a function that trains the baseline in a thread, on the idle core. Leaving the block cancels it."""
     is_over = threading.Event()
 
-    def go_on(done: int, whole: int) -> None:
+    def check_cancelled(done: int, total: int) -> None:
         if is_over.is_set():
             raise CancelledError
 
     with ThreadPoolExecutor(1) as thread:
         try:
-            yield lambda: thread.submit(centrally, config, go_on)
+            yield lambda: thread.submit(centrally, config, check_cancelled)
         finally:
             is_over.set()
 
 
-def centrally(config: RunConfig, tell: Callable[[int, int], None] | None = None) -> Mapping[str, float]:
-    """What the same model reaches on the centre's data when it sees every example as often, all in one place."""
+def centrally(config: RunConfig, on_progress: Callable[[int, int], None] | None = None) -> Mapping[str, float]:
+    """Train the same model on the pooled data for the same number of epochs, and return its held-out metrics."""
     from fl.tasks import registry
     from fl.tasks.trainer.loop import centralised
 
     task = registry.create(TASK, {})
     epochs = config.run.rounds * config.training.epochs
-    return centralised(task, config.training, epochs=epochs, seed=config.run.seed, progress=tell).metrics
+    return centralised(task, config.training, epochs=epochs, seed=config.run.seed, progress=on_progress).metrics
 
 
 def summary(
     journal: Path,
     state: RunState,
     reference: Mapping[str, float],
-    drawn: Path,
+    report_path: Path,
     *,
     seconds: float,
 ) -> dict[str, Any]:
-    """The outcome in plain data."""
+    """Return a JSON-serialisable summary of the demo."""
     last = state.committed_rounds
     rounds = gather(journal).rounds
-    reached = state.rounds[last].evaluated["centre"].metrics
+    metrics = state.rounds[last].evaluated["centre"].metrics
     return {
         "run": journal.name,
         "status": state.status,
         "rounds": last,
-        "accuracy": reached["accuracy"],
+        "accuracy": metrics["accuracy"],
         "central_accuracy": reference["accuracy"],
-        "points_below_central": 100 * (reference["accuracy"] - reached["accuracy"]),
+        "points_below_central": 100 * (reference["accuracy"] - metrics["accuracy"]),
         "seconds": seconds,
         "sent_bytes": sum(entry.sent_bytes for entry in rounds),
         "received_bytes": sum(entry.received_bytes for entry in rounds),
         "journal": str(journal),
         "model": str(model_path(journal, last)),
-        "report": str(drawn),
+        "report": str(report_path),
     }
 
 
 def _watch(federation: LocalFederation, journal: Path) -> RunState:
-    """Follow the run to its end, as a live table for a person and as lines for a log."""
+    """Follow the run to its end: a live table on a terminal, otherwise log lines."""
     state = RunState()
     if not console.err.is_terminal:
-        with console.busy("the sites train"):
+        with console.busy("the sites are training"):
             for record in _records(federation, journal, tick=federation.poll):
                 state.apply(record)
                 if (line := progress.line(record)) is not None:
                     console.say(line)
         return state
     with Live(console=console.err, auto_refresh=False) as live:
-        show = _showing(live, federation, state)
+        show = _live_refresher(live, federation, state)
         try:
             for record in _records(federation, journal, tick=show):
                 state.apply(record)
@@ -170,10 +170,10 @@ def _watch(federation: LocalFederation, journal: Path) -> RunState:
 
 
 def _records(federation: LocalFederation, journal: Path, *, tick: Callable[[], None]) -> Iterator[Record]:
-    """The lines of a run's journal as they are written, until it has its model.
+    """Yield the journal's records as they are written, until the run completes.
 
     Raises:
-        RunError: If it ends without.
+        RunError: If the run fails or is stopped.
     """
     reader, looked = Reader(journal), time.monotonic()
     with Client.of_home(federation.server.path) as client:
@@ -186,14 +186,14 @@ def _records(federation: LocalFederation, journal: Path, *, tick: Callable[[], N
             time.sleep(TICK_S)
             if time.monotonic() - looked > SHOWN_EVERY_S:
                 looked = time.monotonic()
-                with contextlib.suppress(UnreachableError):  # while the control room is started again
+                with contextlib.suppress(UnreachableError):  # while the control plane restarts
                     row = client.run(journal.name).row
                     if row.state in ("failed", "stopped"):
                         raise RunError(f"run {row.name} {row.words}", hint=f"fl report {journal}")
 
 
-def _showing(live: Live, federation: LocalFederation, state: RunState) -> Callable[[], None]:
-    """A tick that looks after the federation, and draws it once a second."""
+def _live_refresher(live: Live, federation: LocalFederation, state: RunState) -> Callable[[], None]:
+    """Return a callback that supervises the federation and redraws the display once per second."""
     drawn = float("-inf")
     sites = federation.status()
 
@@ -202,7 +202,7 @@ def _showing(live: Live, federation: LocalFederation, state: RunState) -> Callab
         federation.poll()
         if time.monotonic() - drawn < SHOWN_EVERY_S:
             return
-        with contextlib.suppress(UnreachableError):  # while the SuperLink is started again
+        with contextlib.suppress(UnreachableError):  # while the SuperLink restarts
             sites = federation.status()
         live.update(Group(site_table(sites), "", progress.table(state)), refresh=True)
         drawn = time.monotonic()

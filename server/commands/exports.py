@@ -1,4 +1,4 @@
-"""``fl run export``: the curves of a control room's runs as CSV, for TensorBoard and for MLflow."""
+"""Implements ``fl run export``: reads run metrics from the control plane and writes CSV, TensorBoard or MLflow."""
 
 from __future__ import annotations
 
@@ -21,36 +21,34 @@ if TYPE_CHECKING:
     from server.views.usage import Amount
 
 COLUMNS = ("run", "round", "at_s", "place", "metric", "value")
-"""``place`` is where a metric was measured, ``round`` for facts of a round, ``used`` for what the run used in all;
-``at_s`` is in seconds since 1970."""
+"""``place`` is where a metric was measured, or ``round`` for round statistics, or ``used`` for the run's total resource
+usage. ``at_s`` is a Unix time."""
 
 
 def check(to: str, out: Path | None) -> None:
-    """Refuse what cannot be written, before anything is asked.
+    """Validate the format and destination before any data is fetched.
 
     Raises:
-        ConfigError: If a package is missing, or ``out`` does not go with the format.
+        ConfigError: If a package is missing, or ``out`` does not suit the format.
     """
     if to != "csv":
         boards.require(to)
     if to == "mlflow" and out is not None:
-        raise ConfigError(
-            "--out does not go with --to mlflow", hint="MLFLOW_TRACKING_URI names its server or directory"
-        )
+        raise ConfigError("--out cannot be used with --to mlflow", hint="set the destination with MLFLOW_TRACKING_URI")
     if to == "csv" and out is not None and out.is_dir():
         raise ConfigError(f"{out} is a directory", hint=f"--out {out}/runs.csv")
     if to == "tensorboard" and out is not None and out.is_file():
-        raise ConfigError(f"{out} is a file, and TensorBoard reads a directory")
+        raise ConfigError(f"{out} is a file, but TensorBoard needs a directory")
 
 
-def drawn(room: Client, reference: str) -> boards.Drawn:
-    """A run of a control room, as boards have it; times are those at which rounds were committed."""
-    detail = room.run(reference)
+def drawn(client: Client, reference: str) -> boards.Drawn:
+    """Fetch a run in the form that the exporters take. Timestamps are the commit times of the rounds."""
+    detail = client.run(reference)
     row = detail.row
-    rounds = {entry.number: entry for entry in room.rounds(row.name)}
+    rounds = {entry.number: entry for entry in client.rounds(row.name)}
     began_s = min((entry.opened_s for entry in rounds.values()), default=row.submitted_s)
     scalars = [scalar for entry in sorted(rounds.values(), key=_number) for scalar in _of_round(entry)]
-    for key, points in sorted(room.curves(row.name).items()):
+    for key, points in sorted(client.curves(row.name).items()):
         place, _, metric = key.partition("/")
         for number, value in points:
             at_s = _time(rounds[number]) if number in rounds else began_s
@@ -69,13 +67,13 @@ def drawn(room: Client, reference: str) -> boards.Drawn:
 
 
 def write(runs: Sequence[boards.Drawn], to: str, out: Path | None, experiment: str, *, as_json: bool) -> None:
-    """Write runs, and say where they are."""
+    """Export runs and print their destination."""
     if to == "mlflow":
         ids = boards.to_mlflow(runs, experiment)
         if as_json:
             console.print_json({"experiment": experiment, "mlflow_runs": ids})
         else:
-            console.say(f"the MLflow experiment {experiment} has {plural(len(ids), 'run')} of it")
+            console.say(f"exported {plural(len(ids), 'run')} to the MLflow experiment {experiment}")
         return
     path = out or Path("runs.csv" if to == "csv" else "tensorboard")
     if to == "csv":

@@ -1,6 +1,6 @@
-"""``fl up``: a federation on this computer, in the foreground, until Ctrl-C.
+"""``fl up``: runs a local federation in the foreground until Ctrl-C.
 
-What it needs takes seconds to import, which is why that waits until the first line is said.
+Its dependencies take seconds to import, so they are imported after the first line of output.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LOOK_EVERY_S = 2.0
 TICK_S = 0.2
 SHOWN_RUNS = 5
 
-Home = Annotated[Path | None, typer.Option(help="Directory of the federation. [dim]default: .fedfleet[/]")]
+Home = Annotated[Path | None, typer.Option(help="State directory of the federation. [dim]default: .fedfleet[/]")]
 
 
 def up(
@@ -38,20 +38,21 @@ def up(
     task: Annotated[
         str | None, typer.Option(help="Task whose data the sites get: a name (fl task list), or a run file (.toml).")
     ] = None,
-    data: Annotated[Path | None, typer.Option(help="The data set to divide; the task's own without it.")] = None,
-    split: Annotated[str, typer.Option(help="How it is divided: iid, dirichlet, label or quantity.")] = "iid",
-    alpha: Annotated[float, typer.Option(help="Concentration of dirichlet; small makes sites unlike.")] = 0.5,
-    seed: Annotated[int, typer.Option(help="Seed of the division.")] = 1,
+    data: Annotated[Path | None, typer.Option(help="Dataset to partition; default: the task's own.")] = None,
+    split: Annotated[str, typer.Option(help="Partitioning: iid, dirichlet, label or quantity.")] = "iid",
+    alpha: Annotated[float, typer.Option(help="Dirichlet concentration; smaller is more non-IID.")] = 0.5,
+    seed: Annotated[int, typer.Option(help="Seed of the partitioning.")] = 1,
     node_config: Annotated[
-        str | None, typer.Option(metavar="KEY=VALUE…", help="More for apps to find in context.node_config.")
+        str | None, typer.Option(metavar="KEY=VALUE…", help="Extra entries for the apps' context.node_config.")
     ] = None,
-    port: Annotated[int | None, typer.Option(help="Port of the SuperLink; a free one without it.")] = None,
+    port: Annotated[int | None, typer.Option(help="Port of the SuperLink; default: a free port.")] = None,
     home: Home = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print how to reach it, once it is ready.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print connection details as JSON when ready.")] = False,
 ) -> None:
-    """Run a federation on this computer until Ctrl-C: a centre and N sites, each with data of its own.
+    """Run a local federation until Ctrl-C.
 
-    Use it from another terminal: fl run start FILE.toml, fl run start --app DIR.
+    Starts a centre and N sites, each with its own data. Use it from another terminal: fl run start FILE.toml, or
+    fl run start --app DIR.
     """
     check_exists(data)
     home = choose_home(home)
@@ -72,23 +73,23 @@ def up(
             seed=seed,
             search_path=search_path,
         )
-    told = parse_overrides([node_config]) if node_config else {}
-    config = FederationConfig(home=home, sites=sites, port=port, data=shards, node_config=told)
+    overrides = parse_overrides([node_config]) if node_config else {}
+    config = FederationConfig(home=home, sites=sites, port=port, data=shards, node_config=overrides)
     with ending_politely(), contextlib.ExitStack() as ends:
         with console.busy("still starting"):
             federation = ends.enter_context(LocalFederation(config, say=console.say))
         if as_json:
             console.print_json(federation.as_dict())
-        console.say(f"the control room is at {federation.control_room}")
-        console.say(f"ready at {federation.control.address}; Ctrl-C ends it")
+        console.say(f"the control plane is at {federation.control_room}")
+        console.say(f"ready at {federation.control.address}; press Ctrl-C to stop")
         try:
             _watch(federation)
         except KeyboardInterrupt:
-            console.say("ending all processes")
+            console.say("stopping all processes")
 
 
 def _read_task(task: str) -> tuple[str, Mapping[str, Any], Path | None]:
-    """Name and options of a task, or of a run file's, and where to look for the module of one's own."""
+    """Return the name, options and module search path of a task given by name or by run file."""
     if not task.endswith(".toml"):
         if "/" in task:
             check_exists(Path(task))
@@ -101,7 +102,7 @@ def _read_task(task: str) -> tuple[str, Mapping[str, Any], Path | None]:
 
 
 def _watch(federation: LocalFederation) -> None:
-    """Keep the federation running, and show it if somebody looks."""
+    """Supervise the federation, and show its status if stderr is a terminal."""
     if not console.err.is_terminal:
         while True:
             federation.poll()
@@ -116,12 +117,12 @@ def _watch(federation: LocalFederation) -> None:
         while True:
             federation.poll()
             if time.monotonic() - looked > LOOK_EVERY_S:
-                live.update(_picture(federation, client), refresh=True)
+                live.update(_status_display(federation, client), refresh=True)
                 looked = time.monotonic()
             time.sleep(TICK_S)
 
 
-def _picture(federation: LocalFederation, client: Client) -> RenderableType:
+def _status_display(federation: LocalFederation, client: Client) -> RenderableType:
     try:
         sites, runs = federation.status(), client.runs(limit=SHOWN_RUNS)
     except UnreachableError as error:
@@ -136,7 +137,7 @@ def _picture(federation: LocalFederation, client: Client) -> RenderableType:
 
 
 def site_table(sites: list[SiteStatus]) -> Table:
-    """The sites, one a line."""
+    """Return a table with one row per site."""
     table = Table("site", "node", "status", "examples", "starts", box=None, header_style="bold", pad_edge=False)
     colours = {"online": "green", "registered": "yellow"}
     for site in sites:

@@ -1,4 +1,4 @@
-"""What ``fl run start`` says about owners' hours before it starts: when the first round can be, or that it can't."""
+"""Checks the sites' training windows for ``fl run start``: prints when the first round can start, or fails early."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ if TYPE_CHECKING:
     from server.client import Client
 
 MOST_SHOWN = 20
-"""Sites in the table."""
+"""Maximum number of sites in the table."""
 LEAST_S = 60.0
-"""How long sites have to be there at once where only a quorum counts."""
+"""Minimum overlap of the sites' training windows for a run without secure aggregation."""
 
 
 def tell(client: Client, config: RunConfig, labels: Mapping[str, str], *, start_s: float = 0.0) -> None:
-    """Say when the first round can be, with a table of hours, unless all owners allow work then.
+    """Print the training windows and the earliest start of round 1, unless all sites are available at the start.
 
     Args:
-        client: The control room.
-        config: Of the run.
-        labels: What its sites must have.
-        start_s: Not before then.
+        client: The control plane client.
+        config: The run's configuration.
+        labels: Labels that the run's sites must have.
+        start_s: The run's earliest start, as a Unix time.
 
     Raises:
-        ConfigError: If too few owners allow work at once in the next days.
+        ConfigError: If too few training windows overlap in the next days.
     """
     hours = dict(hours_by_site(client, config, labels))
     now_s, least_s, minimum = max(time.time(), start_s), LEAST_S, 1
@@ -51,23 +51,26 @@ def tell(client: Client, config: RunConfig, labels: Mapping[str, str], *, start_
     opens_s = first_together(hours, hours, needed, least_s=least_s, now_s=now_s)
     if opens_s is None:
         raise ConfigError(
-            f"no {needed} owners allow work for {least_s / 60:.0f} min at once in the next days",
-            hint="ask them for hours in common" + ("; or set a shorter round.deadline_s" if config.secagg else ""),
+            f"no {needed} sites have training windows that overlap for {least_s / 60:.0f} min in the next days",
+            hint="ask the owners for a common window"
+            + ("; or set a shorter round.deadline_s" if config.secagg else ""),
         )
     if opens_s > now_s:
-        console.say(f"round 1 can begin at {_clock(opens_s, now_s)}: {needed} owners allow work then")
+        console.say(f"round 1 can begin at {_clock(opens_s, now_s)}, when {needed} sites are in their training windows")
         wait_s = config.round.wait_s
         if wait_s != OFFLINE_S and opens_s - now_s > wait_s:
-            console.say(f"the run will have ended by then: round.wait_s is {wait_s:g}")
+            console.say(f"the run will time out before then: round.wait_s is {wait_s:g}")
         return
     stays_s = config.round.open_for_s
-    then = "each round stays open for them" if stays_s else "rounds go on without them, unless round.open_for_s is set"
+    then = (
+        "each round stays open for them" if stays_s else "rounds continue without them, unless round.open_for_s is set"
+    )
     first = f", {len(later)} from {_clock(min(later.values()), now_s)} on" if min(later.values()) < float("inf") else ""
-    console.say(f"{len(hours) - len(later)} of {len(hours)} sites can be asked now{first}; {then}")
+    console.say(f"{len(hours) - len(later)} of {len(hours)} sites are available now{first}; {then}")
 
 
 def hours_by_site(client: Client, config: RunConfig, labels: Mapping[str, str]) -> Iterator[tuple[str, Spans | None]]:
-    """The hours of the sites that the run is for."""
+    """Yield the training windows of the run's sites."""
     after = ""
     while True:
         page = client.fleet(state="active", after=after).sites
@@ -95,6 +98,6 @@ def _span(span: tuple[float, float], now_s: float) -> str:
 
 
 def _clock(at_s: float, now_s: float) -> str:
-    """A moment on the clock of this computer, with the day if that isn't today."""
+    """Format a Unix time as local time, with the weekday unless it is today."""
     at, now = datetime.datetime.fromtimestamp(at_s), datetime.datetime.fromtimestamp(now_s)
     return f"{at:%H:%M}" if at.date() == now.date() else f"{at:%a %H:%M}"

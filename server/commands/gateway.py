@@ -1,4 +1,4 @@
-"""``fl server gateway``: the gateway as a process of its own, started by those who start a SuperLink."""
+"""``fl server gateway``: hidden command that runs the gateway process; the supervisor starts it after SuperLink."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ app = typer.Typer()
 
 @app.command(hidden=True)
 def gateway(
-    home: Annotated[Path | None, typer.Option("--home", help="The server's home.")] = None,
+    home: Annotated[Path | None, typer.Option("--home", help="The centre's state directory.")] = None,
 ) -> None:
-    """Run the gateway of a server's home until it is told to end; a SuperLink must have been started from that home."""
+    """Run the gateway until it is terminated.
+
+    SuperLink must have been started from the same state directory.
+    """
     from fl.system.processes import python
     from server.processes.gateway import ENVIRONMENT
 
-    if ENVIRONMENT.items() - os.environ.items():  # gRPC has looked at its environment already
+    if ENVIRONMENT.items() - os.environ.items():  # gRPC has already read its environment, so re-execute
         again = python("fl.cli", *sys.argv[1:])
         os.execve(sys.executable, again, {**os.environ, **ENVIRONMENT})  # noqa: S606, our own program, again
     from server.gateway.process import run

@@ -1,4 +1,4 @@
-"""``fl model``: models that are kept, where they come from, and their names."""
+"""``fl model``: the model registry's commands to list, download, evaluate, promote and roll back models."""
 
 from __future__ import annotations
 
@@ -11,34 +11,34 @@ from fl import console
 from fl.errors import ConfigError, StorageError
 from server.commands.connect import AsJson, CaFile, Home, Server, Sites, TokenFile, needed
 
-app = typer.Typer(help="Models that are kept: lineage, download, names such as production.", no_args_is_help=True)
+app = typer.Typer(help="Evaluate, promote and download registered models.", no_args_is_help=True)
 
-Reference = Annotated[str, typer.Argument(metavar="MODEL", help="A model's number, or a name that points at it.")]
+Reference = Annotated[str, typer.Argument(metavar="MODEL", help="A model's number, or an alias.")]
 AnyModel = Annotated[
-    str, typer.Argument(metavar="MODEL", help="A model's number, a name that points at it, or a checkpoint: RUN@ROUND.")
+    str, typer.Argument(metavar="MODEL", help="A model's number, an alias, or a checkpoint: RUN@ROUND.")
 ]
 Masked = Annotated[
-    bool, typer.Option("--secagg", help="Learn what all sites say together and nothing else, whatever the run did.")
+    bool, typer.Option("--secagg", help="Use secure aggregation even if the run did not: reveal only the total.")
 ]
-Alias = Annotated[str, typer.Argument(metavar="NAME", help="The name, such as production.")]
+Alias = Annotated[str, typer.Argument(metavar="NAME", help="The alias, such as production.")]
 
 
 @app.command("list")
 def list_models(
-    run: Annotated[str, typer.Option(help="Only of this run.")] = "",
-    limit: Annotated[int, typer.Option(min=1, help="How many at most.")] = 50,
+    run: Annotated[str, typer.Option(help="Only models of this run.")] = "",
+    limit: Annotated[int, typer.Option(min=1, help="Maximum number of models.")] = 50,
     home: Home = None,
     server: Server = None,
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """List models, the newest first."""
+    """List models, newest first."""
     from fl.secagg.roster import iso
     from server.commands.run_client import as_plain
 
-    with needed(home, server, token_file, ca) as room:
-        found = room.models(limit=limit, **({"run": run} if run else {}))
+    with needed(home, server, token_file, ca) as client:
+        found = client.models(limit=limit, **({"run": run} if run else {}))
     if as_json:
         console.print_json(as_plain(found))
         return
@@ -54,7 +54,7 @@ def list_models(
         )
         for model in found
     ]
-    console.print_table(["model", "names", "run", "round", "parameters", "size", "made"], rows)
+    console.print_table(["model", "aliases", "run", "round", "parameters", "size", "created"], rows)
 
 
 @app.command()
@@ -66,13 +66,16 @@ def show(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show a model: the run and round that made it, digests of its file, its data's schema and its app."""
+    """Show a model's lineage and metrics.
+
+    Includes the run and round that produced it, and the digests of its file, data schema and app.
+    """
     from fl.report import words
     from fl.secagg.roster import iso
     from server.commands.run_client import as_plain
 
-    with needed(home, server, token_file, ca) as room:
-        model = room.model(reference)
+    with needed(home, server, token_file, ca) as client:
+        model = client.model(reference)
     if as_json:
         console.print_json(as_plain(model))
         return
@@ -80,15 +83,15 @@ def show(
         ["", ""],
         [
             ("model", str(model.number)),
-            ("names", ", ".join(model.aliases) or "none"),
+            ("aliases", ", ".join(model.aliases) or "none"),
             ("run", f"{model.run}, round {model.round}, project {model.project}"),
             ("parameters", f"{model.parameters:,}"),
             ("size", console.human_bytes(model.size_bytes)),
             ("digest", model.digest),
             *([("base", model.base)] if model.base else []),
             ("data schema", model.schema_digest),
-            ("app", model.app_digest or "that of this fedfleet"),
-            ("made", iso(model.created_s)),
+            ("app", model.app_digest or "built-in"),
+            ("created", iso(model.created_s)),
             *(
                 (f"{name}, {place}", words.reported(name, values))
                 for place, values in model.metrics.items()
@@ -101,27 +104,27 @@ def show(
 @app.command()
 def download(
     reference: Reference,
-    out: Annotated[Path, typer.Argument(metavar="FILE", help="Where to; must not exist.")],
+    out: Annotated[Path, typer.Argument(metavar="FILE", help="Output file; must not exist.")],
     home: Home = None,
     server: Server = None,
     token_file: TokenFile = None,
     ca: CaFile = None,
 ) -> None:
-    """Fetch a model's file, safetensors, and check it against its digest."""
+    """Download a model as safetensors and verify its digest."""
     from fl.system.digests import is_intact
     from fl.system.files import storage_error
 
-    with needed(home, server, token_file, ca) as room:
-        model = room.model(reference)
+    with needed(home, server, token_file, ca) as client:
+        model = client.model(reference)
         part = out.with_name(f".{out.name}.part")
         if out.exists():
-            raise ConfigError(f"there is a file {out}", hint="another name, or remove it")
+            raise ConfigError(f"{out} already exists", hint="choose another name, or remove the file")
         try:
             with part.open("wb") as file:
-                for piece in room.download(str(model.number)):
+                for piece in client.download(str(model.number)):
                     file.write(piece)
             if not is_intact(part, model.digest):
-                raise StorageError("what arrived is not the model: its digest differs", hint="try again")
+                raise StorageError("the downloaded file does not match the model's digest", hint="try again")
             part.replace(out)
         except OSError as err:
             raise storage_error(out, err) from err
@@ -133,7 +136,9 @@ def download(
 @app.command()
 def evaluate(
     reference: AnyModel,
-    beside: Annotated[str | None, typer.Option(metavar="MODEL", help="Another model, on the same data.")] = None,
+    beside: Annotated[
+        str | None, typer.Option(metavar="MODEL", help="A second model to evaluate on the same data.")
+    ] = None,
     sites: Sites = "",
     secagg: Masked = False,
     home: Home = None,
@@ -142,12 +147,12 @@ def evaluate(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Have the sites say how good a model is on their data, now."""
+    """Evaluate a model on the sites' current data."""
     from server.commands import data_client, model_client
 
-    with needed(home, server, token_file, ca) as room:
+    with needed(home, server, token_file, ca) as client:
         models, found = model_client.evaluate(
-            room, [reference, *([beside] if beside else [])], sites=data_client.named(sites), secagg=secagg
+            client, [reference, *([beside] if beside else [])], sites=data_client.named(sites), secagg=secagg
         )
     if as_json:
         console.print_json(found)
@@ -166,11 +171,14 @@ def vote(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Ask the sites whether a model reaches, on their own data, what their owners want of one."""
+    """Let sites vote on a model.
+
+    Each site checks the model on its own data against its owner's acceptance thresholds.
+    """
     from server.commands import data_client, model_client
 
-    with needed(home, server, token_file, ca) as room:
-        found = model_client.vote(room, reference, sites=data_client.named(sites), secagg=secagg)
+    with needed(home, server, token_file, ca) as client:
+        found = model_client.vote(client, reference, sites=data_client.named(sites), secagg=secagg)
     if as_json:
         console.print_json(found)
     else:
@@ -180,7 +188,7 @@ def vote(
 @app.command()
 def gate(
     reference: Reference,
-    file: Annotated[Path, typer.Argument(metavar="GATE.toml", help="What it must reach.")],
+    file: Annotated[Path, typer.Argument(metavar="GATE.toml", help="The thresholds to meet.")],
     against: Annotated[str | None, typer.Option(metavar="MODEL", help="A model to compare with.")] = None,
     home: Home = None,
     server: Server = None,
@@ -189,12 +197,15 @@ def gate(
     as_json: AsJson = False,
     secagg: Masked = False,
 ) -> None:
-    """Say whether a model reaches what a file asks of it; ends with 2 if not."""
+    """Check a model against the thresholds of a gate file.
+
+    Exits with status 2 if a threshold is not met.
+    """
     from server.commands import gate as gates
 
     wanted = gates.read(file)
-    with needed(home, server, token_file, ca) as room:
-        verdicts = gates.judge(room, reference, wanted, against=against, secagg=secagg)
+    with needed(home, server, token_file, ca) as client:
+        verdicts = gates.judge(client, reference, wanted, against=against, secagg=secagg)
     gates.enforce(verdicts, reference, as_json=as_json)
 
 
@@ -205,7 +216,7 @@ def promote(
     gate_file: Annotated[
         Path | None,
         typer.Option(
-            "--gate", metavar="GATE.toml", help="Only if it reaches this, beside what the name points at now."
+            "--gate", metavar="GATE.toml", help="Require this gate; the alias's current model is the baseline."
         ),
     ] = None,
     home: Home = None,
@@ -214,17 +225,20 @@ def promote(
     ca: CaFile = None,
     secagg: Masked = False,
 ) -> None:
-    """Have a name point at a model. The model's file is then kept, whatever happens to its run."""
+    """Point an alias at a model.
+
+    The model's file is copied into the registry, so it is kept even if its run is removed.
+    """
     from server.commands import gate as gates
 
     wanted = gates.read(gate_file) if gate_file else None
-    with needed(home, server, token_file, ca) as room:
-        model = room.model(reference)
+    with needed(home, server, token_file, ca) as client:
+        model = client.model(reference)
         if wanted:
-            now = next((str(row.model) for row in room.aliases() if row.name == alias), None)
-            verdicts = gates.judge(room, str(model.number), wanted, against=now, secagg=secagg)
+            now = next((str(row.model) for row in client.aliases() if row.name == alias), None)
+            verdicts = gates.judge(client, str(model.number), wanted, against=now, secagg=secagg)
             gates.enforce(verdicts, str(model.number), as_json=False)
-        room.set_alias(alias, model.number)
+        client.set_alias(alias, model.number)
     console.say(f"{alias} is model {model.number} now, of run {model.run}, round {model.round}")
 
 
@@ -232,8 +246,8 @@ def promote(
 def rollback(
     alias: Alias, home: Home = None, server: Server = None, token_file: TokenFile = None, ca: CaFile = None
 ) -> None:
-    """Have a name point at the model that it pointed at before."""
-    with needed(home, server, token_file, ca) as room:
-        room.roll_back_alias(alias)
-        model = room.model(alias)
+    """Point an alias at its previous model."""
+    with needed(home, server, token_file, ca) as client:
+        client.roll_back_alias(alias)
+        model = client.model(alias)
     console.say(f"{alias} is model {model.number} again, of run {model.run}, round {model.round}")

@@ -1,4 +1,4 @@
-"""What ``fl model evaluate`` and ``vote`` do at a control room: a run that asks sites about models, and its answer."""
+"""Implements ``fl model evaluate`` and ``vote``: submits a federated evaluation run and prints its result."""
 
 from __future__ import annotations
 
@@ -21,33 +21,33 @@ if TYPE_CHECKING:
     from server.client import Client
 
 MANY = 20
-"""From so many sites on the worst tenth of them says more than the worst one."""
+"""From this many sites on, also report the worst tenth, which is more informative than the single worst site."""
 
 
 def evaluate(
     client: Client, references: Sequence[str], *, sites: Sequence[str] = (), secagg: bool = False
 ) -> tuple[list[ModelRow], dict[str, Any]]:
-    """Have sites evaluate models on the same data. Returns the models, and what the sites said.
+    """Evaluate models on the same site data, and return the models and the result.
 
     Raises:
-        ConfigError: If a model is of another task than the first.
+        ConfigError: If the models have different tasks.
         RunError: If no site could answer.
     """
     models = [_find(client, reference) for reference in references]
     found = _ask(client, "evaluation", models, sites, secagg)
     if not found["rows"]:
         raise RunError("no site has an evaluation example", hint="add examples; about a fifth of them is held out")
-    for said in found["models"]:
-        metrics = said["metrics"]
-        said["margins"] = {"accuracy": _margin(metrics["accuracy"], said["rows"])} if _is_share(metrics) else {}
-        for name, noise in said.get("noise", {}).items():
-            said["margins"][name] = math.hypot(said["margins"].get(name, 0.0), 1.96 * noise)
-        said["worst_tenth"] = {name: worst_tenth(name, said["sites"]) for name in metrics if said["sites"]}
+    for result in found["models"]:
+        metrics = result["metrics"]
+        result["margins"] = {"accuracy": _margin(metrics["accuracy"], result["rows"])} if _is_share(metrics) else {}
+        for name, noise in result.get("noise", {}).items():
+            result["margins"][name] = math.hypot(result["margins"].get(name, 0.0), 1.96 * noise)
+        result["worst_tenth"] = {name: worst_tenth(name, result["sites"]) for name in metrics if result["sites"]}
     return models, found
 
 
 def vote(client: Client, reference: str, *, sites: Sequence[str] = (), secagg: bool = False) -> dict[str, Any]:
-    """Ask sites whether a model reaches what their owners want of one.
+    """Ask sites whether a model meets their owners' acceptance thresholds.
 
     Raises:
         RunError: If no site could answer.
@@ -56,7 +56,7 @@ def vote(client: Client, reference: str, *, sites: Sequence[str] = (), secagg: b
 
 
 def _find(client: Client, reference: str) -> ModelRow:
-    """A model that is kept; or, for ``RUN@ROUND``, a checkpoint as one without a number."""
+    """Return a registered model or, for ``RUN@ROUND``, a checkpoint as a model with number 0."""
     named = re.fullmatch(r"(.+)@([0-9]{1,6})", reference)
     if not named:
         return client.model(reference)
@@ -95,7 +95,7 @@ def _ask(
     first, *others = models
     config = RunConfig.from_dict(client.run(first.run).config)
     if other := next((model for model in others if client.run(model.run).config["task"] != config.task), None):
-        raise ConfigError(f"{_label(first)} and {_label(other)} are of runs with different [task] tables")
+        raise ConfigError(f"{_label(first)} and {_label(other)} come from runs with different [task] tables")
     verb = "vote" if question == "vote" else "evaluate"
     title = "-".join([verb, *(str(model.number or f"round-{model.round}") for model in models)])
     known = {name for values in first.metrics.values() for name in values} - {*(config.evaluation.metrics or ())}
@@ -109,49 +109,52 @@ def _ask(
         measure=MeasureSection(question=question, models=tuple(model.path for model in models), metrics=names),
         secagg=config.secagg or (SecAggSection() if secagg else None),
         simulation=None,
-        strategy={"name": "fedavg"},  # nothing is folded, and the module of one's own is not at hand
+        strategy={"name": "fedavg"},  # unused, and a custom strategy's module is not available here
     )
     return data_client.ask(client, config)
 
 
 def show(models: Sequence[ModelRow], found: Mapping[str, Any]) -> None:
-    """Print metrics over all sites, with the worst site where they are known one by one."""
-    columns, rows = ["metric"], {name: [name] for said in found["models"] for name in said["metrics"]}
-    for model, said in zip(models, found["models"], strict=True):
-        is_many = len(said["sites"]) >= MANY
-        columns += [_label(model), *["worst tenth"] * is_many, *["worst site"] * bool(said["sites"])]
+    """Print pooled metrics, and the worst site if per-site metrics are available."""
+    columns, rows = ["metric"], {name: [name] for result in found["models"] for name in result["metrics"]}
+    for model, result in zip(models, found["models"], strict=True):
+        is_many = len(result["sites"]) >= MANY
+        columns += [_label(model), *["worst tenth"] * is_many, *["worst site"] * bool(result["sites"])]
         for name, cells in rows.items():
-            if name in said["metrics"]:
-                margin = said.get("margins", {}).get(name)
-                value = "undefined" if name in said.get("undefined", {}) else _in_words(said["metrics"][name])
+            if name in result["metrics"]:
+                margin = result.get("margins", {}).get(name)
+                value = "undefined" if name in result.get("undefined", {}) else _in_words(result["metrics"][name])
                 cells.append(value + (f" ± {margin:.3f}" if margin else ""))
-                site, worst = worst_site(name, said["sites"])
-                cells += [_in_words(worst_tenth(name, said["sites"]))] if is_many else []
+                site, worst = worst_site(name, result["sites"])
+                cells += [_in_words(worst_tenth(name, result["sites"]))] if is_many else []
                 cells += [f"{_in_words(worst)}, {site}"] if site else []
             cells += [""] * (len(columns) - len(cells))
     console.print_table(columns, list(rows.values()))
-    how = "as one sum" if found["secure"] else "each in clear"
+    how = "with secure aggregation" if found["secure"] else "unmasked"
     console.say(f"{found['rows']:,} examples of {len(found['sites'])} sites, {how}")
-    for name, cause in {name: it for said in found["models"] for name, it in said.get("undefined", {}).items()}.items():
+    for name, cause in {
+        name: it for result in found["models"] for name, it in result.get("undefined", {}).items()
+    }.items():
         console.say(f"{name} is undefined: {cause}")
     data_client.say_without(found)
 
 
 def show_vote(found: Mapping[str, Any]) -> None:
-    """Print how many said yes, and who, where that is known."""
+    """Print the number of yes votes, and each site's vote if it is unmasked."""
     rows = [(site, "yes" if is_yes else "no") for site, is_yes in found["votes"].items()]
-    console.print_table(["site", "vote"], [*rows, ("all", f"{found['yes']} of {len(found['sites'])} say yes")])
-    console.say(f"{'as one sum' if found['secure'] else 'each in clear'}; the audit has it under {found['run']}")
+    console.print_table(["site", "vote"], [*rows, ("all", f"{found['yes']} of {len(found['sites'])} vote yes")])
+    how = "with secure aggregation" if found["secure"] else "unmasked"
+    console.say(f"{how}; recorded in the audit log under {found['run']}")
     data_client.say_without(found)
 
 
 def worst_site(name: str, sites: Mapping[str, Mapping[str, Any]]) -> tuple[str, float | None]:
-    """The site where a metric is worst, and its value there; of one that is not finite there is none worse."""
+    """Return the site where a metric is worst, and its value. A non-finite value counts as worst."""
     return next(iter(_worst_first(name, sites)), ("", None))
 
 
 def worst_tenth(name: str, sites: Mapping[str, Mapping[str, Any]]) -> float | None:
-    """The mean of a metric over the tenth of the sites where it is worst; ``None`` if it is not finite there."""
+    """Return the mean of a metric over the worst tenth of the sites; ``None`` if it is not finite there."""
     ranked = _worst_first(name, sites)
     values = [value for _, value in ranked[: math.ceil(len(ranked) / 10)]]
     return None if not values or None in values else math.fsum(values) / len(values)
@@ -159,9 +162,9 @@ def worst_tenth(name: str, sites: Mapping[str, Mapping[str, Any]]) -> float | No
 
 def _worst_first(name: str, sites: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, Any]]:
     values = [
-        (site, said["metrics"][name])
-        for site, said in sites.items()
-        if name in said["metrics"] and name not in said.get("undefined", ())
+        (site, result["metrics"][name])
+        for site, result in sites.items()
+        if name in result["metrics"] and name not in result.get("undefined", ())
     ]
     sign = 1 if words.is_better_higher(name) else -1
     return sorted(values, key=lambda item: -math.inf if item[1] is None else sign * item[1])
@@ -172,12 +175,12 @@ def _in_words(value: float | None) -> str:
 
 
 def _is_share(metrics: Mapping[str, float | None]) -> bool:
-    """Whether there is an accuracy, and not one in per cent."""
+    """Return whether there is an accuracy given as a fraction, not a percentage."""
     accuracy = metrics.get("accuracy")
     return accuracy is not None and 0 <= accuracy <= 1
 
 
 def _margin(value: float, rows: int) -> float:
-    """How far a share of so many examples may be off by chance: half of its 95 % interval (Agresti and Coull 1998)."""
+    """Return the half-width of the 95 % confidence interval of a proportion (Agresti and Coull 1998)."""
     share = (value * rows + 2) / (rows + 4)
     return 1.96 * math.sqrt(share * (1 - share) / (rows + 4))

@@ -1,4 +1,4 @@
-"""``fl run list`` and ``show`` where no control room runs: journals can be read without one."""
+"""``fl run list`` and ``show`` without a running control plane: reads the journals directly."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from server.commands import progress
 
 
 def list_runs(home: Path, *, state: str, project: str, limit: int, as_json: bool) -> None:
-    """List the journals of a home, newest first.
+    """List the journals of a state directory, newest first.
 
     Raises:
-        InputError: If somebody asks for a state that there is none of, or for a project: journals name none.
+        InputError: If the state is unknown, or a project is given, because journals do not record projects.
     """
     from server import journals
     from server.scheduler import states
 
     if project:
-        raise InputError("--project needs the control room, and none runs here", hint="fl up, or fl server up")
+        raise InputError("--project needs the control plane, which is not running", hint="fl up, or fl server up")
     found = journals.listed(home.resolve() / "runs", status=states.named(state) if state else None, limit=limit)
     if as_json:
         console.print_json([journals.as_dict(run) for run in found])
@@ -34,7 +34,7 @@ def list_runs(home: Path, *, state: str, project: str, limit: int, as_json: bool
 
 
 def show(home: Path, reference: str, *, as_json: bool) -> None:
-    """Show one run as its journal has it."""
+    """Show one run from its journal."""
     from fl.journal.event_log import load_config, load_state
     from server import journals
 
@@ -56,7 +56,7 @@ def show(home: Path, reference: str, *, as_json: bool) -> None:
 
 
 def facts(run: Any) -> dict[str, Any]:
-    """A run and its rounds as plain data."""
+    """Return a run and its rounds as JSON-serialisable data."""
     from fl.journal.event_log import load_state
 
     state = load_state(run.journal)

@@ -1,4 +1,4 @@
-"""``fl server prepare``: what the chart runs before the centre: its home is made once, its configuration each time."""
+"""``fl server prepare``: the Helm chart runs this before each start to set up the state directory and its config."""
 
 from __future__ import annotations
 
@@ -24,31 +24,33 @@ app = typer.Typer()
 
 @app.command()
 def prepare(
-    settings: Annotated[Path, typer.Option(help="The whole server.toml, which replaces that of the home.")],
+    settings: Annotated[Path, typer.Option(help="The complete server.toml, which replaces the current one.")],
     roster_authority: Annotated[
-        str | None, typer.Option(help="Public key of the roster authority: 64 hex digits, or a file.")
+        str | None, typer.Option(help="Public half of the roster signing key: 64 hex digits, or a file.")
     ] = None,
     roster_key_here: Annotated[
-        bool, typer.Option("--roster-key-here", help="Keep the roster authority's key in this home.")
+        bool, typer.Option("--roster-key-here", help="Keep the roster signing key in the state directory.")
     ] = False,
     home: HomeOption = None,
 ) -> None:
-    """Make a centre's home if there is none, and bring its server.toml; a wrong one changes nothing.
+    """Initialise the centre if needed and update server.toml.
 
-    Can be run again and again, and goes on where it was killed. How the roster authority is known counts only when the
-    home is made.
+    Idempotent, and safe to repeat after an interruption. An invalid server.toml changes nothing. The roster key
+    options apply only when the state directory is created.
     """
     where = choose(home)
     text = read_text(settings) if settings.is_file() else ""
     if not text.strip():
-        raise ConfigError(f"{settings} is missing or empty", hint="it is a server.toml: docs/reference/server-file.md")
+        raise ConfigError(
+            f"{settings} is missing or empty", hint="pass a server.toml; see docs/reference/server-file.md"
+        )
     config = configs.load(ServerConfig, parse_toml(text, str(settings)))
-    ControlRoomConfig.of(config)  # its tables too
+    ControlRoomConfig.of(config)  # validates the control plane's tables too
     if not where.config_file.exists():
         if (roster_authority is None) == (not roster_key_here):
             raise ConfigError("either --roster-authority KEY or --roster-key-here is needed", hint="fl roster init")
         init_home(where, config, roster_authority=read_public_key(roster_authority) if roster_authority else None)
-        console.say(f"made a centre's home in {where.path}")
+        console.say(f"created the centre's state directory in {where.path}")
     if where.config_file.read_text(encoding="utf-8") != text:
         write_atomic(where.config_file, text)
         console.say(f"wrote {where.config_file}")

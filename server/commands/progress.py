@@ -1,4 +1,4 @@
-"""How a run's rounds look in the terminal: a line each as they end, or a table that grows."""
+"""Formats a run's progress for the terminal, as log lines or as a table. Used by ``fl demo`` and ``fl run``."""
 
 from __future__ import annotations
 
@@ -19,24 +19,27 @@ AFTER_STAGE = {
     "agree": "unmasking the sum",
     "unmask": "folding",
 }
-"""What goes on once a stage of secure aggregation is over."""
+"""The activity that follows each stage of secure aggregation."""
+
+_STATE_LABELS = {"folding": "aggregating"}
+"""Display names of round states whose JSON values are fixed."""
 
 
 def line(record: Record) -> str | None:
-    """What to say about a line of the journal; ``None`` if it is not worth a line."""
+    """Return the progress line for a journal record; ``None`` if the record is not shown."""
     match record.event:
         case events.ModelInitialised() as event:
-            said = f"initial model of {event.parameters:,} parameters from {event.source}"
+            text = f"initial model of {event.parameters:,} parameters from {event.source}"
             if not event.base:
-                return said
+                return text
             sent, kept = console.human_bytes(4 * event.parameters), console.human_bytes(event.base_bytes)
-            return f"{said}: {sent} travel, a base of {kept} stays (sha256 {event.base[:16]})"
+            return f"{text}: {sent} are exchanged, a frozen base of {kept} is not (sha256 {event.base[:16]})"
         case events.RoundAbandoned() as event:
             return f"round {event.round}: {event.landed} sites answered, {event.quorum} needed; trying again"
         case events.ReplyFailed() as event:
             return f"round {event.round}: {event.site} failed: {event.reason}"
         case events.SiteWaits() as event:
-            return f"round {event.round}: {event.site} waits: {event.reason}"
+            return f"round {event.round}: {event.site} is waiting: {event.reason}"
         case events.DataChecked() as event if event.warnings:
             return "\n".join(f"warning: {event.site}{': ' * bool(event.site)}{warning}" for warning in event.warnings)
         case events.RoundClosed() as event:
@@ -51,24 +54,24 @@ def line(record: Record) -> str | None:
 
 
 def table(state: RunState, *, title: str | None = None) -> Table:
-    """The rounds so far, one a line."""
-    grown = Table(box=None, header_style="bold", pad_edge=False, title=title, title_justify="left")
+    """Return a table with one row per round."""
+    rounds = Table(box=None, header_style="bold", pad_edge=False, title=title, title_justify="left")
     for column in ("round", "sites", "state", "loss", "accuracy", "received"):
-        grown.add_column(column, justify="left" if column == "state" else "right")
+        rounds.add_column(column, justify="left" if column == "state" else "right")
     for number in sorted(state.rounds):
         facts = round_facts(state.rounds[number])
         notes = dict.fromkeys(facts.get("from_training", ()), " (training)")
-        grown.add_row(
+        rounds.add_row(
             str(number),
             f"{facts['survivors']}/{facts['cohort']}",
-            facts["state"],
+            _STATE_LABELS.get(facts["state"], facts["state"]),
             "" if facts["loss"] is None else words.decimals(facts["loss"]) + notes.get("loss", ""),
             ""
             if facts["accuracy"] is None
             else words.metric("accuracy", facts["accuracy"]) + notes.get("accuracy", ""),
             console.human_bytes(facts["received_bytes"]),
         )
-    return grown
+    return rounds
 
 
 def print_warnings(summary: RunSummary) -> None:
@@ -78,9 +81,9 @@ def print_warnings(summary: RunSummary) -> None:
 
 
 def round_facts(entry: RoundState) -> dict[str, Any]:
-    """A round in plain data: number, state, cohort, survivors, received_bytes, loss, accuracy, metrics by place.
+    """Return a round as JSON data: round, state, cohort, survivors, received_bytes, loss, accuracy and all metrics.
 
-    Where no evaluation has the loss or the accuracy, it is that of training, and ``from_training`` lists its name.
+    If no evaluation has the loss or the accuracy, the training value is used, and ``from_training`` lists its name.
     """
     metrics = {place: dict(evaluated.metrics) for place, evaluated in entry.evaluated.items()}
     shown = metrics.get("centre") or metrics.get("sites") or {}

@@ -1,7 +1,7 @@
 """``fl run``: submit, follow, list, show, compare, export, pause, stop and resume runs.
 
-The control room does it, of ``fl up`` or of ``fl server up``, here or with ``--server``. Where none runs, journals can
-still be listed and shown.
+The commands call the control plane of ``fl up`` or ``fl server up``, locally or with ``--server``. Without a running
+control plane, ``list`` and ``show`` read the journals.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from server.commands.connect import (
 app = typer.Typer(help="Submit, follow, list, compare, pause, stop and resume runs.", no_args_is_help=True)
 
 FEDERATION = "@none/default"
-"""The one federation that a SuperLink without Flower's enterprise edition has."""
+"""The only federation of a SuperLink without Flower's enterprise edition."""
 
-Reference = Annotated[str, typer.Argument(metavar="RUN", help="Name of a run, its journal, or Flower's number.")]
-Follow = Annotated[bool, typer.Option("--follow/--detach", "--stream", help="Stay until it ends, or not.")]
+Reference = Annotated[str, typer.Argument(metavar="RUN", help="Name of a run, its journal, or its Flower run id.")]
+Follow = Annotated[bool, typer.Option("--follow/--detach", "--stream", help="Whether to wait until the run ends.")]
 
 
 @app.command()
@@ -54,20 +54,20 @@ def start(
             "-c",
             "--run-config",
             metavar="KEY=VALUE",
-            help="A change to the app's own run config, or a TOML file of them.",
+            help="Override of the app's run config, or a TOML file of overrides.",
         ),
     ] = None,
     more: Annotated[list[str] | None, typer.Option("--config", hidden=True, help="As --run-config.")] = None,
     federation: Annotated[
-        str | None, typer.Option(metavar="ID", help="Flower's federation; its open-source SuperLink has one.")
+        str | None, typer.Option(metavar="ID", help="Flower federation; the open-source SuperLink has only one.")
     ] = None,
-    project: Annotated[str | None, typer.Option(help="Whose run it is. [dim]default: default[/]")] = None,
+    project: Annotated[str | None, typer.Option(help="The run's project. [dim]default: default[/]")] = None,
     priority: Annotated[int, typer.Option(help="Higher starts first, within a project.")] = 0,
     sites: Annotated[
-        list[str] | None, typer.Option(metavar="KEY=VALUE", help="Only sites with this label; may be given again.")
+        list[str] | None, typer.Option(metavar="KEY=VALUE", help="Only sites with this label; repeatable.")
     ] = None,
     at: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Not before then: 22:30, or 2026-01-31T22:30, local time.")
+        str | None, typer.Option(metavar="TIME", help="Earliest start: 22:30, or 2026-01-31T22:30, local time.")
     ] = None,
     follow: Follow = True,
     home: Home = None,
@@ -76,7 +76,7 @@ def start(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Put a run file, or any Flower app, into the queue."""
+    """Submit a run file or a Flower app to the queue."""
     options = [*(options or []), *(more or [])]
     if (file is None) == (app_directory is None):
         raise ConfigError("a run file or --app is needed, and not both", hint="fl run start run.toml")
@@ -89,13 +89,15 @@ def start(
     if file is not None and options:
         raise ConfigError("-c changes the run config of a Flower app", hint=f"change {file} instead")
     if federation not in (None, FEDERATION):
-        raise ConfigError(f"there is no federation {federation}", hint=f"leave it out: there is only {FEDERATION}")
+        raise ConfigError(
+            f"there is no federation {federation}", hint=f"omit --federation; the only one is {FEDERATION}"
+        )
     if app_directory is not None and sites:
-        raise ConfigError("a Flower app decides itself which sites it asks", hint="leave --sites out")
+        raise ConfigError("a Flower app samples its sites itself", hint="omit --sites")
     from server import journals
     from server.commands import run_client
 
-    config = journals.read_run_file(file) if file is not None else None  # before anything else can be wrong
+    config = journals.read_run_file(file) if file is not None else None  # validate before connecting
     parse_overrides(options)
     with needed(home, server, token_file, ca) as client:
         if app_directory is not None:
@@ -112,7 +114,10 @@ def check(
     what: Annotated[Path, typer.Argument(metavar="FILE.toml|DIR", help="A run file, or a Flower app's directory.")],
     as_json: AsJson = False,
 ) -> None:
-    """Check a run file or a Flower app without running it; what is wrong with it ends with status 2."""
+    """Validate a run file or a Flower app without running it.
+
+    Exits with status 2 if it is invalid.
+    """
     from server.commands import run_check
 
     run_check.check(what, as_json=as_json)
@@ -128,10 +133,10 @@ def resume(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Continue a run at the exact point where it ended."""
+    """Resume a run from where it ended."""
     from server.commands import run_client
 
-    with needed(home, server, token_file, ca) as client, _as_ever(home, server):
+    with needed(home, server, token_file, ca) as client, _compatible_exit_status(home, server):
         name = run_client.resume(client, Path(reference).name)
         run_client.follow(client, name, _journals(home, server), follow=follow, as_json=as_json)
 
@@ -145,7 +150,7 @@ def pause(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """End a run for now; fl run resume goes on where it ended."""
+    """Pause a run until fl run resume."""
     from server.commands import run_client
 
     with needed(home, server, token_file, ca) as client:
@@ -161,32 +166,35 @@ def stop(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """End a run; one with a journal can be resumed."""
+    """Stop a run; a run with a journal can be resumed."""
     from server.commands import run_client
 
-    with needed(home, server, token_file, ca) as client, _as_ever(home, server):
+    with needed(home, server, token_file, ca) as client, _compatible_exit_status(home, server):
         run_client.change(client, Path(reference).name, "stop", as_json=as_json)
 
 
 @app.command("list")
 def list_runs(
-    state: Annotated[str, typer.Option(help="Only these: active, waiting, finished, or a state.")] = "",
-    project: Annotated[str, typer.Option(help="Only of this project.")] = "",
-    limit: Annotated[int, typer.Option(help="How many at most.")] = 50,
+    state: Annotated[str, typer.Option(help="Filter: active, waiting, finished, or a state.")] = "",
+    project: Annotated[str, typer.Option(help="Only runs of this project.")] = "",
+    limit: Annotated[int, typer.Option(help="Maximum number of runs.")] = 50,
     home: Home = None,
     server: Server = None,
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """List runs, newest first; those with a journal also when nothing runs."""
+    """List runs, newest first.
+
+    If the centre is not running, lists the runs that have a journal.
+    """
     if limit < 1:
         raise InputError(f"--limit is {limit}, must be at least 1")
     where = choose_home(home)
     wanted: dict[str, Any] = {"state": state, "project": project, "limit": limit}
     with maybe(where, server, token_file, ca) as client:
         if client is None:
-            if home is not None and not home.exists():  # no error, because scripts poll a home before fl up creates it
+            if home is not None and not home.exists():  # only a warning: scripts poll before fl up creates it
                 console.warn(f"no such directory: {home}")
             offline.list_runs(where, **wanted, as_json=as_json)
             return
@@ -204,7 +212,7 @@ def show(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show one run: its rounds, who took part, what came out, and what it used."""
+    """Show a run's rounds, sites, metrics and resource usage."""
     where = choose_home(home)
     with maybe(where, server, token_file, ca) as client:
         if client is None:
@@ -214,20 +222,23 @@ def show(
         from server.commands import run_client
 
         folder = _journals(home, server)
-        of_up = folder if _is_of_up(home, server) else None
+        of_up = folder if _is_local_federation(home, server) else None
         run_client.show(client, Path(reference).name, as_json=as_json, journals=folder, of_up=of_up)
 
 
 @app.command()
 def log(
     reference: Reference,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stay until the run ends.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream until the run ends.")] = False,
     home: Home = None,
     server: Server = None,
     token_file: TokenFile = None,
     ca: CaFile = None,
 ) -> None:
-    """Print what the run's ServerApp printed; with --verbose also its requests to SuperLink."""
+    """Print the log of a run's ServerApp.
+
+    With --verbose, includes its HTTP requests to SuperLink.
+    """
     from server.commands import run_client
 
     everything = bool(click.get_current_context().find_root().params.get("verbose"))
@@ -244,7 +255,7 @@ def compare(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show runs side by side: settings that differ, their metrics, what they used."""
+    """Compare the settings, metrics and usage of runs."""
     from server.commands import run_client
 
     with needed(home, server, token_file, ca) as client:
@@ -252,7 +263,7 @@ def compare(
 
 
 class Target(enum.StrEnum):
-    """What ``--to`` takes."""
+    """The values of ``--to``."""
 
     CSV = "csv"
     TENSORBOARD = "tensorboard"
@@ -262,19 +273,24 @@ class Target(enum.StrEnum):
 @app.command()
 def export(
     references: Annotated[list[str], typer.Argument(metavar="RUN…", help="Names or numbers of runs.")],
-    to: Annotated[Target, typer.Option(help="For what.")],
+    to: Annotated[Target, typer.Option(help="Export format.")],
     out: Annotated[
         Path | None,
-        typer.Option(metavar="FILE|DIR", help="Of csv and tensorboard. [dim]default: runs.csv, or tensorboard[/]"),
+        typer.Option(
+            metavar="FILE|DIR", help="Output for csv or tensorboard. [dim]default: runs.csv, or tensorboard[/]"
+        ),
     ] = None,
-    experiment: Annotated[str, typer.Option(help="Of mlflow.")] = "fedfleet",
+    experiment: Annotated[str, typer.Option(help="MLflow experiment name.")] = "fedfleet",
     home: Home = None,
     server: Server = None,
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Give the curves of runs to another program; made again, it replaces what was there."""
+    """Export run metrics to CSV, TensorBoard or MLflow.
+
+    Exporting again replaces the earlier export.
+    """
     from server.commands import exports
 
     exports.check(to.value, out)
@@ -283,18 +299,18 @@ def export(
     exports.write(runs, to.value, out, experiment, as_json=as_json)
 
 
-def _is_of_up(home: Path | None, server: str | None) -> bool:
+def _is_local_federation(home: Path | None, server: str | None) -> bool:
     return server is None and SERVER_VARIABLE not in os.environ and is_of_up(choose_home(home))
 
 
 def _journals(home: Path | None, server: str | None) -> Path | None:
-    """Where journals lie; ``None`` if the control room is on another machine."""
+    """Return the directory of journals; ``None`` if the control plane is remote."""
     is_elsewhere = server is not None or SERVER_VARIABLE in os.environ
     return None if is_elsewhere else choose_home(home).resolve() / "runs"
 
 
-def _as_ever(home: Path | None, server: str | None) -> contextlib.AbstractContextManager[None]:
-    """Keep the exit status that a refused change has had, which differs between ``fl up`` and ``fl server up``."""
+def _compatible_exit_status(home: Path | None, server: str | None) -> contextlib.AbstractContextManager[None]:
+    """Preserve the exit status of a rejected change, which differs between ``fl up`` and ``fl server up``."""
     from server.commands.run_client import refused_as_input
 
-    return refused_as_input() if _is_of_up(home, server) else contextlib.nullcontext()
+    return refused_as_input() if _is_local_federation(home, server) else contextlib.nullcontext()

@@ -1,4 +1,4 @@
-"""``fl run check``: whether a run file or a Flower app can be run, for the checks of one's own repository."""
+"""Implements ``fl run check``: validates a run file or a Flower app without running it, for example in CI."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from server.flower import fab
 
 
 def check(what: Path, *, as_json: bool) -> None:
-    """Say what would be run.
+    """Print a summary of the run file or app.
 
     Raises:
-        InputError: If it could not be, naming what is wrong.
+        InputError: If it is invalid.
     """
     facts = _app(what) if what.is_dir() else _run_file(what)
     console.print_runnable(what, facts, as_json=as_json)
@@ -28,8 +28,8 @@ def _run_file(path: Path) -> dict[str, Any]:
     config, beside = journals.read_run_file(path), path.resolve().parent
     name = config.task["name"]
     if ":" in name:
-        plugins.module_files(name, beside)  # that the centre sends to the sites
-        if importlib.util.find_spec("torch"):  # a centre has none; the sites find out then
+        plugins.module_files(name, beside)  # the files that the centre would send to the sites
+        if importlib.util.find_spec("torch"):  # without torch, as at a centre, only the sites check the task
             registry.create(name, options(config.task), search_path=beside)
     return {"task": name, "strategy": config.strategy["name"], "rounds": config.run.rounds}
 

@@ -1,4 +1,4 @@
-"""What ``fl run`` does at a control room, through its API."""
+"""Implements the ``fl run`` commands on top of the control plane's API: submit, follow, list, show and compare."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ ENDED = FINISHED | {"paused"}
 GOES_ON = frozenset({"queued", "starting", "running", "interrupted"})
 LOG_EVERY_S = 1.0
 LONG_S = 5.0
-"""A run that waits for its place no longer than this is not worth a line."""
+"""A run that is queued for less than this gets no progress line."""
 PATIENCE_S = 600.0
-"""How long SuperLink and the control room are waited for while they are started again; as ``server.client`` does."""
+"""How long to wait for a restarting SuperLink or control plane; the same as in ``server.client``."""
 SILENCE_S = 10.0
-"""After which somebody who waits is told what for."""
+"""Delay before the user is notified that the control plane is unreachable."""
 
 T = TypeVar("T")
-Look = TypeVar("Look", "RunRow", "RunState")
+Snapshot = TypeVar("Look", "RunRow", "RunState")
 
 
 def start(
@@ -53,8 +53,8 @@ def start(
     sites: list[str],
     at: str | None,
 ) -> str:
-    """Put a run file into the queue. Returns the run's name."""
-    here, labels, start_s = client.me().name == "local", _labels(sites), _seconds(at) if at else 0.0
+    """Submit a run file and return the run's name."""
+    here, labels, start_s = client.me().name == "local", _labels(sites), _parse_start_time(at) if at else 0.0
     first_round.tell(client, config, labels, start_s=start_s)
     name = client.start_run(
         config=config.to_dict(),
@@ -77,7 +77,7 @@ def _has_several_sites(client: Client, config: RunConfig, labels: Mapping[str, s
 def start_app(
     client: Client, directory: Path, options: list[str], *, project: str | None, priority: int, at: str | None
 ) -> str:
-    """Put a Flower app into the queue of a control room on this machine. Returns the run's name."""
+    """Submit a Flower app to a local control plane and return the run's name."""
     from server.flower import fab
 
     name = client.start_run(
@@ -85,26 +85,26 @@ def start_app(
         app_config=fab.parse_overrides(options),
         project=project or "default",
         priority=priority,
-        start_s=_seconds(at) if at else 0.0,
+        start_s=_parse_start_time(at) if at else 0.0,
     )
     console.say(f"run {name} is in the queue")
     return name
 
 
 def follow(client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool) -> None:
-    """Show a run as it happens, until it ends: its rounds, or what a Flower app prints.
+    """Print a run's progress until it ends: its rounds, or a Flower app's log.
 
     Args:
-        client: The control room.
-        name: The run.
-        journals: Where journals lie, if on this machine.
-        follow: Whether to stay.
+        client: The control plane client.
+        name: The run's name.
+        journals: The directory of journals, if it is local.
+        follow: Whether to wait for the run to end.
         as_json: Whether to print the outcome as JSON.
 
     Raises:
         RunError: See ``check_outcome``.
     """
-    run = _patiently(lambda: client.run(name))
+    run = _retrying(lambda: client.run(name))
     row, summary = run.row, _summary(run, None)
     if follow and row.kind == "app":
         stream = sys.stderr if as_json else sys.stdout
@@ -114,14 +114,14 @@ def follow(client: Client, name: str, journals: Path | None, *, follow: bool, as
     elif follow:
         for line in _lines(client, name):
             console.say(line)
-        run = _patiently(lambda: client.run(name))
+        run = _retrying(lambda: client.run(name))
         row, summary = run.row, _summary(run, None)
         for label, text in summary.rows(journals and journals / name):
             console.say(f"{label}: {text}")
         for warning in summary.failure_lines():
             console.warn(warning)
         if journals:
-            console.say(f"fl report {journals / name} draws it")
+            console.say(f"for an HTML report: fl report {journals / name}")
     if as_json:
         facts = {"run": name, "status": row.state, "reason": row.words, "rounds": row.rounds_done}
         console.print_json(
@@ -129,21 +129,21 @@ def follow(client: Client, name: str, journals: Path | None, *, follow: bool, as
         )
     if follow:
         check_outcome(row)
-        _check_metrics(row, summary, _patiently(lambda: client.rounds(name)), as_json=as_json)
+        _check_metrics(row, summary, _retrying(lambda: client.rounds(name)), as_json=as_json)
 
 
 def check_outcome(run: RunRow) -> None:
-    """What a command that followed a run says last, and its exit status: nothing and 0 if the run has its model.
+    """Fail the command unless the run that it followed has completed.
 
     Raises:
-        RunError: If it ended without.
+        RunError: If the run did not complete.
     """
     if run.state != "completed":
         raise RunError(f"run {run.name} {run.words}", hint=f"fl run resume {run.name}")
 
 
 def _check_metrics(run: RunRow, summary: RunSummary, rounds: Iterable[RoundRow], *, as_json: bool) -> None:
-    """The same for a run that has its model, by its rounds, the newest first: see ``RunSummary.check_metrics``."""
+    """Apply ``RunSummary.check_metrics`` to a completed run; ``rounds`` are ordered newest first."""
     if run.state == "completed":
         summary.check_metrics(run.name, last_not_finite(entry.metrics for entry in rounds), as_json=as_json)
 
@@ -164,13 +164,13 @@ def _reported(summary: RunSummary | None, name: str, values: Mapping[str, float 
 
 
 def resume(client: Client, reference: str) -> str:
-    """Have a run go on. Returns its name.
+    """Resume a run and return its name.
 
-    The controller starts a run whose ServerApp died again by itself; who resumes such a run, or one that never ended,
-    has what they want.
+    Resuming a run that is still active is not an error. That includes an interrupted run, which the scheduler restarts
+    automatically.
 
     Raises:
-        BusyError: If it is being stopped, or complete.
+        BusyError: If the run is stopping or has completed.
     """
     try:
         return client.change_run(reference, "resume")
@@ -178,12 +178,12 @@ def resume(client: Client, reference: str) -> str:
         row = client.run(reference).row
         if row.state not in GOES_ON:
             raise
-        console.say(f"run {row.name} goes on by itself")
+        console.say(f"run {row.name} is already active and continues automatically")
         return row.name
 
 
 def change(client: Client, reference: str, what: str, *, as_json: bool) -> None:
-    """Pause or stop a run, and wait until it is."""
+    """Pause or stop a run, and wait for the change to take effect."""
     name = client.change_run(reference, what)
     state = wait(client, name).state
     if as_json:
@@ -194,7 +194,7 @@ def change(client: Client, reference: str, what: str, *, as_json: bool) -> None:
 
 @contextlib.contextmanager
 def refused_as_input() -> Iterator[None]:
-    """A change that a run's state does not allow counts as refused input: so ``fl run`` ends in a home of ``fl up``."""
+    """Convert ``BusyError`` to ``ConfigError``, whose exit status ``fl run`` uses with an ``fl up`` federation."""
     try:
         yield
     except BusyError as err:
@@ -212,7 +212,7 @@ def list_runs(
         return
     rows = []
     for run in found:
-        rounds = f"{run.rounds_done}/{run.rounds_wanted}" if run.rounds_wanted else "–"  # an app counts its own
+        rounds = f"{run.rounds_done}/{run.rounds_wanted}" if run.rounds_wanted else "–"  # unknown for a Flower app
         rows.append((run.name, run.project, run.state, rounds, run.words, run.submitted_by))
     console.print_table(["run", "project", "state", "rounds", "", "by"], rows)
 
@@ -223,11 +223,11 @@ def show(
     """Show one run and its rounds.
 
     Args:
-        client: The control room.
-        reference: The run.
-        journals: Where journals lie, if on this machine.
+        client: The control plane client.
+        reference: The run's name or number.
+        journals: The directory of journals, if it is local.
         as_json: Whether to print JSON.
-        of_up: Where journals lie in a home of ``fl up``, whose JSON has rounds as the journal has them.
+        of_up: The directory of journals of an ``fl up`` federation; the JSON then takes its rounds from the journal.
     """
     run, found = client.run(reference), client.rounds(reference)[::-1]
     files, summary = _files(run.row, journals), _summary(run, journals)
@@ -250,7 +250,7 @@ def show(
         ("started by", f"{run.row.submitted_by}, {_time(run.row.submitted_s)}"),
         *_privacy(run.config, run.newest),
         *summary.rows(journals and journals / run.row.name),
-        *_used(run.usage),
+        *_usage_rows(run.usage),
         *([("files", str(files))] if files else []),
     ]
     console.print_table(["", ""], [*facts, *([("next", run.row.advice)] if run.row.advice else [])])
@@ -299,14 +299,14 @@ def compare(client: Client, references: list[str], *, as_json: bool) -> None:
     for key in ("best round", "never trained"):
         if any(key in one for one in findings):
             rows.append((key, *(one.get(key, words.NOTHING) for one in findings)))
-    used = [dict(_used(amount)) for amount in found.usage]
+    used = [dict(_usage_rows(amount)) for amount in found.usage]
     for key in dict.fromkeys(key for one in used for key in one):
         rows.append((key, *(one.get(key, words.NOTHING) for one in used)))
     console.print_table(columns, rows)
 
 
 def log(client: Client, reference: str, *, follow: bool, everything: bool = False) -> None:
-    """Print what a run's ServerApp printed; ``everything`` has the lines of our own plumbing, too."""
+    """Print the log of a run's ServerApp; ``everything`` includes its HTTP requests to SuperLink."""
 
     def write(text: str) -> None:
         sys.stdout.write(text if everything else readable(text))
@@ -318,18 +318,18 @@ def log(client: Client, reference: str, *, follow: bool, everything: bool = Fals
 
 
 def _print_log(client: Client, name: str, write: Callable[[str], object]) -> RunRow:
-    """Write what a run's ServerApp prints, also over a restart of SuperLink. Returns the run once it has ended."""
-    after, heard = 0.0, time.monotonic()
+    """Stream a ServerApp's log, across restarts of SuperLink, and return the run once it has ended."""
+    after, last_read_at = 0.0, time.monotonic()
     while True:
-        # Looked at before the log is read, so that its end is not missed.
-        row = _patiently(lambda: client.run(name).row)
+        # Read the state before the log, so that the end of the log is not missed.
+        row = _retrying(lambda: client.run(name).row)
         text = ""
         if row.flower_run:
             try:
-                piece = client.log(name, after=after)
-                text, after, heard = piece.text, piece.after, time.monotonic()
+                chunk = client.log(name, after=after)
+                text, after, last_read_at = chunk.text, chunk.after, time.monotonic()
             except UnreachableError:
-                if row.state in ENDED or time.monotonic() - heard > PATIENCE_S:
+                if row.state in ENDED or time.monotonic() - last_read_at > PATIENCE_S:
                     raise
         write(text)
         sys.stdout.flush()
@@ -339,82 +339,82 @@ def _print_log(client: Client, name: str, write: Callable[[str], object]) -> Run
             time.sleep(LOG_EVERY_S)
 
 
-def _patiently(ask: Callable[[], T]) -> T:
-    """What the control room answers, also if it is started again meanwhile."""
-    since, is_told = time.monotonic(), False
+def _retrying(call: Callable[[], T]) -> T:
+    """Call the API, retrying while the control plane restarts."""
+    since, has_warned = time.monotonic(), False
     while True:
         try:
-            return ask()
+            return call()
         except UnreachableError:
-            away_s = time.monotonic() - since
-            if away_s > PATIENCE_S:
+            unreachable_s = time.monotonic() - since
+            if unreachable_s > PATIENCE_S:
                 raise
-            if away_s > SILENCE_S and not is_told:
-                is_told = True
-                console.say("the control room does not answer; waiting for it, the run goes on meanwhile")
+            if unreachable_s > SILENCE_S and not has_warned:
+                has_warned = True
+                console.say("the control plane is unreachable; retrying while the run continues")
             time.sleep(LOG_EVERY_S)
 
 
-def _looks(client: Client, name: str, look: Callable[[], Look], *topics: str) -> Iterator[Look]:
-    """A run as it is after each event about it, until it has ended."""
-    # The first event comes at once; looking after each means that nothing between two looks is missed.
+def _watch(client: Client, name: str, fetch: Callable[[], Snapshot], *topics: str) -> Iterator[Snapshot]:
+    """Yield the run's state after each of its events, until it has ended."""
+    # The first event arrives immediately, so no change before the subscription is missed.
     with contextlib.closing(client.events(run=name, topic=list(topics))) as events:
         for _ in events:
-            row = _patiently(look)
+            row = _retrying(fetch)
             yield row
             if row.state in ENDED:
                 return
 
 
 def wait(client: Client, name: str) -> RunRow:
-    """Wait until a run has ended, or is paused; returns it as it is then."""
-    return next(row for row in _looks(client, name, lambda: client.run(name).row, "run") if row.state in ENDED)
+    """Wait until a run has ended or is paused, and return its row."""
+    return next(row for row in _watch(client, name, lambda: client.run(name).row, "run") if row.state in ENDED)
 
 
 def last_state(client: Client, name: str) -> RunState:
-    """Wait until a run has ended, or is paused; returns which."""
-    return next(row for row in _looks(client, name, lambda: client.run_state(name), "run") if row.state in ENDED)
+    """Wait until a run has ended or is paused, and return its state."""
+    return next(row for row in _watch(client, name, lambda: client.run_state(name), "run") if row.state in ENDED)
 
 
 def _lines(client: Client, name: str) -> Iterator[str]:
     """The progress lines of a run, until it has ended."""
-    said: set[str] = set()
+    printed: set[str] = set()
     new, summary = NewWarnings(), RunSummary()
 
-    def look() -> RunRow:
+    def fetch() -> RunRow:
         nonlocal summary
         run = client.run(name)
         summary = _summary(run, None)
         return run.row
 
-    for row in _looks(client, name, look, "run", "round", "metric"):
-        rounds = _patiently(lambda: client.rounds(name, limit=50))
+    for row in _watch(client, name, fetch, "run", "round", "metric"):
+        rounds = _retrying(lambda: client.rounds(name, limit=50))
         without_value = {
             metric for entry in rounds for values in entry.metrics.values() for metric in not_finite(values)
         }
         if without_value.difference(summary.undefined_in_any_round):
-            _patiently(look)  # the rounds may be newer than the summary that has the cause
+            _retrying(fetch)  # the rounds may be newer than the summary that has the cause
         # Data warnings wait for the first round, so that one line names all sites that have sent them.
         due = summary.data_warnings if row.rounds_done or row.state in ENDED else ()
         for warning in (*summary.run_warnings, *new.lines(due)):
-            if warning not in said:
-                said.add(warning)
+            if warning not in printed:
+                printed.add(warning)
                 yield f"warning: {warning}"
         for entry in reversed(rounds):
             for line in _round_lines(entry, summary):
-                if line not in said:
-                    said.add(line)
+                if line not in printed:
+                    printed.add(line)
                     yield line
-        if row.state not in said and (line := _state_line(row)):
-            said.add(row.state)
+        if row.state not in printed and (line := _state_line(row)):
+            printed.add(row.state)
             yield line
 
 
 def _state_line(run: RunRow) -> str:
-    """What there is to say of a run's state; nothing of one that ended without its model: ``check_outcome`` does."""
+    """Return the progress line for a run's state, if any. ``check_outcome`` reports unsuccessful ends."""
     match run.state:
         case "queued" if time.time() - run.changed_s > LONG_S:
-            return f"the run {run.words}"
+            return f"the run is queued: {run.words}"
         case "interrupted":
             return f"the run was {run.words}"
         case "completed":
@@ -443,18 +443,22 @@ def _privacy(config: Mapping[str, Any], newest: Mapping[str, Mapping[str, float 
         return []
     from fl.aggregation.private import promise
 
-    told = newest.get("training", {}).get("epsilon")
-    return [("privacy", promise(config) + (f"; {told:.2f} so far" if told else ""))]
+    epsilon = newest.get("training", {}).get("epsilon")
+    return [("privacy", promise(config) + (f"; {epsilon:.2f} so far" if epsilon else ""))]
 
 
-def _used(amount: Amount) -> list[tuple[str, str]]:
+def _usage_rows(amount: Amount) -> list[tuple[str, str]]:
     rows = [("received", words.size(amount.up_bytes)), ("time at sites", words.seconds(amount.wall_s))]
     if amount.gpu_s:
         rows.append(("GPU time", words.seconds(amount.gpu_s)))
     if amount.cpu_s is not None:
         rows.append(("CPU time", words.seconds(amount.cpu_s)))
     if amount.energy_j is not None:
-        part = "" if amount.measured == amount.trainings else f", of {amount.measured} of {amount.trainings} trainings"
+        part = (
+            ""
+            if amount.measured == amount.trainings
+            else f", measured in {amount.measured} of {amount.trainings} trainings"
+        )
         rows.append(("energy", words.energy(amount.energy_j) + part))
     if amount.cost is not None:
         rows.append(("cost", f"{amount.cost:.2f} {amount.currency}"))
@@ -466,13 +470,13 @@ def _labels(given: list[str]) -> dict[str, str]:
     for text in given:
         key, equals, value = text.partition("=")
         if not equals or not key:
-            raise ConfigError(f"--sites {text[:80]} is no label", hint="--sites region=north")
+            raise ConfigError(f"--sites {text[:80]} is not a valid label", hint="--sites region=north")
         labels[key] = value
     return labels
 
 
-def _seconds(at: str) -> float:
-    """A time of the local clock, as seconds since 1970; an hour that is over today is tomorrow's."""
+def _parse_start_time(at: str) -> float:
+    """Parse a local time to a Unix time. A time of day that has passed today means tomorrow."""
     now = datetime.datetime.now().astimezone()
     with contextlib.suppress(ValueError):
         clock = datetime.time.fromisoformat(at)
@@ -481,7 +485,7 @@ def _seconds(at: str) -> float:
     try:
         return datetime.datetime.fromisoformat(at).astimezone().timestamp()
     except ValueError as err:
-        raise ConfigError(f"--at {at[:40]} is no time", hint="--at 22:30 or --at 2026-01-31T22:30") from err
+        raise ConfigError(f"--at {at[:40]} is not a valid time", hint="--at 22:30 or --at 2026-01-31T22:30") from err
 
 
 def _time(at_s: float) -> str:
@@ -489,7 +493,7 @@ def _time(at_s: float) -> str:
 
 
 def _listed(run: RunRow, journals: Path | None) -> dict[str, Any]:
-    """What lists have of a run, whether a control room runs or not (``server.journals.Listed``)."""
+    """Return the JSON fields that ``fl run list`` also has without a control plane (``server.journals.Listed``)."""
     return {
         "id": run.name,
         "app": run.title,
@@ -510,7 +514,7 @@ def _rounds(run: RunRow, journals: Path) -> dict[str, Any]:
 
 
 def _files(run: RunRow, journals: Path | None) -> Path | None:
-    """Where a Flower app's ServerApp wrote files, if it did."""
+    """Return the directory of the files that a Flower app's ServerApp wrote, if any."""
     from server.scheduler.flower_apps import FILES
 
     folder = journals / run.name / FILES if journals and run.kind == "app" else None
@@ -526,6 +530,6 @@ def _number(run: RunRow) -> int | None:
 
 
 def as_plain(value: Any) -> Any:
-    """Read models as plain data."""
+    """Convert view dataclasses to JSON-serialisable data."""
     found = TypeAdapter(Any).dump_python(value, mode="json")
     return dict(found) if isinstance(found, Mapping) else found

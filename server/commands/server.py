@@ -1,4 +1,4 @@
-"""``fl server``: make a centre's home, show it, bring a signed roster, rotate the transport authority."""
+"""``fl server``: set up, show, back up and restore the centre; install rosters, rotate the CA, test notifications."""
 
 from __future__ import annotations
 
@@ -26,44 +26,47 @@ from server.settings.gateway import GatewayConfig
 from server.settings.notify import KINDS
 from server.settings.server import EnrolmentConfig, ServerConfig
 
-app = typer.Typer(help="The centre: its home, keys and roster.", no_args_is_help=True)
+app = typer.Typer(help="Run and administer the centre.", no_args_is_help=True)
 
-HomeOption = Annotated[Path | None, typer.Option("--home", help="The server's home. [dim]default: .fedfleet/server[/]")]
+HomeOption = Annotated[
+    Path | None, typer.Option("--home", help="The centre's state directory. [dim]default: .fedfleet/server[/]")
+]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 APPROVALS = ("automatic", "operator")
 
 
 @app.callback()
 def server() -> None:
-    """The centre: its home, keys and roster."""
+    """Run and administer the centre."""
 
 
 @app.command()
 def init(
     address: Annotated[
-        list[str], typer.Option(metavar="HOST:PORT", help="Where sites reach the gateway; may be given again.")
+        list[str], typer.Option(metavar="HOST:PORT", help="The gateway's address as sites reach it; repeatable.")
     ],
     roster_authority: Annotated[
         str | None,
-        typer.Option(
-            help="Public key of a roster authority kept elsewhere (fl roster init): 64 hex digits, or a file."
-        ),
+        typer.Option(help="Public half of an external roster signing key (fl roster init): 64 hex digits, or a file."),
     ] = None,
     roster_key_here: Annotated[
         bool,
         typer.Option(
-            "--roster-key-here", help="Keep the roster authority's key in this home: it could then add sites."
+            "--roster-key-here", help="Keep the roster signing key here; the centre could then add sites itself."
         ),
     ] = False,
     listen: Annotated[
         list[str] | None,
-        typer.Option(metavar="HOST:PORT", help="Where the gateway listens. [dim]default: [::]:8443[/]"),
+        typer.Option(metavar="HOST:PORT", help="The gateway's listen address. [dim]default: [::]:8443[/]"),
     ] = None,
-    approval: Annotated[str, typer.Option(help="Who lets sites in: automatic or operator.")] = "operator",
-    certificate_days: Annotated[float, typer.Option(help="Life of a site's certificate.")] = 7.0,
+    approval: Annotated[str, typer.Option(help="How new sites are approved: automatic or operator.")] = "operator",
+    certificate_days: Annotated[float, typer.Option(help="Validity of site certificates.")] = 7.0,
     home: HomeOption = None,
 ) -> None:
-    """Make a centre's home: the transport authority, the store, the roster authority's public key, server.toml."""
+    """Create the centre's state directory.
+
+    It contains the certificate authority (CA), the store, the public roster key and server.toml.
+    """
     where = choose(home)
     if approval not in APPROVALS:
         raise unknown("value of --approval", approval, APPROVALS)
@@ -82,13 +85,13 @@ def init(
     )
     init_home(where, config, roster_authority=public)
     authority, public = TransportCA(where.ca).serving(), Rosters(where.secagg).authority
-    console.say(f"wrote {where.path}; transport authority {authority.fingerprint}")
-    console.say(f"roster authority {fingerprint(public)}; next: fl site add ID")
+    console.say(f"wrote {where.path}; CA fingerprint {authority.fingerprint}")
+    console.say(f"roster signing key {fingerprint(public)}; next: fl site add ID")
 
 
 @app.command()
 def show(home: HomeOption = None, as_json: AsJson = False) -> None:
-    """Show where the gateway is reached, whom it trusts, how long certificates hold, and how many sites there are."""
+    """Show the centre's addresses, CA, roster and site counts."""
     where = choose(home)
     centre = Registrar(where)
     states = Counter(record.state for record in centre.registry.all())
@@ -122,17 +125,17 @@ def show(home: HomeOption = None, as_json: AsJson = False) -> None:
         ("gateway", ", ".join(centre.config.addresses)),
         ("approval", centre.config.enrolment.approval),
         ("sites", ", ".join(f"{number} {state}" for state, number in sorted(states.items())) or "none yet"),
-        ("authority", f"{serving.number}, until {iso(serving.expires_s)}"),
+        ("CA", f"{serving.number}, until {iso(serving.expires_s)}"),
         ("", serving.fingerprint),
         *(
-            ("successor", f"{one.number}, vouches for the gateway from {iso(one.serves_from_s)}")
+            ("successor", f"{one.number}, signs the gateway's certificate from {iso(one.serves_from_s)}")
             for one in authorities[:-1]
         ),
         ("roster", f"version {current.version}, until {iso(current.expires_s)}" if current else "not signed yet"),
         ("", fingerprint(centre.rosters.authority)),
     ]
     if facts["roster_draft"]:
-        rows.append(("draft", f"{facts['roster_draft']} waits for fl roster sign"))
+        rows.append(("draft", f"{facts['roster_draft']} must be signed with fl roster sign"))
     console.print_table(["", ""], rows)
 
 
@@ -141,58 +144,67 @@ def roster(
     file: Annotated[Path, typer.Argument(help="The roster, signed by fl roster sign.")],
     home: HomeOption = None,
 ) -> None:
-    """Bring a roster that was signed elsewhere; sites are given it with their next call."""
+    """Install a roster that was signed elsewhere.
+
+    Sites receive it with their next request.
+    """
     check_exists(file)
-    with acting(home) as (actions, me):
-        done, lines = actions.server.install_roster(me, read_roster_file(file))
-        console.say(f"the roster has version {done.version}, {len(done.active())} sites, until {iso(done.expires_s)}")
+    with acting(home) as (actions, actor):
+        installed, lines = actions.server.install_roster(actor, read_roster_file(file))
+        console.say(
+            f"the roster has version {installed.version}, {len(installed.active())} sites, until {iso(installed.expires_s)}"
+        )
         for line in lines:
             console.say(line)
         known = actions.registrar.registry.identities()
-        if missing := sorted(site for site, key in known.items() if not _has(done.sites, site, key)):
-            console.say(f"it lacks {', '.join(missing)}: sign {actions.registrar.rosters.draft_file} next")
+        if missing := sorted(site for site, key in known.items() if not _is_in_roster(installed.sites, site, key)):
+            console.say(f"not in the roster: {', '.join(missing)}; sign {actions.registrar.rosters.draft_file}")
 
 
 @app.command("rotate-ca")
 def rotate_ca(
     at_once: Annotated[
-        bool, typer.Option("--at-once", help="Trust the old one no more, from now on: every site has to join again.")
+        bool, typer.Option("--at-once", help="Distrust the old CA immediately; every site must enrol again.")
     ] = False,
     home: HomeOption = None,
 ) -> None:
-    """Make a successor of the transport authority. Sites get to know it as they renew; none has to join again."""
-    with acting(home) as (actions, me):
-        made = actions.server.rotate_authority(me, at_once=at_once)
+    """Rotate the certificate authority (CA).
+
+    Sites receive the new CA when they renew their certificates, so none has to enrol again.
+    """
+    with acting(home) as (actions, actor):
+        new_ca = actions.server.rotate_authority(actor, at_once=at_once)
         records = actions.registrar.registry.all()
-    console.say(f"made authority {made.number}: {made.fingerprint}")
+    console.say(f"created CA {new_ca.number}: {new_ca.fingerprint}")
     if at_once:
         sites = [record.site for record in records if record.state in ("active", "quarantined")]
         console.say(f"{len(sites)} sites have to join again: fl site rejoin ID")
     else:
-        console.say(
-            f"it vouches for the gateway from {iso(made.serves_from_s)}; the one before is then erased by itself"
-        )
+        console.say(f"it signs the gateway's certificate from {iso(new_ca.serves_from_s)}; the old CA is then deleted")
 
 
 @app.command()
 def backup(
-    file: Annotated[Path, typer.Argument(help="Where to; must not exist. It holds private keys: mode 0600.")],
+    file: Annotated[Path, typer.Argument(help="Output file; must not exist. Contains private keys (0600).")],
     home: HomeOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Write one file with the store, the keys, the roster and the named models, while the centre runs or not."""
+    """Back up the store, keys, roster and promoted models.
+
+    Writes one file, whether or not the centre is running.
+    """
     from server import backup as backups
 
     where = choose(home)
     journals = backups.write(where, file)
-    with acting(home) as (actions, me):
-        actions.server.note(me, "server.backup", str(file))
+    with acting(home) as (actions, actor):
+        actions.server.note(actor, "server.backup", str(file))
     if as_json:
         console.print_json({"file": str(file), "journals": [one.name for one in journals]})
         return
-    console.say(f"wrote {file}, {console.human_bytes(file.stat().st_size)}; keep it as you would a private key")
+    console.say(f"wrote {file}, {console.human_bytes(file.stat().st_size)}; protect it like a private key")
     if journals:
-        console.say(f"{len(journals)} journals are not in it: copy {where.runs} too")
+        console.say(f"journals are not included ({len(journals)}): copy {where.runs} too")
 
 
 @app.command()
@@ -201,30 +213,36 @@ def restore(
     home: HomeOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Make a centre's home of a backup; the home must not exist, or be empty."""
+    """Restore the centre from a backup.
+
+    The state directory must be empty or not exist.
+    """
     from server import backup as backups
 
     where = choose(home)
     journals = backups.restore(file, where)
-    with acting(home) as (actions, me):
-        actions.server.note(me, "server.restore", str(file))
+    with acting(home) as (actions, actor):
+        actions.server.note(actor, "server.restore", str(file))
     if as_json:
         console.print_json({"home": str(where.path), "journals": [one.name for one in journals]})
         return
-    console.say(f"made {where.path} of {file}")
+    console.say(f"restored {where.path} from {file}")
     if journals:
-        console.say(f"{len(journals)} journals lay beside it: put them into {where.runs}, then fl server up")
+        console.say(f"journals are not included ({len(journals)}): copy them to {where.runs}, then run fl server up")
 
 
 @app.command()
 def notify(
     is_trial: Annotated[
-        bool, typer.Option("--try", help="Send a test message to each, and say what came back.")
+        bool, typer.Option("--try", help="Send each recipient a test notification and show the response.")
     ] = False,
     home: HomeOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show who is told when something happens, and what they have not taken yet; with --try, send each a test."""
+    """Show or test the notification recipients.
+
+    Lists each recipient with its undelivered notifications.
+    """
     from server.notifications import trial
 
     where = choose(home)
@@ -232,25 +250,25 @@ def notify(
     if as_json:
         console.print_json([dataclasses.asdict(row) for row in rows])
     elif is_trial:
-        console.print_table(["name", "to", "what came back"], [(row.name, row.to, row.answer) for row in rows])
+        console.print_table(["name", "to", "response"], [(row.name, row.to, row.answer) for row in rows])
     else:
-        columns = ["name", "to", "about", "not told yet", "last answer"]
+        columns = ["name", "to", "about", "pending", "last response"]
         about = {row.name: "all" if set(row.about) == set(KINDS) else ", ".join(row.about) for row in rows}
         console.print_table(
             columns, [(row.name, row.to, about[row.name], str(row.waiting), row.answer) for row in rows]
         )
     if missed := [row.name for row in rows if not row.is_told]:
         raise UnreachableError(
-            f"{', '.join(missed)} cannot be told", hint="mend [[notify]] in server.toml, and try again"
+            f"could not deliver the test notification to {', '.join(missed)}", hint="check [[notify]] in server.toml"
         )
 
 
-def _has(sites: object, site: str, key: bytes) -> bool:
+def _is_in_roster(sites: object, site: str, key: bytes) -> bool:
     assert isinstance(sites, dict)
     entry = sites.get(site)
     return entry is not None and entry.key == key and not entry.revoked
 
 
 def age(seconds: float | None) -> str:
-    """How long ago a time was, for people."""
+    """Format a Unix time as an age, such as ``5 s ago``."""
     return "never" if seconds is None else f"{console.human_seconds(max(0.0, time.time() - seconds))} ago"

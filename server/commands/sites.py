@@ -1,4 +1,4 @@
-"""``fl site`` at the centre: invite sites, approve, list, quarantine, revoke, rename, let them join again."""
+"""The centre's ``fl site`` commands: invite, approve, list, quarantine, revoke, label, rename and re-enrol sites."""
 
 from __future__ import annotations
 
@@ -23,56 +23,62 @@ from server.registry import enrolment
 from server.registry.registrar import Registrar
 from server.registry.sites import SiteRecord
 
-app = typer.Typer(help="Run a site, or keep the list of sites.", no_args_is_help=True)
+app = typer.Typer(help="Run a site, or manage sites at the centre.", no_args_is_help=True)
 
 Site = Annotated[str, typer.Argument(metavar="ID", help="The site's id.")]
-Reason = Annotated[str, typer.Option(help="Why; the site's owner gets to read it.")]
-Hours = Annotated[
-    float | None, typer.Option(help="How long the token can be used. [dim]default: enrolment.token_hours[/]")
-]
-Out = Annotated[Path | None, typer.Option(help="Write the token into this file, readable by you only, not to stdout.")]
+Reason = Annotated[str, typer.Option(help="The reason, which is shown to the site's owner.")]
+Hours = Annotated[float | None, typer.Option(help="Validity of the join token. [dim]default: enrolment.token_hours[/]")]
+Out = Annotated[Path | None, typer.Option(help="Write the token to this file (mode 0600) instead of stdout.")]
 
 
 @app.callback()
 def site() -> None:
-    """Run a site, or keep the list of sites."""
+    """Run a site, or manage sites at the centre."""
 
 
 @app.command()
 def add(site: Site, hours: Hours = None, out: Out = None, home: HomeOption = None, as_json: AsJson = False) -> None:
-    """Invite a new site: print a join token, which works once and until it expires."""
-    with acting(home) as (actions, me):
-        _hand_over(actions.sites.invite(me, site, hours=hours), out, as_json)
+    """Invite a new site and print its single-use join token."""
+    with acting(home) as (actions, actor):
+        _output_token(actions.sites.invite(actor, site, hours=hours), out, as_json)
 
 
 @app.command()
 def rejoin(site: Site, hours: Hours = None, out: Out = None, home: HomeOption = None, as_json: AsJson = False) -> None:
-    """Print another token for a site that lost its keys, slept past its certificate's end, or was revoked."""
-    with acting(home) as (actions, me):
-        _hand_over(actions.sites.reinvite(me, site, hours=hours), out, as_json)
+    """Issue a new join token for an existing site.
+
+    Use it if the site lost its keys, was offline until its certificate expired, or was revoked.
+    """
+    with acting(home) as (actions, actor):
+        _output_token(actions.sites.reinvite(actor, site, hours=hours), out, as_json)
 
 
 @app.command()
 def approve(
-    site: Annotated[str | None, typer.Argument(metavar="ID", help="The site's id; without it all that wait.")] = None,
-    fingerprint: Annotated[
-        str | None, typer.Option(help="What the site's owner read out; approves without asking if it fits.")
+    site: Annotated[
+        str | None, typer.Argument(metavar="ID", help="The site's id; omit it to list pending sites.")
     ] = None,
-    refuse: Annotated[str | None, typer.Option(metavar="REASON", help="Say no instead, and why.")] = None,
+    fingerprint: Annotated[
+        str | None, typer.Option(help="The fingerprint from the site's owner; approves without a prompt if it matches.")
+    ] = None,
+    refuse: Annotated[str | None, typer.Option(metavar="REASON", help="Reject the site with this reason.")] = None,
     home: HomeOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Let a site in that waits, once its fingerprint is the one that its owner sees; or list those that wait."""
-    with acting(home) as (actions, me):
+    """Approve a pending site, or list pending sites.
+
+    Approve only if the fingerprint matches the one that the site's owner sees.
+    """
+    with acting(home) as (actions, actor):
         known = enrolment.waiting(actions.registrar.enrolment)
         if site is None:
             _list_waiting(known, as_json)
         elif refuse is not None:
-            actions.sites.refuse(me, site, refuse)
-            console.say(f"{site} is refused; its token is used up")
+            actions.sites.refuse(actor, site, refuse)
+            console.say(f"{site} is rejected; its token cannot be used again")
         else:
-            lines = actions.sites.approve(me, site, fingerprint or _compared(site, known))
-            _say(f"{site} is let in", lines)
+            lines = actions.sites.approve(actor, site, fingerprint or _confirmed_fingerprint(site, known))
+            _print_lines(f"{site} is approved", lines)
 
 
 def _list_waiting(known: list[enrolment.WaitingSite], as_json: bool) -> None:
@@ -80,23 +86,25 @@ def _list_waiting(known: list[enrolment.WaitingSite], as_json: bool) -> None:
         console.print_json([dataclasses.asdict(one) for one in known])
         return
     rows = [(one.site, one.fingerprint, age(one.asked_s), one.version) for one in known]
-    console.print_table(["site", "fingerprint", "asked", "version"], rows)
+    console.print_table(["site", "fingerprint", "requested", "version"], rows)
 
 
-def _compared(site: str, known: list[enrolment.WaitingSite]) -> str:
-    """The fingerprint that a site asks with, once the operator says that its owner sees the same."""
+def _confirmed_fingerprint(site: str, known: list[enrolment.WaitingSite]) -> str:
+    """Return a pending site's fingerprint after the operator confirms that the owner sees the same one."""
     shown = next((one.fingerprint for one in known if one.site == site), "")
     if shown and not sys.stdin.isatty():
-        raise ConfigError(f"{site} asks with the keys {shown}", hint=f"fl site approve {site} --fingerprint {shown}")
+        raise ConfigError(
+            f"{site} requests approval with fingerprint {shown}", hint=f"fl site approve {site} --fingerprint {shown}"
+        )
     if shown:
-        console.say(f"{site} asks with the keys {shown}")
-        typer.confirm("Does the site's owner see the same?", abort=True, err=True)
+        console.say(f"{site} requests approval with fingerprint {shown}")
+        typer.confirm("Does the site's owner see the same fingerprint?", abort=True, err=True)
     return shown
 
 
 @app.command("list")
 def list_sites(home: HomeOption = None, as_json: AsJson = False) -> None:
-    """List all sites: state, last contact, days left of the certificate, release, bytes."""
+    """List sites with their state, certificate and traffic."""
     centre = Registrar(choose(home))
     records = centre.registry.all()
     if as_json:
@@ -105,7 +113,7 @@ def list_sites(home: HomeOption = None, as_json: AsJson = False) -> None:
     rows = [
         (
             record.site,
-            "waits for approval" if record.waiting else record.state,
+            "pending approval" if record.waiting else record.state,
             age(record.seen_s),
             _days_left(record),
             record.release,
@@ -119,7 +127,7 @@ def list_sites(home: HomeOption = None, as_json: AsJson = False) -> None:
 
 @app.command()
 def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
-    """Show one site: its keys' fingerprint, what it reports, and what happened to it."""
+    """Show a site's fingerprint, status and event history."""
     centre = Registrar(choose(home))
     record, events = centre.registry.show(site), centre.registry.events(site)
     if as_json:
@@ -131,7 +139,7 @@ def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
         ["", ""],
         [
             ("site", record.site),
-            ("state", f"{state}, waits for approval" if record.waiting else state),
+            ("state", f"{state}, pending approval" if record.waiting else state),
             ("keys", record.fingerprint or "none yet"),
             ("certificate", _days_left(record)),
             ("node", str(record.node_id) if record.node_id else "not registered"),
@@ -141,7 +149,7 @@ def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
             ("received", console.human_bytes(record.down_bytes)),
         ],
     )
-    console.print_table(["when", "what", ""], [(iso(at_s), what, words) for at_s, what, words in events])
+    console.print_table(["time", "event", ""], [(iso(at_s), what, words) for at_s, what, words in events])
 
 
 @app.command()
@@ -151,57 +159,67 @@ def quarantine(
     release: Annotated[bool, typer.Option("--release", help="End the quarantine.")] = False,
     home: HomeOption = None,
 ) -> None:
-    """Give a site no more work, from its next message on; it stays connected and can be released."""
-    with acting(home) as (actions, me):
+    """Quarantine a site, or release it.
+
+    From its next message on, a quarantined site receives no work, but it stays connected.
+    """
+    with acting(home) as (actions, actor):
         if release:
-            _say(f"{site} is active again", actions.sites.release(me, site))
+            _print_lines(f"{site} is active again", actions.sites.release(actor, site))
         else:
-            _say(f"{site} is in quarantine", actions.sites.quarantine(me, site, reason))
+            _print_lines(f"{site} is in quarantine", actions.sites.quarantine(actor, site, reason))
 
 
 @app.command()
 def revoke(site: Site, reason: Reason = "", home: HomeOption = None) -> None:
-    """Let a site in no longer, from its next message on, also in the middle of a run. Its keys never come back."""
-    with acting(home) as (actions, me):
-        _say(f"{site} is revoked", actions.sites.revoke(me, site, reason))
+    """Revoke a site's access.
+
+    Takes effect with its next message, even during a run. Its keys are never accepted again.
+    """
+    with acting(home) as (actions, actor):
+        _print_lines(f"{site} is revoked", actions.sites.revoke(actor, site, reason))
 
 
 @app.command()
 def label(
     site: Site,
-    labels: Annotated[
-        list[str], typer.Argument(metavar="KEY=VALUE", help="A label; without the value it is taken away.")
-    ],
+    labels: Annotated[list[str], typer.Argument(metavar="KEY=VALUE", help="A label; an empty value removes it.")],
     home: HomeOption = None,
 ) -> None:
-    """Give a site labels; fl run start --sites KEY=VALUE chooses sites by them."""
+    """Set or remove a site's labels.
+
+    fl run start --sites KEY=VALUE selects sites by label.
+    """
     given: dict[str, str | None] = {}
     for text in labels:
         key, equals, value = text.partition("=")
         if not key or not equals:
-            raise ConfigError(f"{text[:80]} is no label", hint=f"fl site label {site} region=north")
+            raise ConfigError(f"{text[:80]} is not a valid label", hint=f"fl site label {site} region=north")
         given[key] = value or None
-    with acting(home) as (actions, me):
-        actions.sites.label(me, site, given)
+    with acting(home) as (actions, actor):
+        actions.sites.label(actor, site, given)
     console.say(f"{site} is labelled {', '.join(labels)}")
 
 
 @app.command()
 def rename(
     site: Site,
-    new: Annotated[str, typer.Argument(metavar="NEW", help="Its new id.")],
+    new: Annotated[str, typer.Argument(metavar="NEW", help="The new id.")],
     out: Out = None,
     home: HomeOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Give a site another id. Its history stays; it has to join again, with the token that this prints."""
-    with acting(home) as (actions, me):
-        token, lines = actions.sites.rename(me, site, new)
-        _say(f"{site} is now {new}, and out until it joins again", lines)
-        _hand_over(token, out, as_json)
+    """Change a site's id.
+
+    Its history is kept. The site must enrol again with the join token that this command prints.
+    """
+    with acting(home) as (actions, actor):
+        token, lines = actions.sites.rename(actor, site, new)
+        _print_lines(f"{site} is now {new}, and cannot connect until it joins again", lines)
+        _output_token(token, out, as_json)
 
 
-def _hand_over(token: JoinToken, out: Path | None, as_json: bool) -> None:
+def _output_token(token: JoinToken, out: Path | None, as_json: bool) -> None:
     """Print a token, or write it into a file that only its owner can read."""
     line = token.encode()
     if out is not None:
@@ -221,8 +239,8 @@ def _hand_over(token: JoinToken, out: Path | None, as_json: bool) -> None:
         console.print_json(facts | ({} if out else {"token": line}))
         return
     console.say(f"join token for {token.site}: works once, until {iso(token.expires_s)}; gateway {token.gateways[0]}")
-    console.say(f"transport authority {token.fingerprint}")
-    console.say(f"roster authority {fingerprint(token.roster_authority)}")
+    console.say(f"CA fingerprint {token.fingerprint}")
+    console.say(f"roster signing key {fingerprint(token.roster_authority)}")
     if out is None:
         console.say("send it as you would a password; at the site: fl site join -")
         console.out.print(line, markup=False, soft_wrap=True)
@@ -230,7 +248,7 @@ def _hand_over(token: JoinToken, out: Path | None, as_json: bool) -> None:
         console.say(f"wrote {out}; send it as you would a password; at the site: fl site join @{out.name}")
 
 
-def _say(what: str, lines: list[str]) -> None:
+def _print_lines(what: str, lines: list[str]) -> None:
     for line in (what, *lines):
         console.say(line)
 

@@ -1,4 +1,4 @@
-"""``fl status``: how everything is, on one screen, with what is wrong first."""
+"""``fl status``: prints the health of sites and runs from the control plane's API, most severe problems first."""
 
 from __future__ import annotations
 
@@ -16,24 +16,27 @@ if TYPE_CHECKING:
 
 LOOK_EVERY_S = 1.0
 SHOWN = 20
-"""Rows of what is wrong, and of runs: one screen. JSON has more."""
+"""Maximum rows of problems and of runs, to fit one screen; ``--json`` has more."""
 
 
 def status(
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Stay, and show what changes, until Ctrl-C.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Keep updating until Ctrl-C.")] = False,
     home: Home = None,
     server: Server = None,
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Say in one sentence how everything is, then what is wrong, worst first, and what to type. Times are UTC."""
+    """Show the health of the sites and runs.
+
+    Prints a summary, then the problems in order of severity with suggested commands. Times are UTC.
+    """
     shown: Status | None = None
     with needed(home, server, token_file, ca) as client:
         while True:
             try:
                 found = client.status()
-            except UnreachableError as err:  # it may be started again
+            except UnreachableError as err:  # the control plane may be restarting
                 if not watch or shown is None:
                     raise
                 console.say(f"{err.message}; trying again")
@@ -59,9 +62,9 @@ def _show(found: Status, *, as_json: bool, clears: bool) -> None:
     if found.troubles:
         rows = [(one.subject, one.cause, one.command) for one in found.troubles[:SHOWN]]
         console.out.print()
-        console.print_table(["where", "what is wrong", "what to do"], rows, prose=True)
+        console.print_table(["site or run", "problem", "action"], rows, prose=True)
         if more := len(found.troubles) - SHOWN + found.more if len(found.troubles) > SHOWN else found.more:
             console.out.print(f"and {more} more: fl site list", markup=False)
     if found.runs:
         console.out.print()
-        console.print_table(["run", "under way"], [(run.name, run.words) for run in found.runs[:SHOWN]], prose=True)
+        console.print_table(["run", "progress"], [(run.name, run.words) for run in found.runs[:SHOWN]], prose=True)

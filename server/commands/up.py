@@ -1,4 +1,4 @@
-"""``fl server up``: the centre's processes in the foreground, until Ctrl-C."""
+"""``fl server up``: supervises the centre's processes in the foreground until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -24,16 +24,17 @@ TICK_S = 0.2
 LOGS = ("auto", "human", "json")
 
 Log = Annotated[
-    str, typer.Option("--log", metavar="FORM", help="human, json (an object a line), or auto: human on a terminal.")
+    str, typer.Option("--log", metavar="FORM", help="human, json (one object per line), or auto: human on a terminal.")
 ]
 
 
 @app.command()
 def up(home: HomeOption = None, log: Log = "auto", as_json: AsJson = False) -> None:
-    """Run the centre until Ctrl-C: SuperLink on loopback, its executor, the gateway that sites reach, the control room.
+    """Run the centre until Ctrl-C.
 
-    Start runs from another terminal with fl run start FILE.toml --home HOME, the server's home. Sites join with a
-    token of fl site add. A part that dies is started again alone. What all parts log is told on stderr.
+    Starts SuperLink on loopback, its executor, the gateway and the control plane. A process that exits is restarted
+    on its own, and all logs go to stderr. Submit runs from another terminal with fl run start FILE.toml --home DIR.
+    Sites enrol with a join token from fl site add.
     """
     from server.processes import supervisor
     from server.settings.control_room import ControlRoomConfig
@@ -41,39 +42,39 @@ def up(home: HomeOption = None, log: Log = "auto", as_json: AsJson = False) -> N
     if log not in LOGS:
         raise unknown("value of --log", log, LOGS)
     where = choose(home)
-    config = ControlRoomConfig.of(where.config())  # all of it, before anything starts
+    config = ControlRoomConfig.of(where.config())  # validate everything before any process starts
     for recipient in config.notify:
         recipient.check_secret()
-    book = CombinedLog(_write, as_json=log == "json" or (log == "auto" and not sys.stderr.isatty()))
-    with ending_politely(), contextlib.ExitStack() as ends:
-        lock = discovery.take(where.path / "lock", hint="another fl server up runs in this home")
-        ends.callback(lock.release)
-        group = ends.enter_context(Group(grace_s=discovery.GRACE_S, hold=[lock.fileno()]))
+    combined_log = CombinedLog(_write, as_json=log == "json" or (log == "auto" and not sys.stderr.isatty()))
+    with ending_politely(), contextlib.ExitStack() as stack:
+        lock = discovery.take(where.path / "lock", hint="another fl server up is using this state directory")
+        stack.callback(lock.release)
+        group = stack.enter_context(Group(grace_s=discovery.GRACE_S, hold=[lock.fileno()]))
         group.erase(where.path / discovery.FEDERATION)
-        book.say(f"starting SuperLink and gateway in {where.path}")
+        combined_log.say(f"starting SuperLink and gateway in {where.path}")
         for part, path in supervisor.logs(where).items():
-            book.follow(part, path)
-        control = ends.enter_context(supervisor.start(group, where, say=book.say))
+            combined_log.follow(part, path)
+        control = stack.enter_context(supervisor.start(group, where, say=combined_log.say))
         where.runs.mkdir(exist_ok=True)
         facts = discovery.write_facts(where.path, control.address, where)
         supervisor.start_control_room(group, where)
-        facts["control"] = supervisor.wait_for_control_room(group, where, say=book.say)
-        book.say(f"the control room is at {facts['control']}")
+        facts["control"] = supervisor.wait_for_control_room(group, where, say=combined_log.say)
+        combined_log.say(f"the control plane is at {facts['control']}")
         if as_json:
             console.print_json(facts)
-        book.say(f"sites reach it at {', '.join(config.server.addresses)}; Ctrl-C ends it")
+        combined_log.say(f"sites reach it at {', '.join(config.server.addresses)}; press Ctrl-C to stop")
         executor = supervisor.ExecutorWatch(group, control)
         try:
             while True:
                 for line in group.poll() + executor.look():
-                    book.say(line, level="warning")
-                book.poll()
+                    combined_log.say(line, level="warning")
+                combined_log.poll()
                 time.sleep(TICK_S)
         except KeyboardInterrupt:
-            book.poll()
-            book.say("ending all processes")
+            combined_log.poll()
+            combined_log.say("stopping all processes")
         except FLError:
-            book.poll()
+            combined_log.poll()
             raise
 
 

@@ -1,4 +1,4 @@
-"""``fl user``: who may sign in at the control room, and with which tokens."""
+"""``fl user``: manages the control plane's users, roles and access tokens."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from fl.errors import StorageError
 from fl.system.files import write_atomic
 from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile
 
-app = typer.Typer(help="People who may sign in at the control room, and their tokens.", no_args_is_help=True)
+app = typer.Typer(help="Manage users, roles and access tokens.", no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The user's name.")]
 Projects = Annotated[
     list[str] | None,
-    typer.Option("--project", help="A project whose runs they see; may be given again. [dim]default: all[/]"),
+    typer.Option("--project", help="A project that the user can access; repeatable. [dim]default: all[/]"),
 ]
-Days = Annotated[float, typer.Option(help="How long the token is good.")]
-Out = Annotated[Path | None, typer.Option(help="Write the token into this file, readable by you only, not to stdout.")]
+Days = Annotated[float, typer.Option(help="Validity of the token.")]
+Out = Annotated[Path | None, typer.Option(help="Write the token to this file (mode 0600) instead of stdout.")]
 
 
 @app.command()
@@ -36,22 +36,25 @@ def add(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Make a user, and their first token: it is shown this once, and signs in at the dashboard and the API."""
+    """Create a user and their first access token.
+
+    The token is shown only once, and works for the dashboard and the API.
+    """
     _check_out(out)
     from server.commands.user_admin import user_admin
 
     with user_admin(home, server, token_file, ca) as admin:
         admin.add_user(name, role, projects or ["*"])
-        made = admin.add_token(name, "first", days)
-    _hand_over(name, made.secret, made.expires_s, out, as_json)
+        new_token = admin.add_token(name, "first", days)
+    _output_token(name, new_token.secret, new_token.expires_s, out, as_json)
 
 
 @app.command()
 def token(
     name: Name,
-    purpose: Annotated[str, typer.Option("--for", help="What it is for.")] = "",
+    purpose: Annotated[str, typer.Option("--for", help="The token's purpose.")] = "",
     days: Days = 90.0,
-    revoke: Annotated[str | None, typer.Option(metavar="ID", help="End this token instead; fl user list.")] = None,
+    revoke: Annotated[str | None, typer.Option(metavar="ID", help="Revoke this token; see fl user list.")] = None,
     out: Out = None,
     home: Home = None,
     server: Server = None,
@@ -59,17 +62,20 @@ def token(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Make another access token for a user; it is shown this once. Or end one."""
+    """Create or revoke an access token.
+
+    A new token is shown only once.
+    """
     _check_out(out)
     from server.commands.user_admin import user_admin
 
     with user_admin(home, server, token_file, ca) as admin:
         if revoke is not None:
             admin.revoke_token(name, revoke)
-            console.say(f"token {revoke} of {name} is no longer good")
+            console.say(f"token {revoke} of {name} is revoked")
             return
-        made = admin.add_token(name, purpose, days)
-    _hand_over(name, made.secret, made.expires_s, out, as_json)
+        new_token = admin.add_token(name, purpose, days)
+    _output_token(name, new_token.secret, new_token.expires_s, out, as_json)
 
 
 @app.command("list")
@@ -103,7 +109,7 @@ def list_users(
         for user in found
         for one in (user.tokens or (None,))
     ]
-    console.print_table(["user", "role", "projects", "token", "for", "good", "used"], rows)
+    console.print_table(["user", "role", "projects", "token", "purpose", "valid", "last used"], rows)
 
 
 @app.command()
@@ -116,7 +122,10 @@ def role(
     token_file: TokenFile = None,
     ca: CaFile = None,
 ) -> None:
-    """Change what a user may do, from their next request on; projects stay unless --project is given."""
+    """Change a user's role and projects.
+
+    Takes effect with their next request. Projects are unchanged unless --project is given.
+    """
     from server.commands.user_admin import user_admin
 
     with user_admin(home, server, token_file, ca) as admin:
@@ -128,7 +137,7 @@ def role(
 def disable(
     name: Name, home: Home = None, server: Server = None, token_file: TokenFile = None, ca: CaFile = None
 ) -> None:
-    """Let a user in no longer: tokens and sessions end."""
+    """Disable a user and revoke their tokens and sessions."""
     from server.commands.user_admin import user_admin
 
     with user_admin(home, server, token_file, ca) as admin:
@@ -140,7 +149,10 @@ def disable(
 def enable(
     name: Name, home: Home = None, server: Server = None, token_file: TokenFile = None, ca: CaFile = None
 ) -> None:
-    """Let a user in again, with a new token of fl user token."""
+    """Enable a disabled user.
+
+    The user needs a new token from fl user token.
+    """
     from server.commands.user_admin import user_admin
 
     with user_admin(home, server, token_file, ca) as admin:
@@ -148,13 +160,13 @@ def enable(
     console.say(f"{name} is enabled; next: fl user token {name}")
 
 
-def _hand_over(name: str, secret: str, expires_s: float, out: Path | None, as_json: bool) -> None:
+def _output_token(name: str, secret: str, expires_s: float, out: Path | None, as_json: bool) -> None:
     if out is not None:
         write_atomic(out, secret + "\n", mode=0o600)
     if as_json:
         console.print_json({"user": name, "expires": _date(expires_s), **({} if out else {"token": secret})})
         return
-    console.say(f"token of {name}, good until {_date(expires_s)}; it is shown this once")
+    console.say(f"token of {name}, valid until {_date(expires_s)}; it is shown only once")
     if out is None:
         console.out.print(secret, markup=False, soft_wrap=True)
     else:

@@ -1,4 +1,4 @@
-"""How commands change users: through the control room that runs, or in the store of a home where none does."""
+"""Backends for ``fl user``: the control plane's API if it is running, otherwise direct access to the store."""
 
 from __future__ import annotations
 
@@ -16,44 +16,44 @@ from server.views.models import NewToken, UserRow, users
 
 
 class UserAdmin(Protocol):
-    """Changes users; see ``server.actions.users.UserActions``."""
+    """User administration; see ``server.actions.users.UserActions``."""
 
     def users(self) -> Sequence[UserRow]:
-        """Everybody."""
+        """Return all users."""
 
     def add_user(self, name: str, role: str, projects: Sequence[str]) -> None:
-        """Make a user."""
+        """Create a user."""
 
     def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> None:
-        """Change what a user may do."""
+        """Change a user's role and, optionally, projects."""
 
     def change_user(self, name: str, what: str) -> None:
         """``disable`` or ``enable`` a user."""
 
     def add_token(self, user: str, name: str, days: float) -> NewToken:
-        """Make an access token."""
+        """Create an access token."""
 
     def revoke_token(self, user: str, id: str) -> None:
-        """End an access token."""
+        """Revoke an access token."""
 
 
 class StoreUserAdmin:
-    """Changes users in a store, without a control room."""
+    """Administers users directly in the store, without a control plane."""
 
     def __init__(self, actions: UserActions) -> None:
         self._actions, self._actor = actions, Actor(who=operator(), via="cli")
 
     def users(self) -> Sequence[UserRow]:
-        """Everybody."""
+        """Return all users."""
         with self._actions.store.read() as session:
             return users(session)
 
     def add_user(self, name: str, role: str, projects: Sequence[str]) -> None:
-        """Make a user."""
+        """Create a user."""
         self._actions.add_user(self._actor, name, role, projects)
 
     def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> None:
-        """Change what a user may do."""
+        """Change a user's role and, optionally, projects."""
         self._actions.set_role(self._actor, name, role, projects)
 
     def change_user(self, name: str, what: str) -> None:
@@ -62,20 +62,20 @@ class StoreUserAdmin:
         change(self._actor, name)
 
     def add_token(self, user: str, name: str, days: float) -> NewToken:
-        """Make an access token."""
+        """Create an access token."""
         return self._actions.add_token(self._actor, user, name, days=days)
 
     def revoke_token(self, user: str, id: str) -> None:
-        """End an access token."""
+        """Revoke an access token."""
         self._actions.revoke_token(self._actor, user, id)
 
 
 @contextlib.contextmanager
 def user_admin(home: Path | None, server: str | None, token_file: Path | None, ca: Path | None) -> Iterator[UserAdmin]:
-    """The control room that runs, or the store of a home where none does: somebody has to be the first.
+    """Yield the API client if a control plane is running, else the store, so that the first user can be created.
 
     Raises:
-        ConfigError: If neither is there.
+        ConfigError: If neither is available.
     """
     with maybe(choose_home(home), server, token_file, ca) as client:
         if client is not None:

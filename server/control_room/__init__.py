@@ -1,1 +1,1 @@
-"""The control room: one process with the run controller, the API and the dashboard, over one store."""
+"""The control plane: one process that runs the scheduler, the API and the dashboard on one store."""

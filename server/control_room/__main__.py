@@ -1,4 +1,4 @@
-"""``python -m server.control_room --home HOME``: what ``fl server up`` starts, and starts again."""
+"""Entry point of the control plane process, which ``fl server up`` starts and restarts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from server.home import Home
 
 
 def main() -> int:
-    """Run until SIGTERM; 0, or the exit status of what went wrong."""
+    """Run until SIGTERM, and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m server.control_room", description=__doc__)
     parser.add_argument("--home", type=Path, required=True)
     try:

@@ -1,4 +1,8 @@
-"""The control room as one process: its parts, put together, started and ended."""
+"""Assembles and runs the control plane process, or an additional API replica (``fl server api``).
+
+The control plane serves the API and the dashboard with uvicorn. Background threads run the scheduler, renew the TLS
+certificate, refresh the cached site status and send notifications. A replica only serves and reloads the certificate.
+"""
 
 from __future__ import annotations
 
@@ -42,100 +46,101 @@ CONTROL = "control.json"
 REFRESH_EVERY_S = 600.0
 REFRESHES_A_LIFE, DAY_S = 12, 86_400.0
 GRACE_S = 3
-ANY = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "[::1]"}  # noqa: S104  # listens everywhere, is asked here
+ANY = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "[::1]"}  # noqa: S104  # wildcard to loopback address
 
 
 def run(home: Home) -> None:
-    """Run the control room of a server's home until SIGTERM or SIGINT.
+    """Run the control plane until SIGTERM or SIGINT.
 
     Raises:
-        ConfigError: If the home was not made, or its configuration cannot be used.
-        BusyError: If its address is taken.
+        ConfigError: If the state directory is not initialised, or its configuration is invalid.
+        BusyError: If the listen address is in use.
         StorageError: If the store cannot be used.
     """
-    with _opened(home) as room, contextlib.ExitStack() as ends:
-        config, ended = room.config, threading.Event()
+    with _open_services(home) as services, contextlib.ExitStack() as stack:
+        config, ended = services.config, threading.Event()
         tracing = traces.from_environment()
         controller = Controller(
-            room.store,
+            services.store,
             home,
-            room.live,
+            services.live,
             runs_at_once=config.control.runs_at_once,
             weights=config.control.weights,
             traces=tracing,
         )
         if tracing:
-            ends.callback(tracing.close)
-        for name in recover.adopt(room.store, home.runs):
-            log.info("found run %s, which the store did not have", name)
-        earlier = _earlier(home.path / CONTROL)
-        listening = ends.enter_context(_listen(config.control.listen, again=earlier.get("port")))
+            stack.callback(tracing.close)
+        for name in recover.adopt(services.store, home.runs):
+            log.info("adopted run %s, which was missing from the store", name)
+        earlier = _read_previous(home.path / CONTROL)
+        listening = stack.enter_context(_listen(config.control.listen, again=earlier.get("port")))
         token = str(earlier.get("token") or users.TOKEN_PREFIX + secrets.token_urlsafe(32))
-        certificate = Certificate(home, room.centre, config)
-        actions = Actions(room.centre, room.live, poke=controller.poke)
-        server = room.server(certificate, actions=actions, local_token=users.digest(token))
+        certificate = Certificate(home, services.centre, config)
+        actions = Actions(services.centre, services.live, poke=controller.poke)
+        server = services.server(certificate, actions=actions, local_token=users.digest(token))
         facts = _facts(config, listening.getsockname()[1], certificate.authorities)
         write_atomic(home.path / CONTROL, json.dumps({**facts, "token": token}), mode=0o600)
-        # A site that is revoked over another API: calls of it that are on their way end.
-        ends.enter_context(room.relayed(lambda change: home.tell_gateway() if change.topic == "site" else None))
+        # If a site is revoked through an API replica, notify the gateway so that it ends the site's open calls.
+        stack.enter_context(services.relayed(lambda change: home.tell_gateway() if change.topic == "site" else None))
 
-        def tell(site: str) -> None:
-            room.live.publish("site", site)
+        def publish_site(site: str) -> None:
+            services.live.publish("site", site)
 
         notifier = Notifier(
-            room.store,
+            services.store,
             config.notify,
             config.server.hosts[0],
+            # The names are the notifications' ``subject``, which is stored and sent to webhooks.
             certificates=[("gateway", home.gateway / "server.crt"), ("control room", certificate.files[0])],
         )
         threads = [
             threading.Thread(target=controller.run, args=(ended,), name="controller"),
             threading.Thread(target=certificate.keep, args=(ended,), name="certificate"),
-            threading.Thread(target=standing.keep, args=(room.store, ended, tell), name="standing"),
+            threading.Thread(target=standing.keep, args=(services.store, ended, publish_site), name="standing"),
             threading.Thread(target=notifier.run, args=(ended,), name="notifications"),
         ]
         for thread in threads:
             thread.start()
-            ends.callback(thread.join)
-        ends.callback(controller.poke)
-        ends.callback(ended.set)
-        log.info("the control room is at %s", facts["url"])
+            stack.callback(thread.join)
+        stack.callback(controller.poke)
+        stack.callback(ended.set)
+        log.info("the control plane is listening at %s", facts["url"])
         server.run(sockets=[listening])
 
 
 def run_api(home: Home, beside: str, listen: str = "") -> None:
-    """Run an API, with the dashboard, beside the control room of the same home until SIGTERM or SIGINT.
+    """Run a replica of the API and dashboard until SIGTERM or SIGINT.
 
     Args:
-        home: The server's home, on a volume that both see. Its store must be in PostgreSQL.
-        beside: Where the control room is, ``https://HOST:8444``; it is asked for what SuperLink alone has.
-        listen: Where, ``host:port``; as ``control.listen`` says without it.
+        home: The centre's state directory, on a shared volume. The store must be PostgreSQL.
+        beside: URL of the main control plane, ``https://HOST:8444``, through which run logs are read from SuperLink.
+        listen: Listen address, ``host:port``; defaults to ``control.listen``.
 
     Raises:
-        ConfigError: If the home was not made, its configuration cannot be used, or its store is a file.
-        BusyError: If its address is taken.
+        ConfigError: If the state directory is not initialised, its configuration is invalid, or its store is SQLite.
+        BusyError: If the listen address is in use.
         StorageError: If the store cannot be used.
     """
-    with _opened(home) as room, contextlib.ExitStack() as ends:
-        if not isinstance(room.store.place, Postgres):
-            raise ConfigError("an API beside the control room needs a store in PostgreSQL", hint="[store] url_file")
+    with _open_services(home) as services, contextlib.ExitStack() as stack:
+        if not isinstance(services.store.place, Postgres):
+            raise ConfigError("an API replica needs a store in PostgreSQL", hint="set [store] url_file")
         ended = threading.Event()
-        listening = ends.enter_context(_listen(listen or room.config.control.listen, again=None))
-        certificate = Certificate(home, room.centre, room.config, renews=False)
-        actions = Actions(room.centre, room.live)
-        server = room.server(certificate, actions=actions, log_of=run_output.from_control_room(home, beside))
-        keeping = threading.Thread(target=certificate.keep, args=(ended,), name="certificate")
-        keeping.start()
-        ends.callback(keeping.join)
-        ends.callback(ended.set)
-        ends.enter_context(room.relayed())
+        listening = stack.enter_context(_listen(listen or services.config.control.listen, again=None))
+        certificate = Certificate(home, services.centre, services.config, renews=False)
+        actions = Actions(services.centre, services.live)
+        server = services.server(certificate, actions=actions, log_of=run_output.from_control_room(home, beside))
+        reloader = threading.Thread(target=certificate.keep, args=(ended,), name="certificate")
+        reloader.start()
+        stack.callback(reloader.join)
+        stack.callback(ended.set)
+        stack.enter_context(services.relayed())
         log.info("the API is at port %d", listening.getsockname()[1])
         server.run(sockets=[listening])
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Room:
-    """What the control room and an API beside it have in common."""
+class _Services:
+    """The services that the control plane and an API replica have in common."""
 
     home: Home
     config: ControlRoomConfig
@@ -147,7 +152,7 @@ class _Room:
         return self.centre.registry.store
 
     def relayed(self, heard: Callable[[Change], None] = lambda change: None) -> contextlib.AbstractContextManager[Any]:
-        """Tell others over the same PostgreSQL, and hear them; alone over SQLite."""
+        """Relay live events to and from other processes through PostgreSQL; does nothing with SQLite."""
         is_shared = isinstance(self.store.place, Postgres)
         return Relay(self.store, self.live, heard=heard) if is_shared else contextlib.nullcontext()
 
@@ -179,39 +184,39 @@ class _Room:
 
 
 @contextlib.contextmanager
-def _opened(home: Home) -> Iterator[_Room]:
+def _open_services(home: Home) -> Iterator[_Services]:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger("httpx").setLevel(logging.WARNING)
     config = ControlRoomConfig.of(home.config())
     home.runs.mkdir(exist_ok=True)
     centre = Registrar(home)
     try:
-        yield _Room(home, config, centre, EventHub())
+        yield _Services(home, config, centre, EventHub())
     finally:
         centre.close()
 
 
 class Certificate:
-    """The control room's certificate: the operator's own, or one of the transport authority that renews itself.
+    """The control plane's TLS certificate: supplied by the operator, or issued and renewed by the centre's CA.
 
     Args:
-        home: The server's home.
-        centre: Its authority.
-        config: Its configuration.
-        renews: Whether it is renewed here; else another process does.
+        home: The centre's state directory.
+        centre: Provides the CA.
+        config: The control plane's configuration.
+        renews: Whether this process renews the certificate; replicas only reload it.
     """
 
     def __init__(self, home: Home, centre: Registrar, config: ControlRoomConfig, *, renews: bool = True) -> None:
         self._home, self._centre, self._config, self._renews = home, centre, config, renews
         self.is_own = config.control.certificate_file is None
         self.contexts: list[ssl.SSLContext] = []
-        """Those that serve it, told when there is a new one."""
+        """The TLS contexts to reload when the certificate changes."""
         self.files = (home.control / "server.crt", home.control / "server.key")
         if self.is_own:
             if renews:
                 self._refresh()
             elif not self.files[0].exists():
-                raise ConfigError(f"{self.files[0]} is missing", hint="start the control room first: fl server up")
+                raise ConfigError(f"{self.files[0]} is missing", hint="start the control plane first: fl server up")
         elif config.control.certificate_file and config.control.key_file:
             self.files = (config.control.certificate_file, config.control.key_file)
             if self.files[1].stat().st_mode & 0o077:
@@ -219,11 +224,11 @@ class Certificate:
 
     @property
     def authorities(self) -> Path | None:
-        """Who vouches for it; ``None`` for those of the system."""
+        """The CA bundle that clients need; ``None`` for the system's trust store."""
         return (self._home.control / "authorities.pem").resolve() if self.is_own else None
 
     def keep(self, ended: threading.Event) -> None:
-        """Renew it in time, or read a new one of the operator's, until ``ended``."""
+        """Periodically renew the certificate, or reload the operator's, until ``ended`` is set."""
         days = self._config.server.enrolment.certificate_days
         stamp = self._stamp()
         while not ended.wait(min(REFRESH_EVERY_S, days * DAY_S / REFRESHES_A_LIFE)):
@@ -234,9 +239,9 @@ class Certificate:
                     for context in self.contexts:
                         context.load_cert_chain(*self.files)
                     stamp = now
-                    log.info("the control room has a new certificate")
+                    log.info("the control plane loaded a new certificate")
             except (FLError, OSError, ssl.SSLError) as err:
-                log.error("the control room's certificate stays as it was: %s", err)
+                log.error("could not update the control plane's certificate: %s", err)
 
     def _refresh(self) -> None:
         server, control = self._config.server, self._config.control
@@ -275,16 +280,16 @@ class _Server(uvicorn.Server):
         super().__init__(options)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """End the live views first: they would be waited for."""
+        """Close the event streams first, because a graceful shutdown would wait for them."""
         self._live.close()
         await super().shutdown(sockets)
 
 
 def _listen(address: str, *, again: object) -> socket.socket:
-    """A socket that listens; the port of the life before, if any would do.
+    """Return a listening socket. For port 0, reuse the port ``again`` from before the restart.
 
     Raises:
-        BusyError: If the address is taken.
+        BusyError: If the address is in use.
     """
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
@@ -293,11 +298,11 @@ def _listen(address: str, *, again: object) -> socket.socket:
         return socket.create_server((host, wanted), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as err:
         words = f"cannot listen on {address}: {err.strerror or err}"
-        raise BusyError(words, hint="control.listen in server.toml names another address") from err
+        raise BusyError(words, hint="set another address as control.listen in server.toml") from err
 
 
-def _earlier(path: Path) -> dict[str, object]:
-    """What the life before this one, under the same supervisor, wrote: who knows its token is not sent away."""
+def _read_previous(path: Path) -> dict[str, object]:
+    """Read the ``control.json`` from before a restart, so that clients can keep using its token and port."""
     try:
         return dict(json.loads(path.read_text(encoding="utf-8")))
     except (OSError, ValueError):

@@ -12,8 +12,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: fedfleet}
             exp_annotations:
-              summary: The control room does not answer
-              action: Look at the log of fl server up; rounds that are under way go on without it
+              summary: The control plane is unreachable
+              action: Check the log of fl server up; active rounds continue without the control plane
 
   - interval: 1m
     input_series:
@@ -27,8 +27,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: 3 sites are away, more than a fifth
-              action: Look at the gateway's address and certificate; at a site, fl site status
+              summary: 3 sites are offline, more than 20 %
+              action: Check the gateway's address and certificate; at a site, fl site status
 
   - interval: 5m
     input_series:
@@ -47,8 +47,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: 2 sites have a certificate that ends within two days
-              action: fl site list; a site that is on renews by itself, one that was off too long needs fl site rejoin
+              summary: 2 sites have a certificate that expires within two days
+              action: fl site list; online sites renew automatically; after expiry, use fl site rejoin
 
   - interval: 5m
     input_series:
@@ -60,15 +60,15 @@ tests:
         alertname: FedfleetRunStuck
         exp_alerts:
           - exp_labels: {severity: warning, run: r, project: p}
-            exp_annotations: {summary: Run r has not moved for 1d 3h 0m 0s, action: fl run show r}
+            exp_annotations: {summary: Run r has made no progress for 1d 3h 0m 0s, action: fl run show r}
       - {eval_time: 5h, alertname: FedfleetBudgetsEnding}
       - eval_time: 7h
         alertname: FedfleetBudgetsEnding
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: 2 sites have less left of their budget for the day than their last round took
-              action: fl site list; a site's page says what is left
+              summary: 2 sites have less daily budget left than their last round used
+              action: fl site list; the site's dashboard page shows the remaining budget
 
   - interval: 1m
     input_series:
@@ -80,14 +80,14 @@ tests:
         alertname: FedfleetSiteAway
         exp_alerts:
           - exp_labels: {severity: warning, site: oslo, condition: away}
-            exp_annotations: {summary: "Site oslo: away for 15 minutes", action: "at the site: fl site status"}
+            exp_annotations: {summary: "Site oslo: offline for 15 minutes", action: "at the site: fl site status"}
       - {eval_time: 4m, alertname: FedfleetSiteFails}
       - eval_time: 6m
         alertname: FedfleetSiteFails
         exp_alerts:
           - exp_labels: {severity: warning, site: north, condition: failing}
             exp_annotations:
-              summary: "Site north: failed, and did not succeed since"
+              summary: "Site north: failed, with no success since"
               action: "at the site: fl site status"
 
   - interval: 1m
@@ -103,8 +103,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, of: gateway}
             exp_annotations:
-              summary: The gateway's certificate ends in 12h 0m 0s
-              action: Restart fl server up; it makes a new one
+              summary: The gateway's certificate expires in 12h 0m 0s
+              action: Restart fl server up to issue a new certificate
       - {eval_time: 5m, alertname: FedfleetRunFailed}
       - eval_time: 15m
         alertname: FedfleetRunFailed
@@ -117,14 +117,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, run: r, project: p}
             exp_annotations:
-              summary: "Run r tries a round again, attempt 3: too few sites answer"
-              action: fl run show r; fewer sites with a lower run.quorum
+              summary: "Run r is retrying a round, attempt 3: too few sites reply"
+              action: fl run show r; consider a lower round.quorum
       - {eval_time: 60m, alertname: FedfleetRunWaits}
       - eval_time: 66m
         alertname: FedfleetRunWaits
         exp_alerts:
           - exp_labels: {severity: warning, run: r, project: p}
-            exp_annotations: {summary: Run r waits for sites since 1h 6m 0s, action: fl run show r}
+            exp_annotations: {summary: Run r has been waiting for sites for 1h 6m 0s, action: fl run show r}
     promql_expr_test:
       - expr: delta(fedfleet_run_lives[1h]) > bool 3
         eval_time: 60m
@@ -143,13 +143,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: A run waits for 2h 40m 0s while none is running
-              action: Look at the log of fl server up for the executor and the controller
+              summary: A run has been queued for 2h 40m 0s while none is running
+              action: Check the log of fl server up for executor and scheduler errors
       - {eval_time: 50m, alertname: FedfleetRepliesFail}
       - eval_time: 160m
         alertname: FedfleetRepliesFail
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: More than a fifth of the replies of the last hour could not be used
-              action: The dashboard's run page says why, site by site; fedfleet_reply_errors_total has the classes
+              summary: More than 20 % of the replies in the last hour failed
+              action: See the run's dashboard page for each site's error, and fedfleet_reply_errors_total for the codes

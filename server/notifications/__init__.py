@@ -1,7 +1,7 @@
-"""Tells people outside of the centre what happened, by webhook and e-mail, as ``[[notify]]`` in ``server.toml`` says.
+"""Webhook and e-mail notifications, configured by ``[[notify]]`` in ``server.toml``. Runs in the control plane.
 
-``outbox`` finds in the store what a recipient has not been told, and writes it down there. ``notifier`` has a thread a
-recipient, which sends what is due (``webhook``, ``email``) and writes down what came back. So nobody who runs a round
-waits for a mail server, and what was still to be told when the centre ended is told by its next life. A centre that is
-killed between an answer and writing it down tells once more, under the same id.
+``outbox`` turns audit log entries and current alerts into pending notifications in the store. ``notifier`` runs one
+thread per recipient, which sends those that are due (``webhook``, ``email``) and records the response. Rounds therefore
+never wait for a mail server, and pending notifications survive a restart. Delivery is at least once: if the centre is
+killed before it records a response, the notification is sent again with the same id.
 """

@@ -1,4 +1,4 @@
-"""What is wrong now and worth telling: a part of the list that ``fl status`` shows, and what will end soon."""
+"""Finds the conditions to notify about: some problems of ``fl status``, expiring certificates and low budgets."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from server.views.condition import OVERDUE, clock
 
 BUDGETS = ("bytes_left", "gpu_left_s")
 SOON_S = 14 * DAY_S
-"""A certificate of the centre that lives for years is told of so long before its end."""
+"""How long before its expiry a long-lived certificate of the centre is reported."""
 
 MOST = 1000
-"""Sites that are told of at once, and runs."""
+"""Maximum number of sites, and of runs, per check."""
 
 KINDS: dict[str, Kind] = {"away": "site.away", "failing": "site.fails", "run_waits": "run.waits"}
-"""Troubles that are told. How runs end stands in the audit (``outbox``)."""
+"""Notification kind by problem kind. The ends of runs come from the audit log instead (``outbox``)."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Condition:
-    """Something that is so since a time, and told once for as long as it is."""
+    """An ongoing condition, which is notified once per occurrence."""
 
     kind: Kind
     subject: str
@@ -41,26 +41,26 @@ class Condition:
 
 
 def now(session: Session, now_s: float, certificates: Sequence[tuple[str, Path]] = ()) -> Iterator[Condition]:
-    """All conditions.
+    """Yield all current conditions.
 
     Args:
-        session: A transaction that reads.
-        now_s: Seconds since 1970.
-        certificates: The centre's own: what they are of, and where.
+        session: A read transaction.
+        now_s: The current Unix time.
+        certificates: Name and path of each of the centre's own certificates.
     """
-    for trouble in troubles.status(session, now_s, most=MOST).troubles:
-        kind = KINDS.get(trouble.kind)
-        # What waits for an owner's hours, or failed once, needs nobody yet.
-        if kind and trouble.since_s and trouble.level != "idle" and (kind != "site.fails" or trouble.level == "bad"):
-            summary = f"run {trouble.subject} {trouble.cause}"
-            if not trouble.is_of_run:
-                summary = f"site {trouble.subject}: {trouble.cause}"
+    for problem in troubles.status(session, now_s, most=MOST).troubles:
+        kind = KINDS.get(problem.kind)
+        # Waiting for a training window, or a single failure, needs no attention yet.
+        if kind and problem.since_s and problem.level != "idle" and (kind != "site.fails" or problem.level == "bad"):
+            summary = f"run {problem.subject} {problem.cause}"
+            if not problem.is_of_run:
+                summary = f"site {problem.subject}: {problem.cause}"
             yield Condition(
                 kind=kind,
-                subject=trouble.subject,
-                since_s=trouble.since_s,
+                subject=problem.subject,
+                since_s=problem.since_s,
                 summary=summary,
-                action=trouble.command,
+                action=problem.command,
             )
     yield from _certificates_of_sites(session, now_s)
     yield from budgets(session, now_s)
@@ -68,7 +68,7 @@ def now(session: Session, now_s: float, certificates: Sequence[tuple[str, Path]]
 
 
 def _certificates_of_sites(session: Session, now_s: float) -> Iterator[Condition]:
-    """Sites whose certificate was not renewed when it was due."""
+    """Yield a condition for each site whose certificate renewal is overdue."""
     ends = (
         select(
             Site.id, func.max(Certificate.expires_s).label("ends_s"), func.max(Certificate.issued_s).label("since_s")
@@ -80,7 +80,7 @@ def _certificates_of_sites(session: Session, now_s: float) -> Iterator[Condition
     )
     due_s = ends.c.ends_s - OVERDUE * (ends.c.ends_s - ends.c.since_s)
     for site, ends_s, is_due_s in session.execute(select(ends.c.id, ends.c.ends_s, due_s).where(due_s < now_s)):
-        verb = "ends" if ends_s > now_s else "ended"
+        verb = "expires" if ends_s > now_s else "expired"
         yield Condition(
             kind="certificate.ends",
             subject=site,
@@ -91,7 +91,7 @@ def _certificates_of_sites(session: Session, now_s: float) -> Iterator[Condition
 
 
 def budgets(session: Session, now_s: float) -> Iterator[Condition]:
-    """Sites whose owner's budget for the day has less left than their last round took."""
+    """Yield a condition for each site with less daily budget left than its last round used."""
     has_budget = or_(*(Site.report.contains(f'"{key}":') & ~Site.report.contains(f'"{key}":null') for key in BUDGETS))
     last = (
         select(RoundReply.number)
@@ -106,28 +106,28 @@ def budgets(session: Session, now_s: float) -> Iterator[Condition]:
         .join(RoundReply, RoundReply.number == last)
         .where(Site.state == "active", has_budget)
     )
-    for site, text, said, size_bytes in rows:
-        left = json.loads(text)  # two numbers of it: reading the whole report of each site takes twice as long
+    for site, text, reply_report, size_bytes in rows:
+        left = json.loads(text)  # parsing into a SiteReport would take twice as long
         gpu_left_s, bytes_left = left.get("gpu_left_s"), left.get("bytes_left")
-        travelled = 2 * size_bytes  # the model there, the update back
+        traffic_bytes = 2 * size_bytes  # model download plus update upload
         words = ""
-        if gpu_left_s is not None and gpu_left_s < (took_s := _gpu_seconds(said)):
+        if gpu_left_s is not None and gpu_left_s < (took_s := _gpu_seconds(reply_report)):
             words = f"{human_seconds(gpu_left_s)} of GPU time left today, its last round took {human_seconds(took_s)}"
-        elif bytes_left is not None and bytes_left < travelled:
-            words = f"{human_bytes(bytes_left)} may travel today, its last round took {human_bytes(travelled)}"
+        elif bytes_left is not None and bytes_left < traffic_bytes:
+            words = f"{human_bytes(bytes_left)} of traffic left today, its last round took {human_bytes(traffic_bytes)}"
         if words:
             yield Condition(
                 kind="budget.ends",
                 subject=site,
-                since_s=now_s - now_s % DAY_S,  # a budget is of a day, and told once in it
+                since_s=now_s - now_s % DAY_S,  # budgets are daily, so notify once per day
                 summary=f"site {site}: {words}",
                 action=f"fl site show {site}",
             )
 
 
-def _gpu_seconds(said: str) -> float:
-    """For how long a reply's task held the GPU, by the report that came with it."""
-    cost = json.loads(said or "{}")
+def _gpu_seconds(report: str) -> float:
+    """Return the GPU time in a reply's resource report."""
+    cost = json.loads(report or "{}")
     return 0.0 if cost.get("device", "cpu") == "cpu" else float(cost.get("wall_s") or 0.0)
 
 
@@ -135,15 +135,17 @@ def _certificates_of_the_centre(files: Sequence[tuple[str, Path]], now_s: float)
     for name, path in files:
         try:
             found = x509.load_pem_x509_certificate(path.read_bytes())
-        except (OSError, ValueError):  # who serves with it says so
+        except (OSError, ValueError):  # the server that uses the certificate reports this error
             continue
         ends_s, begins_s = found.not_valid_after_utc.timestamp(), found.not_valid_before_utc.timestamp()
         due_s = ends_s - min(OVERDUE * (ends_s - begins_s), SOON_S)
         if due_s < now_s:
+            owner = "control plane" if name == "control room" else name  # the stored subject is a fixed value
+            verb = "expires" if ends_s > now_s else "expired"
             yield Condition(
                 kind="certificate.ends",
                 subject=name,
                 since_s=due_s,
-                summary=f"the {name}'s certificate {'ends' if ends_s > now_s else 'ended'} at {clock(ends_s, now_s)}",
-                action=f"renew {path}, or restart fl server up if the centre made it",
+                summary=f"the {owner}'s certificate {verb} at {clock(ends_s, now_s)}",
+                action=f"renew {path}, or restart fl server up if the centre issued it",
             )

@@ -1,4 +1,4 @@
-"""Sends messages as one e-mail."""
+"""Delivers a batch of notifications as one e-mail over SMTP. Called by the notifier."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from server.notifications.webhook import trusting
 from server.settings.notify import EmailConfig
 
 TIMEOUT_S = 20.0
-"""For each answer of the mail server, to its last byte."""
+"""Deadline for each complete reply of the mail server."""
 
 
 def send(config: EmailConfig, messages: Sequence[Message], centre: str) -> str:
-    """Send a mail.
+    """Send the notifications as one e-mail.
 
     Returns:
-        What came back: that it was taken, and for whom not.
+        A description of the response, including any rejected recipients.
 
     Raises:
-        ConfigError: If the password's file cannot be used.
-        NotTakenError: If the mail server doesn't take the mail.
-        UnreachableError: If it doesn't answer in time, or cannot be trusted.
+        ConfigError: If the password file cannot be used.
+        NotTakenError: If the mail server rejects the e-mail.
+        UnreachableError: If the connection fails or times out, or the server's certificate is not trusted.
     """
     password, context = config.password(), trusting(config.ca_file)
     host = config.place[0]
@@ -37,9 +37,9 @@ def send(config: EmailConfig, messages: Sequence[Message], centre: str) -> str:
             if config.user:
                 server.login(config.user, password)
             refused = server.send_message(as_email(messages, centre, config))
-            with contextlib.suppress(smtplib.SMTPException, OSError):  # it has the mail, whatever it says now
+            with contextlib.suppress(smtplib.SMTPException, OSError):  # the e-mail is already accepted
                 server.quit()
-    except smtplib.SMTPAuthenticationError as err:  # its words may repeat what was sent
+    except smtplib.SMTPAuthenticationError as err:  # the server's text may echo the credentials
         raise NotTakenError(f"{host} refuses the user {config.user} or the password ({err.smtp_code})") from None
     except smtplib.SMTPRecipientsRefused as err:
         raise NotTakenError(f"{host} refuses {_refusals(err.recipients)}") from err
@@ -47,7 +47,7 @@ def send(config: EmailConfig, messages: Sequence[Message], centre: str) -> str:
         raise NotTakenError(f"{host} answered {err.smtp_code} {_words(err.smtp_error)}") from err
     except (smtplib.SMTPException, OSError, ValueError) as err:
         raise UnreachableError(f"{host}: {words(err)}") from err
-    return f"{host} took it" + (f", but refuses {_refusals(refused)}" if refused else "")
+    return f"{host} accepted the e-mail" + (f", but refuses {_refusals(refused)}" if refused else "")
 
 
 def _connected(config: EmailConfig, context: ssl.SSLContext) -> smtplib.SMTP:
@@ -65,7 +65,7 @@ def _connected(config: EmailConfig, context: ssl.SSLContext) -> smtplib.SMTP:
 
 
 class _Smtp(smtplib.SMTP):
-    """A time-out of ``smtplib`` is for each byte: this one ends an answer that drips."""
+    """SMTP with a deadline per reply. The timeout of ``smtplib`` applies per read, so a slow reply could evade it."""
 
     def getreply(self) -> tuple[int, bytes]:
         assert self.sock is not None
@@ -76,13 +76,13 @@ class _Smtp(smtplib.SMTP):
             return super().getreply()
         finally:
             timer.cancel()
-            if is_late.is_set():  # what came of the answer may look like a whole one
+            if is_late.is_set():  # a truncated reply may look complete
                 self.close()
                 raise TimeoutError(f"no answer within {TIMEOUT_S:g} s")
 
 
 class _SmtpOverTls(_Smtp, smtplib.SMTP_SSL):
-    """The same with TLS from the first byte."""
+    """The same with implicit TLS."""
 
 
 def _hang_up(connection: socket.socket, is_late: threading.Event) -> None:
@@ -95,5 +95,5 @@ def _refusals(refused: dict[str, tuple[int, bytes]]) -> str:
     return ", ".join(f"{address} ({code} {_words(words)})" for address, (code, words) in refused.items())
 
 
-def _words(said: bytes | str) -> str:
-    return one_line(said.decode(errors="replace") if isinstance(said, bytes) else said)[:200]
+def _words(reply: bytes | str) -> str:
+    return one_line(reply.decode(errors="replace") if isinstance(reply, bytes) else reply)[:200]

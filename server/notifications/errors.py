@@ -1,4 +1,4 @@
-"""Why somebody was not told, beside ``UnreachableError``: no answer."""
+"""Errors of notification delivery, shared by the webhook and e-mail senders."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from server.notifications.messages import one_line
 
 
 class NotTakenError(FLError):
-    """A webhook or a mail server answered, and did not take a message."""
+    """A webhook or a mail server responded, but rejected the notification."""
 
 
 def words(err: Exception) -> str:
-    """What a connection died of, without numbers of errors and places in C.
+    """Describe a connection error in one line, without the errno and C source location.
 
     Example:
         >>> words(ConnectionRefusedError(111, "Connection refused"))
         'Connection refused'
     """
-    said = re.sub(r"\[Errno -?\d+\] | \(_ssl\.c:\d+\)", "", str(err))
-    return one_line(said)[:200] or type(err).__name__
+    text = re.sub(r"\[Errno -?\d+\] | \(_ssl\.c:\d+\)", "", str(err))
+    return one_line(text)[:200] or type(err).__name__

@@ -1,4 +1,4 @@
-"""What a notification says, as JSON and as an e-mail."""
+"""The notification type, and its rendering as a webhook's JSON body or as an e-mail."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ from server.settings.notify import EmailConfig
 
 MOST_LETTERS = 500
 MOST_LISTED = 50
-"""Notifications that an e-mail says in full."""
+"""Maximum number of notifications listed in one e-mail."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Message:
-    """Something to be told."""
+    """A notification."""
 
     id: str
-    """The same however often it is sent."""
+    """Stable across retries, so that receivers can deduplicate."""
     kind: str
     subject: str
     """The run or the site."""
     at_s: float
-    """Since when it is so, seconds since 1970."""
+    """Unix time at which the event happened or the condition began."""
     summary: str
     action: str
-    """What to type."""
+    """The suggested command."""
 
     @property
     def time(self) -> datetime.datetime:
-        """Since when it is so, UTC."""
+        """``at_s`` in UTC."""
         return datetime.datetime.fromtimestamp(self.at_s, datetime.UTC)
 
 
 def one_line(text: str) -> str:
-    """Text of a run or a site as a line that stays one in a header, a mail and a terminal."""
+    """Reduce untrusted text to one printable line of bounded length, safe for headers, e-mails and terminals."""
     line = " ".join("".join(letter if letter.isprintable() else " " for letter in text).split())
     return line if len(line) <= MOST_LETTERS else f"{line[: MOST_LETTERS - 1]}…"
 
@@ -66,17 +66,17 @@ def as_json(message: Message, centre: str) -> bytes:
 
 
 def as_email(messages: Sequence[Message], centre: str, config: EmailConfig) -> EmailMessage:
-    """One mail with all that is to be told, the first in its subject."""
+    """Return one e-mail that lists the notifications, with the first in its subject."""
     mail = EmailMessage()
     more = f", and {len(messages) - 1} more" if len(messages) > 1 else ""
     mail["Subject"] = f"{centre}: {messages[0].summary[:120]}{more}"
     mail["From"] = Address("fedfleet", addr_spec=config.sender)
     mail["To"] = [Address(addr_spec=address) for address in config.to]
     mail["Date"] = format_datetime(datetime.datetime.now(datetime.UTC))
-    # The same messages make the same id, so that a mail that is sent again can be known as such.
+    # The id depends only on the notifications, so that a repeated e-mail can be recognised as a duplicate.
     digest = hashlib.sha256(" ".join(message.id for message in messages).encode()).hexdigest()[:32]
     mail["Message-ID"] = f"<{digest}@{config.sender.rpartition('@')[2]}>"
-    mail["Auto-Submitted"] = "auto-generated"  # RFC 3834: no holiday notice comes back
+    mail["Auto-Submitted"] = "auto-generated"  # RFC 3834: suppresses automatic replies
     parts = [
         f"{message.time:%Y-%m-%d %H:%M} UTC  {message.summary}" + (f"\n    {message.action}" if message.action else "")
         for message in messages[:MOST_LISTED]

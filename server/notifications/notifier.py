@@ -1,4 +1,4 @@
-"""Sends what the outbox has, in threads of its own."""
+"""Background threads of the control plane that fill the notification outbox and deliver from it."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ log = logging.getLogger(__name__)
 LOOK_EVERY_S = 2.0
 CONDITIONS_EVERY_S = 30.0
 AFTER_START_S = 120.0
-"""What is wrong is looked at then for the first time: when a centre starts, its sites are still on their way."""
+"""Delay before the first check of conditions, because sites are still reconnecting when the centre starts."""
 
 
 def send(config: NotifyConfig, messages: Sequence[Message], centre: str) -> str:
-    """Send messages, and say what came back. A webhook takes one.
+    """Send notifications and return a description of the response. A webhook is sent only the first.
 
     Raises:
         ConfigError: If a secret cannot be used.
-        NotTakenError: If the other side did not take them.
-        UnreachableError: If it did not answer.
+        NotTakenError: If the receiver rejected them.
+        UnreachableError: If the receiver did not respond.
     """
     if config.webhook:
         return webhook.send(config.webhook, messages[0], centre)
@@ -39,13 +39,13 @@ def send(config: NotifyConfig, messages: Sequence[Message], centre: str) -> str:
 
 
 class Notifier:
-    """Looks for what is to be told, and tells it.
+    """Collects notifications and delivers them.
 
     Args:
-        store: Where the outbox is.
-        recipients: Who is told.
-        centre: What the centre is called in messages.
-        certificates: Its own: what they are of, and where.
+        store: The store that holds the outbox.
+        recipients: The ``[[notify]]`` tables.
+        centre: The centre's name in messages.
+        certificates: Name and path of each of the centre's own certificates.
         now: The clock, for tests.
     """
 
@@ -64,27 +64,27 @@ class Notifier:
         self.outbox = Outbox(store, recipients, now=now)
 
     def run(self, ended: threading.Event) -> None:
-        """Look again and again, until ``ended``. A server that hangs keeps its own recipient waiting, and nobody else.
+        """Poll until ``ended`` is set. Each recipient has its own thread, so a hanging server delays only that one.
 
-        What is being sent then is not waited for: without an answer in the store it is sent again by the next life.
+        Shutdown does not wait for deliveries in flight: without a recorded response they are retried after the restart.
         """
         for one in self._recipients:
             argv = (lambda one=one: self.tell(one), ended)
-            threading.Thread(target=_again_and_again, args=argv, name=f"tell {one.name}", daemon=True).start()
+            threading.Thread(target=_repeat, args=argv, name=f"tell {one.name}", daemon=True).start()
         if self._recipients:
-            _again_and_again(self.look, ended)
+            _repeat(self.look, ended)
 
     def look(self) -> None:
-        """Write down what there is to tell."""
+        """Add notifications for new events and conditions to the outbox."""
         self.outbox.look()
-        if not 0 < self._next_s - self._now() <= AFTER_START_S:  # more, if somebody has set the clock back
+        if not 0 < self._next_s - self._now() <= AFTER_START_S:  # larger if the clock was set back
             self._next_s = self._now() + CONDITIONS_EVERY_S
             with self._store.read() as session:
                 found = list(conditions.now(session, self._now(), self._certificates))
             self.outbox.note(found)
 
     def tell(self, recipient: NotifyConfig) -> None:
-        """Send a recipient what is due."""
+        """Deliver a recipient's due notifications."""
         due = self.outbox.due(recipient.name)
         while due:
             messages = due if recipient.email else due[:1]
@@ -93,30 +93,30 @@ class Notifier:
             try:
                 answer = send(recipient, messages, self._centre)
             except FLError as err:
-                if isinstance(err, UnreachableError) and due:  # they would only wait as long, one after the other
+                if isinstance(err, UnreachableError) and due:  # the rest would each time out too
                     self.outbox.tried(due)
                     messages, due = [*messages, *due], []
                 self.outbox.answered(messages, err.message, is_told=False)
-                then = f"again in {human_seconds(pause_s)}" if pause_s else "given up"
-                log.warning("%s was not told: %s: %s; %s", recipient.name, _short(messages), err.message, then)
+                then = f"retrying in {human_seconds(pause_s)}" if pause_s else "giving up"
+                log.warning("could not notify %s: %s: %s; %s", recipient.name, _summarise(messages), err.message, then)
             else:
                 self.outbox.answered(messages, answer, is_told=True)
-                log.info("%s was told: %s", recipient.name, _short(messages))
+                log.info("notified %s: %s", recipient.name, _summarise(messages))
 
 
-def _short(messages: Sequence[Message]) -> str:
+def _summarise(messages: Sequence[Message]) -> str:
     return messages[0].summary + (f", and {len(messages) - 1} more" if len(messages) > 1 else "")
 
 
-def _again_and_again(step: Callable[[], object], ended: threading.Event) -> None:
-    said = ""
+def _repeat(step: Callable[[], object], ended: threading.Event) -> None:
+    last_error = ""
     while not ended.wait(LOOK_EVERY_S):
         try:
             step()
-            said = ""
-        except FLError as err:  # the store is away
-            if err.message != said:
+            last_error = ""
+        except FLError as err:  # the store is unavailable
+            if err.message != last_error:
                 log.warning("%s", err.message)
-            said = err.message
+            last_error = err.message
         except Exception:
-            log.exception("notifications go on after")
+            log.exception("unexpected error in the notifier; continuing")

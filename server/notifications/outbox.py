@@ -1,9 +1,9 @@
-"""What recipients are still to be told, in the store: made of what happened, and kept until somebody took it.
+"""The transactional outbox: stores each notification until it is delivered or its retries are used up.
 
-How a run ends stands in the audit, in the transaction that ended it. A recipient has a place in the audit, up to which
-it was told; the notifications behind it and the new place are written together. So nothing is left out and nothing
-told twice, whenever the centre dies. What is wrong for a while (``conditions``) is told if nothing was told of it since
-it began.
+The end of a run is recorded in the audit log, in the transaction that ends the run. Each recipient has a cursor into
+the audit log, and new notifications are written in the same transaction that advances the cursor. A crash therefore
+neither loses nor duplicates one. An ongoing condition (``conditions``) is notified if there has been no notification
+for it since it began.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from server.store import Store
 from server.store.tables import Audit, Notification, Recipient
 
 ENDS = ("run.complete", "run.fail", "run.ended", "run.stop")
-"""Rows of the audit after which a run may be over."""
+"""Audit actions that may end a run."""
 
 ENDED: tuple[Kind, ...] = ("run.ended", "run.failed")
-"""What such a row makes."""
+"""The notification kinds that those actions produce."""
 
 SAME_S = 1.0
-"""What began within that time is the same."""
+"""Conditions whose start times differ by less than this are the same occurrence."""
 
 AGAIN_AFTER_S = (5.0, 300.0, 1800.0, 7200.0, 18_000.0, 36_000.0, 50_400.0, 72_000.0, 86_400.0)
-"""Pauses between tries, as Standard Webhooks proposes: ten tries within four days."""
+"""Retry delays, as Standard Webhooks recommends: ten attempts within four days."""
 
 KEPT_S = 30 * 86_400.0
-"""What was told, or given up, is removed after that time, unless it is still so."""
+"""Retention of delivered or abandoned notifications, unless their condition persists."""
 
 MOST_AT_ONCE = 500
 
@@ -44,9 +44,9 @@ class Outbox:
     """Notifications in the store.
 
     Args:
-        store: Where they are.
-        recipients: Who is told, and of what. Those that the store has and that are not here any more are forgotten,
-            with what they were still to be told; new ones are told what happens from now on.
+        store: The centre's database.
+        recipients: The configured recipients. Stored recipients that are no longer configured are deleted with their
+            pending notifications; new ones are notified only of later events.
         now: The clock, for tests.
     """
 
@@ -71,68 +71,70 @@ class Outbox:
             session.add_all(Recipient(name=name, audit=last) for name in sorted(set(self._about) - known))
 
     def look(self) -> int:
-        """Write down what there is to tell since the last look. Returns how many notifications were made."""
+        """Create notifications for the runs that ended since the last call, and return their number."""
         if not self._about:
             return 0
         with self._store.read() as session:
-            places = dict(session.execute(select(Recipient.name, Recipient.audit)).all())
+            cursors = dict(session.execute(select(Recipient.name, Recipient.audit)).all())
             rows = session.scalars(
                 select(Audit)
-                .where(Audit.number > min(places.values()), Audit.action.in_(ENDS))
+                .where(Audit.number > min(cursors.values()), Audit.action.in_(ENDS))
                 .order_by(Audit.number)
                 .limit(MOST_AT_ONCE)
             ).all()
         if not rows:
             return 0
-        made: list[Notification] = []
+        created: list[Notification] = []
         for row in rows:
             kind, summary = _ended(row)
             if kind is None:
                 continue
-            made += [
+            created += [
                 self._notification(name, kind, row.subject, row.at_s, summary, f"fl run show {row.subject}")
-                for name, place in places.items()
-                if row.number > place and kind in self._about[name]
+                for name, cursor in cursors.items()
+                if row.number > cursor and kind in self._about[name]
             ]
         with self._store.write() as session:
-            session.add_all(made)
+            session.add_all(created)
             session.execute(update(Recipient).where(Recipient.audit < rows[-1].number).values(audit=rows[-1].number))
-        return len(made)
+        return len(created)
 
     def note(self, conditions: Iterable[Condition]) -> int:
-        """Write down what is so for long enough, and was not told since it began. Returns how many that were.
+        """Create notifications for new conditions that have lasted long enough, and return their number.
 
         Args:
-            conditions: All that are so now: what was told of the others is removed after ``KEPT_S``.
+            conditions: All current conditions. Notifications of other conditions are deleted after ``KEPT_S``.
         """
         found = {(one.kind, one.subject): one for one in conditions}
-        of = (Notification.recipient, Notification.kind, Notification.subject)
+        key_columns = (Notification.recipient, Notification.kind, Notification.subject)
         is_old = Notification.next_s < self._now() - KEPT_S
         with self._store.read() as session:
-            told = {
+            last_notified_s = {
                 (name, kind, subject): at_s
                 for name, kind, subject, at_s in session.execute(
-                    select(*of, func.max(Notification.at_s)).where(Notification.kind.not_in(ENDED)).group_by(*of)
+                    select(*key_columns, func.max(Notification.at_s))
+                    .where(Notification.kind.not_in(ENDED))
+                    .group_by(*key_columns)
                 )
             }
             kept = session.execute(select(Notification.number, Notification.kind, Notification.subject).where(is_old))
             old = [number for number, *key in kept if tuple(key) not in found][:MOST_AT_ONCE]
-        made = [
+        created = [
             self._notification(name, one.kind, one.subject, one.since_s, one.summary, one.action)
             for name, about in self._about.items()
             for key, one in found.items()
             if one.kind in about
             and self._now() - one.since_s >= self._patience_s[name].get(one.kind, 0.0)
-            and one.since_s > told.get((name, *key), 0.0) + SAME_S
+            and one.since_s > last_notified_s.get((name, *key), 0.0) + SAME_S
         ]
-        if made or old:
+        if created or old:
             with self._store.write() as session:
-                session.add_all(made)
+                session.add_all(created)
                 session.execute(delete(Notification).where(Notification.number.in_(old)))
-        return len(made)
+        return len(created)
 
     def due(self, recipient: str) -> list[Message]:
-        """What a recipient is to be told now, oldest first."""
+        """Return a recipient's due notifications, oldest first."""
         with self._store.read() as session:
             rows = session.scalars(
                 select(Notification)
@@ -153,10 +155,10 @@ class Outbox:
         ]
 
     def tried(self, messages: Iterable[Message]) -> float | None:
-        """Count a try, before it is made: so none is repeated at once whose answer a full disk doesn't take.
+        """Record an attempt before making it, so that it is not repeated at once if a full disk loses the response.
 
         Returns:
-            Seconds until the next one; ``None`` if this is the last.
+            Seconds until the next attempt; ``None`` if this is the last.
         """
         pauses = []
         with self._store.write() as session:
@@ -168,7 +170,7 @@ class Outbox:
         return min(pauses, default=None)
 
     def answered(self, messages: Iterable[Message], answer: str, *, is_told: bool) -> None:
-        """Write down what came of a try."""
+        """Record the result of an attempt."""
         with self._store.write() as session:
             for row in _rows(session, messages):
                 row.answer, row.told_s = answer, self._now() if is_told else None
@@ -189,7 +191,7 @@ class Outbox:
 
 
 def waiting(store: Store) -> dict[str, tuple[int, str]]:
-    """How many notifications each recipient has not taken yet, and what came back last."""
+    """Return each recipient's number of pending notifications and its last response."""
     with store.read() as session:
         rows = session.execute(
             select(Notification.recipient, Notification.told_s, Notification.tries, Notification.answer).order_by(
@@ -204,7 +206,7 @@ def waiting(store: Store) -> dict[str, tuple[int, str]]:
 
 
 def _ended(row: Audit) -> tuple[Kind | None, str]:
-    """What a row of the audit says of the end of a run; ``None`` if the run goes on."""
+    """Return the notification kind and summary for an audit row; the kind is ``None`` if the run has not ended."""
     after = json.loads(row.after or "{}")
     state, because = after.get("state"), f": {after['reason']}" if after.get("reason") else ""
     if state == "failed":

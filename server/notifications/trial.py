@@ -1,4 +1,4 @@
-"""Who is told, whether they can be, and what they have not heard yet: for ``fl server notify``."""
+"""Implements ``fl server notify``: reports each recipient's delivery status and sends test notifications."""
 
 from __future__ import annotations
 
@@ -17,33 +17,34 @@ from server.settings.notify import Kind
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RecipientFacts:
-    """A recipient, and how it went."""
+    """A recipient and its delivery status."""
 
     name: str
     to: str
     about: tuple[Kind, ...]
     waiting: int
-    """Notifications that it has not taken, and that are tried again."""
+    """Undelivered notifications that will be retried."""
     answer: str
-    """What came back from the test, or the last time."""
+    """The response to the test, or to the last delivery."""
     is_told: bool = True
-    """Whether the test was taken, if there was one."""
+    """False if a test notification failed."""
 
 
 def recipients(home: Home, *, is_trial: bool) -> list[RecipientFacts]:
-    """All recipients of a centre.
+    """Return the status of all recipients.
 
     Args:
-        home: The server's home.
-        is_trial: Whether to send each a test message.
+        home: The centre's state directory.
+        is_trial: Whether to send each a test notification.
 
     Raises:
-        ConfigError: If there is none, or one that cannot be read.
+        ConfigError: If no recipient is configured, or one is invalid.
     """
     config = ControlRoomConfig.of(home.config())
     if not config.notify:
         raise ConfigError(
-            f"{home.config_file} has no [[notify]]: nobody is told", hint="a table with an email or a webhook"
+            f"{home.config_file} has no [[notify]] table, so no notifications are sent",
+            hint="add one with an email or a webhook",
         )
     store, centre, found = home.open_store(config.server), config.server.hosts[0], []
     known = waiting(store)
@@ -52,7 +53,7 @@ def recipients(home: Home, *, is_trial: bool) -> list[RecipientFacts]:
         number, answer = known.get(one.name, (0, ""))
         is_told = True
         if is_trial:
-            summary = "this is a test: you are told when something happens"
+            summary = "this is a test notification"
             test = Message(
                 id=secrets.token_hex(16), kind="test", subject="", at_s=time.time(), summary=summary, action=""
             )

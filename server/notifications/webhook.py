@@ -1,4 +1,4 @@
-"""Sends a message to a webhook, signed as Standard Webhooks 1.0.0 says (standardwebhooks.com)."""
+"""Delivers a notification to a webhook, signed according to Standard Webhooks 1.0.0 (standardwebhooks.com)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from server.notifications.messages import Message, as_json, one_line
 from server.settings.notify import WebhookConfig
 
 TIMEOUT_S = 20.0
-"""For the whole of it, however slowly the answer comes."""
+"""Deadline for the whole request, however slowly the response arrives."""
 
 
 def sign(secret: bytes, id: str, at_s: int, body: bytes) -> str:
@@ -31,12 +31,12 @@ def send(config: WebhookConfig, message: Message, centre: str) -> str:
     """Send a message.
 
     Returns:
-        What came back, such as ``alerts.example.org answered 204 No Content``.
+        A description of the response, such as ``alerts.example.org answered 204 No Content``.
 
     Raises:
         ConfigError: If the secret cannot be used.
         NotTakenError: If the server answers with anything but 2xx.
-        UnreachableError: If it doesn't answer in time, or cannot be trusted.
+        UnreachableError: If the connection fails or times out, or the server's certificate is not trusted.
     """
     body, at_s, secret = as_json(message, centre), int(time.time()), config.secret()
     headers = {
@@ -55,27 +55,29 @@ def send(config: WebhookConfig, message: Message, centre: str) -> str:
 
 
 async def _post(config: WebhookConfig, headers: dict[str, str], body: bytes) -> str:
-    # One connection a message: what a server says too much is not taken for the answer to the next.
+    # One connection per message, so that surplus response data is not mistaken for the next response.
     async with (
         asyncio.timeout(TIMEOUT_S),
         httpx.AsyncClient(verify=trusting(config.ca_file), timeout=None) as client,  # noqa: S113  # see the line above
-        client.stream("POST", config.url, headers=headers, content=body) as answer,
+        client.stream("POST", config.url, headers=headers, content=body) as response,
     ):
-        said = f"{config.host} answered {answer.status_code} {one_line(answer.reason_phrase)}".strip()
-        if answer.is_redirect:
-            raise NotTakenError(f"{said}, and redirects are not followed", hint="webhook.url names the last address")
-        if not answer.is_success:
-            raise NotTakenError(said)
-        return said
+        status_line = f"{config.host} answered {response.status_code} {one_line(response.reason_phrase)}".strip()
+        if response.is_redirect:
+            raise NotTakenError(
+                f"{status_line}, and redirects are not followed", hint="set webhook.url to the final address"
+            )
+        if not response.is_success:
+            raise NotTakenError(status_line)
+        return status_line
 
 
 def trusting(ca_file: object) -> ssl.SSLContext:
-    """TLS as a client: the authorities of a file, or the system's.
+    """Return a client TLS context that trusts the CAs in a file, or the system's.
 
     Raises:
-        ConfigError: If the file cannot be read or has none.
+        ConfigError: If the file cannot be read or contains no certificate.
     """
     try:
         return ssl.create_default_context(cafile=str(ca_file) if ca_file else None)
     except (OSError, ssl.SSLError) as err:
-        raise ConfigError(f"cannot read authorities from {ca_file}: {err.strerror or err}") from err
+        raise ConfigError(f"cannot read CA certificates from {ca_file}: {err.strerror or err}") from err

@@ -1,8 +1,8 @@
-"""What API, dashboard, metrics and commands show: read models as frozen dataclasses, one query module a subject.
+"""Read models for the API, dashboard, metrics and commands: frozen dataclasses, with one query module per subject.
 
-They read the store and change nothing; words and advice are made here, once, for all who show them.
+Queries only read the store. Status texts and suggested commands are generated here, so that all interfaces agree.
 
-``visible`` is which projects' runs somebody may see: names, or ``None`` for all. What is not visible is not there.
+``visible`` holds the projects that the user may see, or ``None`` for all. Runs of other projects appear not to exist.
 """
 
 import importlib
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Import a subject when the client first needs it: with it come the store's tables, half a second's work."""
+        """Import a submodule on first use, because importing the store's tables takes half a second."""
         if name not in __all__:
             raise AttributeError(name)
         return importlib.import_module(f"{__name__}.{name}")

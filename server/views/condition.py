@@ -1,4 +1,4 @@
-"""A site's condition in words, and what to type: one function over what the store knows of it, without I/O."""
+"""Derives a site's condition, status text and suggested command from stored facts, without I/O. Used by ``fleet``."""
 
 from __future__ import annotations
 
@@ -27,24 +27,24 @@ Condition = Literal[
     "quarantined",
     "revoked",
 ]
-"""``limited``: outside its window or over a budget of its owner. ``approve``: an operator has to let it in."""
+"""``away``: offline. ``limited``: outside its training window or over budget. ``approve``: pending approval."""
 
 AWAY_AFTER_S = 60.0
-"""Silence after which a site is away: a link that is well says a word every 27 s."""
+"""Time without contact after which a site is offline; a healthy link calls every 27 s."""
 
 REFUSED_LATELY_S = 3600.0
 LIMITS = "the owner's limits: "
-"""How a link's words begin that its owner's policy closed (``edge.link.status``)."""
+"""Prefix of the status that a link reports while its owner's policy blocks work (``edge.link.status``)."""
 
 AT_THE_SITE = "at the site: fl site status"
 
 OVERDUE = 0.25
-"""Share of its life that a certificate has left when its renewal, due at a third, must have failed."""
+"""Remaining fraction of a certificate's lifetime at which renewal, due at one third, must have failed."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Work:
-    """What a site is being asked for now."""
+    """A site's current assignment."""
 
     run: str
     project: str
@@ -53,17 +53,17 @@ class Work:
     outcome: str = ""
     reason: str = ""
     is_open: bool = True
-    """It is, and has no outcome yet: these three are there for programs that look at them."""
+    """Always true. This field, ``outcome`` and ``reason`` exist only for programs that read them."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Failures:
-    """What a site answered since its last success: errors, one after the other."""
+    """A site's consecutive failures since its last success."""
 
     count: int
     since_s: float
     code: str
-    """Of the last one; see the journal's codes of failed replies."""
+    """Error code of the last failure, as in the journal."""
     reason: str
     run: str
     project: str
@@ -72,14 +72,14 @@ class Failures:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """What the store knows of a site, as far as its condition depends on it."""
+    """The stored data that a site's condition depends on."""
 
     site: Site
     certificate: tuple[float, float] | None
-    """When its certificate ends, and when it was issued."""
+    """Expiry and issue time of its certificate."""
     token_expires_s: float | None
     waiting: str
-    """Fingerprint of the keys with which it asks to be let in; empty if it doesn't."""
+    """Key fingerprint of its pending enrolment request; empty if there is none."""
     report: SiteReport
     work: Work | None = None
     failures: Failures | None = None
@@ -87,7 +87,7 @@ class Facts:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SiteCondition:
-    """A condition."""
+    """A site's condition, with its severity, status text and suggested command."""
 
     condition: Condition
     level: Level
@@ -96,30 +96,30 @@ class SiteCondition:
     notes: tuple[str, ...] = ()
     run: str = ""
     since_s: float | None = None
-    """Since when it is so, where somebody should know."""
+    """When the condition began, if it needs attention."""
     count: int = 1
-    """How often it happened since then."""
+    """Occurrences since then."""
 
 
 def of(facts: Facts, now_s: float, *, visible: Any = None) -> SiteCondition:
-    """The condition of a site: the first thing that keeps it from work, or the work that it does.
+    """Return a site's condition: the first reason that it cannot work, otherwise its current activity.
 
     Args:
-        facts: What is known.
-        now_s: Seconds since 1970.
+        facts: The stored data of the site.
+        now_s: The current Unix time.
         visible: Projects whose runs may be named; ``None`` for all.
     """
-    said = _outside(facts, now_s) or _inside(facts, now_s, visible)
-    notes = tuple(note for note in _notes(facts, now_s) if note != said.words)
-    level = "warn" if notes and said.level in ("good", "idle") and facts.site.state == "active" else said.level
-    advice = said.advice
+    current = _unavailable(facts, now_s) or _connected(facts, now_s, visible)
+    notes = tuple(note for note in _notes(facts, now_s) if note != current.words)
+    level = "warn" if notes and current.level in ("good", "idle") and facts.site.state == "active" else current.level
+    advice = current.advice
     if notes and not advice and facts.site.state == "active":
         advice = f"fl site show {facts.site.id}"
-    return dataclasses.replace(said, notes=notes, level=level, advice=advice)
+    return dataclasses.replace(current, notes=notes, level=level, advice=advice)
 
 
 def holds_until(facts: Facts, now_s: float) -> float:
-    """The next moment at which a site's condition may be another one though nothing happens; a day ahead at most."""
+    """Return the next time at which the condition may change without any event; at most a day ahead."""
     moments = [now_s + DAY_S, (facts.site.seen_s or 0.0) + AWAY_AFTER_S, facts.token_expires_s or 0.0]
     if facts.certificate:
         ends_s, issued_s = facts.certificate
@@ -128,12 +128,12 @@ def holds_until(facts: Facts, now_s: float) -> float:
     return min(moment for moment in moments if moment > now_s)
 
 
-def _outside(facts: Facts, now_s: float) -> SiteCondition | None:
-    """Why a site cannot work at all; ``None`` if it can."""
+def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
+    """Return the condition of a site that is not enrolled, not admitted or offline; otherwise ``None``."""
     site = facts.site
     why = f": {site.reason}" if site.reason else ""
     if facts.waiting and site.state != "revoked":
-        words = f"asks to be let in with the keys {facts.waiting}"
+        words = f"pending approval, fingerprint {facts.waiting}"
         return SiteCondition("approve", "warn", words, f"fl site approve {site.id} --fingerprint {facts.waiting}")
     if site.state == "revoked":
         words = f"revoked since {clock(site.changed_s, now_s)}{why}"
@@ -152,21 +152,21 @@ def _outside(facts: Facts, now_s: float) -> SiteCondition | None:
         words = f"its certificate expired at {clock(facts.certificate[0], now_s)}"
         return SiteCondition("expired", "bad", words, f"fl site rejoin {site.id}", since_s=facts.certificate[0])
     if site.seen_s is None:
-        return SiteCondition("away", "warn", "let in, was not heard of yet", AT_THE_SITE, since_s=site.changed_s)
+        return SiteCondition("away", "warn", "approved, but has not connected yet", AT_THE_SITE, since_s=site.changed_s)
     if now_s - site.seen_s > AWAY_AFTER_S:
-        words = f"away since {clock(site.seen_s, now_s)}"
+        words = f"offline since {clock(site.seen_s, now_s)}"
         return SiteCondition("away", "bad", words, AT_THE_SITE, since_s=site.seen_s)
     return None
 
 
-def _inside(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
-    """What a site that is connected does or waits for; a failure counts until a success."""
+def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
+    """Return the condition of a connected site. A failure is reported until the next success."""
     report, work = facts.report, facts.work
-    run = _name(work, visible)
+    run = _visible_run_name(work, visible)
     if report.waits_for.startswith(LIMITS):
         return SiteCondition("limited", "idle", f"outside its owner's limits: {report.waits_for.removeprefix(LIMITS)}")
     if report.waits_for:
-        return SiteCondition("waiting", "warn", f"waits for {report.waits_for}", AT_THE_SITE, run=run)
+        return SiteCondition("waiting", "warn", f"waiting for {report.waits_for}", AT_THE_SITE, run=run)
     if facts.failures:
         return _failing(facts.failures, now_s, visible)
     lately = [refused for refused in report.refused if now_s - refused.last_s < REFUSED_LATELY_S]
@@ -179,13 +179,13 @@ def _inside(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
         verb = {"evaluate": "evaluating", "secagg": "training, masked,"}.get(work.phase, "training")
         return SiteCondition("training", "good", f"{verb} round {work.round} of {run}" if run else "training", run=run)
     if report.run_id:
-        return SiteCondition("training", "good", "works on a message")
+        return SiteCondition("training", "good", "processing a message")
     return SiteCondition("ready", "good", "idle")
 
 
 def _failing(failures: Failures, now_s: float, visible: Any) -> SiteCondition:
-    """What is wrong with a site that answers with errors: red from the second one on."""
-    run, since = _name(failures, visible), clock(failures.since_s, now_s)
+    """Return the condition of a site whose replies are errors; the level is ``bad`` from the second one on."""
+    run, since = _visible_run_name(failures, visible), clock(failures.since_s, now_s)
     where = f" of {run}: {failures.reason}" if run else ""
     if failures.count == 1:
         words = f"failed at {since} in round {failures.round}{where}"
@@ -211,7 +211,7 @@ def _notes(facts: Facts, now_s: float) -> list[str]:
         ends_s, issued_s = facts.certificate
         left_s = ends_s - now_s
         if 0 < left_s < OVERDUE * (ends_s - issued_s):
-            notes.append(f"certificate ends at {clock(ends_s, now_s)} and was not renewed")
+            notes.append(f"certificate expires at {clock(ends_s, now_s)} and was not renewed")
     lately = [refused for refused in facts.report.refused if now_s - refused.last_s < REFUSED_LATELY_S]
     if lately:
         notes.append(f"refused by its policy: {max(lately, key=lambda entry: entry.last_s).reason}")
@@ -220,12 +220,12 @@ def _notes(facts: Facts, now_s: float) -> list[str]:
     return notes
 
 
-def _name(work: Work | Failures | None, visible: Any) -> str:
+def _visible_run_name(work: Work | Failures | None, visible: Any) -> str:
     return work.run if work is not None and (visible is None or work.project in visible) else ""
 
 
 def report_of(text: str) -> SiteReport:
-    """A site's last report; an empty one where there is none, or one that cannot be read."""
+    """Parse a site's last report; empty if it is missing or malformed."""
     if not text:
         return SiteReport()
     try:
@@ -235,7 +235,7 @@ def report_of(text: str) -> SiteReport:
 
 
 def gpu_words(gpus: Any) -> str:
-    """GPUs in words.
+    """Describe a list of GPUs.
 
     Example:
         >>> gpu_words([{"name": "NVIDIA L4"}, {"name": "NVIDIA L4"}])
@@ -248,13 +248,13 @@ def gpu_words(gpus: Any) -> str:
     names: Count[str] = Count()
     for gpu in gpus:
         if isinstance(gpu, dict):
-            count = gpu.get("count", 1)  # a cluster's, which are offered by a number
+            count = gpu.get("count", 1)  # a cluster reports a count per GPU resource
             names[str(gpu.get("name", "GPU"))[:60]] += count if isinstance(count, int) else 1
     return ", ".join(name if number == 1 else f"{number} × {name}" for name, number in names.items())
 
 
 def span(seconds: float) -> str:
-    """A rough duration.
+    """Format a duration in its largest whole unit.
 
     Example:
         >>> span(30), span(7200), span(2.4 * DAY_S)
@@ -268,7 +268,7 @@ def span(seconds: float) -> str:
 
 
 def clock(at_s: float, now_s: float) -> str:
-    """A moment by the wall clock in UTC, with its day if that is not today.
+    """Format a Unix time in UTC, with the date unless it is today.
 
     Example:
         >>> clock(56_000, 60_000), clock(56_000, 200_000)
@@ -281,5 +281,5 @@ def clock(at_s: float, now_s: float) -> str:
 
 
 def ago(seconds: float) -> str:
-    """A rough time in the past."""
+    """Format a duration as an age."""
     return f"{span(seconds)} ago"

@@ -1,4 +1,8 @@
-"""Sites: the whole fleet on one screen, and one site in full. Each has its condition in words, and what to type."""
+"""Read models of sites: the filtered, paginated list and one site's details. Used by the API and the dashboard.
+
+Lists filter and count by the cached status in ``Site.standing`` (``server.views.site_status``), and recompute only the
+sites whose cache entry is stale.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +36,10 @@ from server.views.condition import Condition, Level
 from server.views.page import NotFoundError, Page, Visible, check_limit, restrict
 
 HISTORY = 50
-"""Events and replies of a site that are shown."""
+"""Number of events and replies in a site's details."""
 
 AT_ONCE = 500
-"""Sites whose facts are read at once."""
+"""Batch size for loading sites."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,53 +48,53 @@ class SiteRow:
 
     id: str
     state: str
-    """What the registry says: ``invited``, ``active``, ``quarantined`` or ``revoked``."""
+    """The registry state: ``invited``, ``active``, ``quarantined`` or ``revoked``."""
     condition: Condition
-    """What it does now, as one word to filter by."""
+    """The current condition, as a keyword for filtering."""
     level: Level
     """``good``, ``idle``, ``warn`` or ``bad``."""
     words: str
-    """Its condition in words, e.g. ``training round 7 of 20261126-digits``."""
+    """Status text, e.g. ``training round 7 of 20261126-digits``."""
     advice: str
-    """What to type; empty where there is nothing to do."""
+    """The suggested command; empty if no action is needed."""
     notes: tuple[str, ...]
-    """What else is wrong, e.g. ``certificate ends in 2 days``."""
+    """Further warnings, such as an overdue certificate renewal."""
     labels: Mapping[str, str]
     run: str
-    """The run that it works for; empty without one, or if it is not visible."""
+    """The site's current run; empty if there is none or it is not visible."""
     seen_s: float | None
-    """When it was heard of last. All times are seconds since 1970."""
+    """Time of the last contact. All timestamps are Unix times."""
     certificate_ends_s: float | None
     release: str
-    """Version of fedfleet there."""
+    """The site's fedfleet version."""
     gpu: str
-    """Its GPUs in words, e.g. ``2 × NVIDIA L4``; empty without any."""
+    """The site's GPUs, e.g. ``2 × NVIDIA L4``; empty without any."""
     up_bytes: int
     down_bytes: int
     since_s: float | None = None
-    """Since when it is so, where somebody should know."""
+    """When the condition began, if it needs attention."""
     count: int = 1
-    """How often it happened since then."""
+    """Occurrences since then."""
     hours: tuple[tuple[float, float], ...] | None = None
-    """When its owner allows work in the next days, from and to; ``None`` at any hour."""
+    """Start and end of the training windows in the next days; ``None`` if unrestricted."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Fleet:
-    """The fleet, or the part of it that was asked for."""
+    """A page of the sites that match a filter, with counts for the whole fleet."""
 
     sites: Page[SiteRow]
     counts: Mapping[str, int]
-    """How many sites there are in each condition, whatever was asked for."""
+    """Number of sites per condition, regardless of the filter."""
     levels: Mapping[str, int]
     total: int
     found: int
-    """How many fit what was asked for, on all pages."""
+    """Number of sites that match the filter, over all pages."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SiteEvent:
-    """Something that happened to a site."""
+    """An event in a site's history."""
 
     at_s: float
     what: str
@@ -99,7 +103,7 @@ class SiteEvent:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SiteReply:
-    """A site's part in a round."""
+    """A site's reply in one phase of a round."""
 
     run: str
     round: int
@@ -124,7 +128,7 @@ class Refusal:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SiteDetail:
-    """One site in full."""
+    """The details of a site."""
 
     row: SiteRow
     reason: str
@@ -132,24 +136,24 @@ class SiteDetail:
     created_s: float
     changed_s: float
     fingerprint: str
-    """Of its three keys, or of those that wait for approval."""
+    """Fingerprint of the site's three keys, or of the keys that are pending approval."""
     is_waiting: bool
-    """Whether an operator has to let it in."""
+    """Whether the site is pending approval."""
     node_id: str
-    """Flower's number of its node; empty while it is not registered."""
+    """The site's Flower node id; empty until it is registered."""
     facts: Mapping[str, Any]
-    """What its probe found."""
+    """Hardware and software facts from the site's probe."""
     waits_for: str
     outbox_bytes: int
     bytes_left: int | None
-    """What may travel today by its owner's policy; ``None`` without a budget."""
+    """Traffic that the owner's policy still allows today; ``None`` without a budget."""
     gpu_left_s: float | None
     given_up: tuple[str, ...]
     refused: tuple[Refusal, ...]
     events: tuple[SiteEvent, ...]
-    """The newest first."""
+    """Newest first."""
     replies: tuple[SiteReply, ...]
-    """Of visible runs, the newest first."""
+    """Replies in visible runs, newest first."""
     failures: tuple[SiteReply, ...]
     """The last replies that failed, were late or missing."""
 
@@ -165,64 +169,64 @@ def fleet(
     after: str = "",
     visible: Visible = None,
 ) -> Fleet:
-    """The sites by id; what it costs depends on how many are shown, not on how many there are.
+    """Return a page of sites ordered by id. The cost depends on the page size, not on the size of the fleet.
 
     Args:
-        session: A transaction that reads.
-        now_s: Seconds since 1970.
-        text: Part of an id, of the words or of a label, whatever the case. This one looks through all sites.
-        state: A condition, a level, or a state of the registry.
-        labels: What a site's labels must say; looks through all sites, too.
-        limit: Rows of the page.
-        after: The id behind which to go on.
+        session: A read transaction.
+        now_s: The current Unix time.
+        text: Case-insensitive substring of an id, status text or label. This filter scans all sites.
+        state: A condition, a level, or a registry state.
+        labels: Labels that a site must have. This filter also scans all sites.
+        limit: Page size.
+        after: The last id of the previous page.
         visible: Projects whose runs may be named.
     """
     check_limit(limit)
     text, labels = text.casefold().strip(), labels or {}
-    tallies, unsettled = look(session, now_s, visible=visible)
+    tallies, stale = look(session, now_s, visible=visible)
     standings = [standing for standing in tallies if not state or state in standing.split()]
     query = select(Site).where(Site.holds_until_s > now_s, *_where(session, text, labels))
-    if visible is not None and text:  # what was found may be the name of a run that is not theirs
+    if visible is not None and text:  # the text may match the name of a run that the user cannot see
         found = list(session.scalars(query.where(Site.standing.in_(standings)).order_by(Site.id)))
-        wanted = [row for row in rows_of(session, now_s, found, visible) if _fits(row, text, "", {})]
+        wanted = [row for row in rows_of(session, now_s, found, visible) if _matches(row, text, "", {})]
         number, shown = len(wanted), [row for row in wanted if row.id > after]
     else:
         ahead = query.where(Site.id > after).order_by(Site.id).limit(limit + 1)
-        # One look a standing: each goes along its index, and none sorts what is not shown.
-        looks = [ahead.where(Site.standing == standing) for standing in standings] if state else [ahead]
-        found = sorted((site for look in looks for site in session.scalars(look)), key=lambda site: site.id)
+        # One query per status, so that each uses the index and none sorts rows beyond the page.
+        queries = [ahead.where(Site.standing == standing) for standing in standings] if state else [ahead]
+        found = sorted((site for look in queries for site in session.scalars(look)), key=lambda site: site.id)
         shown = rows_of(session, now_s, found[: limit + 1], visible)
         number = sum(tallies[standing] for standing in standings)
         if text or labels:
             counted = query.with_only_columns(func.count()).where(Site.standing.in_(standings))
             number = session.scalar(counted) or 0
-    moved = [row for row in unsettled if _fits(row, text, state, labels)]
-    shown = sorted([*shown, *(row for row in moved if row.id > after)], key=lambda row: row.id)
+    stale_matches = [row for row in stale if _matches(row, text, state, labels)]
+    shown = sorted([*shown, *(row for row in stale_matches if row.id > after)], key=lambda row: row.id)
     return Fleet(
         sites=Page(tuple(shown[:limit]), shown[limit - 1].id if len(shown) > limit else None),
-        counts=_counted(tallies, unsettled, 1),
-        levels=_counted(tallies, unsettled, 2),
-        total=sum(tallies.values()) + len(unsettled),
-        found=number + len(moved),
+        counts=_counted(tallies, stale, 1),
+        levels=_counted(tallies, stale, 2),
+        total=sum(tallies.values()) + len(stale),
+        found=number + len(stale_matches),
     )
 
 
 def counts(session: Session, now_s: float) -> tuple[dict[str, int], dict[str, int]]:
-    """How many sites there are by condition, and by level."""
-    tallies, unsettled = look(session, now_s)
-    return _counted(tallies, unsettled, 1), _counted(tallies, unsettled, 2)
+    """Return the number of sites by condition and by level."""
+    tallies, stale_rows = look(session, now_s)
+    return _counted(tallies, stale_rows, 1), _counted(tallies, stale_rows, 2)
 
 
 def needy(session: Session, now_s: float) -> tuple[Count[str], dict[str, int]]:
-    """How many red or yellow sites there are by condition, and how many sites by level."""
-    tallies, unsettled = look(session, now_s)
-    tallies.update(map(standing_of, unsettled))
+    """Return the number of ``bad`` or ``warn`` sites by condition, and of all sites by level."""
+    tallies, stale_rows = look(session, now_s)
+    tallies.update(map(standing_of, stale_rows))
     unwell = {standing: sites for standing, sites in tallies.items() if standing.endswith(("bad", "warn"))}
     return Count(_counted(unwell, (), 1)), _counted(tallies, (), 2)
 
 
 def worst(session: Session, now_s: float, *, most: int, visible: Visible = None) -> list[SiteRow]:
-    """The sites that need somebody, red ones first, as many as are wanted."""
+    """Return up to ``most`` sites that need attention, ``bad`` before ``warn``."""
     tallies, rows = look(session, now_s, visible=visible)
     held = select(Site).where(Site.holds_until_s > now_s).order_by(Site.id).limit(most)
     for level in ("bad", "warn"):
@@ -235,67 +239,67 @@ def worst(session: Session, now_s: float, *, most: int, visible: Visible = None)
 
 
 def problems(session: Session, now_s: float, *, most: int) -> tuple[dict[str, int], list[tuple[str, str]]]:
-    """How many sites there are by condition; the ids and conditions of those that need somebody, red ones first."""
-    tallies, unsettled = look(session, now_s)
-    found: list[tuple[str, str, str]] = [(row.level, row.id, str(row.condition)) for row in unsettled]
+    """Return the site counts by condition, and the id and condition of sites that need attention, worst first."""
+    tallies, stale_rows = look(session, now_s)
+    found: list[tuple[str, str, str]] = [(row.level, row.id, str(row.condition)) for row in stale_rows]
     held = select(Site.id).where(Site.holds_until_s > now_s).order_by(Site.id).limit(most)
     for standing in tallies:
         _, condition, level = standing.split()
         if level in ("bad", "warn"):
             found += [(level, site, condition) for site in session.scalars(held.where(Site.standing == standing))]
     needy = sorted(entry for entry in found if entry[0] in ("bad", "warn"))[:most]
-    return _counted(tallies, unsettled, 1), [(site, condition) for _, site, condition in needy]
+    return _counted(tallies, stale_rows, 1), [(site, condition) for _, site, condition in needy]
 
 
 def look(session: Session, now_s: float, *, visible: Visible = None) -> tuple[Count[str], list[SiteRow]]:
-    """How many sites have each standing, and the sites whose standing doesn't hold, which are not among them.
+    """Return the number of sites per cached status, and separately the recomputed rows of sites with a stale cache.
 
-    Those are the ones to which something happened since ``server.views.standing`` looked: few, where it looks.
+    Few entries are stale while the control plane refreshes them (``server.views.site_status``).
     """
-    unsettled = session.scalars(select(Site).where(Site.holds_until_s <= now_s)).all()
+    stale_rows = session.scalars(select(Site).where(Site.holds_until_s <= now_s)).all()
     tallies = Count(dict(session.execute(select(Tally.standing, Tally.sites)).all()))
-    tallies.subtract(site.standing for site in unsettled)
-    return +tallies, rows_of(session, now_s, unsettled, visible)
+    tallies.subtract(site.standing for site in stale_rows)
+    return +tallies, rows_of(session, now_s, stale_rows, visible)
 
 
-def _counted(tallies: Mapping[str, int], unsettled: Sequence[SiteRow], place: int) -> dict[str, int]:
-    """How many sites there are by a word of their standing."""
-    counts = Count(standing_of(row).split()[place] for row in unsettled)
+def _counted(tallies: Mapping[str, int], stale_rows: Sequence[SiteRow], place: int) -> dict[str, int]:
+    """Count sites by one field of their status: 0 is the state, 1 the condition, 2 the level."""
+    counts = Count(standing_of(row).split()[place] for row in stale_rows)
     for standing, sites in tallies.items():
         counts[standing.split()[place]] += sites
     return dict(counts)
 
 
 def standing_of(row: SiteRow) -> str:
-    """What ``Site.standing`` says of a site."""
+    """Return the value of ``Site.standing``: state, condition and level."""
     return f"{row.state} {row.condition} {row.level}"
 
 
 def said_of(row: SiteRow) -> str:
-    """What ``Site.said`` says of a site."""
+    """Return the value of ``Site.said``: the text that searches match."""
     labels = (f"{key}={value}" for key, value in row.labels.items())
     return " ".join((row.id, row.words, *row.notes, *labels)).casefold()
 
 
 def _where(session: Session, text: str, labels: Mapping[str, str]) -> Iterator[ColumnElement[bool]]:
-    """Conditions for what a site says and for its labels."""
+    """Yield the SQL conditions for a text search and for labels."""
     if text:
         yield Site.said.contains(text, autoescape=True)
     is_postgres = session.get_bind().dialect.name == "postgresql"
-    said: Any = cast(Site.labels, JSON) if is_postgres else type_coerce(Site.labels, JSON)
+    labels_json: Any = cast(Site.labels, JSON) if is_postgres else type_coerce(Site.labels, JSON)
     for key, value in labels.items():
-        yield said[key].as_string() == value if LABEL.pattern.fullmatch(key) else false()
+        yield labels_json[key].as_string() == value if LABEL.pattern.fullmatch(key) else false()
 
 
 def site_rows(session: Session, now_s: float, *, visible: Visible = None, only: int | None = None) -> list[SiteRow]:
-    """All sites, or one by its number."""
+    """Return all sites, or only the one with a given number."""
     sites = select(Site).order_by(Site.id)
     found = session.scalars(sites if only is None else sites.where(Site.number == only)).all()
     return rows_of(session, now_s, found, visible)
 
 
 def rows_of(session: Session, now_s: float, sites: Sequence[Site], visible: Visible = None) -> list[SiteRow]:
-    """Some sites as rows, in their order; a handful of queries for many of them."""
+    """Convert sites to rows in the same order, with a few queries per batch."""
     return [
         row_of(facts, now_s, sums, visible)
         for first in range(0, len(sites), AT_ONCE)
@@ -304,7 +308,7 @@ def rows_of(session: Session, now_s: float, sites: Sequence[Site], visible: Visi
 
 
 def facts_of(session: Session, sites: Sequence[Site]) -> Iterator[tuple[condition.Facts, tuple[int, int]]]:
-    """What the store knows of some sites, each with the bytes that it sent and got."""
+    """Yield the stored facts of each site, with its uploaded and downloaded bytes."""
     numbers, ids = [site.number for site in sites], [site.id for site in sites]
     ends = (
         select(Certificate.site, func.max(Certificate.expires_s), func.max(Certificate.issued_s))
@@ -341,7 +345,7 @@ def facts_of(session: Session, sites: Sequence[Site]) -> Iterator[tuple[conditio
 
 
 def site(session: Session, now_s: float, id: str, *, visible: Visible = None) -> SiteDetail:
-    """One site in full.
+    """Return the details of a site.
 
     Raises:
         NotFoundError: If there is no such site.
@@ -382,28 +386,28 @@ def site(session: Session, now_s: float, id: str, *, visible: Visible = None) ->
 
 
 def row_of(facts: condition.Facts, now_s: float, sums: tuple[int, int] = (0, 0), visible: Visible = None) -> SiteRow:
-    """A site as a row."""
+    """Convert a site's facts to a row."""
     site = facts.site
-    said = condition.of(facts, now_s, visible=visible)
+    current = condition.of(facts, now_s, visible=visible)
     found: Mapping[str, Any] = facts.report.facts if isinstance(facts.report.facts, Mapping) else {}
     return SiteRow(
         id=site.id,
         state=site.state,
-        condition=said.condition,
-        level=said.level,
-        words=said.words,
-        advice=said.advice,
-        notes=said.notes,
+        condition=current.condition,
+        level=current.level,
+        words=current.words,
+        advice=current.advice,
+        notes=current.notes,
         labels=labels_of(site),
-        run=said.run,
+        run=current.run,
         seen_s=site.seen_s,
         certificate_ends_s=facts.certificate[0] if facts.certificate else None,
         release=str(found.get("fedfleet") or "")[:64],
         gpu=condition.gpu_words(found.get("gpus")),
         up_bytes=sums[0],
         down_bytes=sums[1],
-        since_s=said.since_s,
-        count=said.count,
+        since_s=current.since_s,
+        count=current.count,
         hours=facts.report.hours,
     )
 
@@ -414,7 +418,7 @@ def labels_of(site: Site) -> dict[str, str]:
 
 
 def _work(session: Session, sites: Sequence[str]) -> dict[str, condition.Work]:
-    """What sites are being asked for now, by runs that are under way."""
+    """Return the sites' current assignments in active runs."""
     found = session.execute(
         select(RoundReply.site, Run.name, Run.project, RoundReply.round, RoundReply.phase)
         .join(Run, Run.number == RoundReply.run)
@@ -425,7 +429,7 @@ def _work(session: Session, sites: Sequence[str]) -> dict[str, condition.Work]:
 
 
 def _failures(session: Session, sites: Sequence[str]) -> dict[str, condition.Failures]:
-    """What sites answered since their last success, where that is errors."""
+    """Return the sites' consecutive failures since their last success."""
     found = session.execute(
         select(Failure, Run.name, Run.project)
         .join(Run, Run.number == Failure.run)
@@ -465,7 +469,7 @@ def _replies(session: Session, site: str, visible: Visible, *, only_bad: bool) -
     )
 
 
-def _fits(row: SiteRow, text: str, state: str, labels: Mapping[str, str]) -> bool:
+def _matches(row: SiteRow, text: str, state: str, labels: Mapping[str, str]) -> bool:
     if state and state not in (row.condition, row.level, row.state):
         return False
     return text in said_of(row) and all(row.labels.get(key) == value for key, value in labels.items())

@@ -1,4 +1,4 @@
-"""Models and their names, people, and the audit."""
+"""Read models of the model registry, users and the audit log. Used by the API, the dashboard and commands."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from server.views.page import NotFoundError, Page, Visible, check_limit, find_ru
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ModelRow:
-    """A model and where it comes from."""
+    """A registered model and its lineage."""
 
     number: int
     run: str
@@ -31,27 +31,27 @@ class ModelRow:
     project: str
     round: int
     digest: str
-    """Of its file: SHA-256, or ``crc32:`` and a checksum, as the journal has it."""
+    """The file's digest from the journal: SHA-256, or ``crc32:`` and a checksum."""
     path: str
-    """Where its file lies at the server."""
+    """The file's path at the centre."""
     size_bytes: int
     parameters: int
     schema_digest: str
-    """SHA-256 over the task's options, which say what its data looks like."""
+    """SHA-256 over the task's options, which define its data schema."""
     app_digest: str
     """SHA-256 of the app that sites ran."""
     created_s: float
     aliases: tuple[str, ...]
-    """Names that point at it now."""
+    """Aliases that currently point at the model."""
     metrics: Mapping[str, Mapping[str, float | None]]
-    """Of its round, by place and name."""
+    """Metrics of the model's round, by place and name."""
     base: str = ""
-    """SHA-256 of the frozen part that it was trained on and that is not in its file; empty if it is a whole model."""
+    """SHA-256 of the frozen base model, which the file does not contain; empty for a complete model."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AliasRow:
-    """A name for a model."""
+    """A model alias."""
 
     name: str
     model: int
@@ -60,12 +60,12 @@ class AliasRow:
     by: str
     at_s: float
     before: int | None
-    """The model that it pointed at before, which rolling back goes to; ``None`` if there was none."""
+    """The previous model, which a rollback restores; ``None`` if there is none."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AuditRow:
-    """One change of anything."""
+    """An audit log entry."""
 
     number: int
     at_s: float
@@ -81,14 +81,14 @@ class AuditRow:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class UserRow:
-    """Somebody who may sign in."""
+    """A user account."""
 
     name: str
     role: str
     projects: tuple[str, ...]
     """``*`` for all."""
     has_provider: bool
-    """Whether they sign in at the identity provider."""
+    """Whether the user signs in through the identity provider."""
     created_s: float
     disabled_s: float | None
     tokens: tuple[TokenRow, ...]
@@ -106,10 +106,10 @@ class NewToken:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class TokenRow:
-    """An access token; its secret is nowhere."""
+    """An access token's metadata; the secret is not stored."""
 
     id: str
-    """First 12 characters of its hash, to name it by."""
+    """The first 12 characters of the token's hash."""
     name: str
     created_s: float
     expires_s: float
@@ -118,7 +118,10 @@ class TokenRow:
 
 
 def model_file(home: Home, model: Model, run: str) -> Path:
-    """Where a model's file lies: kept if it has had a name, else in its run's journal. A home may be moved."""
+    """Return a model's path: the registry's copy if it was ever promoted, else the checkpoint in its run's journal.
+
+    The path is derived, not stored, because the state directory may be moved.
+    """
     kept = home.models / f"{model.number}.safetensors"
     return (kept if kept.is_file() else model_path(home.runs / run, model.round)).resolve()
 
@@ -126,7 +129,7 @@ def model_file(home: Home, model: Model, run: str) -> Path:
 def models(
     session: Session, home: Home, *, run: str = "", limit: int = 50, after: str = "", visible: Visible = None
 ) -> Page[ModelRow]:
-    """The models that are kept, the newest first.
+    """Return a page of registered models, newest first.
 
     Raises:
         NotFoundError: If there is no such run, or it is not visible.
@@ -138,19 +141,19 @@ def models(
     if (last := number_of(after)) is not None:
         query = query.where(Model.number < last)
     found = session.execute(query.order_by(Model.number.desc()).limit(limit + 1)).all()
-    names = _names(session)
+    names = _aliases_by_model(session)
     rows = tuple(_row(session, home, model, of, names) for model, of in found[:limit])
     return Page(rows, str(rows[-1].number) if len(found) > limit else None)
 
 
 def model(session: Session, home: Home, reference: str, *, visible: Visible = None) -> ModelRow:
-    """A model by its number, or by a name that points at it.
+    """Return a model by number or alias.
 
     Raises:
         NotFoundError: If there is none, or its run is not visible.
     """
     number = int(reference) if reference.isascii() and reference.isdigit() and len(reference) < 10 else None
-    names = _names(session)
+    names = _aliases_by_model(session)
     if number is None:
         number = next((of for of, given in names.items() if reference in given), None)
     query = select(Model, Run).join(Run, Run.number == Model.run).where(Model.number == number)
@@ -161,7 +164,7 @@ def model(session: Session, home: Home, reference: str, *, visible: Visible = No
 
 
 def aliases(session: Session, *, visible: Visible = None) -> tuple[AliasRow, ...]:
-    """The names, each with the model that it points at now."""
+    """Return the aliases with their current models."""
     newest = select(func.max(Alias.number)).group_by(Alias.name)
     query = (
         select(Alias, Run.name, Run.project)
@@ -185,7 +188,7 @@ def aliases(session: Session, *, visible: Visible = None) -> tuple[AliasRow, ...
 
 
 def alias_history(session: Session, name: str, *, visible: Visible = None) -> tuple[AliasRow, ...]:
-    """All moves of a name, the newest first."""
+    """Return the history of an alias, newest first."""
     query = (
         select(Alias, Run.name, Run.project)
         .join(Model, Model.number == Alias.model)
@@ -212,15 +215,15 @@ def audit(
     limit: int = 100,
     after: str = "",
 ) -> Page[AuditRow]:
-    """Changes, the newest first.
+    """Return a page of audit log entries, newest first.
 
     Args:
-        session: A transaction that reads.
-        who: Only by this user.
-        action: Only this action, or those that begin with it and a dot: ``run`` for ``run.stop``.
-        subject: Only to this.
-        limit: Rows of the page.
-        after: The number before which to go on.
+        session: A read transaction.
+        who: Only changes by this user.
+        action: Only this action or action prefix: ``run`` matches ``run.stop``.
+        subject: Only changes to this subject.
+        limit: Page size.
+        after: The last entry number of the previous page.
     """
     check_limit(limit)
     query = select(Audit).order_by(Audit.number.desc()).limit(limit + 1)
@@ -238,7 +241,7 @@ def audit(
 
 
 def audit_row(row: Audit) -> AuditRow:
-    """A row of the audit."""
+    """Convert a stored audit log entry to its read model."""
     return AuditRow(
         number=row.number,
         at_s=row.at_s,
@@ -254,7 +257,7 @@ def audit_row(row: Audit) -> AuditRow:
 
 
 def users(session: Session) -> tuple[UserRow, ...]:
-    """Everybody who may sign in, by name."""
+    """Return all users, ordered by name."""
     tokens: dict[int, list[TokenRow]] = defaultdict(list)
     for token in session.scalars(select(AccessToken).order_by(AccessToken.created_s)):
         tokens[token.user].append(
@@ -282,7 +285,7 @@ def users(session: Session) -> tuple[UserRow, ...]:
 
 
 def model_before(session: Session, name: str) -> int | None:
-    """Where a name pointed before, as if earlier steps back had not been taken: each step goes further back."""
+    """Return an alias's previous model. Earlier rollbacks are skipped, so repeated rollbacks go further back."""
     trail: list[int] = []
     for model in session.scalars(select(Alias.model).where(Alias.name == name).order_by(Alias.number)):
         if len(trail) > 1 and trail[-2] == model:
@@ -299,8 +302,8 @@ def _if_visible(session: Session, model: int | None, visible: Visible) -> int | 
     return session.scalar(restrict(query, visible))
 
 
-def _names(session: Session) -> dict[int, tuple[str, ...]]:
-    """By model: the names that point at it now."""
+def _aliases_by_model(session: Session) -> dict[int, tuple[str, ...]]:
+    """Return the current aliases by model number."""
     newest = select(func.max(Alias.number)).group_by(Alias.name)
     names: dict[int, tuple[str, ...]] = {}
     for alias in session.scalars(select(Alias).where(Alias.number.in_(newest)).order_by(Alias.name)):

@@ -1,4 +1,4 @@
-"""Lists in pages: the page knows the cursor of the next one, which is the last row's own key."""
+"""Helpers shared by the views: keyset pagination, and filtering by the projects that a user can see."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ Visible = Collection[str] | None
 """Projects whose runs may be seen; ``None`` for all."""
 
 MOST = 1000
-"""Rows of a page."""
+"""Maximum page size."""
 
 
 class NotFoundError(FLError):
-    """Something that is not there, or not for whom asked."""
+    """The resource does not exist, or the user may not see it."""
 
     exit_status = 2
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Page(Generic[T]):
-    """Some rows of a list."""
+    """One page of a list."""
 
     items: tuple[T, ...]
     next: str | None
-    """Hand it back as ``after`` for the rows that follow; ``None`` at the end."""
+    """Pass as ``after`` to get the next page; ``None`` on the last page."""
 
 
 def check_limit(limit: int) -> int:
-    """A number of rows, if it is one.
+    """Validate and return a page size.
 
     Raises:
         InputError: If it is below 1 or above ``MOST``.
@@ -49,35 +49,37 @@ def check_limit(limit: int) -> int:
 
 
 def number_of(after: str, *, what: str = "after") -> int | None:
-    """A cursor that is a number; ``None`` for the beginning.
+    """Parse a numeric cursor; ``None`` for the first page.
 
     Raises:
-        InputError: If it is something else.
+        InputError: If it is not a number.
     """
     if not after:
         return None
     if not after.isascii() or not after.isdigit() or len(after) > 18:
-        raise InputError(f"{what} is {after[:40]!r}, which no list has given out", hint=f"leave {what} out to begin")
+        raise InputError(
+            f"{what} is {after[:40]!r}, which is not a valid cursor", hint=f"omit {what} to get the first page"
+        )
     return int(after)
 
 
 def restrict(query: Query, visible: Visible) -> Query:
-    """A query over runs without those of projects that are not visible."""
+    """Restrict a query over runs to the visible projects."""
     if visible is None:
         return query
     return query.where(Run.project.in_(sorted(visible))) if visible else query.where(false())
 
 
 def find_run(session: Session, name: str, visible: Visible) -> Run:
-    """A run by its name, its number, or Flower's number of its present or last life.
+    """Return a run by name, number, or the Flower run id of its current or last attempt.
 
     Raises:
-        NotFoundError: If there is none, or it is of a project that is not visible: both look the same.
+        NotFoundError: If the run does not exist or is not visible; the two cases are indistinguishable.
     """
     row = session.scalar(select(Run).where(Run.name == name))
     if row is None and name.isascii() and name.isdigit() and len(name) < 10:
         row = session.get(Run, int(name))
-    if row is None and name.isascii() and name.isdigit():  # Flower's number, which goes up to 2**64
+    if row is None and name.isascii() and name.isdigit():  # a Flower run id, which goes up to 2**64
         row = session.scalar(select(Run).where(Run.flower_run == name).limit(1))
     if row is None or (visible is not None and row.project not in visible):
         raise NotFoundError(f"no run {name[:128]}", hint="fl run list")

@@ -1,4 +1,4 @@
-"""The queue: the runs that wait, in the order in which they start."""
+"""Read model of the run queue, in the scheduler's fair-share order. Used by the API and the dashboard."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ class Queued:
     """A run in the queue, in the order in which runs will start."""
 
     place: int
-    """From 1; 0 for a run whose start time has not come."""
+    """Position from 1; 0 for a run whose start time is in the future."""
     row: RunRow
     used_site_s: float
-    """What its project used lately, in site-seconds that fade with a half-life of a day."""
+    """The project's recent usage in site-seconds, decayed with a half-life of one day."""
 
 
 def queue(
     session: Session, now_s: float, *, visible: Visible = None, weights: Mapping[str, float] | None = None
 ) -> tuple[Queued, ...]:
-    """The runs that wait, in the order in which they start; those of other projects take their places unseen.
+    """Return the visible queued runs in start order. Positions also count the runs of other projects.
 
     Args:
-        session: A transaction that reads.
-        now_s: Seconds since 1970.
+        session: A read transaction.
+        now_s: The current Unix time.
         visible: Projects whose runs may be seen.
-        weights: How much each project is due (``[control] weights``).
+        weights: Each project's fair-share weight (``[control] weights``).
     """
     waiting = {run.name: run for run in session.scalars(select(Run).where(Run.state == "queued"))}
     used = decayed(uses(session, now_s), now_s)

@@ -1,4 +1,4 @@
-"""Rounds of a run: the table, and who did what when."""
+"""Read models of a run's rounds: the table of rounds and the per-site timeline. Used by the API and the dashboard."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from server.store.tables import Metric, Round, RoundReply
 from server.views.page import Page, Visible, check_limit, find_run, number_of
 
 MOST_REPLIES = 20_000
-"""Replies that a timeline shows; fewer rounds are shown where they would be more."""
+"""Maximum number of replies in a timeline; older rounds are dropped to stay within it."""
 
 
 WANTED = "the wanted number of sites had answered"
-"""Why a round was closed that had asked more sites than it wanted (``fl.aggregation.plain``)."""
+"""The journal's reason for closing a round that selected more sites than it wanted (``fl.aggregation.plain``)."""
 
 REASONS = 3
-"""Reasons that are told in a round's words."""
+"""Maximum number of dropout reasons in a round's status text."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +34,7 @@ class RoundRow:
     state: str
     """``open``, ``closed``, ``abandoned`` or ``committed``."""
     words: str
-    """Its state in words."""
+    """Status text."""
     attempts: int
     stage: str
     """The stage of secure aggregation that closed last."""
@@ -55,14 +55,14 @@ class RoundRow:
     metrics: Mapping[str, Mapping[str, float | None]]
     """By place and name."""
     outcomes: Mapping[str, int]
-    """How many sites ``landed``, ``failed``, were ``late`` or ``missing``, or are ``asked``; in the last attempt."""
+    """Number of sites per outcome (``landed``, ``failed``, ``late``, ``missing``, ``asked``) in the last attempt."""
     why: str = ""
-    """Why others did not take part, e.g. ``berlin failed: no column age; 2 sent no answer``."""
+    """Why sites dropped out, e.g. ``berlin failed: no column age; 2 sent no answer``."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Span:
-    """A site's part in a phase of a round."""
+    """A site's activity in one phase of a round."""
 
     round: int
     attempt: int
@@ -72,9 +72,9 @@ class Span:
     code: str
     reason: str
     from_s: float
-    """When it was asked; seconds since 1970."""
+    """Unix time at which the request was sent."""
     to_s: float | None
-    """When it answered, or was given up; ``None`` while it is being waited for."""
+    """When the site replied or timed out; ``None`` while the reply is pending."""
     size_bytes: int
     num_examples: int | None
     report: Mapping[str, Any]
@@ -82,7 +82,7 @@ class Span:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SiteSpans:
-    """What a site did in some rounds."""
+    """One site's activity in a range of rounds."""
 
     site: str
     spans: tuple[Span, ...]
@@ -90,7 +90,7 @@ class SiteSpans:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Timeline:
-    """Some rounds of a run, site by site."""
+    """The activity of each site in a range of rounds."""
 
     first: int
     last: int
@@ -102,13 +102,13 @@ class Timeline:
 def rounds(
     session: Session, name: str, *, limit: int = 100, after: str = "", visible: Visible = None
 ) -> Page[RoundRow]:
-    """The rounds of a run, the newest first.
+    """Return a page of a run's rounds, newest first.
 
     Args:
-        session: A transaction that reads.
-        name: The run.
-        limit: Rows of the page.
-        after: The round before which to go on.
+        session: A read transaction.
+        name: The run's name or number.
+        limit: Page size.
+        after: The last round number of the previous page.
         visible: Projects whose runs may be seen.
 
     Raises:
@@ -139,7 +139,7 @@ def rounds(
             RoundReply.run == run,
             RoundReply.round.between(*within),
             RoundReply.phase != "evaluate",
-            # An update that landed counts in the next attempt too; a silence is over with its own.
+            # A received update also counts in later attempts; a missing reply counts only in its own.
             (RoundReply.attempt == Round.attempts) | (RoundReply.phase == "train") & (RoundReply.outcome == "landed"),
         )
         .group_by(RoundReply.round, RoundReply.outcome)
@@ -159,10 +159,10 @@ def timeline(
     now_s: float,
     visible: Visible = None,
 ) -> Timeline:
-    """Who did what when, in some rounds; the last ten without ``first``.
+    """Return each site's activity in a range of rounds; the last ten unless ``first`` is given.
 
     Raises:
-        InputError: If the rounds are none.
+        InputError: If the range is empty.
         NotFoundError: If there is no such run, or it is not visible.
     """
     run = find_run(session, name, visible).number
@@ -170,7 +170,7 @@ def timeline(
     last = newest if last is None else min(last, newest)
     first = max(1, last - 9) if first is None else max(1, first)
     if first > max(last, 1):
-        raise InputError(f"rounds {first} to {last} are none", hint="the first one must not be above the last")
+        raise InputError(f"the range of rounds {first} to {last} is empty", hint="first must not exceed last")
     found = session.scalars(
         select(RoundReply)
         .where(RoundReply.run == run, RoundReply.round.between(first, last))
@@ -195,7 +195,7 @@ def timeline(
 
 
 def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, str]:
-    """Why sites of each round did not take part, those reasons first that most of them had."""
+    """Return why sites dropped out of each round, most frequent reason first."""
     found = session.execute(
         select(RoundReply.round, RoundReply.outcome, RoundReply.reason, func.count(), func.min(RoundReply.site))
         .join(Round, (Round.run == RoundReply.run) & (Round.number == RoundReply.round))
@@ -212,12 +212,12 @@ def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, st
     spare = {row.number for row in shown if row.because == WANTED}
     by_round: dict[int, list[str]] = defaultdict(list)
     for number, outcome, reason, count, site in found:
-        said = {
+        label = {
             "failed": "failed",
-            "late": "came too late",
+            "late": "replied too late",
             "missing": "not waited for" if number in spare else "sent no answer",
-        }.get(outcome, "left alone at this hour")
-        by_round[number].append(f"{site if count == 1 else count} {said}{f': {reason}' if reason else ''}")
+        }.get(outcome, "outside the training window")
+        by_round[number].append(f"{site if count == 1 else count} {label}{f': {reason}' if reason else ''}")
     return {
         number: "; ".join(words[:REASONS]) + (f"; {len(words) - REASONS} more reasons" if len(words) > REASONS else "")
         for number, words in by_round.items()
@@ -261,7 +261,7 @@ def _words(row: Round, outcomes: Mapping[str, int]) -> str:
         case "abandoned":
             return f"trying again: {row.because or 'too few sites'}"
         case "closed":
-            return f"{row.survivors} of {row.cohort} sites, folding"
+            return f"{row.survivors} of {row.cohort} sites, aggregating"
         case _:
             return f"{row.survivors} of {row.cohort} sites"
 

@@ -1,4 +1,4 @@
-"""What a run's ServerApp printed, as people want to read it."""
+"""Cleans up a ServerApp's log for ``fl run log`` and the dashboard."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import re
 PLUMBING = re.compile(
     r"^(?:\x1b\[\d+m)?(?:INFO|DEBUG)\b[\s:]*(?:\x1b\[0m)?[\s:]*(?:httpx[\s:]+)?HTTP Request: .*\n?", re.MULTILINE
 )
-"""A line of httpx for each message to SuperLink: thousands between two that say something."""
+"""The line that httpx logs for each request to SuperLink; there can be thousands between useful lines."""
 COLOUR = re.compile(r"\x1b\[[\d;]*m")
-"""Flower colours its levels, whoever reads them."""
+"""Flower colours its log levels even when the output is not a terminal."""
 
 
 def readable(text: str) -> str:
-    r"""The lines without those of our own plumbing, and without codes for a terminal.
+    r"""Remove HTTP request lines and ANSI colour codes.
 
     Example:
         >>> readable("INFO HTTP Request: POST http://127.0.0.1:9091/x\nINFO round 1: asking 3 of 3 sites\n")

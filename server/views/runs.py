@@ -1,4 +1,4 @@
-"""Runs: the list, one run in full, several side by side."""
+"""Read models of runs: the list, one run's details, and comparisons. Used by the API and the dashboard."""
 
 from __future__ import annotations
 
@@ -57,31 +57,31 @@ class RunRow:
     state: str
     level: Level
     words: str
-    """Its state in words, e.g. ``round 7 of 20, since 3 minutes``."""
+    """Status text, e.g. ``round 7 of 20``."""
     advice: str
-    """What to type; empty where there is nothing to do."""
+    """The suggested command; empty if no action is needed."""
     can: tuple[str, ...]
-    """What may be asked of it now: some of ``pause``, ``stop``, ``resume``."""
+    """The actions that its state allows, out of ``pause``, ``stop`` and ``resume``."""
     rounds_done: int
     rounds_wanted: int
     submitted_by: str
     submitted_s: float
-    """All times are seconds since 1970."""
+    """All timestamps are Unix times."""
     start_s: float
-    """Not to start before then; 0 at once."""
+    """Earliest start; 0 for immediately."""
     changed_s: float
     finished_s: float | None
     lives: int
-    """How often it was handed to SuperLink."""
+    """Number of submissions to SuperLink: the first start plus restarts."""
     flower_run: str = ""
-    """Flower's number of its present or last life; empty before the first."""
+    """Flower run id of the current or last attempt; empty before the first."""
     waits: Waits | None = None
-    """Whom it waits for, and until when; ``None`` where it doesn't, and in lists that don't say."""
+    """The sites that the run is waiting for; ``None`` if it is not waiting, and in lists that omit this."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunDetail:
-    """One run in full; its rounds and curves are asked for by themselves."""
+    """The details of a run; rounds and curves are queried separately."""
 
     row: RunRow
     reason: str
@@ -101,7 +101,7 @@ class RunDetail:
     newest: Mapping[str, Mapping[str, float | None]]
     """The last value of each metric, by place and name."""
     models: tuple[int, ...]
-    """Numbers of its models that are kept."""
+    """Numbers of its registered models."""
     usage: Amount
     summary: RunSummary | None = None
     """Its best round, sites that never trained, undefined metrics and data warnings; ``None`` if none is stored."""
@@ -109,11 +109,11 @@ class RunDetail:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Compared:
-    """Runs side by side."""
+    """A comparison of runs."""
 
     runs: tuple[RunRow, ...]
     settings: Mapping[str, tuple[str, ...]]
-    """Settings in which they differ, by dotted key: a value a run, as JSON; empty where a run has none.
+    """Settings in which they differ, by dotted key: one value per run, as JSON; empty where a run has none.
 
     The values are equal if one run omits a key that another sets to its default.
     """
@@ -139,20 +139,20 @@ def runs(
     after: str = "",
     visible: Visible = None,
 ) -> Page[RunRow]:
-    """The runs, the newest first.
+    """Return a page of runs, newest first.
 
     Args:
-        session: A transaction that reads.
-        now_s: Seconds since 1970.
+        session: A read transaction.
+        now_s: The current Unix time.
         state: A state, or ``active``, ``waiting`` or ``finished``.
-        project: Only of this project.
-        text: Part of a name or title.
-        limit: Rows of the page.
-        after: The number behind which to go on.
+        project: Only runs of this project.
+        text: Substring of a name or title.
+        limit: Page size.
+        after: The last run number of the previous page.
         visible: Projects whose runs may be seen.
 
     Raises:
-        InputError: If a value is none.
+        InputError: If the state, limit or cursor is invalid.
     """
     check_limit(limit)
     query = restrict(select(Run), visible).order_by(Run.number.desc()).limit(limit + 1)
@@ -179,7 +179,7 @@ def run(
     prices: Prices = NO_PRICES,
     with_usage: bool = True,
 ) -> RunDetail:
-    """One run in full; without its usage if somebody waits for it: that goes through all its replies.
+    """Return the details of a run. ``with_usage=False`` is faster, because summing usage reads all its replies.
 
     Raises:
         NotFoundError: If there is none of that name, or it is not visible.
@@ -212,7 +212,7 @@ def run(
 def curves(
     session: Session, name: str, *, place: str = "", metric: str = "", visible: Visible = None
 ) -> dict[str, Curve]:
-    """Metrics over the rounds, by ``place/metric``: round and value.
+    """Return metrics by ``place/metric``, as pairs of round and value.
 
     Raises:
         NotFoundError: If there is no such run, or it is not visible.
@@ -223,11 +223,11 @@ def curves(
 def compare(
     session: Session, now_s: float, names: Sequence[str], *, visible: Visible = None, prices: Prices = NO_PRICES
 ) -> Compared:
-    """Runs side by side.
+    """Compare the settings, curves and resource usage of runs.
 
     Raises:
         InputError: If there are fewer than two names or more than ten.
-        NotFoundError: If one is not there, or not visible.
+        NotFoundError: If a run does not exist or is not visible.
     """
     if not 2 <= len(set(names)) <= 10:
         raise InputError(f"{len(set(names))} runs to compare, must be 2 to 10", hint="fl run compare RUN RUN")
@@ -272,13 +272,13 @@ def projects(session: Session, *, visible: Visible = None) -> tuple[str, ...]:
 
 
 def counts(session: Session, *, visible: Visible = None) -> dict[str, int]:
-    """How many runs there are in each state."""
+    """Return the number of runs per state."""
     found = session.execute(restrict(select(Run.state, func.count()), visible).group_by(Run.state))
     return dict(found.all())
 
 
 def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:
-    """A run as a row."""
+    """Convert a stored run to its read model."""
     words, advice = _words(run, now_s)
     if waits:
         words += f", {waits.answered} of {waits.asked} sites answered" if waits.asked else ""
@@ -309,7 +309,7 @@ def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:
 
 
 def _words(run: Run, now_s: float) -> tuple[str, str]:
-    """A run's state in words, and what to type."""
+    """Return a run's status text and suggested command."""
     since = span(now_s - run.changed_s)
     rounds = f"{run.rounds_done} of {run.rounds_wanted} rounds" if run.rounds_wanted else "no rounds"
     why = f": {run.reason}" if run.reason else ""
@@ -317,7 +317,7 @@ def _words(run: Run, now_s: float) -> tuple[str, str]:
         case "queued" if run.start_s > now_s:
             return f"starts in {span(run.start_s - now_s)}", ""
         case "queued":
-            return f"waits for a place, {since} so far{why}", ""
+            return f"waiting for a free slot, {since} so far{why}", ""
         case "starting":
             return f"starting for {since}{why}", ""
         case "running" if run.rounds_wanted:
@@ -325,7 +325,7 @@ def _words(run: Run, now_s: float) -> tuple[str, str]:
         case "running":
             return f"running for {since}", ""
         case "interrupted":
-            return f"interrupted {ago(now_s - run.changed_s)}, resumes by itself{why}", ""
+            return f"interrupted {ago(now_s - run.changed_s)}, resumes automatically{why}", ""
         case "failed":
             return f"failed after {rounds}{why}", f"fl run resume {run.name}"
         case "paused" | "stopped":
@@ -338,7 +338,7 @@ def _words(run: Run, now_s: float) -> tuple[str, str]:
 
 
 def _newest(number: int) -> Any:
-    """The last value of each metric of a run, each found at the end of its stretch of the primary key."""
+    """Build the query for the last value of each of a run's metrics; it uses the primary key index."""
     last = (
         select(Metric.place, Metric.name, func.max(Metric.round).label("round"))
         .where(Metric.run == number)

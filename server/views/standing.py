@@ -1,8 +1,8 @@
-"""Keeps what lists of sites filter, count and page by: each site's standing, and how many sites have each.
+"""Maintains each site's cached status (``Site.standing``) and the counts per status, which site lists filter by.
 
-Whoever changes something of a site says that its standing holds no longer (``server.store.rows``); time does so by
-itself, as when a site falls silent. The control room looks for such sites all the time. Lists are right without that:
-they look at the sites whose standing doesn't hold themselves, and are slower where those are many.
+Any change to a site invalidates its entry (``server.store.rows``). Entries also expire, for example when a site would
+count as offline. A control plane thread refreshes stale entries continuously. Lists are correct without that thread,
+because they recompute stale entries themselves, but they are slower if there are many.
 """
 
 from __future__ import annotations
@@ -25,31 +25,31 @@ log = logging.getLogger(__name__)
 
 LOOK_EVERY_S = 0.5
 AT_ONCE = 250
-"""Sites of one transaction: others who write wait for it."""
+"""Sites per transaction; bounded because the transaction blocks other writers."""
 
 
 def keep(store: Store, ended: threading.Event, changed: Callable[[str], None] = lambda site: None) -> None:
-    """Keep standings up to date until ``ended``.
+    """Refresh stale entries until ``ended`` is set.
 
     Args:
-        store: Where the sites are.
-        ended: Ends it.
-        changed: Told of each site that is better or worse than before.
+        store: The centre's database.
+        ended: Stops the loop.
+        changed: Called with each site whose level has changed.
     """
     while not ended.wait(LOOK_EVERY_S):
         try:
             while not ended.is_set() and (found := settle(store, time.time())) is not None:
                 for site in found:
                     changed(site)
-        except FLError as err:  # the disk is full, say: tried again
+        except FLError as err:  # for example a full disk; retried in the next iteration
             log.error("%s", err.message)
 
 
 def settle(store: Store, now_s: float) -> list[str] | None:
-    """Make the standing of some sites anew, where it doesn't hold.
+    """Recompute one batch of stale entries.
 
     Returns:
-        The sites whose level is another one now; ``None`` if all standings hold.
+        The sites whose level has changed; ``None`` if no entry was stale.
 
     Raises:
         StorageError: If the store cannot be written.
@@ -58,7 +58,7 @@ def settle(store: Store, now_s: float) -> list[str] | None:
     with store.read() as session:
         if session.scalar(due.with_only_columns(Site.number).limit(1)) is None:
             return None
-    moved, changed, values = Count[str](), [], []
+    deltas, changed, values = Count[str](), [], []
     with store.write() as session:
         for facts, _ in facts_of(session, session.scalars(due).all()):
             row, before = row_of(facts, now_s), facts.site.standing
@@ -70,8 +70,8 @@ def settle(store: Store, now_s: float) -> list[str] | None:
                     "until_s": condition.holds_until(facts, now_s),
                 }
             )
-            moved.update({standing_of(row): 1})
-            moved.subtract({before: 1} if before else {})
+            deltas.update({standing_of(row): 1})
+            deltas.subtract({before: 1} if before else {})
             if not before.endswith(f" {row.level}"):
                 changed.append(row.id)
         table = Site.__table__
@@ -82,7 +82,7 @@ def settle(store: Store, now_s: float) -> list[str] | None:
             values,
         )
         tallies = {tally.standing: tally for tally in session.scalars(select(Tally))}
-        for standing, sites in moved.items():
+        for standing, sites in deltas.items():
             if standing in tallies:
                 tallies[standing].sites += sites
             else:

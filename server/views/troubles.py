@@ -1,7 +1,7 @@
-"""What is wrong, worst first: the one list that ``fl status``, the dashboard and notifications show.
+"""The health summary and the list of current problems, shared by ``fl status``, the dashboard and notifications.
 
-A trouble is one thing that somebody has to know, folded over its repetitions: since when it is so, how often it
-happened, why, and what to type where it helps. It is here until it is over, not until somebody has looked.
+A problem groups its repetitions, and has a start time, a count, a cause and a suggested command. It is listed until
+it is resolved; problems cannot be acknowledged.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from server.views.runs import RunRow, counts, run_row
 from server.views.waits import Waits, waits
 
 MOST = 100
-"""Sites, and runs, that are named."""
+"""Maximum number of sites, and of runs, that are listed."""
 
 FAILED_S = 7 * 86_400.0
-"""How long a run that failed is trouble, unless one of its name was completed since."""
+"""How long a failed run is listed, unless a later run with the same title has completed."""
 
 
 GRAVITY: tuple[Level, ...] = ("bad", "warn", "idle", "good")
@@ -35,25 +35,25 @@ GRAVITY: tuple[Level, ...] = ("bad", "warn", "idle", "good")
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Trouble:
-    """Something that is wrong."""
+    """A current problem of a site or a run."""
 
     kind: str
     """A site's condition, such as ``away``, ``failing`` or ``expired``; or ``run_failed``, ``run_interrupted`` or
     ``run_waits``."""
     level: Level
-    """``bad`` needs somebody, ``warn`` should be looked at, ``idle`` is only to be known."""
+    """``bad`` needs action, ``warn`` should be checked, ``idle`` is informational."""
     subject: str
-    """Which site or run."""
+    """The site's id or the run's name."""
     since_s: float | None
-    """Seconds since 1970."""
+    """Unix time at which the problem began."""
     count: int
-    """How often it happened since then."""
+    """Occurrences since then."""
     cause: str
-    """In words, with the times."""
+    """A description, including times."""
     command: str
-    """What to type, and where if that is not here; empty where there is nothing to do."""
+    """The suggested command, and where to run it if not at the centre; empty if no action is needed."""
     until_s: float | None = None
-    """When it is over by itself, or given up."""
+    """When the problem resolves itself or times out."""
 
     @property
     def is_of_run(self) -> bool:
@@ -63,23 +63,23 @@ class Trouble:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """How everything is, on one screen."""
+    """The overall health of sites and runs."""
 
     sentence: str
     troubles: tuple[Trouble, ...]
     """Worst first."""
     more: int
-    """Sites with trouble that are not among them."""
+    """Number of sites with a problem that are not listed."""
     sites: int
     levels: dict[str, int]
-    """How many sites there are of each level."""
+    """Number of sites per level."""
     runs: tuple[RunRow, ...]
-    """Those under way, the newest first."""
+    """Active runs, newest first."""
     queued: int
 
 
 def troubles(store: Store, now_s: float) -> list[Trouble]:
-    """What is wrong, worst first; at most ``MOST`` sites and as many runs.
+    """Return the current problems, worst first; at most ``MOST`` sites and as many runs.
 
     Raises:
         StorageError: If the store cannot be read.
@@ -89,21 +89,21 @@ def troubles(store: Store, now_s: float) -> list[Trouble]:
 
 
 def status(session: Session, now_s: float, *, visible: Visible = None, most: int = MOST) -> Status:
-    """How everything is.
+    """Return the overall health.
 
     Args:
-        session: A transaction that reads.
-        now_s: Seconds since 1970.
+        session: A read transaction.
+        now_s: The current Unix time.
         visible: Projects whose runs may be seen.
-        most: Sites, and runs, that are named.
+        most: Maximum number of sites, and of runs, to list.
     """
     conditions, levels = fleet.needy(session, now_s)
     rows = fleet.worst(session, now_s, most=most, visible=visible)
     active = restrict(select(Run).where(Run.state.in_(sorted(ACTIVE))), visible).order_by(Run.number.desc())
     running = session.scalars(active.limit(most)).all()
     waiting = waits(session, now_s, running)
-    of_runs = [*_failed(session, now_s, visible, most), *_held_up(now_s, running, waiting)]
-    found = sorted([*map(_of_site, rows), *of_runs], key=_gravity)
+    of_runs = [*_failed(session, now_s, visible, most), *_blocked_runs(now_s, running, waiting)]
+    found = sorted([*map(_of_site, rows), *of_runs], key=_severity_key)
     total = sum(levels.values())
     return Status(
         sentence=_sentence(now_s, found, conditions, total, len(running)),
@@ -116,7 +116,7 @@ def status(session: Session, now_s: float, *, visible: Visible = None, most: int
     )
 
 
-def _gravity(one: Trouble) -> tuple[int, int, float]:
+def _severity_key(one: Trouble) -> tuple[int, int, float]:
     return GRAVITY.index(one.level), -one.count, one.since_s or 0.0
 
 
@@ -135,10 +135,10 @@ def _of_site(row: fleet.SiteRow) -> Trouble:
 
 def _failed(session: Session, now_s: float, visible: Visible, most: int) -> Iterator[Trouble]:
     later = aliased(Run)
-    is_mended = exists().where(
+    is_superseded = exists().where(
         later.title == Run.title, later.project == Run.project, later.number > Run.number, later.state == "completed"
     )
-    failed = select(Run).where(Run.state == "failed", Run.changed_s > now_s - FAILED_S, ~is_mended)
+    failed = select(Run).where(Run.state == "failed", Run.changed_s > now_s - FAILED_S, ~is_superseded)
     for run in session.scalars(restrict(failed, visible).order_by(Run.number.desc()).limit(most)):
         row = run_row(run, now_s)
         yield Trouble(
@@ -152,7 +152,7 @@ def _failed(session: Session, now_s: float, visible: Visible, most: int) -> Iter
         )
 
 
-def _held_up(now_s: float, runs: Sequence[Run], waiting: Mapping[int, Waits]) -> Iterator[Trouble]:
+def _blocked_runs(now_s: float, runs: Sequence[Run], waiting: Mapping[int, Waits]) -> Iterator[Trouble]:
     for run in runs:
         found = waiting.get(run.number)
         if found is not None and found.is_held_up:
@@ -179,25 +179,25 @@ def _held_up(now_s: float, runs: Sequence[Run], waiting: Mapping[int, Waits]) ->
 
 
 SAID = {
-    "away": ("is away", "are away"),
-    "failing": ("fails", "fail"),
+    "away": ("is offline", "are offline"),
+    "failing": ("is failing", "are failing"),
     "expired": ("has an expired certificate", "have an expired certificate"),
     "refusing": ("refuses work", "refuse work"),
     "waiting": ("cannot work yet", "cannot work yet"),
-    "approve": ("asks to be let in", "ask to be let in"),
+    "approve": ("is pending approval", "are pending approval"),
     "quarantined": ("is in quarantine", "are in quarantine"),
-    "invited": ("was too late to join", "were too late to join"),
-    "noted": ("should be looked at", "should be looked at"),
+    "invited": ("has an expired join token", "have an expired join token"),
+    "noted": ("has a warning", "have warnings"),
 }
-"""What is said of one site of a kind, and of several, worst first."""
+"""Singular and plural phrase for each kind of site problem, worst first."""
 
 
 def _sentence(now_s: float, found: Sequence[Trouble], conditions: Mapping[str, int], sites: int, running: int) -> str:
-    """All of it in one sentence: sites by what is wrong, then runs by name."""
+    """Summarise the problems in one sentence: sites by kind of problem, then runs by name."""
     if not found:
-        runs = f", {running} run{'s' if running != 1 else ''} under way" if running else ""
-        return f"All is well: {sites} site{'s' if sites != 1 else ''}{runs}."
-    kinds = Count[str]()  # of all sites, not only of those that are named
+        runs = f", {running} active run{'s' if running != 1 else ''}" if running else ""
+        return f"Healthy: {sites} site{'s' if sites != 1 else ''}{runs}."
+    kinds = Count[str]()  # counts all sites, not only the listed ones
     for condition, number in conditions.items():
         kinds[condition if condition in SAID else "noted"] += number
     parts: list[str] = []
@@ -205,12 +205,12 @@ def _sentence(now_s: float, found: Sequence[Trouble], conditions: Mapping[str, i
         if not (number := kinds[kind]):
             continue
         noun = "" if parts else " site" if number == 1 else " sites"
-        starts = [trouble.since_s for trouble in found if trouble.kind == kind and trouble.since_s]
+        starts = [problem.since_s for problem in found if problem.kind == kind and problem.since_s]
         since = f" since {clock(min(starts), now_s)}" if starts and kind in ("away", "failing") else ""
         parts.append(f"{number}{noun} {one if number == 1 else several}{since}")
-    for trouble in [one for one in found if one.is_of_run][:3]:
-        parts.append(f"run {trouble.subject} {re.split('[:;] ', trouble.cause)[0]}")
+    for problem in [one for one in found if one.is_of_run][:3]:
+        parts.append(f"run {problem.subject} {re.split('[:;] ', problem.cause)[0]}")
     if (more := sum(one.is_of_run for one in found) - 3) > 0:
-        parts.append(f"{more} more runs need somebody")
+        parts.append(f"{more} more runs need attention")
     text = ", ".join(parts)
     return f"{text[0].upper()}{text[1:]}."

@@ -1,7 +1,7 @@
-"""What runs and sites used: energy where it was measured, CPU and GPU time, bytes; and what that costs.
+"""Resource usage of runs, sites and projects: energy (where measured), CPU and GPU time, traffic and cost.
 
-All of it is drawn from the replies' reports. Under secure aggregation a site reports nothing of itself, so its energy
-and time are unknown here; its bytes are the gateway's count.
+The values are summed from the resource reports in replies. With secure aggregation, sites send no reports, so their
+energy and time are unknown; their traffic is counted by the gateway.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from server.views.page import Visible, find_run, restrict
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Amount:
-    """What was used."""
+    """Resource usage totals."""
 
     energy_j: float | None
     """Joules that GPUs drew; ``None`` where none was measured."""
     measured: int
-    """Trainings whose energy was measured, of ``trainings``."""
+    """Number of ``trainings`` whose energy was measured."""
     trainings: int
     gpu_s: float
     """Seconds for which trainings held a GPU."""
     cpu_s: float | None
-    """Seconds of processor time; ``None`` where no site told."""
+    """Seconds of processor time; ``None`` if no site reported it."""
     wall_s: float
-    """Seconds that trainings took, all sites together."""
+    """Training time summed over all sites, in seconds."""
     up_bytes: int
-    """Sites sent."""
+    """Bytes that sites uploaded."""
     down_bytes: int | None
-    """Sites received; ``None`` where the gateway did not count."""
+    """Bytes that sites downloaded; ``None`` if the gateway has no complete count."""
     cost: float | None
     """In ``currency``; ``None`` without prices."""
     currency: str
@@ -54,19 +54,19 @@ NOT_SUMMED = Amount(
     cost=None,
     currency="",
 )
-"""Stands where nobody asked what was used."""
+"""Placeholder for usage that was not requested."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class UsageRow:
-    """What a run, a site or a project used."""
+    """The resource usage of a run, a site or a project."""
 
     name: str
     amount: Amount
 
 
 def of_run(session: Session, run: Run, prices: Prices = NO_PRICES) -> Amount:
-    """What a run used so far."""
+    """Return a run's resource usage so far."""
     trained = session.execute(_sums(session).where(RoundReply.run == run.number)).one()
     counted = session.execute(
         select(func.sum(Counter.up_bytes), func.sum(Counter.down_bytes)).where(
@@ -87,16 +87,16 @@ def usage(
     limit: int = 100,
     visible: Visible = None,
 ) -> tuple[UsageRow, ...]:
-    """What was used, by ``run``, ``site`` or ``project``; those that used most time first.
+    """Return resource usage, ordered by descending training time.
 
     Args:
-        session: A transaction that reads.
-        by: What makes a row.
-        run: Only by this run.
-        site: Only by this site.
-        prices: What it costs.
-        limit: Rows at most.
-        visible: Projects whose runs count.
+        session: A read transaction.
+        by: The grouping: ``run``, ``site`` or ``project``.
+        run: Only this run's usage.
+        site: Only this site's usage.
+        prices: Prices for the cost.
+        limit: Maximum number of rows.
+        visible: Projects whose runs are included.
 
     Raises:
         NotFoundError: If there is no such run, or it is not visible.
@@ -119,7 +119,7 @@ def usage(
 
 
 def _sums(session: Session) -> Any:
-    """Energy, how often it was measured, trainings, seconds on GPUs, of cores, all seconds, bytes."""
+    """Build the query for energy, energy measurements, trainings, GPU time, CPU time, wall time and bytes."""
     text = func.nullif(RoundReply.report, "")
     if session.get_bind().dialect.name == "postgresql":
         report: Any = cast(text, JSON)

@@ -1,4 +1,4 @@
-"""Whom runs that are under way wait for, and until when."""
+"""Determines which sites an active run is waiting for, and until when. Used by run views, alerts and metrics."""
 
 from __future__ import annotations
 
@@ -15,35 +15,35 @@ from server.store.tables.runs import ASKED
 from server.views.condition import AWAY_AFTER_S, clock
 
 NAMED = 3
-"""Sites that are named where a run waits for more."""
+"""Maximum number of sites named in the status text."""
 
 BETWEEN_S = 30.0
-"""What passes between two rounds where nothing is waited for."""
+"""The longest gap between two rounds that does not count as waiting for sites."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Waits:
-    """What a run waits for."""
+    """The sites that a run is waiting for."""
 
     words: str
-    """Such as ``waits for berlin until 15:58``."""
+    """Status text, such as ``waits for berlin until 15:58``."""
     round: int
     answered: int
     asked: int
-    """How many sites take part in the round; 0 while it waits for sites to be there."""
+    """Size of the round's cohort; 0 while the run is waiting for sites to come online."""
     sites: tuple[str, ...]
-    """Who has not answered yet, at most a hundred."""
+    """The sites that have not replied yet, at most 100."""
     since_s: float
     until_s: float | None
-    """When it goes on without them, or gives up."""
+    """When the run continues without them, or fails."""
     is_held_up: bool
-    """Whether none of those that it waits for can answer now."""
+    """Whether none of these sites can currently reply."""
     is_for_hours: bool = False
-    """Whether that is because their owners allow work at other hours."""
+    """Whether that is because they are outside their training windows."""
 
 
 def waits(session: Session, now_s: float, runs: Iterable[Run]) -> Mapping[int, Waits]:
-    """What runs wait for, by their number; those that are not running wait for nothing."""
+    """Return the waiting state of each running run that is waiting, by run number."""
     found = {run.number: _waits(session, now_s, run) for run in runs if run.state == "running" and run.kind == "run"}
     return {number: one for number, one in found.items() if one is not None}
 
@@ -83,7 +83,7 @@ def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
         if closed and newest.state != "committed":
             until_s = min(float(opens_s or 0.0) for _, opens_s in closed)
             sites = tuple(sorted(site for site, _ in closed))
-            words = f"waits for the hours that owners allow, at {named(sites)}{_until(until_s, now_s)}"
+            words = f"waits for the training window of {named(sites)}{_until(until_s, now_s)}"
             return Waits(
                 words=words,
                 asked=newest.cohort,
@@ -101,11 +101,11 @@ def _until(until_s: float | None, now_s: float) -> str:
 
 
 def _for_sites(now_s: float, run: Run, newest: Round | None) -> Waits | None:
-    """A run without an open round waits until enough sites are there."""
+    """Return the waiting state of a run that has no open round because too few sites are online."""
     since_s = max(run.changed_s, (newest.committed_s or newest.until_s or 0.0) if newest else 0.0)
     if now_s - since_s < BETWEEN_S:
         return None
-    from fl.aggregation.exchange import OFFLINE_S  # the engine, which clients do without
+    from fl.aggregation.exchange import OFFLINE_S  # imported late: clients do not need the engine
 
     until_s = since_s + json.loads(run.config or "{}").get("round", {}).get("wait_s", OFFLINE_S)
     return Waits(
@@ -121,7 +121,7 @@ def _for_sites(now_s: float, run: Run, newest: Round | None) -> Waits | None:
 
 
 def named(sites: Sequence[str]) -> str:
-    """Some sites by name, and how many more there are.
+    """List the first few sites by name, and count the rest.
 
     Example:
         >>> named(["a", "b"]), named(["a", "b", "c", "d", "e"])

@@ -1,7 +1,7 @@
-"""The dashboard: pages that the server draws, with small scripts that keep them fresh.
+"""The dashboard: server-rendered pages, with a small script for live updates.
 
-Without scripts every page and button works, and shows what was so when it was loaded. Pages read the same views as the
-API and change things through the same ``Actions``; the look and the charts are the report's (``fl.report``).
+Without JavaScript every page and button still works, but pages do not update. Pages read the same views as the API and
+make changes through the same ``Actions``. Styles and charts come from the HTML report (``fl.report``).
 """
 
 from server.web.install import install

@@ -1,4 +1,4 @@
-"""Pages of sites: the fleet, and one site, with what may be done to it."""
+"""Dashboard pages for sites: the fleet overview, one site's details, and its actions."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ router = APIRouter()
 Text = Annotated[str, Form(max_length=500)]
 MIB = 1 << 20
 SITES = 200
-"""Rows of the table of sites."""
+"""Page size of the table of sites."""
 
 LEVELS = {
-    "bad": ("needs somebody", "need somebody"),
-    "warn": ("should be looked at", "should be looked at"),
-    "good": ("works or is ready", "work or are ready"),
-    "idle": ("rests", "rest"),
+    "bad": ("needs attention", "need attention"),
+    "warn": ("has warnings", "have warnings"),
+    "good": ("is healthy", "are healthy"),
+    "idle": ("is inactive", "are inactive"),
 }
-"""What is said of one site of a level, and of several."""
+"""Singular and plural label of each level."""
 
 
 @router.get("/")
 def show_fleet(request: Request, text: str = "", state: str = "", label: str = "", after: str = "") -> Response:
-    """All sites on one screen."""
+    """Render the fleet overview."""
     current = signed(request)
     labels = labels_from(label.split())
     with context_of(request).store.read() as session:
@@ -67,12 +67,12 @@ def show_fleet(request: Request, text: str = "", state: str = "", label: str = "
 
 @router.get("/sites/{site}")
 def show_site(request: Request, site: str) -> Response:
-    """One site in full."""
+    """Render a site's details."""
     current, context = signed(request), context_of(request)
     with context.store.read() as session:
         found = views.site(session, time.time(), site, visible=current.visible)
         used = usage(session, by="site", site=site, prices=context.prices, visible=current.visible)
-    facts = list(_words_of(found.facts))
+    facts = list(_format_facts(found.facts))
     return draw(request, "site.html", current, site=found, facts=facts, used=used[0].amount if used else None)
 
 
@@ -80,7 +80,7 @@ def show_site(request: Request, site: str) -> Response:
 def change_site(
     request: Request, site: str, change: str, csrf: Text = "", reason: Text = "", fingerprint: Text = ""
 ) -> Response:
-    """Let a site in, keep it out, or let it back."""
+    """Approve, reject, quarantine, release or revoke a site."""
     current = changing(request, csrf)
     current.check_sites()
     actions = context_of(request).actions
@@ -98,12 +98,14 @@ def change_site(
         case "revoke":
             actions.sites.revoke(current.actor, site, reason)
         case _:
-            raise InputError(f"a site cannot be {change[:40]!r}", hint="approve, refuse, quarantine, release, revoke")
+            raise InputError(
+                f"unknown site action {change[:40]!r}", hint="approve, refuse, quarantine, release, revoke"
+            )
     return back_to(f"/sites/{site}", f"{change}: done")
 
 
-def _words_of(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """What a site's probe found, as a page has it. It may say anything: what is unknown or no fact is left out."""
+def _format_facts(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Format a site's probe facts for display. They are untrusted, so empty and non-scalar values are omitted."""
     for name, value in facts.items():
         if name.endswith("_mib") and isinstance(value, (int, float)) and not isinstance(value, bool):
             yield name.removesuffix("_mib").replace("_", " "), words.size(value * MIB)

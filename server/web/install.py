@@ -8,7 +8,7 @@ from server.web import fleet, models, page, run, runs, sign_in
 
 
 def install(app: FastAPI) -> None:
-    """Add pages and files to an application of ``server.api.app.create_app``."""
+    """Add the pages and static files to an application from ``server.api.app.create_app``."""
     for part in (fleet, runs, run, models, sign_in):
         app.include_router(part.router, include_in_schema=False)
     app.add_api_route("/static/{name}", page.serve, include_in_schema=False)

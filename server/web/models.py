@@ -1,4 +1,4 @@
-"""Pages of models and of the audit."""
+"""Dashboard pages for the model registry and the audit log."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Field = Annotated[str, Form(max_length=128)]
 
 @router.get("/models")
 def list_models(request: Request, run: str = "", after: str = "") -> Response:
-    """The models that are kept, and their names."""
+    """Render the registered models and their aliases."""
     current = signed(request)
     with context_of(request).store.read() as session:
         found = views.models(session, context_of(request).home, run=run, after=after, visible=current.visible)
@@ -32,7 +32,7 @@ def list_models(request: Request, run: str = "", after: str = "") -> Response:
 
 @router.post("/models/promote")
 def promote(request: Request, csrf: Field = "", model: Field = "", name: Field = "") -> Response:
-    """Have a name point at a model."""
+    """Point an alias at a model."""
     current, context = changing(request, csrf), context_of(request)
     current.check("operator")
     with context.store.read() as session:
@@ -46,19 +46,19 @@ def promote(request: Request, csrf: Field = "", model: Field = "", name: Field =
 
 @router.post("/models/roll-back")
 def roll_back(request: Request, csrf: Field = "", name: Field = "") -> Response:
-    """Have a name point at the model before."""
+    """Point an alias at its previous model."""
     current = changing(request, csrf)
     current.check("operator")
     check_alias(request, current, name, must_exist=True)
     context_of(request).actions.models.roll_back_alias(current.actor, name)
-    return back_to("/models", f"{name} was moved back")
+    return back_to("/models", f"{name} was rolled back")
 
 
 @router.get("/audit")
 def show_audit(
     request: Request, who: str = "", action: str = "", subject: str = "", after: str = "", verify: str = ""
 ) -> Response:
-    """Every change of anything; with ``verify`` also whether the chain holds."""
+    """Render the audit log; with ``verify``, also verify its hash chain."""
     current = signed(request)
     current.check("admin")
     holds: tuple[int, str] | None = None

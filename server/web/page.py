@@ -1,4 +1,4 @@
-"""Draws pages: the templates' environment, what every page needs, errors as pages, files of our own."""
+"""Helpers for all dashboard routes: template rendering, authentication of forms, error pages and static files."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ STATIC: Mapping[str, tuple[str, str, str]] = {
     "charts.js": ("fl.report", "page.js", "text/javascript"),
     "room.js": ("server.web", "static/room.js", "text/javascript"),
 }
-"""Files that browsers load: where they lie, and what they are."""
+"""Package, path and media type of each static file."""
 
 DAY_S = 86_400.0
 
 
 def draw(request: Request, name: str, current: Current | None, *, status: int = 200, **facts: Any) -> HTMLResponse:
-    """A page.
+    """Render a page.
 
     Args:
-        request: Whose answer it is.
-        name: Its template.
-        current: Who looks; ``None`` where nobody has to be known.
-        status: Of the answer.
-        facts: What it shows.
+        request: The request being answered.
+        name: The template's file name.
+        current: The user; ``None`` for pages that need no sign-in.
+        status: The HTTP status.
+        facts: The template's variables.
     """
     html = (
         _environment()
@@ -64,11 +64,11 @@ def draw(request: Request, name: str, current: Current | None, *, status: int = 
 
 
 def changing(request: Request, csrf: str) -> Current:
-    """Who sends a form, if it comes from a page of ours.
+    """Authenticate a form submission and check its CSRF token.
 
     Raises:
-        SignInError: If nobody is signed in.
-        ForbiddenError: If the form is not of this session.
+        SignInError: If the user is not signed in.
+        ForbiddenError: If the CSRF token or the origin is invalid.
     """
     current = current_user(request)
     current.check("viewer" if not current.is_anonymous else "operator")
@@ -76,14 +76,14 @@ def changing(request: Request, csrf: str) -> Current:
     return current
 
 
-def back_to(path: str, said: str = "") -> RedirectResponse:
-    """Go to a page after a change; ``said`` is shown there."""
-    query = f"?{urllib.parse.urlencode({'said': said})}" if said else ""
+def back_to(path: str, message: str = "") -> RedirectResponse:
+    """Redirect to a page after a change, which then shows a confirmation message."""
+    query = f"?{urllib.parse.urlencode({'said': message})}" if message else ""
     return RedirectResponse(path + query, 303)
 
 
 def error_page(request: Request, error: FLError, status: int) -> Response:
-    """An error for people. Whoever is not signed in is asked to, and comes back to where they were."""
+    """Render an error page. A user who is not signed in is redirected to the sign-in page, and back afterwards."""
     if isinstance(error, SignInError) and request.method in SAFE and request.url.path != "/sign-in":
         to = request.url.path + (f"?{request.url.query}" if request.url.query else "")
         return RedirectResponse(f"/sign-in?{urllib.parse.urlencode({'to': to})}", 303)
@@ -91,10 +91,10 @@ def error_page(request: Request, error: FLError, status: int) -> Response:
 
 
 def number(text: str, what: str, *, least: int, most: int) -> int:
-    """A whole number of a form or an address.
+    """Parse an integer from a form field or query parameter.
 
     Raises:
-        InputError: If it is none, or out of its range.
+        InputError: If it is not an integer or is out of range.
     """
     try:
         value = int(text)
@@ -106,7 +106,7 @@ def number(text: str, what: str, *, least: int, most: int) -> int:
 
 
 def serve(name: str) -> Response:
-    """A file of ours; 404 for any other."""
+    """Serve a static file; 404 for unknown names."""
     if name not in STATIC:
         return Response(status_code=404)
     package, path, kind = STATIC[name]
@@ -130,17 +130,17 @@ def _environment() -> jinja2.Environment:
 
 
 def when(time_s: float | None) -> str:
-    """A time of the wall clock, to the second; UTC, as the machines' logs have it."""
+    """Format a Unix time to the second, in UTC to match the logs."""
     if time_s is None:
         return words.NOTHING
     return f"{datetime.datetime.fromtimestamp(time_s, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def signed(request: Request) -> Current:
-    """Who looks at a page.
+    """Authenticate a page view.
 
     Raises:
-        SignInError: If nobody is signed in, and looking needs it.
+        SignInError: If the user is not signed in and anonymous viewing is off.
     """
     current = current_user(request)
     current.check("viewer")

@@ -1,4 +1,4 @@
-"""The page of one run: curves, rounds, who did what when, its log, and what may be done to it."""
+"""Dashboard pages for one run: metrics, rounds, the per-site timeline, its log, and its actions."""
 
 from __future__ import annotations
 
@@ -28,26 +28,26 @@ from server.web.page import back_to, changing, draw, number, signed
 router = APIRouter()
 
 ROUNDS = 50
-"""Rows of the table of rounds."""
+"""Page size of the table of rounds."""
 
 LANES = 100
-"""Sites of a round that are drawn."""
+"""Maximum number of sites in the timeline."""
 
 SCALE = 1000
-"""Units of a lane's axis."""
+"""Width of the timeline in SVG units."""
 
 NARROWEST = 4.0
-"""What is shorter than this is still seen."""
+"""Minimum width of a bar, so that short spans stay visible."""
 
 KEYS = {"asked": "waiting", "landed": "answered", "late": "late", "missing": "silent", "failed": "failed"}
-"""An outcome's colour, as the report has it."""
+"""The report's colour key for each outcome."""
 
 GRAVITY = ("failed", "missing", "late", "waits", "asked", "landed")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Lane:
-    """A site in a round: bars of ``key``, place and width on the axis, and the same in words."""
+    """A site's row in the timeline: bars as colour key, position and width, and a text description."""
 
     site: str
     worst: str
@@ -58,7 +58,7 @@ class Lane:
 
 @router.get("/runs/{name}")
 def show_run(request: Request, name: str, before: str = "", round: str = "") -> Response:
-    """One run in full."""
+    """Render a run's details."""
     current, context = signed(request), context_of(request)
     wanted = number(round, "round", least=1, most=2**31 - 1) if round else None
     with context.store.read() as session:
@@ -93,7 +93,7 @@ def show_run(request: Request, name: str, before: str = "", round: str = "") -> 
 
 @router.get("/runs/{name}/usage")
 def show_usage(request: Request, name: str) -> Response:
-    """What a run used, as a page of its own, and a part of the run's page."""
+    """Render a run's resource usage, which the run's page also embeds."""
     current, context = signed(request), context_of(request)
     with context.store.read() as session:
         run = find_run(session, name, current.visible)
@@ -103,7 +103,7 @@ def show_usage(request: Request, name: str) -> Response:
 
 @router.get("/runs/{name}/log")
 def show_log(request: Request, name: str, everything: str = "") -> Response:
-    """What a run's ServerApp printed; with its requests to SuperLink if ``everything`` is asked for."""
+    """Render the ServerApp's log; ``everything`` includes its HTTP requests to SuperLink."""
     current, context = signed(request), context_of(request)
     with context.store.read() as session:
         run = find_run(session, name, current.visible)
@@ -131,12 +131,12 @@ def change_run(request: Request, name: str, change: str, csrf: Annotated[str, Fo
         case "resume":
             context.actions.runs.resume(current.actor, found)
         case _:
-            raise InputError(f"a run cannot be {change[:40]!r}", hint="pause, stop or resume")
-    return back_to(f"/runs/{found}", f"{change}: asked for")
+            raise InputError(f"unknown run action {change[:40]!r}", hint="pause, stop or resume")
+    return back_to(f"/runs/{found}", f"{change}: requested")
 
 
 def _cards(newest: Mapping[str, Mapping[str, float | None]]) -> dict[str, list[tuple[str, float | None]]]:
-    """The metrics that matter most, each with its last value at every place."""
+    """Return the headline metrics, each with its last value per place."""
     places = {"centre": "at the centre", "sites": "at the sites", "training": "in training"}
     found = {
         name: [(words, newest[place][name]) for place, words in places.items() if name in newest.get(place, {})]
@@ -149,7 +149,7 @@ def curve_charts(
     curves: Mapping[str, Sequence[tuple[float | None, ...]]],
     format_metric: Callable[[str, float | None], str] = words.metric,
 ) -> list[charts.Chart]:
-    """A chart a metric, a line a place where it was measured."""
+    """Return one chart per metric, with one line per place where it was measured."""
     names = sorted({key.partition("/")[2] for key in curves})
     drawn = []
     for name in names:
@@ -171,7 +171,7 @@ def curve_charts(
 
 
 def lanes(shown: Timeline, now_s: float) -> list[Lane]:
-    """The sites of the rounds shown, those with trouble first."""
+    """Return the timeline's rows, sites with problems first."""
     length = max(shown.to_s - shown.from_s, 1e-9)
     found = []
     for site in shown.sites:
@@ -183,15 +183,17 @@ def lanes(shown: Timeline, now_s: float) -> list[Lane]:
             bars.append((key, round(min(at, SCALE - NARROWEST), 1), round(max(width, NARROWEST), 1)))
         worst = min((one.outcome for one in site.spans), key=GRAVITY.index, default="landed")
         found.append(
-            Lane(site.site, worst, tuple(bars), _said(site.spans, now_s), sum(s.size_bytes for s in site.spans))
+            Lane(
+                site.site, worst, tuple(bars), _describe_spans(site.spans, now_s), sum(s.size_bytes for s in site.spans)
+            )
         )
     found.sort(key=lambda lane: (GRAVITY.index(lane.worst), lane.site))
     return found[:LANES]
 
 
-def _said(spans: Sequence[Span], now_s: float) -> str:
+def _describe_spans(spans: Sequence[Span], now_s: float) -> str:
     verbs = {"train": "training", "evaluate": "evaluation", "secagg": "secure aggregation"}
-    said = []
+    parts = []
     for one in spans:
         phase, outcome = verbs.get(one.phase, one.phase), one.outcome
         took = words.seconds((one.to_s or now_s) - one.from_s)
@@ -201,20 +203,20 @@ def _said(spans: Sequence[Span], now_s: float) -> str:
             "asked": f"no answer after {took}",
             "late": f"answered too late, after {took}",
             "missing": f"no answer within {took}",
-            "waits": "left alone for now",
+            "waits": "postponed",
         }.get(outcome, f"failed after {took}")
-        said.append(f"{phase}: {text}{why}")
-    return "; ".join(said)
+        parts.append(f"{phase}: {text}{why}")
+    return "; ".join(parts)
 
 
 def _durations(rows: Sequence[RoundRow]) -> charts.Chart | None:
-    """How long the rounds of the table took."""
+    """Return a bar chart of the rounds' durations."""
     done = [row for row in reversed(rows) if row.took_s is not None]
     if not done:
         return None
     series = charts.Series("training", "from opening to commit", [row.took_s for row in done])
-    return charts.bars("duration of a round", [row.number for row in done], [series], _whole)
+    return charts.bars("round duration", [row.number for row in done], [series], _format_seconds)
 
 
-def _whole(value: float | None) -> str:
+def _format_seconds(value: float | None) -> str:
     return words.NOTHING if value is None else f"{words.count(value) if value >= 10 else f'{value:.2g}'} s"

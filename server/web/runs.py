@@ -1,4 +1,4 @@
-"""Pages of several runs: the list with its queue, starting one, comparing some."""
+"""Dashboard pages for runs: the list and queue, the submission form, and comparisons."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ name = "digits"
 
 @router.get("/runs")
 def list_runs(request: Request, state: str = "", project: str = "", text: str = "", after: str = "") -> Response:
-    """What waits, works and is over."""
+    """Render the queue and the list of runs."""
     current, context = signed(request), context_of(request)
     with context.store.read() as session:
         now_s, visible = time.time(), current.visible
@@ -51,7 +51,7 @@ def list_runs(request: Request, state: str = "", project: str = "", text: str = 
 
 @router.get("/runs/new")
 def ask_for_run(request: Request) -> Response:
-    """The form for a run."""
+    """Render the form for submitting a run."""
     current = signed(request)
     current.check("operator")
     form = {"file": "", "project": "default", "priority": "0", "sites": "", "start": ""}
@@ -68,7 +68,7 @@ def start_run(
     sites: Field = "",
     start: Field = "",
 ) -> Response:
-    """Put a run into the queue; what is wrong with it is said above the form, which keeps what was typed."""
+    """Submit a run. On an error, render the form again with the error and the entered values."""
     current = changing(request, csrf)
     current.check("operator")
     try:
@@ -82,7 +82,7 @@ def start_run(
             project=project,
             priority=number(priority or "0", "priority", least=-1000, most=1000),
             sites=labels_from(sites.split()),
-            start_s=_moment(start),
+            start_s=_parse_start_time(start),
         )
     except FLError as err:
         form = {"file": file, "project": project, "priority": priority, "sites": sites, "start": start}
@@ -93,7 +93,7 @@ def start_run(
 
 @router.get("/compare")
 def compare(request: Request, run: Annotated[list[str] | None, Query()] = None) -> Response:
-    """Runs side by side."""
+    """Render a comparison of runs."""
     current, context = signed(request), context_of(request)
     names = [name for name in run or () if name]
     with context.store.read() as session:
@@ -116,11 +116,11 @@ def _chart(key: str, found: views.Compared) -> charts.Chart:
     return charts.lines(title, columns, series, lambda value: words.metric(name, value))
 
 
-def _moment(text: str) -> float:
-    """Seconds since 1970 of what a browser's field for a time says, in UTC; 0 for an empty one."""
+def _parse_start_time(text: str) -> float:
+    """Parse a ``datetime-local`` field as UTC to a Unix time; 0 if it is empty."""
     if not text:
         return 0.0
     try:
         return datetime.datetime.fromisoformat(text).replace(tzinfo=datetime.UTC).timestamp()
     except ValueError as err:
-        raise InputError(f"the start is {text[:40]!r}", hint="like 2026-11-26T20:00, UTC") from err
+        raise InputError(f"invalid start time {text[:40]!r}", hint="for example 2026-11-26T20:00, UTC") from err

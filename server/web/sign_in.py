@@ -1,4 +1,4 @@
-"""Signing in and out."""
+"""Dashboard routes for signing in with an access token and signing out."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ router = APIRouter()
 
 @router.get("/sign-in")
 def ask(request: Request, to: str = "/") -> Response:
-    """The form; whoever is signed in goes on."""
+    """Render the sign-in form, or redirect a user who is already signed in."""
     current = signed_in(request)
     if current is not None and not current.is_anonymous:
         return RedirectResponse(local_path(to), 303)

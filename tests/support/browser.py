@@ -16,7 +16,7 @@ MISSING = "chromium is not installed: apt-get install chromium"
 
 @contextlib.contextmanager
 def launched() -> Iterator[Browser]:
-    """A running Chromium of this system."""
+    """Launch the system's Chromium."""
     assert CHROMIUM, MISSING
     with sync_playwright() as play:
         running = play.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
@@ -27,12 +27,12 @@ def launched() -> Iterator[Browser]:
 
 
 class Watched:
-    """What went wrong in a page since it was made, or since ``clear``.
+    """Records a page's errors, console output and requests since creation or the last ``clear``.
 
     Attributes:
-        errors: Exceptions of scripts, and what the browser itself says: refused scripts, failed requests.
-        said: What scripts wrote to the console.
-        asked: Addresses that were requested.
+        errors: Script exceptions and browser errors, such as blocked scripts and failed requests.
+        said: Other console messages.
+        asked: Requested URLs.
     """
 
     def __init__(self, page: Page) -> None:
@@ -40,20 +40,20 @@ class Watched:
         self.said: list[str] = []
         self.asked: list[str] = []
         page.on("pageerror", lambda error: self.errors.append(str(error)))
-        page.on("console", self._hear)
+        page.on("console", self._on_console)
         page.on("request", lambda request: self.asked.append(request.url))
 
     def clear(self) -> None:
-        """Forget what was."""
+        """Discard the recordings."""
         for kind in (self.errors, self.said, self.asked):
             kind.clear()
 
-    def _hear(self, message: ConsoleMessage) -> None:
+    def _on_console(self, message: ConsoleMessage) -> None:
         (self.errors if message.type == "error" else self.said).append(message.text)
 
 
 def serious(page: Page) -> list[str]:
-    """What axe finds in a page that is serious or worse."""
+    """Return the accessibility violations that axe rates serious or critical."""
     page.evaluate(AXE.read_text())
     found = page.evaluate("axe.run(document)")["violations"]
     return [
@@ -64,14 +64,14 @@ def serious(page: Page) -> list[str]:
 
 
 def is_as_wide_as_the_screen(page: Page) -> bool:
-    """Whether nothing makes the page scroll sideways."""
+    """Return whether the page fits without horizontal scrolling."""
     size = page.viewport_size
     assert size is not None
     return int(page.evaluate("document.documentElement.scrollWidth")) <= size["width"]
 
 
 def point_at(page: Page, selector: str, x_share: float) -> None:
-    """Move the pointer over the first element of a selector, to a share of its width."""
+    """Move the pointer over the first element of a selector, to a fraction of its width."""
     found = page.locator(selector).first
     found.scroll_into_view_if_needed()
     box = found.bounding_box()

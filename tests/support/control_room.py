@@ -1,4 +1,4 @@
-"""A centre as ``fl server up`` runs it, and sites that joined it, for tests that kill parts of them."""
+"""A real ``fl server up`` centre with enrolled sites, for tests that kill some of their processes."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ READY_S = 400.0
 
 
 class Room:
-    """Runs until ``end``.
+    """A centre and its sites, which run until ``end``.
 
     Args:
-        folder: Where everything lies.
-        sites: How many.
+        folder: Parent of all state directories.
+        sites: Number of sites.
         control: Keys of ``[control]``.
-        pythons: Of the centre and of the sites, for environments of their own.
+        pythons: The interpreters of the centre and of the sites, for separate environments.
     """
 
     def __init__(
@@ -76,15 +76,15 @@ class Room:
         for name in names:
             self._start_site(name, join_tokens.invite(registry.enrolment, name).encode())
         registry.close()
-        if names:  # without one a secure run does not begin
+        if names:  # a secure run cannot start without a roster
             self.wait((self.home.path / "secagg" / "roster.json").exists, "the first roster")
 
     def start(self) -> None:
-        """Start the centre, and wait until its control room answers."""
+        """Start the centre, and wait until its control plane is ready."""
         with self.log.open("ab") as log:
             argv = [self.pythons[0], "-m", "fl.cli", "server", "up", "--home", str(self.home.path), "--log", "json"]
             self.up = subprocess.Popen(argv, stdout=log, stderr=log, env={**os.environ, "COLUMNS": "4000"})
-        self.wait(lambda: (self.home.path / "control.json").exists(), "the control room")
+        self.wait(lambda: (self.home.path / "control.json").exists(), "the control plane")
 
     def kill(self) -> None:
         """Kill the supervisor; its watchdog ends the others."""
@@ -93,7 +93,7 @@ class Room:
         self.wait(lambda: not (self.home.path / "control.json").exists(), "the end of all processes")
 
     def client(self) -> Client:
-        """A client of the control room, as the local operator."""
+        """Return a client of the control plane, as the local operator."""
         return Client.of_home(self.home.path)
 
     def pids(self, *words: str) -> list[int]:
@@ -111,14 +111,14 @@ class Room:
         return [pid for pid in found if pid != os.getpid()]
 
     def kill_part(self, *words: str) -> int:
-        """Kill a part by its command line. Returns how many processes that were."""
+        """Kill processes by their command line, and return their number."""
         pids = self.pids(*words)
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
         return len(pids)
 
     def wait(self, until: Any, what: str, *, timeout_s: float = READY_S) -> Any:
-        """Wait for something, looking after the sites."""
+        """Wait for a condition while supervising the sites."""
         deadline = time.monotonic() + timeout_s
         while not (found := until()):
             self.sites.poll()
@@ -128,7 +128,7 @@ class Room:
         return found
 
     def end(self) -> None:
-        """End everything."""
+        """Stop all processes."""
         self.sites.close()
         if hasattr(self, "up"):
             self.up.terminate()

@@ -1,4 +1,4 @@
-"""Who takes notifications on this machine's loopback: webhooks, and a mail server with one mailbox."""
+"""Notification receivers on loopback: webhook servers and an SMTP server."""
 
 import contextlib
 import datetime
@@ -27,7 +27,7 @@ def secret_file(folder, text, mode=0o600):
 
 
 class Certificate:
-    """A server's certificate for some names, and the file of the authority that vouches for it."""
+    """A server certificate for some names, and the file of the CA that signed it."""
 
     def __init__(self, folder, *names):
         keys = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
@@ -43,7 +43,7 @@ class Certificate:
 
 
 class Webhook:
-    """Answers each request with the next of ``answers``; the last one stays."""
+    """Answers each request with the next of ``answers``; the last one repeats."""
 
     def __init__(self, *answers, certificate=None):
         self.heard, self.answers = [], list(answers) or [TAKEN]
@@ -66,7 +66,7 @@ class Webhook:
         self.url = f"http://127.0.0.1:{self._server.server_port}/fedfleet"
         if certificate:
             self._server.socket = certificate.context.wrap_socket(self._server.socket, server_side=True)
-            self._server.handle_error = lambda *_: None  # who distrusts it hangs up
+            self._server.handle_error = lambda *_: None  # clients that distrust the certificate disconnect
             self.url = f"https://127.0.0.1:{self._server.server_port}/fedfleet"
 
     def __enter__(self):
@@ -82,16 +82,16 @@ class Webhook:
 
 @contextlib.contextmanager
 def mail_server(certificate=None, *, is_tls=False, takes=lambda address: "250 OK"):
-    """A mail server that wants ``fedfleet`` and ``PASSWORD`` once there is TLS. Gives its address and its mails."""
+    """Yield the address and inbox of an SMTP server; with TLS it requires ``fedfleet`` and ``PASSWORD``."""
     from aiosmtpd.controller import Controller
     from aiosmtpd.smtp import AuthResult
 
     class Handler:
         async def handle_RCPT(self, server, session, envelope, address, options):
-            said = takes(address)
-            if said.startswith("250"):
+            reply = takes(address)
+            if reply.startswith("250"):
                 envelope.rcpt_tos.append(address)
-            return said
+            return reply
 
         async def handle_DATA(self, server, session, envelope):
             mails.append((envelope.rcpt_tos, message_from_bytes(envelope.content, policy=policy.default)))
@@ -99,7 +99,7 @@ def mail_server(certificate=None, *, is_tls=False, takes=lambda address: "250 OK
 
     def authenticate(server, session, envelope, mechanism, data):
         is_known = (data.login, data.password) == (b"fedfleet", PASSWORD.encode())
-        return AuthResult(success=is_known, handled=False)  # the answer is the server's to give
+        return AuthResult(success=is_known, handled=False)  # aiosmtpd sends the reply
 
     mails, port = [], ports.free_port()
     options = {"ssl_context": certificate.context} if is_tls else {}
@@ -116,7 +116,7 @@ def mail_server(certificate=None, *, is_tls=False, takes=lambda address: "250 OK
 
 @contextlib.contextmanager
 def speaking(talk):
-    """A server that does what ``talk`` does with each connection."""
+    """Yield the address of a TCP server that passes each connection to ``talk``."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         threads = []
 
@@ -144,13 +144,13 @@ def _talk(talk, connection):
 
 
 def hang(connection):
-    """Say nothing, until the other side hangs up."""
+    """Send nothing until the peer disconnects."""
     while connection.recv(4096):
         pass
 
 
 def drip(connection):
-    """Begin an answer and never end it: a byte at a time, so that no pause is long."""
+    """Send an endless reply byte by byte, so that no single read times out."""
     connection.settimeout(0.05)
     while True:
         connection.sendall(b"2")

@@ -1,6 +1,6 @@
-"""A small identity provider on loopback: OpenID Connect, code flow; it checks what a provider checks, and can lie.
+"""A small OpenID Connect provider on loopback that validates the code flow and can issue invalid tokens.
 
-It is written from the standard (OpenID Connect Core 1.0, RFC 6749, RFC 7636), with nothing of ``server.api.oidc``.
+It is written from the standards (OpenID Connect Core 1.0, RFC 6749, RFC 7636), independently of ``server.api.oidc``.
 """
 
 import base64
@@ -23,12 +23,12 @@ CLIENT, SECRET = "fedfleet", "a secret: with odd/characters"
 
 @functools.cache
 def first_key():
-    """Made once: that takes longer than most tests."""
+    """Return a cached RSA key, because generating one takes longer than most tests."""
     return RSAKey.generate_key(2048, {"kid": "first", "use": "sig", "alg": "RS256"})
 
 
 class Provider:
-    """Who signs in is ``claims``; ``lies`` changes what its ID tokens say, ``header`` how they are signed."""
+    """``claims`` describes the user, ``lies`` overrides ID token claims, and ``signs_with`` is the signing key."""
 
     def __init__(self):
         self.claims = {"sub": "u-1", "preferred_username": "ada", "groups": ["fl-operators"]}
@@ -38,16 +38,16 @@ class Provider:
         self.issuer, self.more_keys = "", []
 
     def rotate(self):
-        """A new key, of another kind."""
+        """Switch to a new key of another type."""
         self.key = ECKey.generate_key("P-256", {"kid": "second", "use": "sig", "alg": "ES256"})
         self.signs_with, self.algorithm = self.key, "ES256"
 
     def forge_with_public_key(self):
-        """What a thief tries who knows the public key only: sign with it as if it were a shared secret."""
+        """Simulate an algorithm confusion attack: sign with the public key as an HMAC secret."""
         self.algorithm = "HS256"
 
     def authorise(self, query):
-        """The browser comes; the user is asked, and says yes. Gives where the browser is sent."""
+        """Approve an authorisation request and return the redirect URL."""
         assert query["response_type"] == "code"
         assert query["client_id"] == CLIENT
         assert query["code_challenge_method"] == "S256"
@@ -58,7 +58,7 @@ class Provider:
         return f"{query['redirect_uri']}?{back}"
 
     def exchange(self, form, authorization):
-        """The centre comes with a code; a code works once, for who has its verifier, and for the same address."""
+        """Exchange a code for tokens. A code works once, and only with its verifier and redirect URI."""
         expected = f"{urllib.parse.quote_plus(CLIENT)}:{urllib.parse.quote_plus(SECRET)}"
         if authorization != "Basic " + base64.b64encode(expected.encode()).decode():
             return 401, {"error": "invalid_client"}
@@ -72,27 +72,27 @@ class Provider:
         ):
             return 400, {"error": "invalid_grant", "error_description": "this code is not good"}
         now = int(time.time())
-        said = {"iss": self.issuer, "aud": CLIENT, "exp": now + 300, "iat": now, "nonce": asked["nonce"]}
-        said = {**said, **self.claims, **self.lies}
+        claims = {"iss": self.issuer, "aud": CLIENT, "exp": now + 300, "iat": now, "nonce": asked["nonce"]}
+        claims = {**claims, **self.claims, **self.lies}
         header = {"alg": self.algorithm, "kid": self.key.kid}
-        said = {name: value for name, value in said.items() if value is not None}
+        claims = {name: value for name, value in claims.items() if value is not None}
         if self.algorithm == "HS256":
-            token = _by_hand(header, said, self.key.as_pem(private=False))
+            token = _by_hand(header, claims, self.key.as_pem(private=False))
         else:
-            token = jwt.encode(header, said, self.signs_with, [self.algorithm])
+            token = jwt.encode(header, claims, self.signs_with, [self.algorithm])
         return 200, {"access_token": "for userinfo", "token_type": "Bearer", "id_token": token}
 
 
-def _by_hand(header, said, secret):
+def _by_hand(header, claims, secret):
     """A token signed with a secret; the library refuses to do it with a public key."""
-    parts = [base64.urlsafe_b64encode(json.dumps(part).encode()).rstrip(b"=") for part in (header, said)]
+    parts = [base64.urlsafe_b64encode(json.dumps(part).encode()).rstrip(b"=") for part in (header, claims)]
     signature = hmac.digest(secret, b".".join(parts), "sha256")
     return b".".join([*parts, base64.urlsafe_b64encode(signature).rstrip(b"=")]).decode()
 
 
 @contextlib.contextmanager
 def serving():
-    """A provider that runs."""
+    """Yield a running provider."""
     provider = Provider()
 
     class Handler(BaseHTTPRequestHandler):

@@ -1,4 +1,4 @@
-"""A control room in a directory, filled a little; its API behind starlette's client."""
+"""An in-process control plane with sample data, whose API is called through Starlette's test client."""
 
 import dataclasses
 import functools
@@ -94,7 +94,7 @@ def a_reply(run, round, site, *, now_s=None, **changes):
 
 
 def fill(store, folder, now_s=None):
-    """Two sites, two runs of two projects, a model with a name."""
+    """Add two sites, two runs in two projects, and a model with an alias."""
     now_s = time.time() if now_s is None else now_s
     file = folder / "home" / "models" / "1.safetensors"
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -132,7 +132,7 @@ def fill(store, folder, now_s=None):
 
 @functools.cache
 def _portal():
-    """An event loop for all clients; without it starlette makes a thread and a loop for each request."""
+    """Return one event loop for all clients; otherwise Starlette creates a thread and a loop per request."""
     found = queue.SimpleQueue()
 
     async def serve():
@@ -146,7 +146,7 @@ def _portal():
 
 @dataclasses.dataclass
 class Room:
-    """A control room."""
+    """An in-process control plane."""
 
     store: Store
     actions: Actions
@@ -174,14 +174,14 @@ _PREPARED = {}
 
 
 def share_routes(app):
-    """FastAPI works out an application's routes at its first request, for 0.1 s; they are the same in every room."""
+    """Share prepared routes between applications, because FastAPI takes 0.1 s to build them on the first request."""
     for place, route in enumerate(app.router.routes):
         if router := getattr(route, "original_router", None):
             app.router.routes[place] = _PREPARED.setdefault(id(router), route)
 
 
 def open_room(folder, **options):
-    """A control room; only SuperLink's list of nodes is played."""
+    """Create a control plane; only SuperLink's list of nodes is faked."""
     home, live = folder / "home", EventHub()
     centre = make_centre(home)
     actions = Actions(centre, live)

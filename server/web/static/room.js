@@ -10,7 +10,7 @@
   const say = (text) => { if (pulse.textContent !== text) pulse.textContent = text; pulse.hidden = !text; };
   const isOpen = (part) => part.querySelector(".act[open], :checked:not(option)") !== null || part.contains(document.activeElement);
 
-  // Put what is new into the page, and leave alone what somebody is at.
+  // Replace the live regions that changed, except those that the user is interacting with.
   const swap = (fresh) => {
     for (const part of document.querySelectorAll("[data-live]")) {
       const found = fresh.getElementById(part.id);
@@ -34,15 +34,15 @@
     const began = performance.now();
     try {
       const answer = await fetch(location.href, { headers: { Accept: "text/html" } });
-      if (performance.now() - left < 3000) return;  // somebody is going elsewhere, and that comes first
+      if (performance.now() - left < 3000) return;  // the user is navigating away; do not interfere
       if (answer.redirected && new URL(answer.url).pathname === "/sign-in") { location.href = answer.url; return; }
       const fresh = new DOMParser().parseFromString(await answer.text(), "text/html");
       if (!answer.ok) throw new Error(fresh.querySelector("h1")?.textContent);
       swap(fresh);
       say("");
-    } catch (error) {  // fetch throws a TypeError where nobody answers
-      const what = (!(error instanceof TypeError) && error.message) || "The control room does not answer";
-      say(`${what}; what is shown may be old. Trying again.`);
+    } catch (error) {  // fetch throws a TypeError on a network error
+      const what = (!(error instanceof TypeError) && error.message) || "The control plane is unreachable";
+      say(`${what}; the page may be out of date. Retrying.`);
       again = true;
     } finally {
       busy = false;
@@ -50,7 +50,7 @@
       if (again) soon();
     }
   };
-  // The first change is shown at once; many that follow share a look, so a large page does not load the server.
+  // Show the first change immediately, then throttle reloads so that a large page does not overload the server.
   const soon = () => { if (!timer) timer = setTimeout(() => { timer = 0; load(); }, Math.max(0, next - performance.now())); };
 
   if (topics.length) {
@@ -62,16 +62,16 @@
       for (const kind of [...topics, "again"]) stream.addEventListener(kind, soon);
       stream.addEventListener("open", soon);
       stream.addEventListener("error", () => {
-        say("The connection is gone; trying again.");
+        say("Connection lost; reconnecting.");
         if (stream.readyState === EventSource.CLOSED) { stream.close(); setTimeout(watch, 3000); }
       });
     };
     watch();
     addEventListener("pagehide", () => stream.close());
-    setInterval(() => { if (!document.hidden) soon(); }, 30000);  // times that pass are no events
+    setInterval(() => { if (!document.hidden) soon(); }, 30000);  // relative times change without events
   }
 
-  // What takes the server longer than a page may.
+  // Load slow sections after the page.
   for (const part of document.querySelectorAll("[data-from]")) {
     fetch(part.dataset.from).then(async (answer) => {
       const found = new DOMParser().parseFromString(await answer.text(), "text/html").getElementById(part.id);

@@ -1,4 +1,4 @@
-"""Changes of runs, models and sites: each with its row in the audit, or not at all."""
+"""Actions on runs, models and sites: each is committed together with its audit log entry, or not at all."""
 
 import json
 import shutil
@@ -63,7 +63,7 @@ def test_a_run_that_is_submitted_has_a_journal_and_a_place_in_the_queue(actions)
         ("[task]\nname =", "the run file is not TOML"),
         ('[task]\nname = "digts"\n', "did you mean digits"),
         ('[task]\nname = "digits"\n[run]\nround = 3\n', "did you mean run.rounds"),
-        ('[task]\nname = "my:Task"\n', "its module did not come along"),
+        ('[task]\nname = "my:Task"\n', "its module was not submitted"),
     ],
 )
 def test_a_run_file_that_cannot_be_used_leaves_nothing_behind(actions, text, complaint):
@@ -74,13 +74,13 @@ def test_a_run_file_that_cannot_be_used_leaves_nothing_behind(actions, text, com
     assert not list((actions.home.path / "runs").glob("*"))
 
 
-def test_a_task_of_ones_own_travels_with_the_run(actions, tmp_path):
+def test_a_custom_task_is_copied_into_the_run(actions, tmp_path):
     (tmp_path / "mine.py").write_text("class Task: ...\n")
     name = actions.runs.submit(HERE, '[task]\nname = "mine:Task"\n', beside=tmp_path)
     assert (actions.home.path / "runs" / name / "app" / "mine.py").read_text() == "class Task: ...\n"
 
 
-def test_from_elsewhere_a_run_cannot_begin_with_any_file_of_the_server(actions, tmp_path):
+def test_a_remote_user_cannot_start_from_an_arbitrary_file_of_the_centre(actions, tmp_path):
     secret = tmp_path / "secret.safetensors"
     secret.write_bytes(b"x")
     text = RUN_FILE + f'initial_model = "{secret}"\n'
@@ -89,7 +89,7 @@ def test_from_elsewhere_a_run_cannot_begin_with_any_file_of_the_server(actions, 
     assert actions.runs.submit(HERE, text)
 
 
-def test_a_run_is_moved_only_as_the_table_of_states_says(actions):
+def test_a_run_follows_only_the_allowed_state_transitions(actions):
     name = actions.runs.submit(ADA, RUN_FILE)
     actions.runs.pause(ADA, name)
     assert run(actions, name).state == "paused"
@@ -141,7 +141,7 @@ def now(actions, name="production"):
         return model(session, actions.home, name).number
 
 
-def test_a_model_with_a_name_is_kept_when_its_run_is_gone(three):
+def test_a_promoted_model_is_kept_after_its_run_is_deleted(three):
     three.models.set_alias(ADA, "production", 2)
     shutil.rmtree(three.home.runs)
     with three.store.read() as session:
@@ -151,7 +151,7 @@ def test_a_model_with_a_name_is_kept_when_its_run_is_gone(three):
         assert file.read() == b"2"
 
 
-def test_models_are_found_in_a_home_that_was_moved(three, tmp_path):
+def test_models_are_found_after_the_state_directory_was_moved(three, tmp_path):
     three.models.set_alias(ADA, "production", 2)
     moved = Home(three.home.path.rename(tmp_path / "elsewhere"))
     with three.store.read() as session:
@@ -159,7 +159,7 @@ def test_models_are_found_in_a_home_that_was_moved(three, tmp_path):
             assert Path(model(session, moved, reference).path).read_bytes() == content
 
 
-def test_each_step_back_goes_further_back_and_the_first_model_has_none(three):
+def test_repeated_rollbacks_go_further_back_until_the_first_model(three):
     for number in (1, 2, 3):
         three.models.set_alias(ADA, "production", number)
     three.models.roll_back_alias(ADA, "production")
@@ -168,7 +168,7 @@ def test_each_step_back_goes_further_back_and_the_first_model_has_none(three):
         assert aliases(session)[0].before == 1
     three.models.roll_back_alias(ADA, "production")
     assert now(three) == 1
-    with pytest.raises(ConfigError, match="from the beginning"):
+    with pytest.raises(ConfigError, match="has no version before model 1"):
         three.models.roll_back_alias(ADA, "production")
     three.models.set_alias(ADA, "production", 3)
     three.models.roll_back_alias(ADA, "production")
@@ -177,7 +177,7 @@ def test_each_step_back_goes_further_back_and_the_first_model_has_none(three):
         assert [row.model for row in alias_history(session, "production")] == [1, 3, 1, 2, 3, 2, 1]
 
 
-def test_a_name_stays_where_it_was_when_the_file_is_gone(three):
+def test_an_alias_is_unchanged_if_the_model_file_is_missing(three):
     three.models.set_alias(ADA, "production", 1)
     shutil.rmtree(three.home.runs)
     before = rows(three)
@@ -189,7 +189,7 @@ def test_a_name_stays_where_it_was_when_the_file_is_gone(three):
 
 @pytest.mark.variant
 @pytest.mark.parametrize("name", ["", "1", "a/b", "..", "x" * 64])
-def test_a_word_that_cannot_be_a_models_name_is_refused(three, name):
+def test_an_invalid_alias_is_refused(three, name):
     with pytest.raises(ConfigError, match="cannot be a model's name"):
         three.models.set_alias(ADA, name, 1)
 
@@ -197,7 +197,7 @@ def test_a_word_that_cannot_be_a_models_name_is_refused(three, name):
 # ---- sites ----
 
 
-def test_a_site_is_invited_let_in_quarantined_released_and_revoked_with_an_audit_of_it(actions):
+def test_each_step_of_a_sites_lifecycle_is_audited(actions):
     token = actions.sites.invite(ADA, "north")
     keys = members.make_keys()
     members.ask(actions.registrar, token, keys)
@@ -260,7 +260,7 @@ def test_a_change_whose_audit_row_cannot_be_written_is_undone(actions, monkeypat
         assert session.query(Site).one().state == "active"
 
 
-def test_labels_are_added_changed_and_taken_away(actions):
+def test_labels_are_added_changed_and_removed(actions):
     actions.sites.invite(ADA, "north-1")
     actions.sites.label(ADA, "north-1", {"region": "north", "gpu": "l4"})
     actions.sites.label(ADA, "north-1", {"region": None, "gpu": "a100"})
@@ -269,15 +269,15 @@ def test_labels_are_added_changed_and_taken_away(actions):
         actions.sites.label(ADA, "north-1", {"a b": "c"})
 
 
-def test_a_site_has_only_so_many_labels(actions):
+def test_the_number_of_labels_is_limited(actions):
     actions.sites.invite(ADA, "north")
     actions.sites.label(ADA, "north", {f"l{number}": "x" for number in range(names.MOST_LABELS)})
-    with pytest.raises(ConfigError, match="north would have 51 labels, at most 50 are possible"):
+    with pytest.raises(ConfigError, match="north would have 51 labels, but the limit is 50"):
         actions.sites.label(ADA, "north", {"one": "more"})
     actions.sites.label(ADA, "north", {"l0": None, "one": "instead"})
 
 
-def test_a_run_for_sites_that_are_not_there_is_refused_and_leaves_nothing(actions):
+def test_a_run_whose_labels_match_no_site_is_refused_and_leaves_no_files(actions):
     with pytest.raises(ConfigError, match="no site has the labels region=north"):
         actions.runs.submit(ADA, RUN_FILE, sites={"region": "north"})
     assert not (actions.home.path / "runs").exists()

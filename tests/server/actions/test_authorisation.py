@@ -65,7 +65,7 @@ def test_a_grant_applies_without_a_restart_to_its_project_or_to_all(actions):
         assert submit(actions, task=task)
 
 
-def test_a_grant_above_the_home_does_not_open_the_home(actions, tmp_path):
+def test_a_grant_of_a_parent_directory_does_not_expose_the_state_directory(actions, tmp_path):
     foreign = trained(actions, {"name": "digits"}, project="xray")["models"][0]
     grant(actions, {"sepsis": {"paths": [str(tmp_path), "runs", "data/sepsis"]}})
     for path in (foreign, "store.db", "data/xray/a.csv", ".", tmp_path):

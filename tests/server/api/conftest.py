@@ -5,7 +5,7 @@ from tests.support import rooms
 
 @pytest.fixture
 def room(tmp_path):
-    """A control room with two sites, two runs and a model."""
+    """A control plane with two sites, two runs and a model."""
     made = rooms.open_room(tmp_path)
     rooms.fill(made.store, tmp_path)
     yield made
@@ -14,7 +14,7 @@ def room(tmp_path):
 
 @pytest.fixture(scope="module")
 def same_room(tmp_path_factory):
-    """As ``room``, one for all tests of a module: for those that change nothing in it."""
+    """A module-scoped ``room``, for tests that do not change it."""
     folder = tmp_path_factory.mktemp("room")
     made = rooms.open_room(folder)
     rooms.fill(made.store, folder)

@@ -1,4 +1,4 @@
-"""Who gets in, as what, and what is kept from them."""
+"""Authentication, roles, project visibility, CSRF protection and rate limits of the API."""
 
 import hashlib
 import json
@@ -21,9 +21,9 @@ def sign_in(room, user, role="viewer", projects=("*",)):
     """A browser of a user, and its CSRF token."""
     room.users.add_user(rooms.OPERATOR, user, role, projects)
     browser = room.client(token=None)
-    made = room.users.add_token(rooms.OPERATOR, user)
-    said = status(browser.post("/api/v1/session", json={"token": made.secret}), 200)
-    return browser, said
+    token = room.users.add_token(rooms.OPERATOR, user)
+    response = status(browser.post("/api/v1/session", json={"token": token.secret}), 200)
+    return browser, response
 
 
 # ---- tokens ----
@@ -41,7 +41,7 @@ def test_a_wrong_token_is_refused(same_room, token):
     assert status(answer, 401).json()["title"] == "SignInError"
 
 
-def test_a_token_ends_when_it_expires_or_is_revoked_or_its_user_is_disabled(room):
+def test_a_token_is_invalid_after_expiry_revocation_or_disabling_its_user(room):
     room.users.add_user(rooms.OPERATOR, "ada", "viewer")
     made = room.users.add_token(rooms.OPERATOR, "ada", days=1)
     client = room.client(made.secret)
@@ -90,7 +90,7 @@ CHANGES = [
 
 @pytest.fixture(scope="module")
 def lower(same_room):
-    """By role: somebody of the one below it."""
+    """For each role, a client with the next lower role."""
     return {"operator": same_room.user("ada", "viewer"), "admin": same_room.user("bob", "operator")}
 
 
@@ -99,12 +99,12 @@ def test_a_lower_role_is_refused_and_nothing_changes(same_room, lower, method, p
     with same_room.store.read() as session:
         before = len(list(audit.rows(session)))
     answer = status(lower[role].request(method, path, json=body), 403)
-    assert f"this needs {role}" in answer.json()["detail"]
+    assert f"this requires {role}" in answer.json()["detail"]
     with same_room.store.read() as session:
         assert len(list(audit.rows(session))) == before
 
 
-def test_a_run_of_another_project_looks_like_one_that_is_not_there(room):
+def test_a_run_of_another_project_is_indistinguishable_from_a_missing_one(room):
     client = room.user("ada", "operator", ["default"])
     for method, path in (
         ("GET", "runs/20261126-secret"),
@@ -126,7 +126,9 @@ def test_a_run_of_another_project_looks_like_one_that_is_not_there(room):
     assert {row["name"] for row in client.get("/api/v1/usage").json()} == {"20261126-digits"}
     status(client.get("/api/v1/compare?run=1&run=2"), 404)
     status(client.post("/api/v1/runs", json={"file": "x", "project": "radiology"}), 404)
-    assert "sees some projects only" in status(client.post("/api/v1/sites", json={"id": "e"}), 403).json()["detail"]
+    assert (
+        "needs access to all projects" in status(client.post("/api/v1/sites", json={"id": "e"}), 403).json()["detail"]
+    )
     status(client.get("/metrics"), 403)
 
 
@@ -136,7 +138,7 @@ def test_a_site_does_not_name_the_run_of_a_project_that_is_hidden(room):
     assert client.get("/api/v1/sites/north").json()["replies"] == []
 
 
-def test_a_user_makes_tokens_for_themselves_only(room):
+def test_a_user_creates_tokens_only_for_themselves(room):
     client = room.user("ada")
     made = status(client.post("/api/v1/users/ada/tokens", json={"name": "laptop", "days": 7}), 201).json()
     status(room.client(made["token"]).get("/api/v1/me"), 200)
@@ -156,7 +158,7 @@ def test_the_last_admin_can_neither_be_disabled_nor_demoted(room):
     status(admin.put("/api/v1/users/ada/role", json={"role": "viewer"}), 204)
 
 
-def test_every_change_of_people_is_in_the_audit_with_who_and_from_where(room):
+def test_user_changes_are_audited_with_actor_and_address(room):
     admin = room.user("ada", "admin")
     status(admin.post("/api/v1/users", json={"name": "bob", "projects": ["xray"]}), 201)
     status(admin.put("/api/v1/users/bob/role", json={"role": "operator"}), 204)
@@ -179,49 +181,49 @@ def test_an_altered_audit_row_is_named(room):
         from server.store.tables import Audit
 
         session.get_one(Audit, 1).subject = "eve"
-    said = room.client().get("/api/v1/audit/verify").json()
-    assert not said["holds"]
-    assert "audit row 1" in said["problem"]
+    result = room.client().get("/api/v1/audit/verify").json()
+    assert not result["holds"]
+    assert "audit row 1" in result["problem"]
 
 
 # ---- browsers ----
 
 
 def test_a_session_is_a_cookie_that_scripts_cannot_read(room):
-    browser, said = sign_in(room, "ada")
-    cookie = said.headers["set-cookie"].lower()
+    browser, response = sign_in(room, "ada")
+    cookie = response.headers["set-cookie"].lower()
     assert cookie.startswith("__host-fedfleet=")
     for part in ("httponly", "secure", "samesite=lax", "path=/"):
         assert part in cookie
-    assert browser.get("/api/v1/me").json()["csrf"] == said.json()["csrf"] != ""
+    assert browser.get("/api/v1/me").json()["csrf"] == response.json()["csrf"] != ""
 
 
 def test_a_session_over_plain_http_has_a_cookie_that_plain_http_can_send(tmp_path):
     room = rooms.open_room(tmp_path, is_secure=False)
-    _browser, said = sign_in(room, "ada")
-    assert said.headers["set-cookie"].startswith("fedfleet=")
-    assert "secure" not in said.headers["set-cookie"].lower()
-    assert "strict-transport-security" not in said.headers
+    _browser, response = sign_in(room, "ada")
+    assert response.headers["set-cookie"].startswith("fedfleet=")
+    assert "secure" not in response.headers["set-cookie"].lower()
+    assert "strict-transport-security" not in response.headers
 
 
 @pytest.mark.parametrize("headers", [{}, {"X-CSRF-Token": ""}, {"X-CSRF-Token": "guess"}])
 def test_a_browsers_change_without_its_csrf_token_is_refused(room, headers):
-    browser, said = sign_in(room, "ada", "admin")
+    browser, response = sign_in(room, "ada", "admin")
     answer = status(browser.post("/api/v1/users", json={"name": "eve"}, headers=headers), 403)
     assert "CSRF token" in answer.json()["detail"]
-    good = {"X-CSRF-Token": said.json()["csrf"]}
+    good = {"X-CSRF-Token": response.json()["csrf"]}
     status(browser.post("/api/v1/users", json={"name": "eve"}, headers=good), 201)
 
 
-def test_another_sites_page_changes_nothing_even_with_the_csrf_token(room):
-    browser, said = sign_in(room, "ada", "admin")
-    headers = {"X-CSRF-Token": said.json()["csrf"], "Origin": "https://evil.example"}
+def test_a_cross_origin_change_is_refused_even_with_the_csrf_token(room):
+    browser, response = sign_in(room, "ada", "admin")
+    headers = {"X-CSRF-Token": response.json()["csrf"], "Origin": "https://evil.example"}
     status(browser.post("/api/v1/users", json={"name": "eve"}, headers=headers), 403)
     headers["Origin"] = "https://fl.example.org"
     status(browser.post("/api/v1/users", json={"name": "eve"}, headers=headers), 201)
 
 
-def test_another_sites_page_cannot_sign_a_browser_in(room):
+def test_a_cross_origin_sign_in_is_refused(room):
     token = room.users
     token.add_user(rooms.OPERATOR, "ada")
     secret = token.add_token(rooms.OPERATOR, "ada").secret
@@ -231,14 +233,14 @@ def test_another_sites_page_cannot_sign_a_browser_in(room):
     )
 
 
-def test_an_expired_session_says_so_and_signing_out_ends_one(room):
-    browser, said = sign_in(room, "ada")
+def test_a_session_ends_on_expiry_and_on_sign_out(room):
+    browser, response = sign_in(room, "ada")
     now = room.users.now
     room.users.now = lambda: now() + 13 * 3600
-    assert status(browser.get("/api/v1/me"), 401).json()["detail"] == "the session is over"
+    assert status(browser.get("/api/v1/me"), 401).json()["detail"] == "the session has expired"
     room.users.now = now
     stolen = browser.cookies["__Host-fedfleet"]
-    status(browser.delete("/api/v1/session", headers={"X-CSRF-Token": said.json()["csrf"]}), 204)
+    status(browser.delete("/api/v1/session", headers={"X-CSRF-Token": response.json()["csrf"]}), 204)
     with room.store.read() as session:
         assert session.query(WebSession).count() == 0
     again = room.client(None)
@@ -250,7 +252,7 @@ def test_the_local_operators_token_opens_no_session(room):
     status(room.client(None).post("/api/v1/session", json={"token": rooms.LOCAL_TOKEN}), 401)
 
 
-def test_everybody_may_look_and_nobody_change_when_that_is_wanted(tmp_path):
+def test_anonymous_view_allows_reads_but_no_changes(tmp_path):
     room = rooms.open_room(tmp_path, access={"anonymous_view": True})
     rooms.fill(room.store, tmp_path)
     nobody = room.client(None)
@@ -260,7 +262,7 @@ def test_everybody_may_look_and_nobody_change_when_that_is_wanted(tmp_path):
     status(nobody.post("/api/v1/users/anonymous/tokens", json={}), 401)
 
 
-def test_every_answer_has_headers_that_forbid_scripts_from_elsewhere(room):
+def test_every_response_has_security_headers(room):
     for path in ("/api/v1/runs", "/api/v1/nothing", "/metrics"):
         headers = room.client().get(path).headers
         policy = headers["content-security-policy"]
@@ -271,10 +273,10 @@ def test_every_answer_has_headers_that_forbid_scripts_from_elsewhere(room):
         assert "strict-transport-security" in headers
 
 
-# ---- how often ----
+# ---- rate limits ----
 
 
-def test_guessing_tokens_is_refused_after_a_few_and_a_good_one_waits_too(room):
+def test_invalid_tokens_are_rate_limited(room):
     client = room.client(None)
     for _ in range(10):
         status(client.get("/api/v1/me", headers={"Authorization": "Bearer fl_guess"}), 401)
@@ -283,7 +285,7 @@ def test_guessing_tokens_is_refused_after_a_few_and_a_good_one_waits_too(room):
     status(client.post("/api/v1/session", json={"token": "fl_guess"}), 429)
 
 
-def test_changes_are_limited_and_looking_is_not(tmp_path):
+def test_changes_are_rate_limited_and_reads_are_not(tmp_path):
     room = rooms.open_room(tmp_path, access={"writes_per_minute": 3})
     client = room.user("ada")
     for _ in range(3):
@@ -292,19 +294,19 @@ def test_changes_are_limited_and_looking_is_not(tmp_path):
     status(client.get("/api/v1/me"), 200)
 
 
-def test_a_limit_fills_again_over_time_and_forgets_those_who_asked_longest_ago():
+def test_a_rate_limit_refills_and_evicts_the_least_recently_used_bucket():
     now = [0.0]
     limit = Limit(60, now=lambda: now[0])
     for _ in range(60):
-        limit.check("a", what="asking")
-    with pytest.raises(TooOftenError, match="asking too often") as refused:
-        limit.check("a", what="asking")
+        limit.check("a", what="requests")
+    with pytest.raises(TooOftenError, match="too many requests") as refused:
+        limit.check("a", what="requests")
     assert refused.value.again_after_s == pytest.approx(1)
     now[0] += 2.0
-    limit.check("a", what="asking")
-    limit.check("a", what="asking")
+    limit.check("a", what="requests")
+    limit.check("a", what="requests")
     with pytest.raises(TooOftenError):
-        limit.check("a", what="asking")
+        limit.check("a", what="requests")
     for number in range(20_000):
         limit.count(f"b{number}")
     assert len(limit._buckets) == 10_000
@@ -316,7 +318,7 @@ def test_a_request_that_is_too_long_is_refused_unread(room, body):
     assert status(answer, 413).json()["detail"] == "the request is longer than 2 MiB"
 
 
-def test_a_name_taken_by_the_provider_does_not_become_somebody_elses(room):
+def test_a_provider_user_cannot_take_over_an_existing_name(room):
     room.users.add_user(rooms.OPERATOR, "ada", "admin")
     found = room.users.sign_in_from_provider(rooms.OPERATOR, "https://idp 1", "ada", "viewer", ["*"])
     assert (found.name, found.role) == ("ada-2", "viewer")
@@ -326,7 +328,7 @@ def test_a_name_taken_by_the_provider_does_not_become_somebody_elses(room):
     assert local.name != "local"
 
 
-def test_a_token_is_noted_as_used_once_a_minute(room):
+def test_a_tokens_last_use_is_recorded_once_a_minute(room):
     client = room.user("ada")
     client.get("/api/v1/me")
     with room.store.read() as session:

@@ -1,4 +1,4 @@
-"""Changes over the API that have no page: Flower apps, labels, names and second tokens of sites."""
+"""API changes that the dashboard does not offer: Flower apps, site labels, renames and new join tokens."""
 
 import json
 from pathlib import Path
@@ -17,7 +17,7 @@ def last(room):
         return row.action, row.subject, row.who, json.loads(row.after)
 
 
-def test_an_app_of_the_servers_machine_is_put_into_the_queue_by_its_operator(room):
+def test_the_local_operator_can_submit_a_flower_app(room):
     wanted = {"app": str(APP), "app_config": {"rounds": 2}, "project": "xray", "priority": 3}
     answer = room.client().post("/api/v1/runs", json=wanted)
     assert answer.status_code == 201, answer.text
@@ -26,10 +26,10 @@ def test_an_app_of_the_servers_machine_is_put_into_the_queue_by_its_operator(roo
     assert last(room)[0] == "run.start"
 
 
-def test_from_elsewhere_no_directory_of_the_server_is_run(same_room):
+def test_a_remote_user_cannot_run_a_directory_of_the_centre(same_room):
     answer = same_room.user("ada", "admin").post("/api/v1/runs", json={"app": str(APP)})
     assert answer.status_code == 403
-    assert "from the server's machine only" in answer.json()["detail"]
+    assert "only the local operator can name a directory" in answer.json()["detail"]
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_from_elsewhere_no_directory_of_the_server_is_run(same_room):
     [
         ({"app": str(APP), "file": "x"}, "one of file, config and app"),
         ({}, "one of file, config and app"),
-        ({"app": str(APP), "sites": {"region": "north"}}, "decides itself which sites it asks"),
+        ({"app": str(APP), "sites": {"region": "north"}}, "samples its sites itself"),
         ({"app": str(APP), "app_config": {"round": 2}}, "unknown run config key round"),
         ({"app": "/nowhere"}, "no such directory"),
     ],
@@ -64,10 +64,10 @@ def test_a_site_is_labelled_renamed_and_invited_again_and_each_is_in_the_audit(r
     assert client.get("/api/v1/sites/north").status_code == 404
 
 
-def test_a_rollout_is_noted_by_who_keeps_sites_only(room):
+def test_only_site_operators_can_record_a_rollout(room):
     note = {"rollout": "20261126-1", "what": "begin", "version": "0.3.1", "status": "running", "sites": {"waiting": 3}}
     assert room.user("eve", "viewer").post("/api/v1/fleets/test/rollouts", json=note).status_code == 403
     assert room.user("ada", "operator").post("/api/v1/fleets/test/rollouts", json=note).status_code == 204
-    told = {"version": "0.3.1", "status": "running", "sites": {"waiting": 3}}
-    assert last(room) == ("fleet.begin", "test/20261126-1", "ada", told)
+    recorded = {"version": "0.3.1", "status": "running", "sites": {"waiting": 3}}
+    assert last(room) == ("fleet.begin", "test/20261126-1", "ada", recorded)
     assert room.client().post("/api/v1/fleets/test/rollouts", json={**note, "what": "odd"}).status_code == 422

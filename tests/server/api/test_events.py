@@ -1,4 +1,4 @@
-"""Server-sent events, over a real connection: what is told, to whom, and how soon."""
+"""Server-sent events over a real connection: content, visibility and delivery."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from tests.support import rooms
 
 @contextlib.contextmanager
 def served(app):
-    """An application on a free port of loopback; yields its address."""
+    """Serve an application on a free loopback port, and yield its URL."""
     config = uvicorn.Config(app, host="127.0.0.1", port=0, log_level="error", ws="none", timeout_graceful_shutdown=1)
     server = uvicorn.Server(config)
     thread = threading.Thread(target=server.run, daemon=True)
@@ -33,14 +33,14 @@ def served(app):
 
 
 @pytest.fixture
-def there(room):
-    """A control room that is served, and its address."""
+def running(room):
+    """A running control plane and its URL."""
     with served(room.app) as url:
         yield room, url
 
 
-def heard(client, number, **wanted):
-    """The next events of somebody who watches, in a list that fills while one does other things."""
+def subscribe(client, number, **wanted):
+    """Collect a subscriber's next events in a background thread; return the list and the thread."""
     found, ready = [], threading.Event()
 
     def listen():
@@ -53,13 +53,13 @@ def heard(client, number, **wanted):
 
     thread = threading.Thread(target=listen, daemon=True)
     thread.start()
-    assert ready.wait(5), "no first sign of life"
+    assert ready.wait(5), "no initial keep-alive"
     return found, thread
 
 
-def test_a_change_reaches_a_watcher(there):
-    room, url = there
-    found, thread = heard(Client(url, rooms.LOCAL_TOKEN), 2)
+def test_a_change_reaches_a_watcher(running):
+    room, url = running
+    found, thread = subscribe(Client(url, rooms.LOCAL_TOKEN), 2)
     room.live.publish("round", "20261126-digits", project="default", round=2, state="committed")
     room.live.publish("site", "north")
     thread.join(5)
@@ -69,9 +69,9 @@ def test_a_change_reaches_a_watcher(there):
     assert (second.topic, second.facts["name"]) == ("site", "north")
 
 
-def test_a_watcher_of_one_run_hears_of_nothing_else(there):
-    room, url = there
-    found, thread = heard(Client(url, rooms.LOCAL_TOKEN), 1, run="20261126-digits")
+def test_a_subscriber_of_one_run_receives_no_other_events(running):
+    room, url = running
+    found, thread = subscribe(Client(url, rooms.LOCAL_TOKEN), 1, run="20261126-digits")
     room.live.publish("run", "20261126-secret", project="radiology")
     room.live.publish("site", "north")
     room.live.publish("run", "20261126-digits", project="default")
@@ -79,10 +79,10 @@ def test_a_watcher_of_one_run_hears_of_nothing_else(there):
     assert [event.facts["name"] for event in found if event.topic != "alive"] == ["20261126-digits"]
 
 
-def test_runs_of_other_projects_and_the_audit_are_not_told(there):
-    room, url = there
+def test_events_of_other_projects_and_of_the_audit_log_are_hidden(running):
+    room, url = running
     room.users.add_user(rooms.OPERATOR, "ada", "viewer", ["default"])
-    found, thread = heard(Client(url, room.users.add_token(rooms.OPERATOR, "ada").secret), 1)
+    found, thread = subscribe(Client(url, room.users.add_token(rooms.OPERATOR, "ada").secret), 1)
     for topic in ("run", "round", "reply", "metric", "model"):
         room.live.publish(topic, "20261126-secret", project="radiology")
     room.live.publish("audit", "1")
@@ -105,8 +105,8 @@ def raw(url, **headers):
     return text
 
 
-def test_who_comes_back_hears_what_was_missed(there):
-    room, url = there
+def test_a_reconnecting_subscriber_receives_missed_events(running):
+    room, url = running
     first = raw(url).splitlines()[0].removeprefix("id: ")
     for number in range(3):
         room.live.publish("site", f"s{number}")
@@ -122,12 +122,12 @@ def test_who_comes_back_hears_what_was_missed(there):
 
 
 @pytest.mark.parametrize("last", ["0badc0de-1", "x", "0badc0de-"])
-def test_who_comes_back_to_another_life_is_told_to_load_everything_again(there, last):
-    _, url = there
+def test_a_subscriber_is_asked_to_reload_after_a_server_restart(running, last):
+    _, url = running
     assert "event: again" in raw(url, **{"Last-Event-ID": last})
 
 
-def test_a_watcher_who_falls_behind_is_told_to_load_everything_again():
+def test_a_subscriber_that_falls_behind_is_asked_to_reload():
     live = EventHub(kept=10)
 
     async def watch():
@@ -146,7 +146,7 @@ def test_a_watcher_who_falls_behind_is_told_to_load_everything_again():
     assert [change.name for change in after.changes] == ["next"]
 
 
-def test_a_quiet_watch_gives_signs_of_life():
+def test_an_idle_stream_sends_keep_alives():
     async def watch():
         batches = EventHub().watch(lambda change: True, heartbeat_s=0.05)
         await anext(batches)
@@ -181,7 +181,7 @@ def test_nothing_is_lost_between_many_threads_that_publish_and_many_that_watch()
 
 
 @pytest.mark.variant
-def test_a_watcher_is_told_that_the_control_room_went_away(room):
+def test_the_client_reports_a_lost_connection(room):
     with served(room.app) as url:
         events = Client(url, rooms.LOCAL_TOKEN).events()
         assert next(events).topic == "alive"
@@ -189,11 +189,11 @@ def test_a_watcher_is_told_that_the_control_room_went_away(room):
     events.close()
 
 
-def test_as_many_live_views_are_open_as_may_be(tmp_path):
+def test_the_number_of_event_streams_is_limited(tmp_path):
     room = rooms.open_room(tmp_path, access={"viewers": 1})
     with served(room.app) as url:
         client = Client(url, rooms.LOCAL_TOKEN)
-        found, thread = heard(client, 1)
+        found, thread = subscribe(client, 1)
         with pytest.raises(RefusedError, match="1 live views are open"):
             next(Client(url, rooms.LOCAL_TOKEN).events())
         room.live.publish("site", "x")
@@ -201,8 +201,8 @@ def test_as_many_live_views_are_open_as_may_be(tmp_path):
         assert len(found) == 2
 
 
-def test_the_client_says_what_the_server_says(there):
-    _room, url = there
+def test_the_client_returns_the_servers_data_and_errors(running):
+    _room, url = running
     client = Client(url, rooms.LOCAL_TOKEN)
     assert client.me().name == "local"
     assert [run.name for run in client.runs()] == ["20261126-secret", "20261126-digits"]
@@ -214,7 +214,7 @@ def test_the_client_says_what_the_server_says(there):
     assert b"".join(client.download("production")) == b"arrays"
     with pytest.raises(ConfigError, match="no run nothing"):
         client.run("nothing")
-    with pytest.raises(RefusedError, match="this token is not good"):
+    with pytest.raises(RefusedError, match="the access token is unknown, expired or revoked"):
         Client(url, "fl_wrong").me()
     client.add_user("ada", "viewer", ["*"])
     made = client.add_token("ada", "laptop", 1)
@@ -223,8 +223,8 @@ def test_the_client_says_what_the_server_says(there):
     assert client.verify_audit().rows == len(client.audit()) == len(list(client.export_audit()))
 
 
-def test_a_control_room_that_is_not_there_is_said_so(tmp_path):
-    with pytest.raises(UnreachableError, match="does not answer"):
+def test_an_unreachable_control_plane_is_reported(tmp_path):
+    with pytest.raises(UnreachableError, match="is unreachable"):
         Client("http://127.0.0.1:9", "x").me()
-    with pytest.raises(UnreachableError, match="no control room runs in"):
+    with pytest.raises(UnreachableError, match="no control plane is running in"):
         Client.of_home(tmp_path)

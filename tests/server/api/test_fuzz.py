@@ -1,6 +1,6 @@
-"""The API is tried with what its own description allows, and with what it forbids.
+"""Fuzzes the API with requests that its OpenAPI schema allows, and with requests that it forbids.
 
-Schemathesis takes two seconds to import, so that is left to the tests: each pytest reads this file.
+Schemathesis takes two seconds to import, so the tests import it themselves and collection stays fast.
 """
 
 import pytest
@@ -11,16 +11,16 @@ from tests.support import rooms
 pytestmark = pytest.mark.slow
 
 CASES = 25
-"""Requests an operation and mode."""
+"""Requests per operation and mode."""
 
 
 def no_bug(context, answer, case):
-    """503 says that something is not there now; 500 is a bug."""
+    """Reject status 500, which is a bug; 503 only means that a dependency is unavailable."""
     assert answer.status_code != 500, answer.text
 
 
 ENDLESS = "/api/v1/events"
-"""It has no end, and tests of its own."""
+"""An endless stream, which is tested separately."""
 
 KNOWN = {
     "runs": {"name": "20261126-digits"},
@@ -29,7 +29,7 @@ KNOWN = {
     "aliases": {"name": "production"},
     "users": {"name": "ada"},
 }
-"""What is there, by the part of the path that it stands behind."""
+"""Path parameters of existing resources, by collection."""
 
 SIGNED_IN = {"Authorization": f"Bearer {rooms.LOCAL_TOKEN}"}
 
@@ -50,7 +50,7 @@ def operations(tmp_path_factory):
 @pytest.mark.variant
 @pytest.mark.parametrize("mode", ["positive", "negative"], ids=["allowed", "forbidden"])
 @pytest.mark.timeout(500)
-def test_no_request_makes_a_bug_show_and_every_answer_is_as_described(operations, mode):
+def test_no_request_causes_a_500_and_every_response_matches_the_schema(operations, mode):
     from schemathesis import GenerationMode
     from schemathesis.specs.openapi import checks
 
@@ -71,7 +71,7 @@ def test_no_request_makes_a_bug_show_and_every_answer_is_as_described(operations
             suppress_health_check=list(HealthCheck),
         )
         def every(case, is_known):
-            if is_known:  # else nearly all would be of things that are not there
+            if is_known:  # otherwise nearly every request would be a 404
                 case.path_parameters = {**case.path_parameters, **KNOWN.get(case.operation.path.split("/")[3], {})}
             case.call_and_validate(headers=SIGNED_IN, checks=[no_bug, *conform])
 

@@ -1,4 +1,4 @@
-"""Sign-in at a certified provider that is as strict as Keycloak, Entra ID, Google and Dex are, each in its own way."""
+"""Sign-in at a certified OIDC provider that is configured to behave like Keycloak, Entra ID, Google and Dex."""
 
 import httpx
 import pytest
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(idp.missing()), reason=i
 
 
 def sign_in(folder, issuer, room=None, **options):
-    """What a browser ends with that begins to sign in; the room, and the answer."""
+    """Follow a sign-in's redirects, and return the control plane, the browser and the final response."""
     if room is None:
         folder.joinpath("secret").write_text(idp.SECRET)
         folder.joinpath("secret").chmod(0o600)
@@ -51,20 +51,20 @@ def test_scopes_that_are_refused_are_named_with_the_key_that_sets_them(tmp_path)
         _, _, answer = sign_in(tmp_path, issuer, scopes=("openid", "email", "groups"))
     assert answer.status_code == 401
     assert "refuses the scopes openid email groups" in answer.json()["detail"]
-    assert answer.json()["hint"] == "an admin sets [oidc] scopes"
+    assert answer.json()["hint"] == "ask an admin to set [oidc] scopes"
 
 
-def test_a_provider_that_sends_no_groups_is_said_to(tmp_path):
+def test_missing_groups_are_reported(tmp_path):
     with idp.serving("google", BACK, person={"email": "ada@example.org"}) as issuer:
         _, _, answer = sign_in(tmp_path, issuer, roles={"fl-admins": "admin"})
     assert "ada@example.org has no role here; groups: none" in answer.json()["detail"]
 
 
-def test_a_provider_that_is_down_is_named_with_the_way_round_it(tmp_path):
+def test_an_unreachable_provider_is_reported_with_a_workaround(tmp_path):
     _, _, answer = sign_in(tmp_path, "http://127.0.0.1:9")
     assert answer.status_code == 503
     assert "the identity provider 127.0.0.1:9 cannot be reached" in answer.json()["detail"]
-    assert answer.json()["hint"] == "sign in with a token meanwhile"
+    assert answer.json()["hint"] == "sign in with an access token instead"
 
 
 def test_keys_that_rotate_are_fetched(tmp_path, monkeypatch):

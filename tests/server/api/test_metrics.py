@@ -1,4 +1,4 @@
-"""``/metrics``: what it says, to whom; the alert rules and the dashboard that are drawn from it."""
+"""``/metrics``: its values and access control, and the alert rules and Grafana dashboard that use it."""
 
 import json
 import re
@@ -29,7 +29,7 @@ def scrape(room, **options):
     }
 
 
-def test_metrics_say_what_the_store_says(room):
+def test_metrics_match_the_store(room):
     found = scrape(room)
     assert found["fedfleet_sites", ("condition", "training")] == 1
     assert found["fedfleet_sites", ("condition", "away")] == 1
@@ -49,7 +49,7 @@ def test_metrics_say_what_the_store_says(room):
     assert found["fedfleet_run_metric", ("metric", "accuracy"), ("place", "sites"), *of_run] == 0.75
 
 
-def test_a_run_that_waits_for_a_site_that_is_away_says_how_long(room):
+def test_the_wait_for_an_offline_site_is_exported(room):
     series = ("fedfleet_run_waits_seconds", ("project", "default"), ("run", "20261126-digits"))
     assert scrape(room)[series] == 0
     with room.store.write() as session:
@@ -125,7 +125,7 @@ def expressions():
     return [*alerts, *((panel["title"], target["expr"]) for panel in panels for target in panel["targets"])]
 
 
-def test_alerts_and_dashboard_ask_for_metrics_that_exist(room):
+def test_alerts_and_dashboard_use_only_existing_metrics(room):
     known = names(room)
     assert len(expressions()) > 30
     for what, expression in expressions():
@@ -133,7 +133,7 @@ def test_alerts_and_dashboard_ask_for_metrics_that_exist(room):
         assert not unknown, (what, unknown)
 
 
-def test_every_alert_says_what_to_do_and_is_tested():
+def test_every_alert_has_an_action_and_a_test():
     rules = yaml.safe_load((FILES / "alerts.yaml").read_text())["groups"][0]["rules"]
     tests = (FILES / "alerts_test.yaml").read_text()
     for rule in rules:

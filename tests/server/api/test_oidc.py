@@ -1,4 +1,4 @@
-"""Sign-in at an identity provider that really runs, that is honest, and that is not."""
+"""Sign-in at an identity provider on loopback, with valid and with forged tokens."""
 
 import dataclasses
 import urllib.parse
@@ -27,8 +27,10 @@ def idp():
 def a_room(folder, idp, **changes):
     folder.joinpath("secret").write_text(provider.SECRET)
     folder.joinpath("secret").chmod(0o600)
-    told = {"issuer": idp.issuer, "client_id": provider.CLIENT, "secret_file": folder / "secret", "roles": ROLES}
-    return rooms.open_room(folder, oidc_config=OidcConfig(**{**told, **changes}), public_url="https://fl.example.org/")
+    settings = {"issuer": idp.issuer, "client_id": provider.CLIENT, "secret_file": folder / "secret", "roles": ROLES}
+    return rooms.open_room(
+        folder, oidc_config=OidcConfig(**{**settings, **changes}), public_url="https://fl.example.org/"
+    )
 
 
 @pytest.fixture
@@ -37,7 +39,7 @@ def room(tmp_path, idp):
 
 
 def come_back(idp, browser, to="/runs"):
-    """What a browser does: it is sent to the provider, and from there back to us."""
+    """Follow the redirect to the provider, and return the callback URL."""
     sent = browser.get(START, params={"to": to}, follow_redirects=False)
     assert sent.status_code == 303, sent.text
     target = urllib.parse.urlsplit(sent.headers["location"])
@@ -50,7 +52,7 @@ def sign_in(room, idp, **options):
     return browser, browser.get(come_back(idp, browser, **options), follow_redirects=False)
 
 
-def test_somebody_signs_in_and_is_what_their_groups_say(room, idp):
+def test_a_user_signs_in_with_the_role_of_their_groups(room, idp):
     browser, answer = sign_in(room, idp)
     assert (answer.status_code, answer.headers["location"]) == (303, "/runs")
     me = browser.get("/api/v1/me").json()
@@ -60,7 +62,7 @@ def test_somebody_signs_in_and_is_what_their_groups_say(room, idp):
     assert row["has_provider"]
 
 
-def test_groups_that_changed_hold_at_the_next_sign_in_and_stand_in_the_audit(room, idp):
+def test_changed_groups_apply_at_the_next_sign_in_and_are_audited(room, idp):
     sign_in(room, idp)
     idp.claims["groups"] = ["fl-viewers"]
     browser, _ = sign_in(room, idp)
@@ -86,7 +88,7 @@ def test_groups_are_taken_from_userinfo_where_the_token_has_none_unless_it_is_so
     assert "has no role here; groups: none" in answer.json()["detail"]
 
 
-def test_a_new_key_of_the_provider_is_fetched_but_not_at_once_again(room, idp, monkeypatch):
+def test_rotated_keys_are_fetched_with_a_minimum_interval(room, idp, monkeypatch):
     sign_in(room, idp)
     idp.rotate()
     monkeypatch.setattr(oidc, "AGAIN_S", 60.0)
@@ -125,7 +127,7 @@ def test_a_token_signed_with_the_public_key_as_a_secret_is_refused(room, idp):
     assert answer.status_code == 401
 
 
-def test_keys_of_a_kind_that_we_do_not_know_are_passed_over(room, idp):
+def test_unsupported_keys_are_skipped(room, idp):
     telematics = {"kty": "EC", "crv": "BP-256", "x": "AA", "y": "AA", "kid": "idp"}
     idp.more_keys = [
         {**telematics, "crv": "brainpoolP256r1"},
@@ -136,7 +138,7 @@ def test_keys_of_a_kind_that_we_do_not_know_are_passed_over(room, idp):
     assert answer.status_code == 303, answer.text
 
 
-def test_groups_that_the_provider_left_out_are_said_to_be(room, idp):
+def test_a_groups_overage_is_reported(room, idp):
     del idp.claims["groups"]
     idp.claims["_claim_names"] = {"groups": "src1"}
     _, answer = sign_in(room, idp)
@@ -155,11 +157,14 @@ def test_a_code_that_another_browser_was_given_is_refused(room, idp):
     victim, thief = room.client(None), room.client(None)
     link = come_back(idp, thief)
     answer = victim.get(link, follow_redirects=False)
-    assert (answer.status_code, answer.json()["detail"]) == (401, "this sign-in was not begun here, or took too long")
+    assert (answer.status_code, answer.json()["detail"]) == (
+        401,
+        "this sign-in was not started in this browser, or has expired",
+    )
 
 
 @pytest.mark.variant
-def test_a_sign_in_that_is_begun_at_one_process_ends_at_another(room, idp, tmp_path):
+def test_a_sign_in_started_at_one_replica_completes_at_another(room, idp, tmp_path):
     browser = room.client(None)
     link = come_back(idp, browser)
     secret = OidcConfig(issuer=idp.issuer, client_id=provider.CLIENT, secret_file=tmp_path / "secret", roles=ROLES)
@@ -170,14 +175,14 @@ def test_a_sign_in_that_is_begun_at_one_process_ends_at_another(room, idp, tmp_p
     assert there.get(link, follow_redirects=False).status_code == 303
     assert there.get("/api/v1/me").json()["name"] == "ada"
 
-    # The session stands in the store: it holds at the first one, too.
+    # The session is in the shared store, so it is valid at the first replica too.
     browser.cookies.update(there.cookies)
     assert browser.get("/api/v1/me").json()["name"] == "ada"
 
 
 @pytest.mark.variant
 @pytest.mark.parametrize("change", [{"state": "x"}, {"verifier": "x" * 43}, {"nonce": "x"}, {"until_s": 1.0}, None])
-def test_a_cookie_that_was_changed_ends_its_own_sign_in(room, idp, change):
+def test_a_tampered_cookie_fails_the_sign_in(room, idp, change):
     browser = room.client(None)
     link = come_back(idp, browser)
     name = "__Host-fedfleet-oidc"
@@ -190,7 +195,7 @@ def test_a_cookie_that_was_changed_ends_its_own_sign_in(room, idp, change):
     assert room.client().get("/api/v1/users").json() == []
 
 
-def test_a_cookie_leads_nowhere_else(room, idp):
+def test_a_tampered_cookie_cannot_redirect_to_another_site(room, idp):
     browser = room.client(None)
     link = come_back(idp, browser)
     name = "__Host-fedfleet-oidc"
@@ -206,23 +211,23 @@ def test_a_callback_works_once(room, idp):
     assert browser.get(link, follow_redirects=False).status_code == 401
 
 
-def test_who_has_no_role_here_is_told_so_and_no_user_is_made(room, idp):
+def test_a_user_without_a_role_is_refused_and_not_created(room, idp):
     idp.claims["groups"] = ["cooks"]
     _, answer = sign_in(room, idp)
     assert "ada has no role here; groups: cooks" in answer.json()["detail"]
     assert room.client().get("/api/v1/users").json() == []
 
 
-def test_who_is_disabled_here_does_not_get_in(room, idp):
+def test_a_disabled_user_cannot_sign_in(room, idp):
     sign_in(room, idp)
     room.users.add_user(rooms.OPERATOR, "bob", "admin")
     room.users.disable_user(rooms.OPERATOR, "ada")
     _, answer = sign_in(room, idp)
     assert answer.status_code == 422
-    assert "ada is disabled here" in answer.json()["detail"]
+    assert "ada is disabled at this centre" in answer.json()["detail"]
 
 
-def test_a_provider_that_does_not_answer_is_said_so_and_tokens_go_on_working(tmp_path, idp):
+def test_an_unreachable_provider_is_reported_and_tokens_still_work(tmp_path, idp):
     room = a_room(tmp_path, idp, issuer="http://127.0.0.1:9")
     answer = room.client(None).get(START, follow_redirects=False)
     assert answer.status_code == 503
@@ -233,7 +238,7 @@ def test_a_provider_that_does_not_answer_is_said_so_and_tokens_go_on_working(tmp
 def test_another_issuer_at_the_same_address_is_refused(tmp_path, idp):
     room = a_room(tmp_path, idp, issuer=idp.issuer + "/")
     answer = room.client(None).get(START, follow_redirects=False)
-    assert "is of the issuer" in answer.json()["detail"]
+    assert "reports a different issuer" in answer.json()["detail"]
 
 
 @pytest.mark.parametrize(
@@ -248,7 +253,7 @@ def test_another_issuer_at_the_same_address_is_refused(tmp_path, idp):
         ("", "/"),
     ],
 )
-def test_after_signing_in_one_stays_here(to, expected):
+def test_the_redirect_after_sign_in_is_always_local(to, expected):
     assert local_path(to) == expected
 
 
@@ -266,7 +271,7 @@ def test_the_highest_role_of_all_groups_counts(groups, default, expected):
     assert role_of(config, groups) == expected
 
 
-def test_a_configuration_that_cannot_be_is_refused(tmp_path):
+def test_an_invalid_configuration_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="must begin with https"):
         OidcConfig(issuer="http://idp.example.org", client_id="x")
     with pytest.raises(ConfigError, match="unknown role admn"):

@@ -16,12 +16,12 @@ def test_the_openapi_document_describes_every_route(same_room):
     assert all(operation["summary"] for path in document["paths"].values() for operation in path.values())
 
 
-def test_every_site_says_in_words_what_it_does_and_what_to_type(same_room):
+def test_every_site_has_a_status_text_and_a_suggested_command(same_room):
     found = same_room.client().get("/api/v1/sites").json()
     north, south = found["sites"]["items"]
     assert (north["words"], north["level"]) == ("training round 2 of 20261126-digits", "good")
     since = clock(south["seen_s"], time.time())
-    assert (south["words"], south["condition"]) == (f"away since {since}", "away")
+    assert (south["words"], south["condition"]) == (f"offline since {since}", "away")
     assert south["advice"] == "at the site: fl site status"
     assert north["gpu"] == "2 × NVIDIA L4"
     assert found["counts"] == {"training": 1, "away": 1}
@@ -31,7 +31,7 @@ def test_every_site_says_in_words_what_it_does_and_what_to_type(same_room):
     ("query", "expected"),
     [
         ({"text": "NOR"}, ["north"]),
-        ({"text": "away"}, ["south"]),
+        ({"text": "offline"}, ["south"]),
         ({"state": "bad"}, ["south"]),
         ({"state": "training"}, ["north"]),
         ({"state": "active"}, ["north", "south"]),
@@ -50,7 +50,7 @@ def test_one_site_shows_its_history(same_room):
     assert {(reply["round"], reply["outcome"]) for reply in found["replies"]} == {(1, "landed"), (2, "asked")}
 
 
-def test_what_is_not_there_is_404_with_what_to_type(same_room):
+def test_a_missing_resource_is_404_with_a_hint(same_room):
     for path, hint in (("sites/x", "fl site list"), ("runs/x", "fl run list"), ("models/x", "fl model list")):
         answer = same_room.client().get(f"/api/v1/{path}")
         assert answer.status_code == 404
@@ -70,13 +70,13 @@ def test_pages_of_runs_hold_each_run_once(room):
 
 
 @pytest.mark.parametrize("query", [{"limit": 0}, {"limit": 1001}, {"after": "x"}, {"after": "-1"}, {"state": "odd"}])
-def test_a_wrong_question_is_refused_and_says_where(same_room, query):
+def test_an_invalid_query_parameter_is_refused_and_named(same_room, query):
     answer = same_room.client().get("/api/v1/runs", params=query)
     assert answer.status_code == 422
     assert next(iter(query)) in answer.json()["detail"] or "no run is ever" in answer.json()["detail"]
 
 
-def test_a_run_says_what_it_used_and_what_that_cost(tmp_path):
+def test_a_run_reports_its_usage_and_cost(tmp_path):
     from fl.report.prices import Prices
 
     room = rooms.open_room(tmp_path, prices=Prices(kwh=0.5, gpu_hour=3.0, currency="CHF"))
@@ -92,7 +92,7 @@ def test_a_run_says_what_it_used_and_what_that_cost(tmp_path):
     assert sum(row["amount"]["cost"] for row in by_site) == pytest.approx(usage["cost"])
 
 
-def test_a_run_without_measured_energy_says_none_instead_of_nothing_used(room):
+def test_unmeasured_energy_is_null_not_zero(room):
     with room.store.write() as session:
         for reply in session.query(RoundReply):
             reply.report = json.dumps({"wall_s": 1.0, "device": "cpu", "energy_j": None})
@@ -127,21 +127,21 @@ def test_a_metric_that_is_not_finite_is_null(room):
     assert room.client().get("/api/v1/runs/1/curves").json()["sites/loss"] == [[1, None]]
 
 
-def test_a_model_is_downloaded_by_its_name(same_room):
+def test_a_model_is_downloaded_by_its_alias(same_room):
     answer = same_room.client().get("/api/v1/models/production/file")
     assert answer.content == b"arrays"
     assert answer.headers["etag"] == "sha"
     assert same_room.client().get("/api/v1/models/production").json()["aliases"] == ["production"]
 
 
-def test_the_status_is_what_lists_say_in_one_sentence(same_room):
+def test_the_status_summarises_sites_and_runs(same_room):
     found = same_room.client().get("/api/v1/status").json()
     assert [(one["kind"], one["subject"]) for one in found["troubles"]] == [("away", "south")]
-    assert found["sentence"].startswith("1 site is away since ")
+    assert found["sentence"].startswith("1 site is offline since ")
     assert (found["sites"], found["queued"], [run["name"] for run in found["runs"]]) == (2, 1, ["20261126-digits"])
 
 
-def test_the_queue_hides_other_projects_and_keeps_their_places(room):
+def test_the_queue_hides_other_projects_but_counts_their_positions(room):
     with room.store.write() as session:
         session.add(rooms.a_run("mine", state="queued", submitted_s=time.time()))
     assert [entry["place"] for entry in room.client().get("/api/v1/queue").json()] == [1, 2]
@@ -149,7 +149,7 @@ def test_the_queue_hides_other_projects_and_keeps_their_places(room):
     assert (entry["row"]["name"], entry["place"]) == ("20261126-secret", 2)
 
 
-def test_a_store_that_is_gone_is_said_in_words_and_comes_back(room):
+def test_an_unavailable_store_gives_503_until_it_recovers(room):
     client = room.client()
     assert client.get("/healthz").text == "ok\n"
     path = room.store.place.path

@@ -1,4 +1,4 @@
-"""The control room while its store is away: it says so, on every page and in the API, and comes back by itself."""
+"""While its store is unavailable, the control plane returns 503 everywhere, and it recovers automatically."""
 
 import pytest
 
@@ -11,7 +11,7 @@ HTML = {"accept": "text/html"}
 
 
 @pytest.mark.slow
-def test_a_postgresql_that_is_stopped_is_said_everywhere_and_answers_come_back_with_it(tmp_path, monkeypatch):
+def test_a_stopped_postgresql_gives_503_everywhere_until_it_restarts(tmp_path, monkeypatch):
     if programs() is None:
         pytest.skip("no PostgreSQL is installed")
     server = PostgresServer()

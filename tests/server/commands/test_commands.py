@@ -44,7 +44,7 @@ HAPPENED = [
 
 @pytest.fixture
 def fl(capsys):
-    """Run a command; gives its status, what it printed, and what it complained."""
+    """Run a command and return its exit status, stdout and stderr."""
 
     def fl(*arguments):
         status = cli.run([str(argument) for argument in arguments])
@@ -56,7 +56,7 @@ def fl(capsys):
 
 @pytest.fixture
 def home(tmp_path):
-    """A home with one journal, of a run whose first round is done."""
+    """A state directory with the journal of a run that has completed one round."""
     tables = {"task": {"name": "digits"}, "run": {"name": "trial", "rounds": 2}}
     directory = journals.create(tmp_path / "runs", load(RunConfig, tables))
     with Journal(directory) as journal:
@@ -88,7 +88,7 @@ def test_a_wrong_command_line_is_refused_in_one_line(fl, tmp_path, arguments, co
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_site_that_has_not_joined_is_told_how_to(fl, tmp_path):
+def test_a_site_that_has_not_joined_gets_a_hint(fl, tmp_path):
     status, _, complained = fl("site", "run", "--home", tmp_path / "a")
     assert status == 2
     assert f"{tmp_path / 'a'} is no site's home" in complained
@@ -96,10 +96,10 @@ def test_a_site_that_has_not_joined_is_told_how_to(fl, tmp_path):
 
 
 @pytest.mark.parametrize("verb", ["log", "stop"])
-def test_without_a_federation_there_is_nothing_to_ask(fl, tmp_path, verb):
+def test_commands_fail_without_a_running_federation(fl, tmp_path, verb):
     status, _, complained = fl("run", verb, "1", "--home", tmp_path)
     assert status == 4
-    assert f"no federation runs in {tmp_path}" in complained
+    assert f"no federation is running in {tmp_path}" in complained
     assert f"fl up --home {tmp_path}" in complained
 
 
@@ -113,7 +113,7 @@ def test_runs_are_listed_without_a_federation(fl, home):
     assert (run["app"], run["rounds"], run["flower_run"]) == ("trial", "1/2", None)
 
 
-def test_what_a_killed_control_room_left_behind_is_no_control_room(fl, home):
+def test_a_stale_control_file_is_ignored(fl, home):
     with socket.create_server(("127.0.0.1", 0)) as closed:
         port = closed.getsockname()[1]
     (home / "control.json").write_text(json.dumps({"url": f"https://127.0.0.1:{port}", "token": "x", "ca": None}))
@@ -122,11 +122,11 @@ def test_what_a_killed_control_room_left_behind_is_no_control_room(fl, home):
     assert "-trial" in printed
     status, _, complained = fl("run", "stop", "1", "--home", home)
     assert status == 4
-    assert f"no federation runs in {home}" in complained
+    assert f"no federation is running in {home}" in complained
     assert f"fl up --home {home}" in complained
 
 
-def test_without_a_control_room_a_filter_is_applied_or_refused(fl, home):
+def test_without_a_control_plane_a_filter_is_applied_or_refused(fl, home):
     (first,) = (home / "runs").iterdir()
     shutil.copytree(first, first.with_name("20200101-000000-old"))
 
@@ -165,7 +165,7 @@ def test_a_run_is_shown_round_by_round(fl, home):
     }
 
 
-def test_a_journal_whose_last_evaluation_is_not_finite_is_shown_and_said_last(fl, home):
+def test_a_run_with_a_non_finite_last_evaluation_is_shown_and_then_fails(fl, home):
     (directory,) = (home / "runs").iterdir()
     with Journal(directory) as journal:
         journal.append(events.Evaluated(round=1, at="sites", num_examples=9, sites=2, metrics={"loss": math.nan}))
@@ -179,7 +179,7 @@ def test_a_journal_whose_last_evaluation_is_not_finite_is_shown_and_said_last(fl
     assert json.loads(printed, parse_constant=pytest.fail)["rounds"][0]["evaluation"]["sites"] == {"loss": None}
 
 
-def test_the_lines_of_a_run_tell_its_story():
+def test_journal_events_become_progress_lines():
     lines = [progress.line(Record(number, None, 0.0, event)) for number, event in enumerate(HAPPENED)]
     assert [line for line in lines if line] == [
         "initial model of 38,282 parameters from site a",
@@ -190,7 +190,7 @@ def test_the_lines_of_a_run_tell_its_story():
 
 
 @pytest.mark.parametrize(("after", "state"), [(3, "training"), (7, "folding"), (8, "committed"), (9, "done")])
-def test_a_round_says_how_far_it_is(after, state):
+def test_a_rounds_state_follows_its_events(after, state):
     run = RunState.of(Record(number, None, 0.0, event) for number, event in enumerate(HAPPENED[:after]))
     assert progress.round_facts(run.rounds[1])["state"] == state
 

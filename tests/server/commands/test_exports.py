@@ -1,4 +1,4 @@
-"""``fl run export`` over the API: what is written is what the store has, also a second time."""
+"""``fl run export`` over the API: exports match the store and are idempotent."""
 
 import csv
 import time
@@ -37,7 +37,7 @@ def accuracy(room):
         return list(views.curves(session, "1")["sites/accuracy"])
 
 
-def test_csv_has_a_row_a_measurement_with_its_place_and_time(tmp_path, drawn, accuracy, capsys):
+def test_csv_has_one_row_per_measurement_with_its_place_and_time(tmp_path, drawn, accuracy, capsys):
     path = tmp_path / "runs.csv"
     exports.write([drawn], "csv", path, "", as_json=False)
     assert capsys.readouterr().out.strip() == str(path)
@@ -64,7 +64,7 @@ def test_tensorboard_reads_the_curve_once_after_two_exports(tmp_path, drawn, acc
     assert found == [(number, pytest.approx(value, rel=1e-6)) for number, value in accuracy]
 
 
-def test_what_cannot_be_written_is_said_before_anything_is_asked(tmp_path, monkeypatch):
+def test_an_invalid_destination_is_refused_before_fetching(tmp_path, monkeypatch):
     with pytest.raises(ConfigError, match="is a directory"):
         exports.check("csv", tmp_path)
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)

@@ -1,4 +1,4 @@
-"""What takes seconds says so first: ``fl up`` and ``fl demo`` import nothing large before their first line."""
+"""``fl up`` and ``fl demo`` print their first line before any slow import."""
 
 import subprocess
 import sys
@@ -21,5 +21,5 @@ cli.run(sys.argv[1:])
 @pytest.mark.parametrize("command", ["up", "demo"])
 def test_the_first_line_waits_for_no_large_import(command, tmp_path):
     argv = [sys.executable, "-c", PROGRAM, command, "--home", str(tmp_path)]
-    said = subprocess.run(argv, capture_output=True, text=True, timeout=60)
-    assert said.stdout == f"starting a SuperLink and 3 sites in {tmp_path}\n", said.stderr
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=60)
+    assert result.stdout == f"starting a SuperLink and 3 sites in {tmp_path}\n", result.stderr

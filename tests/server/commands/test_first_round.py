@@ -1,4 +1,4 @@
-"""What ``fl run start`` says of owners' hours, at a control room whose sites have reported theirs."""
+"""What ``fl run start`` prints about the training windows that sites have reported."""
 
 import dataclasses
 import json
@@ -29,9 +29,9 @@ def client(tmp_path_factory):
 
 
 @pytest.fixture
-def told(client, capsys):
-    def told(*hours, at_s=0.0, **round_):
-        """What is said if four sites allow work at these hours from now, the last ones at any."""
+def announced(client, capsys):
+    def announced(*hours, at_s=0.0, **round_):
+        """Return the output for four sites with these windows, in hours from now; the others are unrestricted."""
         with client.made.store.write() as session:
             for number, site in enumerate(session.query(Site).order_by(Site.id)):
                 site.state = "active" if number < 4 else "revoked"
@@ -44,40 +44,40 @@ def told(client, capsys):
         first_round.tell(client, RunConfig.from_dict(tables), {}, start_s=at_s)
         return capsys.readouterr().err.splitlines()
 
-    return told
+    return announced
 
 
-def test_nothing_is_said_where_all_owners_allow_work(told):
-    assert told() == []
-    assert told([(-1, 30)], [(-1, 30)]) == []
-    assert told([(5, 30)], at_s=time.time() + 6 * HOUR_S) == []
+def test_nothing_is_printed_if_all_sites_are_available(announced):
+    assert announced() == []
+    assert announced([(-1, 30)], [(-1, 30)]) == []
+    assert announced([(5, 30)], at_s=time.time() + 6 * HOUR_S) == []
 
 
-def test_who_can_be_asked_now_is_told_with_a_table_of_hours(told):
-    *table, last = told([(5, 9), (29, 33)], [(6, 9)])
+def test_available_sites_are_printed_with_a_table_of_windows(announced):
+    *table, last = announced([(5, 9), (29, 33)], [(6, 9)])
     assert [line.split()[1:] for line in table[2:]] == [["any", "hour"]] * 2
     assert table[0].count("–") == 2
-    assert last.startswith("2 of 4 sites can be asked now, 2 from ")
-    assert last.endswith("rounds go on without them, unless round.open_for_s is set")
-    assert told([(5, 9)], open_for_s=86_400.0)[-1].endswith("each round stays open for them")
+    assert last.startswith("2 of 4 sites are available now, 2 from ")
+    assert last.endswith("rounds continue without them, unless round.open_for_s is set")
+    assert announced([(5, 9)], open_for_s=86_400.0)[-1].endswith("each round stays open for them")
 
 
-def test_the_first_hour_of_enough_owners_is_told(told):
+def test_the_earliest_start_with_enough_sites_is_printed(announced):
     hours = [(5, 9)], [(6, 9)], [(7, 9)], [(8, 9)]
     opens = time.strftime("%H:%M", time.localtime(time.time() + 6 * HOUR_S))
-    assert f"{opens}: 2 owners allow work then" in told(*hours)[-1]
-    assert told(*hours, wait_s=60.0)[-1] == "the run will have ended by then: round.wait_s is 60"
+    assert f"{opens}, when 2 sites are in their training windows" in announced(*hours)[-1]
+    assert announced(*hours, wait_s=60.0)[-1] == "the run will time out before then: round.wait_s is 60"
 
 
-def test_a_run_whose_owners_have_no_hour_in_common_is_refused_before_it_starts(told):
+def test_a_run_without_overlapping_windows_is_refused_before_it_starts(announced):
     hours = [(0, 2)], [(2, 4)], [(4, 6)], [(6, 8)]
-    with pytest.raises(ConfigError, match="no 3 owners allow work for 60 min at once in the next days") as refused:
-        told(*hours, tables={"secagg": {}})
+    with pytest.raises(ConfigError, match="no 3 sites have training windows that overlap for 60 min") as refused:
+        announced(*hours, tables={"secagg": {}})
     assert "round.deadline_s" in refused.value.hint
 
 
-def test_the_api_says_when_an_owner_allows_work(client, told):
-    told([(5, 9)])
+def test_the_api_reports_training_windows(client, announced):
+    announced([(5, 9)])
     rows = client.fleet(state="active").sites.items
     assert [row.hours is None for row in rows] == [False, True, True, True]
     assert json.dumps(rows[0].hours)

@@ -1,4 +1,4 @@
-"""Gates: which bounds hold, and that a name stays where it was if one does not. What sites say is made up here."""
+"""Promotion gates: which thresholds pass and fail, with stubbed evaluation results."""
 
 import time
 
@@ -10,8 +10,8 @@ from server.commands import gate, model_client
 from tests.support import rooms, seeds
 
 
-def said(accuracy: float | None, **sites: float) -> dict:
-    """What sites answer about one model."""
+def a_result(accuracy: float | None, **sites: float) -> dict:
+    """Return an evaluation result for one model."""
     each = {site: {"rows": 50, "metrics": {"accuracy": value}} for site, value in sites.items()}
     return {"model": "ab", "rows": 100, "metrics": {"accuracy": accuracy}, "sites": each}
 
@@ -28,8 +28,8 @@ def client(tmp_path_factory):
 
 @pytest.fixture
 def answers(monkeypatch):
-    """What the sites say of the models that they are asked about, in order."""
-    models = [said(0.9, oslo=0.8, lyon=1.0), said(0.88, oslo=0.9, lyon=0.86)]
+    """The evaluation results of the queried models, in order."""
+    models = [a_result(0.9, oslo=0.8, lyon=1.0), a_result(0.88, oslo=0.9, lyon=0.86)]
 
     monkeypatch.setattr(
         model_client, "evaluate", lambda client, asked, *, secagg: (asked, {"models": models[: len(asked)]})
@@ -51,7 +51,7 @@ def plain_model(client) -> str:
     return next(str(model.number) for model in client.models() if not client.run(model.run).is_secure)
 
 
-def test_each_bound_is_held_against_what_it_is_about(client, answers, read):
+def test_each_threshold_is_checked_in_its_scope(client, answers, read):
     wanted = read(
         "[sites.accuracy]\nat_least = 0.9\n[worst_site.accuracy]\nat_least = 0.81\n[against.accuracy]\nat_least = 0\n"
     )
@@ -65,17 +65,17 @@ def test_each_bound_is_held_against_what_it_is_about(client, answers, read):
     ]
     assert verdicts[1].words == "0.8000, oslo"
     assert verdicts[2].found == pytest.approx(0.02)
-    with pytest.raises(RefusedError, match="does not pass: 1 of 3 bounds fail"):
+    with pytest.raises(RefusedError, match="does not pass: 1 of 3 checks failed"):
         gate.enforce(verdicts, model, as_json=False)
 
 
 def test_a_metric_that_is_not_finite_passes_no_gate(client, answers, read):
-    answers[0] = said(None)
+    answers[0] = a_result(None)
     (verdict,) = gate.judge(client, plain_model(client), read("[sites.accuracy]\nat_most = 1\n"), against=None)
     assert (verdict.holds, verdict.words) == (False, "not finite")
 
 
-def test_a_name_that_points_at_nothing_yet_is_nothing_to_be_worse_than(client, answers, read):
+def test_a_comparison_passes_if_there_is_no_baseline(client, answers, read):
     (verdict,) = gate.judge(client, plain_model(client), read("[against.accuracy]\nat_least = 0\n"), against=None)
     assert (verdict.holds, verdict.words) == (True, "nothing to compare with")
 
@@ -84,28 +84,28 @@ def test_a_name_that_points_at_nothing_yet_is_nothing_to_be_worse_than(client, a
     ("text", "words"),
     [
         ("[votes]\nat_least = 75.0\n", "votes.at_least is 75.0, must be at most 1"),
-        ("", "bounds nothing"),
+        ("", "sets no threshold"),
         ("[site.accuracy]\nat_least = 1\n", "unknown key site"),
         ("[sites]\naccuracy = 0.9\n", "sites.accuracy is 0.9, must be a table"),
         ("[sites.accuracy]\nleast = 0.9\n", "unknown key sites.accuracy.least"),
         ("[sites.accuracy]\n", "neither at_least nor at_most"),
     ],
 )
-def test_a_gate_that_says_nothing_is_refused(read, text, words):
+def test_an_empty_or_invalid_gate_is_refused(read, text, words):
     with pytest.raises(ConfigError, match=words):
         read(text)
 
 
 @pytest.mark.parametrize(("wanted", "holds"), [("0.5", True), ("0.6", False), ("2", True), ("3", False)])
-def test_a_site_that_has_not_voted_has_not_said_yes(client, read, monkeypatch, wanted, holds):
+def test_a_missing_vote_counts_as_no(client, read, monkeypatch, wanted, holds):
     found = {"yes": 2, "sites": ["berlin", "lyon", "oslo"], "without": {"rome": "did not answer"}}
     monkeypatch.setattr(model_client, "vote", lambda client, model, *, secagg: found)
     (verdict,) = gate.judge(client, plain_model(client), read(f"[votes]\nat_least = {wanted}\n"), against=None)
     assert (verdict.holds, verdict.words) == (holds, "2 of 4, 1 without a vote")
 
 
-def test_of_many_sites_the_worst_tenth_is_shown(client, capsys):
-    one = said(0.5, **{f"site-{number}": number / 100 for number in range(30, 0, -1)})
+def test_the_worst_tenth_is_shown_for_many_sites(client, capsys):
+    one = a_result(0.5, **{f"site-{number}": number / 100 for number in range(30, 0, -1)})
     found = {"models": [one], "secure": False, "rows": 100, "sites": list(one["sites"]), "without": {}}
     model_client.show([client.model(plain_model(client))], found)
     assert capsys.readouterr().out.split()[-5:] == ["accuracy", "0.5000", "0.0200", "0.0100,", "site-1"]

@@ -1,4 +1,4 @@
-"""``fl run check`` and ``fl sim check``: for the checks of a repository, where nothing runs."""
+"""``fl run check`` and ``fl sim check``: validation without a running federation."""
 
 import json
 
@@ -12,7 +12,7 @@ EXAMPLES = ROOT / "examples"
 
 @pytest.mark.parametrize("what", ["digits/run.toml", "own_task/run.toml", "own_strategy/run.toml", "flower_app"])
 @pytest.mark.parametrize("command", ["run", "sim"])
-def test_what_can_be_run_is_said_to_be(command, what, capsys, monkeypatch):
+def test_valid_examples_pass_the_check(command, what, capsys, monkeypatch):
     monkeypatch.setattr("sys.path", [*__import__("sys").path])
     assert cli.run([command, "check", str(EXAMPLES / what)]) == 0
     assert " can be run: " in capsys.readouterr().out
@@ -28,7 +28,7 @@ def test_what_can_be_run_is_said_to_be(command, what, capsys, monkeypatch):
     ],
 )
 @pytest.mark.parametrize("command", ["run", "sim"])
-def test_what_is_wrong_is_named(command, text, words, tmp_path, capsys):
+def test_an_invalid_run_file_fails_with_the_cause(command, text, words, tmp_path, capsys):
     (tmp_path / "run.toml").write_text(text)
     assert cli.run([command, "check", str(tmp_path / "run.toml"), "--json"]) == 2
     assert words in json.loads(capsys.readouterr().out)["error"]

@@ -1,4 +1,4 @@
-"""``fl run`` at a control room: a run that has its model, and whose last evaluation says that it is lost."""
+"""``fl run`` against a control plane: resuming, following, and a completed run with a non-finite last evaluation."""
 
 import json
 import time
@@ -34,13 +34,13 @@ def lost(client):
     return run.name
 
 
-def test_its_page_says_so_last(client, lost, capsys):
+def test_show_prints_the_run_and_then_fails(client, lost, capsys):
     with pytest.raises(RunError, match="has all its rounds, but auroc of its last evaluation is not finite"):
         run_client.show(client, lost, as_json=False)
     assert lost in capsys.readouterr().out
 
 
-def test_as_json_the_status_says_so_and_the_document_is_whole(client, lost, capsys):
+def test_show_as_json_prints_a_complete_document_and_exits_with_status_1(client, lost, capsys):
     with pytest.raises(typer.Exit) as ended:
         run_client.show(client, lost, as_json=True)
     assert ended.value.exit_code == 1
@@ -48,36 +48,36 @@ def test_as_json_the_status_says_so_and_the_document_is_whole(client, lost, caps
     assert found["newest"]["sites"]["auroc"] is None
 
 
-def test_compared_it_is_not_finite_and_others_have_no_such_metric(client, lost, capsys):
+def test_compare_distinguishes_a_non_finite_metric_from_a_missing_one(client, lost, capsys):
     other = next(row.name for row in client.runs() if row.name != lost and row.kind == "run" and row.rounds_done)
     run_client.compare(client, [lost, other], as_json=False)
     (line,) = (line for line in capsys.readouterr().out.splitlines() if line.startswith("auroc"))
     assert line.split("sites")[1].split() == ["not", "finite", "–"]
 
 
-def test_a_run_that_goes_on_by_itself_is_resumed_without_a_change_and_a_complete_one_refused(client, capsys):
+def test_resuming_an_active_run_changes_nothing_and_a_completed_one_is_refused(client, capsys):
     state = {row.state: row.name for row in client.runs()}
     assert run_client.resume(client, state["running"]) == state["running"]
-    assert f"run {state['running']} goes on by itself" in capsys.readouterr().err.replace("\n", " ")
+    assert f"run {state['running']} is already active" in capsys.readouterr().err.replace("\n", " ")
     assert client.run(state["running"]).row.state == "running"
     with pytest.raises(BusyError, match="is completed and cannot be resumed"):
         run_client.resume(client, state["completed"])
 
 
-def test_a_run_is_followed_over_a_restart_of_the_control_room(client, lost, monkeypatch, capsys):
+def test_a_run_is_followed_across_a_restart_of_the_control_plane(client, lost, monkeypatch, capsys):
     monkeypatch.setattr(run_client, "LOG_EVERY_S", 0.01)
     monkeypatch.setattr(run_client, "SILENCE_S", 0.0)
     answers, away = client.run, iter([True, False, True, True])
 
     def run(name):
         if next(away, False):
-            raise UnreachableError("the control room does not answer")
+            raise UnreachableError("the control plane is unreachable")
         return answers(name)
 
     monkeypatch.setattr(client, "run", run)
     monkeypatch.setattr(client, "events", lambda **_: (None for _ in range(3)))
     with pytest.raises(RunError, match="auroc of its last evaluation is not finite"):
         run_client.follow(client, lost, None, follow=True, as_json=False)
-    said = capsys.readouterr().err
-    assert "the control room does not answer; waiting for it" in said
-    assert "run completed" in said
+    stderr = capsys.readouterr().err
+    assert "the control plane is unreachable; retrying" in stderr
+    assert "run completed" in stderr

@@ -63,7 +63,7 @@ def test_following_a_run_ends_with_its_findings(client, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("is_running", [True, False])
-def test_show_has_them_with_and_without_a_control_room(client, capsys, is_running):
+def test_show_prints_the_summary_with_and_without_a_control_plane(client, capsys, is_running):
     def show(as_json):
         if is_running:
             run_client.show(client, "troubled", as_json=as_json)
@@ -104,7 +104,7 @@ def test_a_run_that_ended_before_summaries_were_stored_counts_as_split_by_positi
     assert "position: old" in client.compare(["old", "plain"]).warnings[0]
 
 
-def test_the_dashboard_shows_them(client):
+def test_the_dashboard_shows_the_summary(client):
     browser = client.room.client()
     text = Page(browser.get("/runs/troubled").text).text
     for words in ("Best round", "never took part in a model: west", "warning from north, south", "auroc is undefined"):

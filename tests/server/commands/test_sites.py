@@ -43,56 +43,56 @@ def add(fl, site="berlin"):
 
 
 def asks(path, token, keys=None):
-    """The site asks, as if through the gateway."""
+    """Request enrolment as a site would through the gateway."""
     keys = keys or members.make_keys()
     return keys, members.ask(Registrar(Home(path)), token, keys)
 
 
-def test_a_token_alone_goes_to_stdout_and_what_to_do_with_it_to_stderr(fl):
-    said = fl("site", "add", "berlin")
-    token = decode(said.out)
-    assert said.out.count("\n") == 1
+def test_only_the_token_goes_to_stdout_and_instructions_go_to_stderr(fl):
+    output = fl("site", "add", "berlin")
+    token = decode(output.out)
+    assert output.out.count("\n") == 1
     assert (token.site, token.gateways) == ("berlin", ("fl.example.org:443",))
-    assert token.fingerprint in said.err
-    assert "works once" in said.err
-    assert "fl site join -" in said.err
+    assert token.fingerprint in output.err
+    assert "works once" in output.err
+    assert "fl site join -" in output.err
 
 
-def test_a_token_in_a_file_is_its_owners_only_and_not_shown(fl, tmp_path):
+def test_a_token_file_is_private_and_the_token_is_not_printed(fl, tmp_path):
     file = tmp_path / "berlin.token"
-    said = fl("site", "add", "berlin", "--out", str(file))
+    output = fl("site", "add", "berlin", "--out", str(file))
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert decode(file.read_text()).site == "berlin"
-    assert "fl1." not in said.out + said.err
+    assert "fl1." not in output.out + output.err
     assert "token" not in json.loads(fl("site", "rejoin", "berlin", "--out", str(file), "--json").out)
 
 
 def test_a_site_is_added_once(fl):
     add(fl)
-    said = fl("site", "add", "berlin", status=2)
-    assert "there is a site berlin" in said.err
-    assert "fl site rejoin berlin" in said.err
+    output = fl("site", "add", "berlin", status=2)
+    assert "there is a site berlin" in output.err
+    assert "fl site rejoin berlin" in output.err
 
 
-def test_an_operator_sees_who_waits_and_approves_the_right_keys(fl, path):
+def test_an_operator_lists_pending_sites_and_approves_the_right_keys(fl, path):
     token = add(fl)
     keys, _ = asks(path, token)
     assert keys.public.fingerprint in fl("site", "approve").out
     assert json.loads(fl("site", "approve", "--json").out)[0]["site"] == "berlin"
-    assert "waits for approval" in fl("site", "list").out
+    assert "pending approval" in fl("site", "list").out
     wrong = fl("site", "approve", "berlin", "--fingerprint", members.make_keys().public.fingerprint, status=2)
     assert "do not approve" in wrong.err
     unasked = fl("site", "approve", "berlin", status=2)  # no terminal to ask in
     assert f"--fingerprint {keys.public.fingerprint}" in unasked.err
     done = fl("site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
-    assert "berlin is let in" in done.err
+    assert "berlin is approved" in done.err
     assert "signed roster version 1 with 1 sites" in done.err
     assert "nodes follow later: no SuperLink runs in" in done.err
     assert asks(path, token, keys)[1].state == "approved"
     assert fl("site", "approve", "--json").out.strip() == "[]"
 
 
-def test_an_operator_says_no(fl, path):
+def test_an_operator_rejects_a_site(fl, path):
     token = add(fl)
     keys, _ = asks(path, token)
     fl("site", "approve", "berlin", "--refuse", "who is this?")
@@ -100,7 +100,7 @@ def test_an_operator_says_no(fl, path):
 
 
 @pytest.mark.variant
-def test_the_life_of_a_site_in_commands(fl, path):
+def test_the_lifecycle_of_a_site_in_commands(fl, path):
     token = add(fl)
     keys, _ = asks(path, token)
     fl("site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
@@ -110,7 +110,7 @@ def test_the_life_of_a_site_in_commands(fl, path):
     fl("site", "quarantine", "berlin", "--release")
     renamed = fl("site", "rename", "berlin", "potsdam")
     assert decode(renamed.out).new_keys
-    assert "out until it joins again" in renamed.err
+    assert "cannot connect until it joins again" in renamed.err
     fl("site", "revoke", "potsdam", "--reason", "sold")
     shown = json.loads(fl("site", "show", "potsdam", "--json").out)
     assert [event["what"] for event in shown["events"]] == [
@@ -120,7 +120,7 @@ def test_the_life_of_a_site_in_commands(fl, path):
     assert "berlin" in fl("site", "show", "berlin", status=2).err
 
 
-def test_each_change_leaves_a_row_with_who_made_it_and_what_was_there_before_and_after(fl, path, monkeypatch):
+def test_each_change_is_audited_with_its_actor_and_values_before_and_after(fl, path, monkeypatch):
     monkeypatch.setenv("LOGNAME", "ada")
     keys, _ = asks(path, add(fl))
     fl("site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
@@ -132,9 +132,9 @@ def test_each_change_leaves_a_row_with_who_made_it_and_what_was_there_before_and
     token = decode(fl("site", "rejoin", "potsdam").out)
     _, _ = asks(path, token)
     fl("site", "approve", "potsdam", "--refuse", "who is this?")
-    fl("site", "revoke", "potsdam", status=2)  # it is already: no row
+    fl("site", "revoke", "potsdam", status=2)  # already revoked, so not audited
     fl("site", "rename", "potsdam", "no id!", status=2)
-    assert "11 rows hold" in fl("audit", "verify").err
+    assert "11 rows verified" in fl("audit", "verify").err
     rows = [json.loads(line) for line in fl("audit", "export").out.splitlines()]
     asked = [row for row in rows if row["via"] == "gateway"]
     assert [(row["action"], row["subject"], row["who"]) for row in asked] == [
@@ -145,12 +145,12 @@ def test_each_change_leaves_a_row_with_who_made_it_and_what_was_there_before_and
     assert {(row["who"], row["via"]) for row in rows} == {("ada", "cli")}
     active, held = {"state": "active", "reason": ""}, {"state": "quarantined", "reason": "odd updates"}
     out = {"state": "invited", "reason": ""}
-    told = [
+    entries = [
         (row["action"], row["subject"], *(json.loads(row[key] or "{}") for key in ("before", "after"))) for row in rows
     ]
-    for _, _, _, after in told:
+    for _, _, _, after in entries:
         after.pop("expires_s", None)
-    assert told == [
+    assert entries == [
         ("site.add", "berlin", {}, {}),
         ("site.approve", "berlin", out, {**active, "fingerprint": keys.public.fingerprint}),
         ("site.quarantine", "berlin", active, held),
@@ -164,16 +164,16 @@ def test_each_change_leaves_a_row_with_who_made_it_and_what_was_there_before_and
 
 
 @pytest.mark.parametrize("words", [("site", "list"), ("site", "add", "berlin"), ("server", "show"), ("audit", "list")])
-def test_a_store_of_a_newer_fedfleet_is_said_in_one_line_and_left_alone(fl, path, words):
+def test_a_store_of_a_newer_release_is_refused_in_one_line_and_not_modified(fl, path, words):
     with contextlib.closing(sqlite3.connect(path / "store.db")) as store, store:
         store.execute("UPDATE alembic_version SET version_num = '9999'")
     before = (path / "store.db").read_bytes()
-    said = fl(*words, status=2)
-    first, *others = said.err.strip().splitlines()
+    output = fl(*words, status=2)
+    first, *others = output.err.strip().splitlines()
     assert "store.db is of step 9999, this fl knows steps up to" in first
-    assert len(others) <= 1  # what to do
-    assert "install the newer fedfleet" in said.err
-    assert "Traceback" not in said.err
+    assert len(others) <= 1  # the hint
+    assert "install the newer fedfleet" in output.err
+    assert "Traceback" not in output.err
     assert (path / "store.db").read_bytes() == before
 
 
@@ -186,10 +186,10 @@ def test_the_centre_is_shown(fl, path):
     assert "is a server's home already" in fl("server", "init", "--address", "a:1", "--roster-key-here", status=2).err
 
 
-def test_the_authority_rotates_with_overlap_or_at_once(fl, path):
+def test_the_ca_rotates_with_overlap_or_at_once(fl, path):
     first = json.loads(fl("server", "show", "--json").out)["authorities"]
-    said = fl("server", "rotate-ca")
-    assert "vouches for the gateway from" in said.err
+    output = fl("server", "rotate-ca")
+    assert "signs the gateway's certificate from" in output.err
     both = json.loads(fl("server", "show", "--json").out)["authorities"]
     assert [one["number"] for one in both] == [2, 1]
     assert both[1] == first[0]
@@ -197,14 +197,14 @@ def test_the_authority_rotates_with_overlap_or_at_once(fl, path):
     assert "takes over at" in fl("server", "rotate-ca", status=2).err
     assert "0 sites have to join again" in fl("server", "rotate-ca", "--at-once").err
     rows = [json.loads(line) for line in fl("audit", "export").out.splitlines()]
-    told = [
+    entries = [
         (row["subject"], json.loads(row["after"])["at_once"]) for row in rows if row["action"] == "server.rotate_ca"
     ]
-    assert told == [("authority 2", False), ("authority 3", True)]
+    assert entries == [("authority 2", False), ("authority 3", True)]
     assert [one["number"] for one in json.loads(fl("server", "show", "--json").out)["authorities"]] == [3]
 
 
-def test_a_backup_and_a_restored_home_say_so_in_their_audits(fl, path, tmp_path, capsys):
+def test_backup_and_restore_are_audited(fl, path, tmp_path, capsys):
     fl("server", "backup", str(tmp_path / "centre.backup"))
     rows = [json.loads(line) for line in fl("audit", "export").out.splitlines()]
     assert [(row["action"], row["subject"]) for row in rows] == [("server.backup", str(tmp_path / "centre.backup"))]
@@ -213,11 +213,11 @@ def test_a_backup_and_a_restored_home_say_so_in_their_audits(fl, path, tmp_path,
     capsys.readouterr()
     assert cli.run(["audit", "export", *other]) == 0
     rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert [row["action"] for row in rows] == ["server.restore"]  # the backup was there before its row was
+    assert [row["action"] for row in rows] == ["server.restore"]  # the backup precedes its own audit entry
 
 
-def test_a_roster_signed_elsewhere_is_brought(tmp_path, capsys):
-    """The authority's key never comes near the server."""
+def test_a_roster_signed_elsewhere_is_installed(tmp_path, capsys):
+    """The roster signing key never reaches the centre."""
     safe, path = tmp_path / "safe", tmp_path / "server"
     safe.mkdir()
     files = ["--roster", str(safe / "fleet.roster"), "--key", str(safe / "authority.key")]
@@ -245,7 +245,7 @@ def test_a_roster_signed_elsewhere_is_brought(tmp_path, capsys):
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         (["server", "init", "--address", "nowhere", "--roster-key-here"], "'nowhere' is no address"),
         (["server", "init", "--address", "a:1"], "either --roster-authority KEY or --roster-key-here"),
@@ -262,7 +262,7 @@ def test_a_roster_signed_elsewhere_is_brought(tmp_path, capsys):
         (["server", "show"], "is no server's home"),
     ],
 )
-def test_wrong_input_is_one_line_and_makes_nothing(words, said, tmp_path, capsys):
+def test_invalid_input_fails_in_one_line_and_creates_nothing(words, message, tmp_path, capsys):
     assert cli.run([*words, "--home", str(tmp_path / "server")]) == 2
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
     assert not (tmp_path / "server").exists()

@@ -1,4 +1,4 @@
-"""``fl status``: one sentence, what is wrong, what is under way."""
+"""``fl status``: the summary, the problems and the active runs."""
 
 import contextlib
 import json
@@ -23,23 +23,23 @@ def client(tmp_path, monkeypatch):
     room.store.close()
 
 
-def test_it_says_what_is_wrong_first_and_what_to_type(client, capsys):
+def test_status_lists_problems_first_with_suggested_commands(client, capsys):
     assert cli.run(["status"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0].startswith("1 site is away since ")
+    assert lines[0].startswith("1 site is offline since ")
     assert lines[3].startswith("south ")
     assert lines[3].endswith("at the site: fl site status")
     assert any(line.startswith("20261126-digits") and "waits for north" in line for line in lines[4:])
 
 
-def test_as_json_it_is_what_the_api_says(client, capsys):
+def test_status_as_json_matches_the_api(client, capsys):
     assert cli.run(["status", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert [one["subject"] for one in found["troubles"]] == ["south"]
     assert found["sites"] == 2
 
 
-def test_watching_prints_only_what_changed_and_bears_with_a_restart(client, capsys, monkeypatch):
+def test_watch_prints_only_changes_and_survives_a_restart(client, capsys, monkeypatch):
     looks = iter([None, None, UnreachableError("nobody answers"), "back", KeyboardInterrupt()])
     real = client.status
 
@@ -56,6 +56,6 @@ def test_watching_prints_only_what_changed_and_bears_with_a_restart(client, caps
     monkeypatch.setattr(status, "LOOK_EVERY_S", 0.0)
     cli.run(["status", "--watch"])
     printed = capsys.readouterr()
-    assert printed.out.count("is away since") == 1
-    assert printed.out.count("All is well: 2 sites, 1 run under way.") == 1
+    assert printed.out.count("is offline since") == 1
+    assert printed.out.count("Healthy: 2 sites, 1 active run.") == 1
     assert "nobody answers; trying again" in printed.err

@@ -1,4 +1,4 @@
-"""What is wrong for a while is told once for as long as it is."""
+"""An ongoing condition is notified once per occurrence."""
 
 import datetime
 import time
@@ -28,7 +28,7 @@ class Clocked:
         self.notifier = Notifier(self.store, [self.config], "fl.example.org", now=lambda: self.now_s)
 
     def after(self, seconds):
-        """Look after that time; gives all that is to be told by then."""
+        """Advance the clock, poll, and return all notifications that are due."""
         self.now_s += seconds
         self.notifier.look()
         return [(one.kind, one.summary) for one in self.notifier.outbox.due(self.config.name)]
@@ -53,7 +53,7 @@ def now(store, now_s=None, certificates=()):
         return list(conditions.now(session, now_s or time.time(), certificates))
 
 
-def test_a_site_that_is_away_for_long_is_told_once_each_time(store):
+def test_an_offline_site_is_notified_once_per_outage(store):
     it = Clocked(store)
     it.seen("berlin", "oslo")
     it.after(600)
@@ -62,7 +62,7 @@ def test_a_site_that_is_away_for_long_is_told_once_each_time(store):
     it.seen("oslo")
     ((kind, summary),) = it.after(200)
     assert kind == "site.away"
-    assert summary.startswith("site berlin: away since ")
+    assert summary.startswith("site berlin: offline since ")
     it.seen("oslo")
     it.start()
     assert len(it.after(AFTER_START_S)) == 1  # also over a restart
@@ -72,7 +72,7 @@ def test_a_site_that_is_away_for_long_is_told_once_each_time(store):
     assert len(it.after(800)) == 2
 
 
-def test_sites_get_time_to_come_back_when_the_centre_starts(store):
+def test_sites_get_time_to_reconnect_when_the_centre_starts(store):
     it = Clocked(store)
     it.seen("berlin", "oslo")
     it.now_s += 7200  # the whole centre was down
@@ -82,7 +82,7 @@ def test_sites_get_time_to_come_back_when_the_centre_starts(store):
     assert it.after(60) == []
 
 
-def test_how_long_is_too_long_is_said_in_the_settings_and_what_is_not_wanted_is_left_out(store):
+def test_the_offline_threshold_and_the_kinds_are_configurable(store):
     it = Clocked(store, site_away_minutes=60)
     it.seen("berlin", "oslo")
     assert it.after(3500) == []
@@ -91,7 +91,7 @@ def test_how_long_is_too_long_is_said_in_the_settings_and_what_is_not_wanted_is_
     assert other.after(10_000) == []
 
 
-def test_a_run_that_waits_for_a_site_is_told_after_an_hour(store):
+def test_a_run_that_waits_for_a_site_is_notified_after_an_hour(store):
     now_s = time.time()
     with store.write() as session:
         session.add(rooms.a_run("digits", rounds_done=0, changed_s=now_s))
@@ -106,7 +106,7 @@ def test_a_run_that_waits_for_a_site_is_told_after_an_hour(store):
     assert len(it.after(3600)) == 1
 
 
-def test_a_certificate_that_was_not_renewed_is_told_before_its_end(store):
+def test_an_overdue_certificate_renewal_is_notified_before_expiry(store):
     with store.write() as session:
         for site, left_days in ((1, 1.0), (2, 5.0)):
             for row in rooms.a_certificate(site, left_days=left_days):
@@ -119,14 +119,14 @@ def test_a_certificate_that_was_not_renewed_is_told_before_its_end(store):
     assert again.since_s == pytest.approx(found.since_s)
 
 
-def test_certificates_of_the_centre_are_told_of_too(store, tmp_path):
+def test_expiring_certificates_of_the_centre_are_notified(store, tmp_path):
     files = []
     for name, days in (("gateway", 0.0005), ("control room", 7)):
         path = tmp_path / name
         path.write_bytes(for_loopback("test", datetime.timedelta(days=days))[1])
         files.append((name, path))
     (found,) = now(store, certificates=[*files, ("nothing", tmp_path / "none")])
-    assert found.summary.startswith("the gateway's certificate ends at ")
+    assert found.summary.startswith("the gateway's certificate expires at ")
 
 
 @pytest.mark.variant
@@ -134,12 +134,12 @@ def test_certificates_of_the_centre_are_told_of_too(store, tmp_path):
     ("left", "words"),
     [
         ({"gpu_left_s": 20.0}, "20.0 s of GPU time left today, its last round took 30.0 s"),
-        ({"bytes_left": 2000}, "2.0 KiB may travel today, its last round took 2.0 KiB"),
+        ({"bytes_left": 2000}, "2.0 KiB of traffic left today, its last round took 2.0 KiB"),
         ({"gpu_left_s": 40.0, "bytes_left": 3000}, None),
         ({}, None),
     ],
 )
-def test_a_budget_with_less_left_than_a_round_takes_is_told_once_a_day(store, left, words):
+def test_a_budget_too_low_for_a_round_is_notified_once_a_day(store, left, words):
     with store.write() as session:
         session.add(rooms.a_run(state="completed"))
         session.flush()
@@ -154,7 +154,7 @@ def test_a_budget_with_less_left_than_a_round_takes_is_told_once_a_day(store, le
         assert [len(it.after(seconds)) for seconds in (200, 40_000, 40_000, 10_000)] == [1, 1, 1, 2]
 
 
-def test_a_site_that_answers_with_errors_again_and_again_is_told(store):
+def test_a_repeatedly_failing_site_is_notified(store):
     facts = {"site": "berlin", "phase": "train", "run": 1, "round": 3, "code": "task_failed", "reason": "no column age"}
     with store.write() as session:
         session.add(rooms.a_run(state="completed"))

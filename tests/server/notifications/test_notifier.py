@@ -1,4 +1,4 @@
-"""What happened is told once, at least once, and never holds anybody up."""
+"""Notifications are created once, delivered at least once, and never block the centre."""
 
 import contextlib
 import json
@@ -39,7 +39,7 @@ def notifier(play, *recipients):
     return Notifier(play.store, recipients, "fl.example.org", now=lambda: play.at_s)
 
 
-def look_and_tell(notifier, *recipients):
+def poll_and_deliver(notifier, *recipients):
     notifier.outbox.look()
     for one in recipients:
         notifier.tell(one)
@@ -53,17 +53,17 @@ def fail_a_run(play, reason="round 1: 0 sites online"):
     return name
 
 
-def told(server):
+def delivered(server):
     return [json.loads(body)["data"]["summary"] for _, body in server.heard]
 
 
 @pytest.mark.variant
-def test_a_recipient_hears_of_each_end_of_a_run_once_and_of_nothing_before_it_was_named(play, tmp_path):
+def test_a_recipient_is_notified_once_per_run_end_and_only_of_later_ones(play, tmp_path):
     fail_a_run(play)
     with Webhook() as server:
         one = to_webhook(tmp_path, server.url)
         it = notifier(play, one)
-        look_and_tell(it, one)
+        poll_and_deliver(it, one)
         assert server.heard == []
         failed, done, stopped = fail_a_run(play), play.submit(), play.submit()
         play.tick()
@@ -71,27 +71,27 @@ def test_a_recipient_hears_of_each_end_of_a_run_once_and_of_nothing_before_it_wa
         play.actions.runs.stop(ADA, stopped)
         play.tick(2)
         for _ in range(3):
-            look_and_tell(it, one)
-        look_and_tell(notifier(play, one), one)
-    assert sorted(told(server)) == sorted(
+            poll_and_deliver(it, one)
+        poll_and_deliver(notifier(play, one), one)
+    assert sorted(delivered(server)) == sorted(
         [
             f"run {failed} failed: round 1: 0 sites online",
             f"run {done} is complete",
-            f"run {stopped} was stopped: stop asked by ada",
+            f"run {stopped} was stopped: stop requested by ada",
         ]
     )
 
 
-def test_what_happened_while_the_centre_was_away_is_told_by_its_next_life(play, tmp_path):
+def test_events_during_downtime_are_notified_after_the_restart(play, tmp_path):
     with Webhook() as server:
         one = to_webhook(tmp_path, server.url, about=["run.failed"])
         notifier(play, one)
         name = fail_a_run(play)
-        look_and_tell(notifier(play, one), one)
-        assert told(server) == [f"run {name} failed: round 1: 0 sites online"]
+        poll_and_deliver(notifier(play, one), one)
+        assert delivered(server) == [f"run {name} failed: round 1: 0 sites online"]
 
 
-def test_a_centre_that_dies_before_it_wrote_the_answer_down_tells_again_under_the_same_id(play, tmp_path, monkeypatch):
+def test_a_crash_before_recording_the_response_resends_with_the_same_id(play, tmp_path, monkeypatch):
     with Webhook() as server:
         one = to_webhook(tmp_path, server.url)
         it = notifier(play, one)
@@ -102,36 +102,36 @@ def test_a_centre_that_dies_before_it_wrote_the_answer_down_tells_again_under_th
 
         monkeypatch.setattr(it.outbox, "answered", die)
         with pytest.raises(KeyboardInterrupt):
-            look_and_tell(it, one)
+            poll_and_deliver(it, one)
         play.at_s += AGAIN_AFTER_S[0]
-        look_and_tell(notifier(play, one), one)
+        poll_and_deliver(notifier(play, one), one)
         first, second = (headers["webhook-id"] for headers, _ in server.heard)
         assert first == second
 
 
 @pytest.mark.variant
-def test_a_message_that_is_not_taken_is_tried_less_and_less_often_and_then_given_up(play, tmp_path, caplog):
+def test_a_rejected_notification_is_retried_with_backoff_and_then_abandoned(play, tmp_path, caplog):
     with Webhook(BUSY) as server:
         one = to_webhook(tmp_path, server.url)
         it = notifier(play, one)
         fail_a_run(play)
         for number, pause_s in enumerate((*AGAIN_AFTER_S, 10 * 86_400.0), 1):
-            look_and_tell(it, one)
+            poll_and_deliver(it, one)
             assert len(server.heard) == number
             play.at_s += pause_s - 1
-            look_and_tell(it, one)
+            poll_and_deliver(it, one)
             assert len(server.heard) == number
             play.at_s += 1
-        look_and_tell(it, one)
+        poll_and_deliver(it, one)
         assert len(server.heard) == len(AGAIN_AFTER_S) + 1
     assert len({headers["webhook-id"] for headers, _ in server.heard}) == 1
-    assert "127.0.0.1 answered 500 Oh no; again in 5.0 s" in caplog.text
-    assert caplog.messages[-1].endswith("given up")
+    assert "127.0.0.1 answered 500 Oh no; retrying in 5.0 s" in caplog.text
+    assert caplog.messages[-1].endswith("giving up")
     assert waiting(play.store) == {"webhook": (0, "127.0.0.1 answered 500 Oh no")}
 
 
 @pytest.mark.variant
-def test_a_disk_that_is_full_makes_no_flood_of_messages(play, tmp_path, monkeypatch):
+def test_a_full_disk_causes_no_flood_of_notifications(play, tmp_path, monkeypatch):
     with Webhook() as server:
         one = to_webhook(tmp_path, server.url)
         it = notifier(play, one)
@@ -154,44 +154,44 @@ def test_a_disk_that_is_full_makes_no_flood_of_messages(play, tmp_path, monkeypa
 
 
 @pytest.mark.variant
-def test_one_message_that_a_webhook_refuses_keeps_no_other_from_it(play, tmp_path):
+def test_a_rejected_notification_does_not_block_the_others(play, tmp_path):
     with Webhook(BUSY, TAKEN) as server:
         one = to_webhook(tmp_path, server.url)
         it = notifier(play, one)
         names = [fail_a_run(play), fail_a_run(play)]
-        look_and_tell(it, one)
-        assert [summary.split()[1] for summary in told(server)] == names
+        poll_and_deliver(it, one)
+        assert [summary.split()[1] for summary in delivered(server)] == names
         play.at_s += AGAIN_AFTER_S[0]
-        look_and_tell(it, one)
-        assert [summary.split()[1] for summary in told(server)] == [*names, names[0]]
+        poll_and_deliver(it, one)
+        assert [summary.split()[1] for summary in delivered(server)] == [*names, names[0]]
 
 
 @pytest.mark.variant
-def test_several_at_once_are_one_mail(play):
+def test_simultaneous_notifications_share_one_email(play):
     with mail_server() as (address, mails):
         one = to_mailbox(address)
         it = notifier(play, one)
         names = [fail_a_run(play) for _ in range(3)]
-        look_and_tell(it, one)
+        poll_and_deliver(it, one)
         ((_, mail),) = mails
     assert all(f"fl run show {name}" in mail.get_content() for name in names)
 
 
-def test_a_recipient_that_is_no_longer_named_is_forgotten(play, tmp_path):
+def test_a_recipient_that_is_no_longer_configured_is_deleted(play, tmp_path):
     with Webhook(BUSY) as server:
         old, new = (to_webhook(tmp_path, server.url, name=name) for name in ("old", "new"))
         it = notifier(play, old)
         fail_a_run(play)
-        look_and_tell(it, old)
+        poll_and_deliver(it, old)
         it = notifier(play, new)
-        look_and_tell(it, new)
+        poll_and_deliver(it, new)
         assert len(server.heard) == 1
     with play.store.read() as session:
         assert session.scalars(select(Notification)).all() == []
 
 
 @pytest.mark.variant
-def test_a_webhook_that_hangs_keeps_neither_the_scheduler_nor_a_mailbox_waiting(play, tmp_path, monkeypatch):
+def test_a_hanging_webhook_blocks_neither_the_scheduler_nor_email(play, tmp_path, monkeypatch):
     monkeypatch.setattr("server.notifications.notifier.LOOK_EVERY_S", 0.02)
     came, ended = threading.Event(), threading.Event()
 

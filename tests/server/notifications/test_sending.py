@@ -1,4 +1,4 @@
-"""Messages to real servers on loopback, good ones and all kinds of bad ones."""
+"""Delivery to real webhook and SMTP servers on loopback, including misbehaving ones."""
 
 import socket
 import subprocess
@@ -38,7 +38,7 @@ CENTRE = "fl.example.org"
 
 @pytest.fixture
 def short(monkeypatch):
-    """Patience for half a second."""
+    """Shorten the timeouts to half a second."""
     monkeypatch.setattr(webhook, "TIMEOUT_S", 0.5)
     monkeypatch.setattr(email, "TIMEOUT_S", 0.5)
 
@@ -90,12 +90,12 @@ def test_a_webhook_gets_what_the_library_of_standard_webhooks_verifies(hook):
 
 
 @pytest.mark.parametrize("talk", [hang, drip])
-def test_a_webhook_that_hangs_or_drips_is_left_in_time(hook, short, talk):
+def test_a_hanging_or_slow_webhook_times_out(hook, short, talk):
     with speaking(talk) as address, pytest.raises(UnreachableError, match=r"did not answer within 0\.5 s"):
         hook(f"http://{address}")
 
 
-def test_a_webhook_that_answers_500_has_not_taken_the_message(hook):
+def test_status_500_is_a_failed_delivery(hook):
     with (
         Webhook(b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n") as server,
         pytest.raises(NotTakenError, match="answered 500 Internal Server Error"),
@@ -103,7 +103,7 @@ def test_a_webhook_that_answers_500_has_not_taken_the_message(hook):
         hook(server.url)
 
 
-def test_only_the_first_of_two_answers_counts_and_none_is_taken_for_the_next(hook):
+def test_a_surplus_response_is_not_used_for_the_next_request(hook):
     bad = b"HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n"
     with Webhook(TAKEN + bad, bad + TAKEN) as server:
         assert "204" in hook(server.url)
@@ -119,7 +119,7 @@ def test_a_redirect_is_not_followed(hook):
         assert other.heard == []
 
 
-def test_a_webhook_needs_a_certificate_of_its_name_from_an_authority_that_is_trusted(hook, tmp_path):
+def test_a_webhook_needs_a_matching_certificate_from_a_trusted_ca(hook, tmp_path):
     certificate = Certificate(tmp_path, "127.0.0.1")
     with Webhook(certificate=certificate) as server:
         assert "204" in hook(server.url, ca_file=certificate.ca_file)
@@ -131,7 +131,7 @@ def test_a_webhook_needs_a_certificate_of_its_name_from_an_authority_that_is_tru
     assert server.heard == []
 
 
-def test_nobody_there_is_said(hook):
+def test_a_refused_connection_is_reported(hook):
     with socket.create_server(("127.0.0.1", 0)) as closed:
         port = closed.getsockname()[1]
     with pytest.raises(UnreachableError, match=r"127\.0\.0\.1: (Connection refused|All connection attempts failed)"):
@@ -139,7 +139,7 @@ def test_nobody_there_is_said(hook):
 
 
 @pytest.mark.parametrize("text", ["not base64!", "whsec_c2hvcnQ=", "whsec_"])
-def test_a_secret_that_is_none_is_refused_with_the_way_to_make_one(hook, tmp_path, text):
+def test_an_invalid_secret_is_refused_with_a_hint(hook, tmp_path, text):
     with pytest.raises(ConfigError, match="has no secret of a webhook") as caught:
         hook("http://127.0.0.1:1", secret_file=secret_file(tmp_path, text))
     assert "head -c 32 /dev/urandom" in caught.value.hint
@@ -152,7 +152,7 @@ def test_a_secret_that_is_none_is_refused_with_the_way_to_make_one(hook, tmp_pat
 def test_a_mail_arrives_over_tls_with_a_password(mail, tmp_path, encryption):
     certificate = Certificate(tmp_path, "127.0.0.1")
     with mail_server(certificate, is_tls=encryption == "tls") as (address, mails):
-        assert mail(address, encryption=encryption, ca_file=certificate.ca_file) == "127.0.0.1 took it"
+        assert mail(address, encryption=encryption, ca_file=certificate.ca_file) == "127.0.0.1 accepted the e-mail"
     ((to, got),) = mails
     assert to == ["night@example.org"]
     assert got["subject"] == "fl.example.org: run r1 failed: round 2: 0 sites online"
@@ -170,7 +170,7 @@ def test_several_messages_are_one_mail(mail):
     assert "10 more: fl run list" in got.get_content()
 
 
-def test_a_wrong_password_is_said_without_it(mail, tmp_path):
+def test_a_wrong_password_is_reported_without_revealing_it(mail, tmp_path):
     certificate = Certificate(tmp_path, "127.0.0.1")
     wrong = secret_file(tmp_path, "correct horse")
     with mail_server(certificate) as (address, mails), pytest.raises(NotTakenError) as caught:
@@ -179,7 +179,7 @@ def test_a_wrong_password_is_said_without_it(mail, tmp_path):
     assert mails == []
 
 
-def test_a_password_that_cannot_be_sent_is_refused_without_a_letter_of_it(mail, tmp_path):
+def test_a_non_ascii_password_is_refused_without_revealing_it(mail, tmp_path):
     with pytest.raises(ConfigError, match="letters beyond ASCII") as caught:
         mail("127.0.0.1:1", password_file=secret_file(tmp_path, "schlüssel"))
     assert "ü" not in caught.value.message
@@ -202,12 +202,12 @@ def test_a_mail_server_without_tls_gets_no_password(mail):
     assert mails == []
 
 
-def test_who_is_refused_is_named_and_the_others_get_the_mail(mail):
+def test_rejected_recipients_are_named_and_the_others_get_the_email(mail):
     options = {"encryption": "none", "user": "", "password_file": None}
     takes = lambda address: "250 OK" if address.startswith("night") else "550 no such mailbox"  # noqa: E731
     with mail_server(takes=takes) as (address, mails):
-        said = mail(address, to=("night@example.org", "day@example.org"), **options)
-        assert said == "127.0.0.1 took it, but refuses day@example.org (550 no such mailbox)"
+        response = mail(address, to=("night@example.org", "day@example.org"), **options)
+        assert response == "127.0.0.1 accepted the e-mail, but refuses day@example.org (550 no such mailbox)"
         with pytest.raises(NotTakenError, match=r"refuses day@example\.org"):
             mail(address, to=("day@example.org",), **options)
     assert len(mails) == 1
@@ -216,12 +216,12 @@ def test_who_is_refused_is_named_and_the_others_get_the_mail(mail):
 @pytest.mark.variant
 @pytest.mark.parametrize("talk", [hang, drip])
 @pytest.mark.parametrize("encryption", ["starttls", "tls"])
-def test_a_mail_server_that_hangs_or_drips_is_left_in_time(mail, short, talk, encryption):
+def test_a_hanging_or_slow_mail_server_times_out(mail, short, talk, encryption):
     with speaking(talk) as address, pytest.raises(UnreachableError, match=r"127\.0\.0\.1"):
         mail(address, encryption=encryption)
 
 
-def test_a_mail_that_was_taken_counts_though_the_server_answers_twice(mail):
+def test_an_accepted_email_counts_even_if_the_server_replies_twice(mail):
     def talk(connection):
         file, is_data = connection.makefile("rb"), False
         connection.sendall(b"220 mail\r\n")
@@ -235,10 +235,10 @@ def test_a_mail_that_was_taken_counts_though_the_server_answers_twice(mail):
             is_data = line.startswith(b"data")
 
     with speaking(talk) as address:
-        assert mail(address, encryption="none", user="", password_file=None) == "127.0.0.1 took it"
+        assert mail(address, encryption="none", user="", password_file=None) == "127.0.0.1 accepted the e-mail"
 
 
-def test_text_of_a_run_stays_text_in_the_headers_of_a_mail(mail):
+def test_a_runs_text_cannot_inject_email_headers(mail):
     from server.notifications.messages import one_line
 
     summary = one_line("run a failed:\r\nBcc: all@example.org\r\n\r\n<b>\u202eé 機</b>")

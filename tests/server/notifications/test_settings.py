@@ -20,7 +20,7 @@ def read(*tables):
     return ControlRoomConfig.of(load(ServerConfig, {"addresses": ["fl.example.org:1"], "notify": list(tables)})).notify
 
 
-def test_recipients_are_called_what_they_are_unless_they_have_a_name():
+def test_a_recipients_name_defaults_to_its_type():
     assert [one.name for one in read({"webhook": WEBHOOK}, {"email": EMAIL}, {"name": "day", "email": EMAIL})] == [
         "webhook",
         "email",
@@ -32,7 +32,7 @@ def test_recipients_are_called_what_they_are_unless_they_have_a_name():
     "url",
     ["alerts.example.org", "https://", "ftp://example.org/x", "https://exa mple.org", "https://[::1", "https://a:b/c"],
 )
-def test_a_url_that_is_none_is_refused(url):
+def test_an_invalid_url_is_refused(url):
     with pytest.raises(ConfigError, match="is no address of a server"):
         read({"webhook": WEBHOOK | {"url": url}})
 
@@ -55,7 +55,7 @@ def test_a_url_that_is_none_is_refused(url):
         ({"email": EMAIL | {"password": "x"}}, "unknown key notify.email.password"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_in_words(table, words):
+def test_an_invalid_table_is_refused_with_the_cause(table, words):
     with pytest.raises(ConfigError) as caught:
         read(table)
     assert words in caught.value.message
@@ -71,7 +71,7 @@ def home(tmp_path):
     return members.copy_home(tmp_path / "server", address=("fl.example.org:443",))
 
 
-def test_a_wrong_table_is_refused_before_it_takes_the_place_of_the_settings(home, fl, tmp_path):
+def test_an_invalid_table_does_not_replace_the_settings(home, fl, tmp_path):
     before = home.config_file.read_text()
     (tmp_path / "new.toml").write_text('addresses = ["a:1"]\n[[notify]]\nwebhook.url = "https://a.example.org"\n')
     status, _, err = fl("server", "prepare", "--settings", tmp_path / "new.toml", "--home", home.path)
@@ -103,7 +103,7 @@ def test_the_settings_are_written_back_as_they_were_read(home):
     assert config.notify
 
 
-def test_a_trial_tells_each_and_says_what_came_back(home, fl, tmp_path):
+def test_a_test_notification_reaches_each_recipient_and_prints_the_response(home, fl, tmp_path):
     secret = secret_file(tmp_path, SECRET)
     with Webhook() as server, mail_server() as (address, mails):
         write(
@@ -115,7 +115,7 @@ def test_a_trial_tells_each_and_says_what_came_back(home, fl, tmp_path):
         status, out, _ = fl("server", "notify", "--try", "--home", home.path)
         assert (status, len(server.heard), len(mails)) == (0, 1, 1)
         assert "127.0.0.1 answered 204 No Content" in out
-        assert "127.0.0.1 took it" in out
+        assert "127.0.0.1 accepted the e-mail" in out
         status, out, _ = fl("server", "notify", "--home", home.path, "--json")
         assert [(row["name"], row["to"], row["waiting"]) for row in json.loads(out)] == [
             ("webhook", "127.0.0.1", 0),
@@ -124,7 +124,7 @@ def test_a_trial_tells_each_and_says_what_came_back(home, fl, tmp_path):
         assert (status, len(server.heard)) == (0, 1)
 
 
-def test_a_password_that_others_can_read_is_not_used_and_the_trial_says_how_to_mend_it(home, fl, tmp_path):
+def test_a_world_readable_password_file_is_refused_with_a_hint(home, fl, tmp_path):
     open_to_all = secret_file(tmp_path, PASSWORD, mode=0o644)
     write(
         home,
@@ -134,14 +134,14 @@ def test_a_password_that_others_can_read_is_not_used_and_the_trial_says_how_to_m
     status, out, err = fl("server", "notify", "--try", "--home", home.path)
     assert status == 4
     assert f"{open_to_all} can be read by others; chmod 600 {open_to_all}" in out
-    assert "email cannot be told" in err
+    assert "could not deliver the test notification to email" in err
     assert PASSWORD not in out + err
     status, _, err = fl("server", "up", "--home", home.path)
     assert status == 2
     assert "can be read by others" in err
 
 
-def test_without_recipients_the_command_says_so(home, fl):
+def test_the_command_fails_without_recipients(home, fl):
     status, _, err = fl("server", "notify", "--home", home.path)
     assert status == 2
-    assert "has no [[notify]]: nobody is told" in err
+    assert "has no [[notify]] table, so no notifications are sent" in err

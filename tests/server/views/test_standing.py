@@ -1,4 +1,4 @@
-"""Lists of sites out of the database: the same whether standings were made, hold no longer, or were never made."""
+"""Site lists are the same whether the cached site status is fresh, stale or missing."""
 
 import threading
 import time
@@ -31,7 +31,7 @@ def settle(store, now_s=NOW_S):
 
 
 def look(store, **asked):
-    """All pages of a question, a hundred sites a page."""
+    """Read all pages of a query, 100 sites per page."""
     after, ids, found = "", [], None
     while after is not None:
         with store.read() as session:
@@ -41,13 +41,13 @@ def look(store, **asked):
     return ids, found.found, found.total, found.counts, found.levels
 
 
-QUESTIONS = [
+QUERIES = [
     {},
     {"state": "bad"},
     {"state": "active"},
     {"state": "invited"},
     {"state": "training"},
-    {"text": "AWAY since"},
+    {"text": "OFFLINE since"},
     {"text": "north"},
     {"labels": {"region": "north", "device": "gpu"}},
     {"labels": {'a"b': "c"}},
@@ -58,8 +58,8 @@ QUESTIONS = [
 
 
 @pytest.mark.variant
-@pytest.mark.parametrize("asked", QUESTIONS, ids=str)
-def test_a_list_is_the_same_before_and_after_standings_were_made(store, asked):
+@pytest.mark.parametrize("asked", QUERIES, ids=str)
+def test_a_list_is_the_same_with_a_fresh_or_stale_cache(store, asked):
     with store.write() as session:
         unsettle(session, session.scalars(select(Site.id)).all())
     never = look(store, **asked)
@@ -72,7 +72,7 @@ def test_a_list_is_the_same_before_and_after_standings_were_made(store, asked):
     assert look(store, **asked) == never
 
 
-def test_tallies_are_what_counting_says(store):
+def test_cached_counts_match_the_rows(store):
     settle(store)
     with store.read() as session:
         rows = site_rows(session, NOW_S)
@@ -86,7 +86,7 @@ def test_tallies_are_what_counting_says(store):
     assert [row.level for row in named] == sorted(row.level for row in named)
 
 
-def test_silence_makes_a_site_red_by_itself_and_a_word_makes_it_green(tmp_path):
+def test_a_site_turns_bad_without_contact_and_good_on_the_next_contact(tmp_path):
     room = rooms.open_room(tmp_path)
     rooms.fill(room.store, tmp_path)
     settle(room.store, time.time())
@@ -102,15 +102,15 @@ def test_silence_makes_a_site_red_by_itself_and_a_word_makes_it_green(tmp_path):
         assert counts(session, time.time())[0] == {"training": 1, "away": 1}
 
 
-def test_the_keeper_tells_of_sites_that_got_better_or_worse_and_ends(tmp_path):
+def test_the_refresh_loop_reports_level_changes_and_stops(tmp_path):
     room = rooms.open_room(tmp_path)
     rooms.fill(room.store, tmp_path)
-    told, ended = [], threading.Event()
+    reported, ended = [], threading.Event()
 
     def changed(site):
-        told.append(site)
-        if len(told) == 2:
+        reported.append(site)
+        if len(reported) == 2:
             ended.set()
 
     standing.keep(room.store, ended, changed)
-    assert sorted(told) == ["north", "south"]
+    assert sorted(reported) == ["north", "south"]

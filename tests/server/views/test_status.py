@@ -1,4 +1,4 @@
-"""What is wrong, worst first: the list behind ``fl status``, the dashboard and notifications."""
+"""The list of problems behind ``fl status``, the dashboard and notifications."""
 
 import time
 
@@ -33,7 +33,7 @@ def journal(tmp_path):
 
 
 def play(store, journal, first, last, *, failing=(), silent=()):
-    """Some rounds in which sites fail each time; one with silent sites stays open."""
+    """Journal some rounds with failing sites; a round with silent sites stays open."""
     for number in range(first, last + 1):
         one = {"round": number, "attempt": 1}
         opened = {"seed": 1, "online": 3, "cohort": SITES, "wanted": 3, "quorum": 1, "model_digest": "d"}
@@ -59,16 +59,16 @@ def now(store):
         return status(session, time.time())
 
 
-def test_nothing_wrong_is_one_sentence(store):
-    assert (now(store).sentence, now(store).troubles) == ("All is well: 3 sites, 1 run under way.", ())
+def test_a_healthy_federation_has_a_one_sentence_summary(store):
+    assert (now(store).sentence, now(store).troubles) == ("Healthy: 3 sites, 1 active run.", ())
 
 
-def test_a_reply_that_came_after_the_end_of_its_run_is_no_trouble(store):
+def test_a_reply_after_the_end_of_its_run_is_not_a_problem(store):
     with store.write() as session:
         for name, words in (("riga", RUN_OVER), ("turin", "its file was damaged")):
             session.add(rooms.a_site(name, report=SiteReport(given_up=(words,)).to_json()))
-    (trouble,) = now(store).troubles
-    assert (trouble.subject, trouble.cause) == ("turin", "could not deliver: its file was damaged")
+    (problem,) = now(store).troubles
+    assert (problem.subject, problem.cause) == ("turin", "could not deliver: its file was damaged")
 
 
 def test_a_site_that_fails_in_every_round_is_red_until_it_succeeds(store, journal):
@@ -77,22 +77,22 @@ def test_a_site_that_fails_in_every_round_is_red_until_it_succeeds(store, journa
     (once,) = now(store).troubles
     assert (once.level, once.count) == ("warn", 1)
     play(store, journal, 2, 10, failing=["berlin"])
-    (trouble,) = troubles(store, time.time())
-    assert (trouble.kind, trouble.level, trouble.subject, trouble.count) == ("failing", "bad", "berlin", 10)
-    assert trouble.since_s == pytest.approx(begun_s, abs=5)
-    since = clock(trouble.since_s, time.time())
-    assert trouble.cause == (
+    (problem,) = troubles(store, time.time())
+    assert (problem.kind, problem.level, problem.subject, problem.count) == ("failing", "bad", "berlin", 10)
+    assert problem.since_s == pytest.approx(begun_s, abs=5)
+    since = clock(problem.since_s, time.time())
+    assert problem.cause == (
         f"failed 10 times since {since}, last in round 10 of 20261126-digits: data.csv has no column age"
     )
-    assert trouble.command == "at the site: fl site status"
-    assert now(store).sentence == f"1 site fails since {since}."
+    assert problem.command == "at the site: fl site status"
+    assert now(store).sentence == f"1 site is failing since {since}."
     with store.read() as session:
         assert fleet(session, time.time()).levels == {"bad": 1, "good": 2}
     play(store, journal, 11, 11)
     assert now(store).troubles == ()
 
 
-def test_a_run_says_whom_it_waits_for_and_until_when(store, journal):
+def test_a_run_reports_the_sites_it_waits_for_and_its_deadline(store, journal):
     play(store, journal, 1, 1, silent=["berlin"])
     found = now(store)
     (run,) = found.runs
@@ -105,10 +105,10 @@ def test_a_run_says_whom_it_waits_for_and_until_when(store, journal):
     found = now(store)
     assert [(one.kind, one.subject) for one in found.troubles] == [("away", "berlin"), ("run_waits", "20261126-digits")]
     since = clock(found.troubles[0].since_s, time.time())
-    assert found.sentence == f"1 site is away since {since}, run 20261126-digits waits for berlin until {until}."
+    assert found.sentence == f"1 site is offline since {since}, run 20261126-digits waits for berlin until {until}."
 
 
-def test_hours_that_an_owner_allows_are_no_failure_and_say_until_when(store, journal):
+def test_waiting_for_training_windows_is_not_a_failure(store, journal):
     until_s = time.time() + 7200
     one = {"round": 1, "attempt": 1}
     opened = {"seed": 1, "online": 3, "cohort": SITES, "wanted": 3, "quorum": 1, "model_digest": "d"}
@@ -119,25 +119,25 @@ def test_hours_that_an_owner_allows_are_no_failure_and_say_until_when(store, jou
     take_all(store, journal.directory)
     found = now(store)
     until = clock(until_s, time.time())
-    words = f"waits for the hours that owners allow, at berlin, madrid and oslo until {until}"
+    words = f"waits for the training window of berlin, madrid and oslo until {until}"
     assert (found.runs[0].waits.words, found.runs[0].waits.until_s) == (words, pytest.approx(until_s, abs=1))
     assert [(one.kind, one.level) for one in found.troubles] == [("run_waits", "idle")]
     assert found.levels == {"good": 3}
 
 
-def test_a_failed_run_is_trouble_until_one_of_its_name_is_completed(store):
+def test_a_failed_run_is_a_problem_until_a_later_one_with_its_title_completes(store):
     now_s = time.time()
     with store.write() as session:
         session.add(rooms.a_run("first", state="failed", reason="too few sites", changed_s=now_s - 60, project="p"))
-    (trouble,) = now(store).troubles
-    assert (trouble.kind, trouble.command) == ("run_failed", "fl run resume first")
+    (problem,) = now(store).troubles
+    assert (problem.kind, problem.command) == ("run_failed", "fl run resume first")
     assert "run first failed after 1 of 3 rounds" in now(store).sentence.lower()
     with store.write() as session:
         session.add(rooms.a_run("second", state="completed", finished_s=now_s, project="p"))
     assert now(store).troubles == ()
 
 
-def test_who_sees_some_projects_reads_nothing_of_the_others(store, journal):
+def test_the_status_hides_runs_of_other_projects(store, journal):
     play(store, journal, 1, 2, failing=["berlin"])
     with store.read() as session:
         found = status(session, time.time(), visible=["radiology"])
@@ -147,21 +147,21 @@ def test_who_sees_some_projects_reads_nothing_of_the_others(store, journal):
 
 
 @pytest.mark.variant
-def test_a_thousand_sites_away_are_one_sentence_and_a_hundred_rows(store):
+def test_a_thousand_offline_sites_give_one_sentence_and_a_hundred_rows(store):
     with store.write() as session:
         session.add_all([rooms.a_site(f"clinic-{number}", seen_s=1.0) for number in range(1000)])
     found = now(store)
-    assert found.sentence.startswith("1000 sites are away since ")
+    assert found.sentence.startswith("1000 sites are offline since ")
     assert (len(found.troubles), found.more) == (100, 900)
 
 
-def test_the_sentence_counts_sites_for_which_the_list_has_no_room(store, journal):
+def test_the_summary_also_counts_sites_that_are_not_listed(store, journal):
     with store.write() as session:
         session.add_all([rooms.a_site(f"away-{number}", seen_s=1.0) for number in range(3)])
         session.add(rooms.a_site("turin", report=SiteReport(given_up=("its file was damaged",)).to_json()))
     play(store, journal, 1, 5, failing=["oslo"])
     with store.read() as session:
         found = status(session, time.time(), most=2)
-    assert {trouble.kind for trouble in found.troubles} == {"away"}
-    assert found.sentence.startswith("3 sites are away")
-    assert found.sentence.endswith(", 1 fails, 1 should be looked at.")
+    assert {problem.kind for problem in found.troubles} == {"away"}
+    assert found.sentence.startswith("3 sites are offline")
+    assert found.sentence.endswith(", 1 is failing, 1 has a warning.")

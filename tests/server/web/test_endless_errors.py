@@ -1,4 +1,4 @@
-"""A site whose every reply is an error, for a thousand rounds: shown as failing, and nothing grows by it."""
+"""A site that fails for a thousand rounds is shown as failing, and memory, journal and pages stay bounded."""
 
 import logging
 import time
@@ -22,7 +22,7 @@ ROUNDS = 1000
 
 @pytest.fixture(scope="module")
 def journal(tmp_path_factory):
-    """The real engine's, with two sites that work and one whose errors are long and never the same."""
+    """A journal from the real engine, with two healthy sites and one whose errors are long and all different."""
 
     def fail(request):
         return Failure(code="task_failed", reason=f"no column age in row {request.round}: {'x' * 300}"[:256])
@@ -38,7 +38,7 @@ def journal(tmp_path_factory):
         tracemalloc.stop()
         logging.disable(logging.NOTSET)
     assert state.committed_rounds == ROUNDS
-    # pathlib interns names; when Python makes its table of those anew, that counts with all of earlier tests in it.
+    # pathlib interns names; if Python resizes the intern table, the names of all earlier tests would count too.
     kept_bytes = sum(it.size for it in kept if "pathlib" not in it.traceback[0].filename)
     assert kept_bytes < ROUNDS * 8192  # a page of memory or two for each round, as without errors
     return directory
@@ -65,7 +65,7 @@ def test_the_journal_grows_by_the_same_few_lines_each_round(journal):
 
 
 @pytest.mark.parametrize("path", ["/", "/sites/site-3", "/runs/1", "/runs/1?round=1000", "/api/v1/status", "/metrics"])
-def test_each_page_stays_small_and_says_that_the_site_fails(room, path):
+def test_each_page_stays_small_and_shows_the_failing_site(room, path):
     answer = room.client().get(path, headers={"accept": "text/html"})
     assert answer.status_code == 200
     assert len(answer.content) < 100_000
@@ -73,8 +73,8 @@ def test_each_page_stays_small_and_says_that_the_site_fails(room, path):
         assert "failed 1000 times since" in answer.text
 
 
-def test_it_is_one_trouble_however_often_it_happened(room):
-    (trouble,) = [one for one in troubles(room.store, time.time()) if one.kind == "failing"]
-    assert (trouble.subject, trouble.level, trouble.count) == ("site-3", "bad", ROUNDS)
+def test_repeated_failures_are_one_problem(room):
+    (problem,) = [one for one in troubles(room.store, time.time()) if one.kind == "failing"]
+    assert (problem.subject, problem.level, problem.count) == ("site-3", "bad", ROUNDS)
     with room.store.read() as session:
         assert fleet(session, time.time()).levels == {"bad": 1, "good": 2}

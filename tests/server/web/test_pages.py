@@ -1,4 +1,4 @@
-"""The dashboard's pages without a browser: what they show, who may do what, what they cost."""
+"""The dashboard's pages without a browser: content, permissions and size."""
 
 import re
 import time
@@ -36,7 +36,7 @@ def room(tmp_path_factory):
 
 
 def sign_in(room, name, role="operator", projects=("*",)):
-    """A browser of somebody who has just signed in."""
+    """Return the browser of a user who has just signed in."""
     room.users.add_user(rooms.OPERATOR, name, role, projects)
     token = room.users.add_token(rooms.OPERATOR, name).secret
     browser = room.client(token=None, follow_redirects=False)
@@ -60,21 +60,21 @@ def test_a_viewer_sees_every_page_and_nothing_inline(room, path):
     assert not re.search(r"<table(?!.*?<thead>)", text, re.DOTALL)
 
 
-def test_who_is_not_signed_in_is_asked_to_and_comes_back(room):
+def test_an_anonymous_user_is_redirected_to_sign_in_and_back(room):
     browser = room.client(token=None, follow_redirects=False)
     answer = browser.get("/runs/1?round=2", headers=HTML)
     assert (answer.status_code, answer.headers["location"]) == (303, "/sign-in?to=%2Fruns%2F1%3Fround%3D2")
     assert 'value="/runs/1?round=2"' in browser.get(answer.headers["location"]).text
 
 
-def test_a_wrong_token_is_said_on_the_form(room):
+def test_an_invalid_token_is_reported_on_the_form(room):
     answer = room.client(token=None).post("/sign-in", data={"token": "fl_wrong"}, headers=HTML)
     assert answer.status_code == 401
-    assert "this token is not good" in answer.text
+    assert "the access token is unknown, expired or revoked" in answer.text
     assert "fl user token NAME" in answer.text
 
 
-def test_signing_in_leads_to_pages_of_ours_only(room):
+def test_signing_in_redirects_only_to_local_pages(room):
     room.users.add_user(rooms.OPERATOR, "mallet", "viewer", ("*",))
     token = room.users.add_token(rooms.OPERATOR, "mallet").secret
     browser = room.client(token=None, follow_redirects=False)
@@ -82,7 +82,7 @@ def test_signing_in_leads_to_pages_of_ours_only(room):
     assert answer.headers["location"] == "/"
 
 
-def test_the_fleet_says_each_sites_state_and_what_to_type(room):
+def test_the_fleet_shows_each_sites_state_and_suggested_command(room):
     text = room.client().get("/", headers=HTML).text
     assert "outside its owner&#39;s limits: window 20:00–06:00" in text
     assert "<code>fl site quarantine clinic-0008 --release</code>" in text
@@ -98,23 +98,23 @@ def test_the_fleet_is_filtered(room, query, number):
 
 
 def _sites_in(text):
-    """Rows of the table of sites, which stands below what is wrong."""
+    """Count the rows of the table of sites, which follows the list of problems."""
     return text.partition('id="sites"')[2].count('<th scope="row">')
 
 
-def test_the_fleet_begins_with_what_is_wrong_whatever_is_filtered(room):
+def test_the_fleet_page_starts_with_the_problems_regardless_of_the_filter(room):
     text = room.client().get("/?state=training", headers=HTML).text
-    assert re.search(r"<h1>\d+ sites? (is|are) away since [^<]+</h1>", text)
+    assert re.search(r"<h1>\d+ sites? (is|are) offline since [^<]+</h1>", text)
     assert text.index('<h2 id="wrong-title"') < text.index('id="sites"')
 
 
-def test_a_round_says_why_others_did_not_take_part_and_a_metric_has_one_card(room):
+def test_a_round_shows_dropout_reasons_and_each_metric_has_one_card(room):
     text = room.client().get("/runs/1", headers=HTML).text
     assert re.search(r"\d+ of 12 sites; .*failed: (disk is full|cuda out of memory|task hospital)", text)
     assert text.count("<dt>loss</dt>") == 1
 
 
-def test_a_run_of_an_app_which_counts_its_own_rounds_shows_none(room):
+def test_a_flower_app_run_shows_no_round_count(room):
     def set_rounds(done, wanted):
         with room.store.write() as session:
             session.execute(update(Run).where(Run.number == 1).values(rounds_done=done, rounds_wanted=wanted))
@@ -129,7 +129,7 @@ def test_a_run_of_an_app_which_counts_its_own_rounds_shows_none(room):
         set_rounds(before["rounds_done"], before["rounds_wanted"])
 
 
-def test_a_form_of_another_page_changes_nothing(room):
+def test_a_form_without_the_csrf_token_or_from_another_origin_changes_nothing(room):
     browser = sign_in(room, "eve")
     assert browser.post("/models/promote", data={"model": "1", "name": "eve", "csrf": "guessed"}).status_code == 403
     token = csrf_of(browser)
@@ -140,14 +140,14 @@ def test_a_form_of_another_page_changes_nothing(room):
     assert "eve" not in [alias["name"] for alias in room.client().get("/api/v1/aliases").json()]
 
 
-def test_a_viewer_gets_no_buttons_and_cannot_do_without_them(room):
+def test_a_viewer_gets_no_buttons_and_cannot_post_changes(room):
     browser = sign_in(room, "vera", "viewer")
     assert "Yes, stop" not in browser.get("/runs/1").text
     assert browser.post("/runs/1/stop", data={"csrf": csrf_of(browser)}).status_code == 403
     assert browser.get("/audit").status_code == 403
 
 
-def test_a_model_is_promoted_and_moved_back(room):
+def test_a_model_is_promoted_and_rolled_back(room):
     browser = sign_in(room, "olga")
     for path, data in (("promote", {"model": "1"}), ("promote", {"model": "2"}), ("roll-back", {})):
         form = {"name": "candidate", "csrf": csrf_of(browser), **data}
@@ -157,7 +157,7 @@ def test_a_model_is_promoted_and_moved_back(room):
     assert {move["by"] for move in moves} == {"olga"}
 
 
-def test_a_run_file_is_checked_and_what_was_typed_stays(room):
+def test_an_invalid_run_file_is_refused_and_the_form_keeps_its_values(room):
     browser = sign_in(room, "rosa")
     wrong = '[run]\nrounds = "many"\n'
     answer = browser.post("/runs/new", data={"file": wrong, "project": "default", "csrf": csrf_of(browser)})
@@ -166,7 +166,7 @@ def test_a_run_file_is_checked_and_what_was_typed_stays(room):
     assert "rounds = &#34;many&#34;" in answer.text
 
 
-def test_a_run_of_another_project_is_not_there(room):
+def test_a_run_of_another_project_is_not_found(room):
     browser = sign_in(room, "paul", "operator", ("default",))
     assert browser.get("/runs/1").status_code == 200
     there, nowhere = browser.get("/runs/2"), browser.get("/runs/77")
@@ -181,7 +181,7 @@ def test_signing_out_ends_the_session(room):
     assert browser.get("/runs").headers["location"].startswith("/sign-in")
 
 
-def test_what_a_site_says_is_text(room):
+def test_text_from_a_site_is_escaped(room):
     with room.store.write() as session:
         session.add(Event(site=1, at_s=1.0, what="said", words="<script>alert(1)</script>"))
     text = room.client().get("/sites/clinic-0001", headers=HTML).text
@@ -189,7 +189,7 @@ def test_what_a_site_says_is_text(room):
     assert "<script>alert" not in text
 
 
-def test_what_a_probe_found_is_said_in_words_and_what_it_did_not_is_left_out(room):
+def test_probe_facts_are_formatted_and_empty_ones_omitted(room):
     facts = {
         "memory_mib": 65536,
         "memory_limit_mib": None,
@@ -207,22 +207,22 @@ def test_what_a_probe_found_is_said_in_words_and_what_it_did_not_is_left_out(roo
     assert not any(name in text for name in ("memory limit", "gpu problem", "oddity"))
 
 
-def test_a_page_that_is_not_there_is_a_page_for_a_browser_and_a_problem_for_a_program(room):
+def test_a_404_is_html_for_a_browser_and_problem_json_for_a_program(room):
     page, problem = room.client().get("/nowhere", headers=HTML), room.client().get("/nowhere")
     assert (page.status_code, problem.status_code) == (404, 404)
     assert "<h1>Not found</h1>" in page.text
-    assert problem.json()["detail"] == "nothing is here"
+    assert problem.json()["detail"] == "not found"
 
 
-def test_a_store_that_is_down_is_said_and_comes_back(room, monkeypatch):
+def test_an_unavailable_store_gives_503_until_it_recovers(room, monkeypatch):
     def down():
-        raise StorageError("the store does not answer", hint="it is tried again with the next request")
+        raise StorageError("the store is unavailable", hint="retry")
 
     with monkeypatch.context() as broken:
         broken.setattr(room.store, "read", down)
         answer = room.client().get("/", headers=HTML)
         assert answer.status_code == 503
-        assert "the store does not answer" in answer.text
+        assert "the store is unavailable" in answer.text
     assert room.client().get("/", headers=HTML).status_code == 200
 
 
@@ -237,7 +237,7 @@ def test_the_first_page_of_a_thousand_sites_is_small(tmp_path):
     assert len(answer.content) <= 200_000
 
 
-def test_with_anonymous_view_everybody_looks_and_nobody_changes(tmp_path):
+def test_anonymous_view_allows_reads_but_no_changes(tmp_path):
     made = rooms.open_room(tmp_path, access={"anonymous_view": True})
     web.install(made.app)
     seeds.fill(made.store, tmp_path / "home/models", time.time(), seeds.Size(sites=3, rounds=2, cohort=2))
