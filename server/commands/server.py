@@ -150,14 +150,14 @@ def roster(
     """
     check_exists(file)
     with acting(home) as (actions, actor):
-        installed, lines = actions.server.install_roster(actor, read_roster_file(file))
+        signed, lines = actions.server.install_roster(actor, read_roster_file(file))
         console.say(
-            f"the roster has version {installed.version}, {len(installed.active())} sites, until {iso(installed.expires_s)}"
+            f"the roster has version {signed.version}, {len(signed.active())} sites, until {iso(signed.expires_s)}"
         )
         for line in lines:
             console.say(line)
         known = actions.registrar.registry.identities()
-        if missing := sorted(site for site, key in known.items() if not _is_in_roster(installed.sites, site, key)):
+        if missing := sorted(site for site, key in known.items() if not _is_in_roster(signed.sites, site, key)):
             console.say(f"not in the roster: {', '.join(missing)}; sign {actions.registrar.rosters.draft_file}")
 
 

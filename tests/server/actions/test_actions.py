@@ -190,7 +190,7 @@ def test_an_alias_is_unchanged_if_the_model_file_is_missing(three):
 @pytest.mark.variant
 @pytest.mark.parametrize("name", ["", "1", "a/b", "..", "x" * 64])
 def test_an_invalid_alias_is_refused(three, name):
-    with pytest.raises(ConfigError, match="cannot be a model's name"):
+    with pytest.raises(ConfigError, match="is not valid as a model alias"):
         three.models.set_alias(ADA, name, 1)
 
 
@@ -265,7 +265,7 @@ def test_labels_are_added_changed_and_removed(actions):
     actions.sites.label(ADA, "north-1", {"region": "north", "gpu": "l4"})
     actions.sites.label(ADA, "north-1", {"region": None, "gpu": "a100"})
     assert rows(actions)[-1] == ("site.label", "north-1", {"labels": {"gpu": "a100"}})
-    with pytest.raises(ConfigError, match="cannot be a label"):
+    with pytest.raises(ConfigError, match="is not valid as a label"):
         actions.sites.label(ADA, "north-1", {"a b": "c"})
 
 

@@ -91,7 +91,7 @@ def test_a_wrong_command_line_is_refused_in_one_line(fl, tmp_path, arguments, co
 def test_a_site_that_has_not_joined_gets_a_hint(fl, tmp_path):
     status, _, complained = fl("site", "run", "--home", tmp_path / "a")
     assert status == 2
-    assert f"{tmp_path / 'a'} is no site's home" in complained
+    assert f"{tmp_path / 'a'} is not a site's state directory" in complained
     assert "fl site join TOKEN" in complained
 
 
@@ -173,7 +173,7 @@ def test_a_run_with_a_non_finite_last_evaluation_is_shown_and_then_fails(fl, hom
     status, printed, complaint = fl("run", "show", directory.name, "--home", home)
     assert status == 1
     assert "2/3" in printed
-    assert f"run {directory.name} has all its rounds, but loss of its last evaluation is not finite" in complaint
+    assert f"run {directory.name} completed all rounds, but loss of its last evaluation is not finite" in complaint
     status, printed, _ = fl("run", "show", directory.name, "--home", home, "--json")
     assert status == 1
     assert json.loads(printed, parse_constant=pytest.fail)["rounds"][0]["evaluation"]["sites"] == {"loss": None}

@@ -38,4 +38,4 @@ def test_every_run_of_a_sweep_is_checked(tmp_path, capsys):
     sweep = '[task]\nname = "digits"\n[sweep]\nseeds = [1, 2]\n"round.cohort" = [5, 50]\n'
     (tmp_path / "sweep.toml").write_text(sweep)
     assert cli.run(["sim", "check", str(tmp_path / "sweep.toml")]) == 2
-    assert "round.cohort is 50, and there are 10 sites" in capsys.readouterr().err
+    assert "round.cohort is 50, but there are only 10 sites" in capsys.readouterr().err

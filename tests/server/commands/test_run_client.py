@@ -35,7 +35,7 @@ def lost(client):
 
 
 def test_show_prints_the_run_and_then_fails(client, lost, capsys):
-    with pytest.raises(RunError, match="has all its rounds, but auroc of its last evaluation is not finite"):
+    with pytest.raises(RunError, match="completed all rounds, but auroc of its last evaluation is not finite"):
         run_client.show(client, lost, as_json=False)
     assert lost in capsys.readouterr().out
 

@@ -107,7 +107,12 @@ def test_a_run_that_ended_before_summaries_were_stored_counts_as_split_by_positi
 def test_the_dashboard_shows_the_summary(client):
     browser = client.room.client()
     text = Page(browser.get("/runs/troubled").text).text
-    for words in ("Best round", "never took part in a model: west", "warning from north, south", "auroc is undefined"):
+    for words in (
+        "Best round",
+        "never contributed to the model: west",
+        "warning from north, south",
+        "auroc is undefined",
+    ):
         assert words in text
     assert "not finite" not in text
     text = Page(browser.get("/compare?run=troubled&run=other").text).text

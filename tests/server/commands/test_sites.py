@@ -70,7 +70,7 @@ def test_a_token_file_is_private_and_the_token_is_not_printed(fl, tmp_path):
 def test_a_site_is_added_once(fl):
     add(fl)
     output = fl("site", "add", "berlin", status=2)
-    assert "there is a site berlin" in output.err
+    assert "site berlin already exists" in output.err
     assert "fl site rejoin berlin" in output.err
 
 
@@ -87,7 +87,7 @@ def test_an_operator_lists_pending_sites_and_approves_the_right_keys(fl, path):
     done = fl("site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
     assert "berlin is approved" in done.err
     assert "signed roster version 1 with 1 sites" in done.err
-    assert "nodes follow later: no SuperLink runs in" in done.err
+    assert "nodes will be synchronised later: no SuperLink is running in" in done.err
     assert asks(path, token, keys)[1].state == "approved"
     assert fl("site", "approve", "--json").out.strip() == "[]"
 
@@ -183,7 +183,10 @@ def test_the_centre_is_shown(fl, path):
     assert facts["sites"] == {"invited": 1}
     assert facts["addresses"] == ["fl.example.org:443"]
     assert "not signed yet" in fl("server", "show").out
-    assert "is a server's home already" in fl("server", "init", "--address", "a:1", "--roster-key-here", status=2).err
+    assert (
+        "is already a centre's state directory"
+        in fl("server", "init", "--address", "a:1", "--roster-key-here", status=2).err
+    )
 
 
 def test_the_ca_rotates_with_overlap_or_at_once(fl, path):
@@ -258,8 +261,8 @@ def test_a_roster_signed_elsewhere_is_installed(tmp_path, capsys):
             "certificate_days is 0",
         ),
         (["server", "init", "--address", "a:1", "--roster-authority", "xyz"], "neither 64 hexadecimal digits"),
-        (["site", "add", "../etc"], "no server's home"),
-        (["server", "show"], "is no server's home"),
+        (["site", "add", "../etc"], "not a centre's state directory"),
+        (["server", "show"], "is not a centre's state directory"),
     ],
 )
 def test_invalid_input_fails_in_one_line_and_creates_nothing(words, message, tmp_path, capsys):
