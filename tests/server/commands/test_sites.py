@@ -250,7 +250,7 @@ def test_a_roster_signed_elsewhere_is_installed(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["server", "init", "--address", "nowhere", "--roster-key-here"], "'nowhere' is no address"),
+        (["server", "init", "--address", "nowhere", "--roster-key-here"], "'nowhere' is not an address"),
         (["server", "init", "--address", "a:1"], "either --roster-authority KEY or --roster-key-here"),
         (
             ["server", "init", "--address", "a:1", "--roster-key-here", "--approval", "me"],
