@@ -11,7 +11,7 @@ import dataclasses
 import hashlib
 import json
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,15 +20,17 @@ import numpy as np
 
 from fl import seeding
 from fl.aggregation import private
-from fl.aggregation.exchange import Exchange
+from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.transport import PortTransport, list_reasons
-from fl.arrays import I64, ArrayFile
+from fl.arrays import I64, ArrayFile, Layout, write_arrays
 from fl.errors import RunError, TooFewSitesError
+from fl.metrics import pooled
 from fl.protocol.operations import Operation, RunQuery
 from fl.protocol.port import Failure, Reply, Request
 from fl.queries import Question
 from fl.queries.noised import Noised
 from fl.runfile import RunConfig
+from fl.secagg.errors import SecAggError
 
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
@@ -39,6 +41,8 @@ LINGER_S = 20.0
 """How long the other sites are waited for once half have answered, if a user is waiting for the result."""
 FEW_DROPOUTS = 0.05
 """What the first attempt of a large cohort allows for: 500 sites then mask with 122 others each, not with 372."""
+PLACEHOLDER_LAYOUT = Layout((("nothing", (1,)),))
+"""The vector of a masked sum that only carries metrics: a single zero."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,6 +64,15 @@ class Sum:
     per_site: dict[str, I64] = dataclasses.field(default_factory=dict)
     receipt: bytes = b""
     noise: float = 0.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class MetricSum:
+    """Metrics summed over all examples of ``num_sites`` sites."""
+
+    sums: Mapping[str, float]
+    num_examples: int
+    num_sites: int
 
 
 class Aggregator:
@@ -107,6 +120,70 @@ class Aggregator:
         if not query.can_be(total.vector_P, len(total.survivors)):
             raise RunError(f"the sum of the {query.kind} cannot be true: one of the sites has lied")
         return total
+
+    def sum_metrics(
+        self, operation: Operation, sites: Sequence[str], *, label: str, names: Sequence[str], attempt: int
+    ) -> MetricSum:
+        """Make one attempt to sum the metrics that sites report for an operation. Failed replies are journaled.
+
+        Args:
+            operation: An operation whose reply has metrics and no vector.
+            sites: The sites that are online.
+            label: Distinguishes the seed and the secure aggregation session from others of the run.
+            names: The metrics that a masked sum contains.
+            attempt: The number of the attempt, from 1.
+
+        Raises:
+            TooFewSitesError: If too few sites reply, or secure aggregation fails.
+        """
+        seed, failures = seeding.derive(self._config.run.seed, label), dict[str, str]()
+
+        def request(stage: str) -> Request:
+            return operation.request(round=0, attempt=attempt, seed=seed, stage=stage)
+
+        def on_failure(reply: Reply, failure: Failure, waited_s: float) -> None:
+            if failure.until_s is None:
+                failures[reply.site] = failure.reason
+                reply = dataclasses.replace(reply, request=dataclasses.replace(reply.request, phase="initialise"))
+            self.exchange.leave_out(reply, failure, waited_s)
+
+        def replies(deadline_s: float, sent: Request, asked: Collection[str]) -> Iterator[Reply]:
+            return self._collect(sent, asked, self.exchange.window(deadline_s), on_failure, count_failures=False)
+
+        if not self.masking:
+            self.exchange.sites.ask(sorted(sites), sent := request(""), None)
+            received = sorted(replies(self._config.round.deadline_max_s, sent, sites), key=lambda reply: reply.site)
+            if len(received) < self.exchange.minimum:
+                raise TooFewSitesError(f"too few sites replied{list_reasons(failures)}")
+            sums = pooled.added(reply.sums for reply in received)
+            return MetricSum(sums, sum(reply.num_examples for reply in received), len(received))
+
+        assert self._config.secagg
+        sites, zero_P = sorted(self.masking.roster().intersection(sites)), np.zeros(1, np.float32)
+        path = self.exchange.journal.round_directory(0) / f"secagg-{label}.safetensors"
+        write_arrays(path, PLACEHOLDER_LAYOUT, [zero_P], durable=False)
+        stage_replies = partial(replies, self._config.secagg.stage_deadline_s)
+        transport = PortTransport(self.exchange.sites, request, stage_replies, partial(_open_model, path))
+        try:
+            session = self.masking.credentials.session(
+                self._config.secagg,
+                PLACEHOLDER_LAYOUT,
+                zero_P,
+                run_id=self.exchange.journal.state.session_id(label),
+                round=1,
+                attempt=attempt,
+                sites=sites,
+                metrics=names,
+                task=digest_of(self._config.task),
+            )
+            result = self.masking.attempt(session, transport, sites)
+        except SecAggError as err:
+            raise TooFewSitesError(f"too few sites replied: {err.message}") from err
+        finally:
+            path.unlink()
+        num_examples = result.side.num_examples
+        sums = {name: mean * num_examples for name, mean in result.side.metrics.items()}
+        return MetricSum(sums, num_examples, len(result.survivors))
 
     def check_quorum(self, sites: Collection[str], excluded: Mapping[str, str]) -> None:
         """Raise ``TooFewSitesError`` if these sites are fewer than the quorum."""
@@ -213,19 +290,40 @@ class Aggregator:
         longest_s = self._config.round.deadline_max_s if deadline_s == "auto" else deadline_s
         if request.stage not in ("", "mask") and self._config.secagg:
             longest_s = self._config.secagg.stage_deadline_s
-        window, replied = self.exchange.window(longest_s), set[str]()
-        for reply, _ in self.exchange.replies(request, asked, window):
-            replied.add(reply.site)
-            if failure := reply.failure:
-                if not reply.capabilities and failure.code == "task_failed":
-                    failure = dataclasses.replace(failure, reason=f"{OLD_SITE}: {failure.reason}")
-                self.exclude(reply, failure, excluded)
+
+        def on_failure(reply: Reply, failure: Failure, _waited_s: float) -> None:
+            if not reply.capabilities and failure.code == "task_failed":
+                failure = dataclasses.replace(failure, reason=f"{OLD_SITE}: {failure.reason}")
+            self.exclude(reply, failure, excluded)
+
+        window = self.exchange.window(longest_s)
+        for site in (yield from self._collect(request, asked, window, on_failure, count_failures=True)):
+            excluded[site] = f"did not answer within {window.passed_s:.0f} s"
+
+    def _collect(
+        self,
+        request: Request,
+        asked: Collection[str],
+        window: Window,
+        on_failure: Callable[[Reply, Failure, float], None],
+        *,
+        count_failures: bool,
+    ) -> Generator[Reply, None, list[str]]:
+        """Yield the successful replies as they arrive, and return the sites that did not reply.
+
+        Once half of the sites have replied (successfully, unless ``count_failures``), stragglers get ``linger_s``.
+        """
+        pending, counted = set(asked), 0
+        for reply, waited_s in self.exchange.replies(request, asked, window):
+            pending.discard(reply.site)
+            if reply.failure:
+                on_failure(reply, reply.failure, waited_s)
             else:
                 yield reply
-            if self._linger_s is not None and len(replied) >= max(self.quorum, len(asked) / 2):
+            counted += count_failures or not reply.failure
+            if self._linger_s is not None and counted >= max(self.quorum, len(asked) / 2):
                 window.end_after(self._linger_s)
-        for site in sorted(set(asked) - replied):
-            excluded[site] = f"did not answer within {window.passed_s:.0f} s"
+        return sorted(pending)
 
 
 def digest_of(table: Mapping[str, Any]) -> str:

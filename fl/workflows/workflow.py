@@ -95,21 +95,34 @@ class Runner:
             state, sites, excluded, number = workflow.absorb(state, total), total.survivors, total.excluded, number + 1
         return step
 
-    def retry(self, purpose: str, cohort: Callable[[], Sequence[str]], attempt: Callable[[Sequence[str]], T]) -> T:
-        """Call ``attempt`` with a new cohort until it succeeds. A wait for the sites' allowed hours is no failure.
+    def retry(
+        self,
+        purpose: str,
+        cohort: Callable[[], Sequence[str]],
+        attempt: Callable[[Sequence[str]], T],
+        *,
+        await_hours: bool = True,
+        hint: str = "`fl data check RUN.toml` lists each site's problems; a run that sets task.scale needs no [data]",
+    ) -> T:
+        """Call ``attempt`` with a new cohort until it succeeds.
+
+        An attempt does not count as a failure if a site was outside its training window. With ``await_hours`` the
+        next attempt waits for that site's window; otherwise it starts as soon as ``cohort`` returns.
 
         Raises:
-            TooFewSitesError: After ``round.attempts`` failures.
+            TooFewSitesError: After ``round.attempts`` failures, with ``purpose`` and ``hint``.
         """
         failures, patience = 0, self._exchange.patience()
         while True:
-            sites = cohort()
+            closed, sites = self._exchange.closed(), cohort()
             try:
                 return attempt(sites)
             except TooFewSitesError as err:
-                failures += not self._exchange.await_hours(purpose, sites, patience)
+                if await_hours:
+                    failures += not self._exchange.await_hours(purpose, sites, patience)
+                else:
+                    failures += self._exchange.closed().items() <= closed.items() or not patience.left_s
                 if failures >= self._exchange.config.attempts:
-                    hint = "fl data check RUN.toml says what each site lacks; with task.scale a run needs no [data]"
                     raise TooFewSitesError(f"{purpose}: {err.message}", hint=hint) from err
 
     def await_sites(self) -> None:
