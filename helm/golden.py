@@ -1,6 +1,6 @@
-"""What the presets make, kept as files: ``python helm/golden.py`` writes them anew, ``--check`` says which differ.
+"""Render each preset into a golden file: ``python helm/golden.py`` writes them, ``--check`` lists outdated ones.
 
-A change of a template shows as a change of ``tests/helm/golden``, where a reviewer reads what clusters will get.
+A template change then shows up as a diff in ``tests/helm/golden``, where reviewers can read the resulting manifests.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def render(chart: str, values: Path, version: str) -> str:
     """The manifests of a preset.
 
     Raises:
-        subprocess.CalledProcessError: If Helm refuses.
+        subprocess.CalledProcessError: If Helm fails.
     """
     argv = [str(tools.program()), "template", "fl", str(HELM / chart), "--namespace", "fl-system"]
     argv += ["--kube-version", version, "--values", str(HELM / chart / "ci" / "minimal.yaml"), "--values", str(values)]
@@ -40,21 +40,21 @@ def render(chart: str, values: Path, version: str) -> str:
 
 
 def main() -> int:
-    """Write all, or compare."""
-    parser = argparse.ArgumentParser(description="Keep what the presets make.")
+    """Write or check all golden files."""
+    parser = argparse.ArgumentParser(description="Render the presets into golden files.")
     parser.add_argument("--check", action="store_true", help="write nothing; status 1 if a file would change")
-    given = parser.parse_args()
+    args = parser.parse_args()
     stale = 0
     for name, preset in presets().items():
         path, content = GOLDEN / f"{name}.yaml", render(*preset)
         if path.exists() and path.read_text(encoding="utf-8") == content:
             continue
         stale += 1
-        print(f"{'stale' if given.check else 'wrote'} {path.name}")  # noqa: T201
-        if not given.check:
+        print(f"{'stale' if args.check else 'wrote'} {path.name}")  # noqa: T201
+        if not args.check:
             GOLDEN.mkdir(parents=True, exist_ok=True)
             path.write_text(content, encoding="utf-8")
-    return 1 if given.check and stale else 0
+    return 1 if args.check and stale else 0
 
 
 if __name__ == "__main__":

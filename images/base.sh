@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# The base image from Debian's own mirror, where no container registry can be reached: localhost/debian:bookworm-python.
+# Build the base image localhost/debian:bookworm-python from a Debian mirror, for machines without a container registry.
 #
-# usage: base.sh        as root, about a minute; what is in the cache is not made again; ARCH=arm64 for another architecture
-# It takes the place of BASE in the Containerfiles: Debian 12 with its Python 3.11, and nothing that only apt needs.
+# usage: base.sh        run as root; takes about a minute unless cached; set ARCH=arm64 for another architecture
+# It replaces BASE in the Containerfiles: Debian 12 with Python 3.11, without the files that only apt needs.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 # shellcheck source-path=SCRIPTDIR source=settings.sh
@@ -21,7 +21,7 @@ if [ ! -e "$root/.whole" ]; then
 fi
 container=$("${BUILDAH[@]}" from --arch "$ARCH" scratch)
 mount=$("${BUILDAH[@]}" mount "$container")
-# What no program reads: indexes of apt, translations, manuals. Licences stay.
+# Omit apt indexes, translations and manuals. Keep the licences.
 rsync -a --delete --exclude=/.whole --exclude='/var/cache/*' --exclude='/var/lib/apt/lists/*' --exclude='/var/log/*' \
     --exclude='/usr/share/locale/*' --exclude='/usr/share/man/*' --exclude='/usr/share/info/*' \
     --include='/usr/share/doc/*/' --include='/usr/share/doc/*/copyright' --exclude='/usr/share/doc/**' \
@@ -33,4 +33,4 @@ find "$mount" -newermt "@$EPOCH" -print0 | xargs -0 -r touch -h -d "@$EPOCH"
 "${BUILDAH[@]}" unmount "$container" >/dev/null
 "${BUILDAH[@]}" config --arch "$ARCH" --env PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin --cmd '["python3"]' "$container"
 "${BUILDAH[@]}" commit -q --rm --timestamp "$EPOCH" "$container" "$OWN_BASE" >/dev/null
-say "made $OWN_BASE"
+say "built $OWN_BASE"

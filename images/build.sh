@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Build an image: buildah alone, no daemon. The result is an oci-archive with a digest, and an SBOM beside it.
+# Build an image with buildah, without a daemon. The result is an OCI archive, its digest and an SBOM.
 #
 # usage: build.sh NAME       server, site, site-torch, site-cuda or site-jetson
 #
-# BASE                   base image; `own` makes one from Debian's mirror, where no container registry can be reached
-# PYTHON                 makes the wheels; its version is the base's (default .venv/bin/python)
-# ARCH                   amd64 or arm64 (default: this machine's); another is built by its own programs, which qemu runs
-# SOURCE_DATE_EPOCH      the time that is written into the image; 1 January 2026 if not given
-# UNPACKED=1             don't compress layers: larger, and faster where it is only carried to this machine's cluster
-# FEDFLEET_CACHE         where results go: images/NAME.tar, NAME.digest, NAME.sbom.json (default ~/.cache/fedfleet); with
-#                        -ARCH behind NAME, where that is not this machine's
-# LAYERS_MB              what layers of earlier builds may take there (default 30000)
+# BASE                   base image; `own` builds one from a Debian mirror, so no container registry is needed
+# PYTHON                 builds the wheels; its version must match the base's (default .venv/bin/python)
+# ARCH                   amd64 or arm64 (default: this machine's); other architectures are built under qemu
+# SOURCE_DATE_EPOCH      the timestamp written into the image (default 1 January 2026)
+# UNPACKED=1             do not compress layers: larger, but faster for a cluster on this machine
+# FEDFLEET_CACHE         output directory for images/NAME.tar, NAME.digest, NAME.sbom.json (default ~/.cache/fedfleet);
+#                        NAME gets the suffix -ARCH for another architecture
+# LAYERS_MB              size limit for cached layers of earlier builds (default 30000)
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 # shellcheck source-path=SCRIPTDIR source=settings.sh
@@ -23,7 +23,7 @@ site) file=site extras=k8s ;;
 site-torch) file=site extras=k8s,torch ;;
 site-cuda) file=site-cuda extras=k8s,torch,text ;;
 site-jetson) file=site-jetson extras=k8s ;;
-*) say "server, site, site-torch, site-cuda or site-jetson, not '$name'"; exit 2 ;;
+*) say "NAME must be server, site, site-torch, site-cuda or site-jetson, not '$name'"; exit 2 ;;
 esac
 can_run
 extras=${extras:+[$extras]} name=$name$SUFFIX
@@ -38,24 +38,24 @@ if [ "${BASE:-}" = own ]; then
     BASE=$OWN_BASE
 fi
 
-# Layers of earlier builds make the next one fast; they are kept up to a bound.
+# Cached layers speed up the next build. Prune them when they exceed the limit.
 [ ! -d "$CACHE/buildah" ] || [ "$(du -sm "$CACHE/buildah" | cut -f 1)" -le "$LAYERS_MB" ] || "${BUILDAH[@]}" rmi --prune >/dev/null
 
-# Nothing to do when nothing has changed that the image is made of.
+# Skip the build if none of its inputs has changed.
 code=$(cd "$root" && git ls-files -z --cached --others --exclude-standard -- fl server edge simulations pyproject.toml \
     constraints.txt images | xargs -0 sha256sum 2>/dev/null | sha256sum | cut -d ' ' -f 1)
 made_of="$code ${BASE:-} $ARCH ${UNPACKED:-}"
 if [ -e "$results/$name.tar" ] && [ "$(cat "$results/$name.code" 2>/dev/null)" = "$made_of" ]; then
-    say "$name is as it was"
+    say "$name is up to date"
     exit 0
 fi
 
-pip() { # command, options; without pip's remarks on local indexes that lack a package
+pip() { # command, options; hides pip's warnings about local indexes that lack a package
     "$PYTHON" -m pip "$1" --quiet --disable-pip-version-check --constraint "$root/constraints.txt" "${@:2}" \
         2> >(grep -v "neither a file nor a directory" >&2)
 }
 
-foreign_wheels() { # in place of those for this machine; what has none for any machine is taken over
+foreign_wheels() { # replace the native wheels with ones for ARCH; pure Python wheels are reused
     local machine release
     machine=$(sed 's/arm64/aarch64/; s/amd64/x86_64/' <<<"$ARCH")
     mv "$work/wheels" "$work/native"
@@ -66,11 +66,11 @@ foreign_wheels() { # in place of those for this machine; what has none for any m
     rm -rf "$work/native" "$work"/wheels/fedfleet-*.whl
 }
 
-# pip keeps what it has downloaded and built in its own cache; nothing is fetched twice.
+# pip caches downloads and builds, so nothing is fetched twice.
 say "$name: wheels"
 mkdir "$work/wheels" "$work/own" "$work/source"
 (cd "$root" && cp -a --parents -t "$work/source" pyproject.toml README.md LICENSE fl server edge simulations)
-# The time in our own wheel is the image's, because pip writes the wheel's digest into what it installs.
+# Build our wheel with the image's timestamp, because pip records the wheel's digest in the installed files.
 SOURCE_DATE_EPOCH=$EPOCH pip wheel --wheel-dir "$work/wheels" pip "$work/source$extras"
 mv "$work"/wheels/fedfleet-*.whl "$work/own/"
 rm -rf "$work/source"

@@ -2,7 +2,7 @@
 # Runs in an image's build stages, from wheels alone.
 #
 # usage: install.sh dependencies [--system-site-packages]     /context/wheels into /opt/fedfleet
-#        install.sh own                                       /context/own over it; what that adds, into /own
+#        install.sh own                                       /context/own on top; copies the added files to /own
 set -eu
 home=/opt/fedfleet
 pip() {
@@ -10,9 +10,9 @@ pip() {
 }
 
 compile() {
-    # Compiled once, and never looked at again: the root is read-only where this runs. Without a time in them, equal
-    # sources make equal files.
-    # Of Kubernetes' client, whose classes are thousands, only what is used; the rest is compiled by nobody.
+    # Compile once and never revalidate, because the root file system is read-only. Hash-based .pyc files contain no
+    # timestamp, so builds are reproducible.
+    # The Kubernetes client has thousands of classes, so only the modules that are used are compiled.
     "$home/bin/python" -m compileall -q -j 0 --invalidation-mode unchecked-hash -x '/kubernetes/' "$@" || true
     for part in client client/api/core_v1_api.py client/api/authorization_v1_api.py client/api/__init__.py config; do
         [ ! -e "$1/kubernetes/$part" ] ||
@@ -25,7 +25,7 @@ dependencies)
     python3 -m venv --without-pip ${2:+"$2"} $home
     pip install --no-index --no-deps --no-compile --no-cache-dir $(ls /context/wheels/*.whl | grep -v /pip-)
     site=$("$home/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-    # What nothing imports at run time: tests, headers and type stubs, C sources.
+    # Remove files that are unused at run time: tests, headers, type stubs and C sources.
     find "$site" -type d \( -name tests -o -name test \) -path '*/numpy/*' -prune -exec rm -rf {} +
     find "$site" -type d -name tests \( -path '*/sklearn/*' -o -path '*/scipy/*' -o -path '*/pyarrow/*' \) -prune \
         -exec rm -rf {} +
@@ -40,7 +40,7 @@ own)
     site=$("$home/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
     compile "$site/fl" "$site/server" "$site/edge" "$site/simulations"
     pip check >&2
-    # For the SBOM, which build.sh makes.
+    # For the SBOM, which build.sh generates.
     "$home/bin/python" - >$home/packages.json <<'PYTHON'
 import importlib.metadata, json
 

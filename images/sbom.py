@@ -1,4 +1,4 @@
-"""A CycloneDX list of what is in an image: ``python sbom.py ROOT --name N --version V --digest D --epoch SECONDS``.
+"""Print an image's CycloneDX SBOM: ``python sbom.py ROOT --name N --version V --digest D --epoch SECONDS``.
 
 Debian's packages come from dpkg's database, Python's from the metadata of what is installed in ``/opt/fedfleet``.
 """
@@ -27,7 +27,7 @@ def debian(root: Path) -> list[dict[str, Any]]:
 
 
 def python(root: Path) -> list[dict[str, Any]]:
-    """Python's packages, as install.sh has listed them."""
+    """Return the Python packages that install.sh listed."""
     packages = json.loads((root / "opt/fedfleet/packages.json").read_text(encoding="utf-8"))
     found = []
     for package in packages:
@@ -50,17 +50,17 @@ def main() -> None:
     for option in ("--name", "--version", "--digest"):
         parser.add_argument(option, required=True)
     parser.add_argument("--epoch", type=int, required=True)
-    given = parser.parse_args()
-    image = {"type": "container", "name": given.name, "version": given.version}
-    image["hashes"] = [{"alg": "SHA-256", "content": given.digest.removeprefix("sha256:")}]
-    made = datetime.datetime.fromtimestamp(given.epoch, datetime.UTC).isoformat().replace("+00:00", "Z")
+    args = parser.parse_args()
+    image = {"type": "container", "name": args.name, "version": args.version}
+    image["hashes"] = [{"alg": "SHA-256", "content": args.digest.removeprefix("sha256:")}]
+    timestamp = datetime.datetime.fromtimestamp(args.epoch, datetime.UTC).isoformat().replace("+00:00", "Z")
     listing = {
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
-        "serialNumber": f"urn:uuid:{uuid.uuid5(uuid.NAMESPACE_OID, given.digest)}",
+        "serialNumber": f"urn:uuid:{uuid.uuid5(uuid.NAMESPACE_OID, args.digest)}",
         "version": 1,
-        "metadata": {"timestamp": made, "component": image},
-        "components": sorted([*debian(given.root), *python(given.root)], key=lambda one: one["bom-ref"]),
+        "metadata": {"timestamp": timestamp, "component": image},
+        "components": sorted([*debian(args.root), *python(args.root)], key=lambda one: one["bom-ref"]),
     }
     json.dump(listing, sys.stdout, indent=1)
     sys.stdout.write("\n")

@@ -1,7 +1,7 @@
-"""Bundles: everything that a site needs, in one directory, for sites without an internet.
+"""Build and verify bundles: directories with everything an air-gapped site needs. Used by ``fl fleet bundle``.
 
-``build`` stores each file under its digest, so that two releases share what they have in common; what a host has does
-not travel again. A signature by ``ssh-keygen`` covers the manifest, and the manifest everything else.
+Files are content-addressed, so releases share identical files and a host is never sent a file it already has. An
+``ssh-keygen`` signature covers the manifest, and the manifest's digests cover everything else.
 """
 
 from __future__ import annotations
@@ -46,23 +46,23 @@ class ImageSource:
     """One entry of ``images``."""
 
     reference: str
-    """Full name with registry and tag, under which the chart asks for it."""
+    """Full image name, with registry and tag, as the chart refers to it."""
 
     archive: Path
     """OCI archive: ``skopeo copy … oci-archive:FILE``, ``podman save --format oci-archive``, ``docker buildx build -o
     type=oci``."""
 
     value: str = ""
-    """Value of the chart that gets repository, tag and digest, with dots; empty: the chart knows the name itself."""
+    """Dotted Helm value that receives the repository, tag and digest. Empty: the chart already names the image."""
 
     only: Only = ""
-    """Sites that take it: those with that distribution, or those with a GPU; empty: all."""
+    """Send the image only to sites with this distribution, or with a GPU. Empty: all sites."""
 
     def __post_init__(self) -> None:
         name, _, tag = self.reference.rpartition(":")
         if not name or "/" in tag or tag == "latest" or "@" in self.reference:
             raise ConfigError(
-                f"images.reference is {self.reference!r}, must have a tag, and not latest",
+                f"images.reference is {self.reference!r}, must have a tag other than latest",
                 hint="registry.example.org/fl-site:0.2.0",
             )
 
@@ -72,16 +72,16 @@ class K3sSource:
     """The ``k3s`` key."""
 
     version: str
-    """As ``k3s --version`` says it, ``v1.34.1+k3s1``."""
+    """Version as printed by ``k3s --version``, such as ``v1.34.1+k3s1``."""
 
     binary: Path
-    """The program of that release."""
+    """The K3s binary of that version."""
 
     install: Path
     """K3s' ``install.sh``."""
 
     images: Path | None = None
-    """``k3s-airgap-images-<arch>.tar.zst`` of that release; unset: hosts fetch K3s' own images."""
+    """``k3s-airgap-images-<arch>.tar.zst`` of that release; unset: hosts pull the K3s images."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,7 +89,7 @@ class SnapSource:
     """One entry of ``snaps``, from ``snap download``."""
 
     file: Path
-    """The snap; ``snapd`` and ``core22`` come before ``microk8s``."""
+    """The snap file. List ``snapd`` and ``core22`` before ``microk8s``."""
 
     assertion: Path
     """Its ``.assert`` file."""
@@ -100,66 +100,68 @@ class HelmSource:
     """The ``helm`` key."""
 
     version: str
-    """As ``helm version`` says it, ``v4.1.4``."""
+    """Version as printed by ``helm version``, such as ``v4.1.4``."""
 
     binary: Path
-    """The program."""
+    """The Helm binary."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class BundleSource:
-    """The whole file from which a bundle is built."""
+    """The bundle specification, ``bundle.yaml``."""
 
     version: str
-    """Release that the bundle is."""
+    """Release version of the bundle."""
 
     chart: Path
-    """``helm package`` of the chart ``fl-site``."""
+    """The ``fl-site`` chart, packaged with ``helm package``."""
 
     images: tuple[ImageSource, ...] = ()
     """Container images."""
 
     helm: HelmSource | None = None
-    """Helm for the hosts; unset: each has its own, version 4."""
+    """Helm to install on the hosts. Unset: each host must already have Helm 4."""
 
     k3s: K3sSource | None = None
-    """K3s, for sites that have it."""
+    """K3s files, for sites with ``distro: k3s``."""
 
     snaps: tuple[SnapSource, ...] = ()
-    """Snaps for MicroK8s sites, ``microk8s`` last; without any, hosts ask the snap store."""
+    """Snaps for MicroK8s sites, with ``microk8s`` last. Empty: hosts install from the snap store."""
 
     gpu_chart: Path | None = None
-    """``helm package`` of NVIDIA's device plugin."""
+    """The chart of the NVIDIA device plugin, packaged with ``helm package``."""
 
     gpu_packages: tuple[Path, ...] = ()
-    """Debian packages of the NVIDIA container toolkit, with those that it depends on."""
+    """Debian packages of the NVIDIA container toolkit and its dependencies."""
 
     wheels: Path | None = None
-    """Directory of wheels to take along, for a mirror at the site."""
+    """Directory of Python wheels to include, for a package mirror at the site."""
 
 
 def build(source: Path, out: Path, *, key: Path | None = None) -> Manifest:
-    """Make a bundle, or bring one up to date.
+    """Build or update a bundle.
 
     Args:
-        source: The YAML file that says what is in it; its paths start where it lies.
+        source: The bundle specification. Relative paths in it are resolved against its directory.
         out: Directory of the bundle.
-        key: Private SSH key to sign with, or the public half of one that the agent holds.
+        key: Private SSH key to sign with, or the public key of one held by ssh-agent.
 
     Guarantees:
-        The same files give the same manifest, to the byte. A bundle that was there stays valid until the new manifest
-        replaces the old.
+        The same files give a bit-identical manifest. An existing bundle stays valid until the new manifest replaces
+        the old one.
 
     Raises:
-        ConfigError: If the file or what it names cannot be used.
+        ConfigError: If the specification or a file it names is invalid.
     """
-    wanted = load(BundleSource, read_yaml(source))
-    beside = source.resolve().parent
+    spec = load(BundleSource, read_yaml(source))
+    base_dir = source.resolve().parent
     blobs = out / BLOBS
     blobs.mkdir(parents=True, exist_ok=True)
-    files = [_stored(blobs, beside / path, kind, version) for path, kind, version in _listed(wanted, beside)]
-    images = tuple(_image(blobs, beside / image.archive, image) for image in wanted.images)
-    manifest = Manifest(version=wanted.version, files=tuple(files), images=images)
+    files = [
+        _store_file(blobs, base_dir / path, kind, version) for path, kind, version in _source_files(spec, base_dir)
+    ]
+    images = tuple(_store_image(blobs, base_dir / image.archive, image) for image in spec.images)
+    manifest = Manifest(version=spec.version, files=tuple(files), images=images)
     text = dump_manifest(manifest)
     write_atomic(out / SBOM, sbom(manifest))
     (out / SIGNATURE).unlink(missing_ok=True)
@@ -174,10 +176,10 @@ def build(source: Path, out: Path, *, key: Path | None = None) -> Manifest:
 
 
 def verify(bundle: Path, *, signers: Path | None = None) -> Manifest:
-    """Check a bundle's signature and everything in it.
+    """Verify a bundle's signature and the digest of every file.
 
     Raises:
-        InputError: Naming the first thing that is missing or damaged, or a signature that does not hold.
+        InputError: For the first missing or damaged file, or an invalid signature.
     """
     manifest = read_manifest(bundle)
     if signers is not None:
@@ -188,13 +190,13 @@ def verify(bundle: Path, *, signers: Path | None = None) -> Manifest:
             raise InputError(f"{path} is missing", hint="fl fleet bundle build")
         if path.stat().st_size != size_bytes or digest_of(path)[0] != sha256:
             raise InputError(
-                f"{path} is damaged: it has another digest", hint="remove it and run fl fleet bundle build"
+                f"{path} is damaged: its digest does not match", hint="remove it and run fl fleet bundle build"
             )
     return manifest
 
 
 def sbom(manifest: Manifest) -> str:
-    """A bill of materials in CycloneDX 1.5: what is in a bundle, with digests."""
+    """Return the bundle's software bill of materials in CycloneDX 1.5 format."""
     components: list[dict[str, Any]] = []
     for file in manifest.files:
         component: dict[str, Any] = {"type": "file", "name": file.name, "version": file.version}
@@ -217,39 +219,39 @@ def sbom(manifest: Manifest) -> str:
     return json.dumps(document, indent=1, sort_keys=True) + "\n"
 
 
-def _listed(wanted: BundleSource, beside: Path) -> Iterator[tuple[Path, Kind, str]]:
-    """Files of a bundle, with kind and version."""
-    yield wanted.chart, "chart", wanted.version
-    if wanted.helm:
-        yield wanted.helm.binary, "helm", wanted.helm.version
-    if wanted.k3s:
-        yield wanted.k3s.binary, "k3s", wanted.k3s.version
-        yield wanted.k3s.install, "k3s-install", wanted.k3s.version
-        if wanted.k3s.images:
-            yield wanted.k3s.images, "k3s-images", wanted.k3s.version
-    for snap in wanted.snaps:
+def _source_files(spec: BundleSource, base_dir: Path) -> Iterator[tuple[Path, Kind, str]]:
+    """Yield the path, kind and version of each file in the specification."""
+    yield spec.chart, "chart", spec.version
+    if spec.helm:
+        yield spec.helm.binary, "helm", spec.helm.version
+    if spec.k3s:
+        yield spec.k3s.binary, "k3s", spec.k3s.version
+        yield spec.k3s.install, "k3s-install", spec.k3s.version
+        if spec.k3s.images:
+            yield spec.k3s.images, "k3s-images", spec.k3s.version
+    for snap in spec.snaps:
         yield snap.assertion, "snap-assertion", ""
-        yield snap.file, "snap", _snap_revision(beside / snap.assertion)
-    if wanted.gpu_chart:
-        yield wanted.gpu_chart, "gpu-chart", ""
-    for package in wanted.gpu_packages:
+        yield snap.file, "snap", _snap_revision(base_dir / snap.assertion)
+    if spec.gpu_chart:
+        yield spec.gpu_chart, "gpu-chart", ""
+    for package in spec.gpu_packages:
         yield package, "gpu-package", ""
-    if wanted.wheels:
-        for wheel in sorted((beside / wanted.wheels).glob("*.whl")):
+    if spec.wheels:
+        for wheel in sorted((base_dir / spec.wheels).glob("*.whl")):
             yield wheel, "wheel", _wheel_version(wheel)
 
 
 def _snap_revision(assertion: Path) -> str:
-    """A snap's revision, as the store has signed it; empty if the file does not say."""
+    """Return a snap's revision from its store assertion, or an empty string if it has none."""
     try:
         found = re.search(rb"^snap-revision: (\d+)$", assertion.read_bytes(), re.MULTILINE)
     except OSError:
-        return ""  # said of the file itself when it is taken into the bundle
+        return ""  # _store_file reports the unreadable file
     return found[1].decode() if found else ""
 
 
-def _stored(blobs: Path, path: Path, kind: Kind, version: str) -> File:
-    """A file in the bundle, under its digest."""
+def _store_file(blobs: Path, path: Path, kind: Kind, version: str) -> File:
+    """Copy a file into the bundle under its digest."""
     try:
         sha256, size_bytes = digest_of(path)
         target = blobs / sha256
@@ -260,12 +262,12 @@ def _stored(blobs: Path, path: Path, kind: Kind, version: str) -> File:
     except FileNotFoundError as err:
         raise ConfigError(f"no such file: {path}, the bundle's {kind}") from err
     except OSError as err:
-        raise StorageError(f"cannot take {path} into the bundle: {err.strerror}") from err
+        raise StorageError(f"cannot copy {path} into the bundle: {err.strerror}") from err
     return File(kind=kind, name=path.name, version=version, sha256=sha256, size_bytes=size_bytes)
 
 
-def _image(blobs: Path, path: Path, source: ImageSource) -> Image:
-    """An image of an OCI archive, blob by blob: what two images share is stored, and travels, once."""
+def _store_image(blobs: Path, path: Path, source: ImageSource) -> Image:
+    """Copy an OCI archive into the bundle blob by blob, so that shared layers are stored and sent only once."""
     try:
         with tarfile.open(path) as archive:
             members = {member.name.removeprefix("./"): member for member in archive if member.isfile()}
@@ -284,7 +286,7 @@ def _image(blobs: Path, path: Path, source: ImageSource) -> Image:
                 digest = descriptor["digest"].removeprefix("sha256:")
                 name = f"blobs/sha256/{digest}"
                 if name not in members:
-                    continue  # another platform's, which a tool left out
+                    continue  # a blob for another platform, omitted by the export tool
                 found[digest] = members[name].size
                 file = archive.extractfile(members[name])
                 assert file is not None
@@ -292,7 +294,7 @@ def _image(blobs: Path, path: Path, source: ImageSource) -> Image:
     except FileNotFoundError as err:
         raise ConfigError(f"no such file: {path}, the archive of {source.reference}") from err
     except (tarfile.TarError, KeyError, ValueError) as err:
-        raise ConfigError(f"{path} is no OCI archive: {err}", hint="skopeo copy … oci-archive:FILE") from err
+        raise ConfigError(f"{path} is not an OCI archive: {err}", hint="skopeo copy … oci-archive:FILE") from err
     return Image(
         reference=source.reference,
         digest=top["digest"],
@@ -305,7 +307,7 @@ def _image(blobs: Path, path: Path, source: ImageSource) -> Image:
 
 
 def _descriptors(top: Mapping[str, Any], read: Any) -> Iterator[Mapping[str, Any]]:
-    """A manifest or index, and all that it leads to."""
+    """Yield the descriptor of a manifest or index and, recursively, everything it references."""
     yield top
     if "index" in top["mediaType"] or "manifest.list" in top["mediaType"]:
         for below in read(top["digest"].removeprefix("sha256:"))["manifests"]:
@@ -325,14 +327,14 @@ def _store_stream(blobs: Path, digest: str, file: IO[bytes], path: Path) -> None
         with part.open("wb") as out:
             shutil.copyfileobj(file, out, 1 << 20)
         if digest_of(part)[0] != digest:
-            raise ConfigError(f"{path} is damaged: a blob has another digest than {digest[:12]}")
+            raise ConfigError(f"{path} is damaged: blob {digest[:12]} does not match its digest")
         part.replace(target)
     finally:
         part.unlink(missing_ok=True)
 
 
 def _wheel_version(wheel: Path) -> str:
-    """From the wheel's own metadata; its name can be wrong."""
+    """Read the version from the wheel's metadata, because the file name can be wrong."""
     with zipfile.ZipFile(wheel) as archive:
         name = next(entry for entry in archive.namelist() if entry.endswith(".dist-info/METADATA"))
         for line in archive.read(name).decode().splitlines():
@@ -344,7 +346,7 @@ def _wheel_version(wheel: Path) -> str:
 def _sign(bundle: Path, key: Path) -> None:
     done = _ssh_keygen(["-Y", "sign", "-f", str(key), "-n", NAMESPACE], (bundle / MANIFEST).read_bytes())
     if done.returncode != 0:
-        raise ProcessError(f"ssh-keygen did not sign: {done.stderr.decode(errors='replace').strip()}")
+        raise ProcessError(f"ssh-keygen could not sign the bundle: {done.stderr.decode(errors='replace').strip()}")
     write_atomic(bundle / SIGNATURE, done.stdout)
 
 
@@ -354,17 +356,17 @@ def _check_signature(bundle: Path, signers: Path) -> None:
         raise InputError(f"{bundle} is not signed", hint="fl fleet bundle build --key FILE")
     if not signers.is_file():
         raise InputError(f"no such file: {signers}")
-    words = ["-Y", "verify", "-f", str(signers), "-I", SIGNER, "-n", NAMESPACE, "-s", str(signature)]
-    done = _ssh_keygen(words, (bundle / MANIFEST).read_bytes())
+    args = ["-Y", "verify", "-f", str(signers), "-I", SIGNER, "-n", NAMESPACE, "-s", str(signature)]
+    done = _ssh_keygen(args, (bundle / MANIFEST).read_bytes())
     if done.returncode != 0:
-        said = (done.stderr + done.stdout).decode(errors="replace").strip().splitlines() or ["it does not say why"]
-        raise InputError(f"the signature of {bundle} does not hold: {said[0]}")
+        output = (done.stderr + done.stdout).decode(errors="replace").strip().splitlines() or ["no reason given"]
+        raise InputError(f"the signature of {bundle} is invalid: {output[0]}")
 
 
-def _ssh_keygen(words: list[str], stdin: bytes) -> subprocess.CompletedProcess[bytes]:
+def _ssh_keygen(args: list[str], stdin: bytes) -> subprocess.CompletedProcess[bytes]:
     try:
         return subprocess.run(
-            ["ssh-keygen", *words], input=stdin, capture_output=True, timeout=SIGN_TIMEOUT_S, check=False
+            ["ssh-keygen", *args], input=stdin, capture_output=True, timeout=SIGN_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as err:
         raise ProcessError(f"cannot run ssh-keygen: {err}", hint="install OpenSSH's client") from err

@@ -1,4 +1,4 @@
-"""``fl fleet`` beside its rollouts: remove sites, collect logs, the doctor, host keys, plain pyinfra."""
+"""The ``fl fleet`` commands other than rollouts: remove, logs, doctor, trust and inventory, and shared options."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 File = Annotated[Path, typer.Argument(metavar="FLEET.yaml", help="The fleet file.")]
-Home = Annotated[Path | None, typer.Option(help="Directory of all fleets' states. [dim]default: .fedfleet/fleet[/]")]
+Home = Annotated[Path | None, typer.Option(help="State directory for fleets. [dim]default: .fedfleet/fleet[/]")]
 Names = Annotated[list[str] | None, typer.Option("--site", metavar="ID", help="Only this site; may be repeated.")]
 Labels = Annotated[
     list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="Only sites with this label; may be repeated.")
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-Parallel = Annotated[int, typer.Option(min=1, max=500, help="At how many sites at once.")]
+Parallel = Annotated[int, typer.Option(min=1, max=500, help="Number of sites to work on at once.")]
 
 
 def open_session(file: Path, home: Path | None, names: Any = (), labels: Any = ()) -> Session:
-    """Read a fleet file; only then is what it needs loaded."""
+    """Open a fleet file. The import is deferred to keep ``fl --help`` fast."""
     from edge.fleet.session import open_fleet
 
     with console.busy(f"reading {file}"):
@@ -42,12 +42,15 @@ def remove(
     file: File,
     names: Names = None,
     labels: Labels = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     parallel: Parallel = 20,
     home: Home = None,
     as_json: AsJson = False,
 ) -> None:
-    """Leave hosts as they were before the fleet came: release, keys, cluster, files. Data of the site stays."""
+    """Uninstall everything that the fleet installed on hosts.
+
+    Removes the Helm release, the site's keys, the cluster and the fleet's files. The site's data is kept.
+    """
     session = open_session(file, home, names, labels)
     if not yes:
         listed = ", ".join(site.id for site in session.sites[:5])
@@ -60,21 +63,21 @@ def remove(
     for answer in answers:
         if answer.ok and not as_json:
             console.say(f"{answer.site}: removed; at the centre: fl site revoke {answer.site}")
-    _complain(answers)
+    _raise_for_failures(answers)
 
 
 @app.command()
 def logs(
     file: File,
-    out: Annotated[Path, typer.Option(help="Directory for the logs, one below it a site.")] = Path("fleet-logs"),
+    out: Annotated[Path, typer.Option(help="Output directory; one subdirectory per site.")] = Path("fleet-logs"),
     names: Names = None,
     labels: Labels = None,
-    since: Annotated[str, typer.Option(help="How far back: 30m, 24h.")] = "24h",
-    lines: Annotated[int, typer.Option(min=1, max=100_000, help="Lines of each log at most.")] = 5000,
+    since: Annotated[str, typer.Option(help="Maximum age of log lines, such as 30m or 24h.")] = "24h",
+    lines: Annotated[int, typer.Option(min=1, max=100_000, help="Maximum lines per log.")] = 5000,
     parallel: Parallel = 20,
     home: Home = None,
 ) -> None:
-    """Collect pods, events, release and the cluster's own logs of sites into a directory."""
+    """Collect pod logs, events and cluster logs from sites."""
     session = open_session(file, home, names, labels)
     answers = everywhere(session, "collect", parallel, {"since": since, "lines": lines})
     for answer in answers:
@@ -84,7 +87,7 @@ def logs(
             for name, text in answer.result.items():
                 (folder / name).write_text(text + "\n", encoding="utf-8")
             console.say(f"{answer.site}: {len(answer.result)} files in {folder}")
-    _complain(answers)
+    _raise_for_failures(answers)
 
 
 @app.command()
@@ -96,29 +99,42 @@ def doctor(
     home: Home = None,
     as_json: AsJson = False,
 ) -> None:
-    """Look for what stands in a site's way: egress, DNS, clock, disk, memory, GPU, certificates; with what to type."""
+    """Diagnose problems on the hosts and suggest fixes.
+
+    Checks egress, DNS, clock, disk, memory, GPUs and certificates.
+    """
     from edge.fleet.doctor import findings
 
     session = open_session(file, home, names, labels)
     gateway = session.fleet.gateway
-    asked = {"addresses": list(gateway.addresses), "proxy": gateway.proxy}
-    answers = everywhere(session, "examine", parallel, asked, executes=False)
+    arguments = {"addresses": list(gateway.addresses), "proxy": gateway.proxy}
+    answers = everywhere(session, "examine", parallel, arguments, executes=False)
     now = datetime.datetime.now(datetime.UTC)
     found = {
         it.site: findings(session.fleet, session.fleet.site(it.site), it.result, now=now) for it in answers if it.ok
     }
     if as_json:
-        facts: dict[str, Any] = {name: [dataclasses.asdict(one) for one in all_] for name, all_ in found.items()}
+        facts: dict[str, Any] = {
+            name: [dataclasses.asdict(finding) for finding in site_findings] for name, site_findings in found.items()
+        }
         facts |= {it.site: [{"check": "ssh", "level": "problem", "words": it.error}] for it in answers if not it.ok}
         console.print_json(facts)
     else:
-        rows = [(name, one.check, one.level, one.words, one.command) for name, all_ in found.items() for one in all_]
+        rows = [
+            (name, finding.check, finding.level, finding.words, finding.command)
+            for name, site_findings in found.items()
+            for finding in site_findings
+        ]
         rows += [(it.site, "ssh", "problem", it.error, "") for it in answers if not it.ok]
-        console.print_table(["site", "check", "", "found", "type"], rows)
-    sick = [name for name, all_ in found.items() if any(one.level == "problem" for one in all_)]
-    sick += [it.site for it in answers if not it.ok]
-    if sick:
-        raise SitesError(f"{len(sick)} of {len(answers)} sites have a problem: {', '.join(sorted(sick)[:5])}")
+        console.print_table(["site", "check", "", "found", "fix"], rows)
+    with_problems = [
+        name for name, site_findings in found.items() if any(finding.level == "problem" for finding in site_findings)
+    ]
+    with_problems += [it.site for it in answers if not it.ok]
+    if with_problems:
+        raise SitesError(
+            f"{len(with_problems)} of {len(answers)} sites have a problem: {', '.join(sorted(with_problems)[:5])}"
+        )
 
 
 @app.command()
@@ -127,30 +143,30 @@ def trust(
     names: Names = None,
     labels: Labels = None,
     fingerprint: Annotated[
-        str | None, typer.Option(help="What the host's owner read out; pins without asking if it fits.")
+        str | None, typer.Option(help="Expected fingerprint; if it matches, pin without a prompt.")
     ] = None,
     home: Home = None,
 ) -> None:
-    """Pin the SSH keys of hosts in the fleet's known_hosts file, after somebody compared their fingerprints."""
+    """Verify SSH host keys and pin them in known_hosts."""
     from edge.fleet import trust as keys
 
     session = open_session(file, home, names, labels)
     if fingerprint is not None and len(session.sites) != 1:
-        raise InputError("--fingerprint fits one site", hint="add --site ID")
+        raise InputError("--fingerprint applies to one site only", hint="add --site ID")
     for site in session.sites:
         shown, known = keys.scan(site), keys.pinned(site)
         if {key.key for key in known} and {key.key for key in known} <= {key.key for key in shown}:
             console.say(f"{site.id}: {known[0].fingerprint} is pinned")
             continue
         if known:
-            console.say(f"{site.id} shows OTHER keys than those pinned: a new host, or somebody in between")
+            console.say(f"{site.id} presents CHANGED host keys: a reinstalled host, or a man-in-the-middle attack")
         if fingerprint is not None:
             if fingerprint not in {key.fingerprint for key in shown}:
-                raise InputError(f"{site.id} shows {shown[0].fingerprint}, not {fingerprint}")
+                raise InputError(f"{site.id} presents {shown[0].fingerprint}, not {fingerprint}")
         else:
-            console.say(f"{site.id} ({site.host}) shows {shown[0].kind} {shown[0].fingerprint}")
+            console.say(f"{site.id} ({site.host}) presents {shown[0].kind} {shown[0].fingerprint}")
             typer.confirm(
-                "Does ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub there say the same?", abort=True, err=True
+                "Does this match ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub on the host?", abort=True, err=True
             )
         keys.pin(site, shown)
         console.say(f"{site.id}: pinned in {site.ssh.known_hosts}")
@@ -164,7 +180,10 @@ def inventory(
     out: Annotated[Path, typer.Option(help="File to write.")] = Path("inventory.py"),
     home: Home = None,
 ) -> None:
-    """Write an inventory for plain pyinfra: pyinfra inventory.py deploy.py, with edge.fleet.deploys in deploy.py."""
+    """Write an inventory for use with plain pyinfra.
+
+    Run it with pyinfra inventory.py deploy.py, where deploy.py calls deploys from edge.fleet.deploys.
+    """
     from edge.fleet.inventory import inventory_text, write_ssh_config
     from fl.system.files import write_atomic
 
@@ -177,18 +196,18 @@ def inventory(
 def everywhere(
     session: Session, do: str, parallel: int, arguments: Mapping[str, Any] | None = None, *, executes: bool = True
 ) -> list[Answer]:
-    """Do something at all sites that are meant, and show how far that is; their answers in the file's order."""
+    """Run a worker action at all selected sites, showing progress. Return the results in fleet file order."""
     found: dict[str, Answer] = {}
     total, failed = len(session.wanted), 0
-    with console.busy(f"connecting to {total} hosts") as tell, session.connect(executes=executes) as connections:
+    with console.busy(f"connecting to {total} hosts") as progress, session.connect(executes=executes) as connections:
         for answer in connections.each(session.wanted, do, parallel=parallel, arguments=lambda name: arguments or {}):
             found[answer.site] = answer
             failed += not answer.ok
-            tell(f"{len(found)} of {total} hosts" + (f", {failed} without success" if failed else ""))
+            progress(f"{len(found)} of {total} hosts" + (f", {failed} failed" if failed else ""))
     return [found[site.id] for site in session.sites]
 
 
-def _complain(answers: list[Any]) -> None:
+def _raise_for_failures(answers: list[Any]) -> None:
     bad = [answer for answer in answers if not answer.ok]
     if len(bad) == len(answers) and all(answer.kind == "unreachable" for answer in bad):
         raise UnreachableError(f"{bad[0].site}: {bad[0].error}")

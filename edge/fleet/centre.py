@@ -1,4 +1,4 @@
-"""What a rollout asks of the centre, and how: by its ``fl`` command, here or through ssh."""
+"""The rollout's client for the centre. It runs the centre's ``fl`` command, locally or through SSH."""
 
 from __future__ import annotations
 
@@ -16,42 +16,42 @@ from edge.fleet.config import CentreSection
 from fl.errors import UnreachableError
 
 ONLINE_S = 150.0
-"""A site that was heard of within this time is connected: links speak at least once a minute."""
+"""A site seen within this time counts as online, because a link contacts the centre at least once a minute."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Seen:
-    """A site as the centre sees it."""
+    """A site's status at the centre."""
 
     is_online: bool
     version: str
-    """fedfleet's version there; empty if the site has not said."""
+    """The site's fedfleet version; empty if it has not reported one."""
     is_waiting: bool = False
-    """Whether it asked to be let in and nobody has said yes yet."""
+    """Whether the site has requested to join and is waiting for approval."""
     fingerprint: str = ""
-    """Of the keys with which it asked."""
+    """Fingerprint of the keys in the join request."""
 
 
 class Centre(Protocol):
-    """What a rollout asks of the centre.
+    """The operations that a rollout needs from the centre.
 
-    Each may raise ``UnreachableError``: the centre does not answer, or says no.
+    Each raises ``UnreachableError`` if the centre does not respond or rejects the request.
     """
 
     def version(self) -> str:
-        """Fedfleet's version there."""
+        """Return the centre's fedfleet version."""
 
     def open_rounds(self) -> Mapping[str, int]:
-        """The round that is open, by run; runs between two rounds are left out."""
+        """Return the open round of each run. Runs that are between rounds are omitted."""
 
     def sites(self) -> Mapping[str, Seen]:
-        """All sites that the centre knows."""
+        """Return all registered sites."""
 
     def join_token(self, site: str) -> str:
-        """A new token with which that site can join, once."""
+        """Create a single-use join token for a site."""
 
     def smoke(self, run_file: Path, sites: Sequence[str], timeout_s: float) -> str:
-        """Submit a run that asks these sites and wait; empty if it completed, else why not.
+        """Start a run on these sites and wait. Return an empty string if it completed, otherwise the reason.
 
         Raises:
             ConfigError: If the run file cannot be used.
@@ -59,7 +59,7 @@ class Centre(Protocol):
 
 
 class CentreCommand:
-    """A centre behind its ``fl`` command.
+    """Implements ``Centre`` by running the centre's ``fl`` command.
 
     Args:
         config: The fleet file's ``centre``.
@@ -70,16 +70,16 @@ class CentreCommand:
 
     def version(self) -> str:
         """See ``Centre``."""
-        return str(self._ask(["version", "--json"], home=False)["fedfleet"])
+        return str(self._run(["version", "--json"], home=False)["fedfleet"])
 
     def open_rounds(self) -> Mapping[str, int]:
         """See ``Centre``."""
         found = {}
-        for run in self._ask(["run", "list", "--json"]):
+        for run in self._run(["run", "list", "--json"]):
             if run["status"] != "running":
                 continue
-            rounds = self._ask(["run", "show", run["id"], "--json"]).get("rounds") or []
-            # A Flower app of its own tells no rounds: as long as it runs, one may be open.
+            rounds = self._run(["run", "show", run["id"], "--json"]).get("rounds") or []
+            # A user's Flower app reports no rounds, so assume that one is open for as long as it runs.
             if not rounds or rounds[-1]["state"] not in ("committed", "done"):
                 found[str(run["id"])] = int(rounds[-1]["round"]) if rounds else 0
         return found
@@ -87,51 +87,53 @@ class CentreCommand:
     def sites(self) -> Mapping[str, Seen]:
         """See ``Centre``."""
         now = datetime.datetime.now(datetime.UTC)
-        return {entry["site"]: _seen(entry, now) for entry in self._ask(["site", "list", "--json"])}
+        return {entry["site"]: _site_status(entry, now) for entry in self._run(["site", "list", "--json"])}
 
     def join_token(self, site: str) -> str:
         """See ``Centre``."""
         known = self.sites()
         words = ["site", "rejoin" if site in known else "add", site, "--json"]
-        return str(self._ask(words)["token"])
+        return str(self._run(words)["token"])
 
     def smoke(self, run_file: Path, sites: Sequence[str], timeout_s: float) -> str:
         """See ``Centre``."""
         text = smoke.text_for(run_file, sites)
         try:
-            # Through standard input, because the centre's command may run on another computer.
-            ended = self._ask(["run", "start", "/dev/stdin", "--json"], timeout_s=timeout_s, stdin=text)
+            # Pass the run file on standard input, because the command may run on another machine.
+            ended = self._run(["run", "start", "/dev/stdin", "--json"], timeout_s=timeout_s, stdin=text)
         except UnreachableError as error:
             return error.message
         return "" if ended["status"] == "completed" else f"run {ended['run']} {ended['status']}"
 
-    def _ask(self, words: Sequence[str], *, home: bool = True, timeout_s: float | None = None, stdin: str = "") -> Any:
-        where = ["--home", self._config.home] if home and self._config.home else []
-        argv = [*self._config.command, *words, *where]
-        shown = " ".join(argv)
+    def _run(self, args: Sequence[str], *, home: bool = True, timeout_s: float | None = None, stdin: str = "") -> Any:
+        home_args = ["--home", self._config.home] if home and self._config.home else []
+        argv = [*self._config.command, *args, *home_args]
+        command = " ".join(argv)
         timeout_s = self._config.timeout_s if timeout_s is None else timeout_s
         try:
-            # What it prints can be a join token: it goes nowhere but into memory.
+            # The output can contain a join token, so it is kept in memory and never logged.
             done = subprocess.run(argv, capture_output=True, text=True, timeout=timeout_s, input=stdin, check=False)
         except subprocess.TimeoutExpired as error:
-            raise UnreachableError(f"the centre did not answer within {timeout_s:g} s to {shown}") from error
+            raise UnreachableError(f"the centre did not respond within {timeout_s:g} s to {command}") from error
         except OSError as error:
             raise UnreachableError(
-                f"cannot run {argv[0]}: {error.strerror}", hint="centre.command of the fleet file names the centre's fl"
+                f"cannot run {argv[0]}: {error.strerror}", hint="check centre.command in the fleet file"
             ) from error
         try:
-            said = json.loads(done.stdout)
+            reply = json.loads(done.stdout)
         except ValueError:
-            said = None
-        if done.returncode != 0 or said is None:
-            words_of = (
-                said.get("error") if isinstance(said, dict) else (done.stderr.strip().splitlines() or ["nothing"])[-1]
+            reply = None
+        if done.returncode != 0 or reply is None:
+            reason = (
+                reply.get("error")
+                if isinstance(reply, dict)
+                else (done.stderr.strip().splitlines() or ["no output"])[-1]
             )
-            raise UnreachableError(f"the centre answers {shown} with: {words_of}")
-        return said
+            raise UnreachableError(f"{command} failed at the centre: {reason}")
+        return reply
 
 
-def _seen(entry: Mapping[str, Any], now: datetime.datetime) -> Seen:
+def _site_status(entry: Mapping[str, Any], now: datetime.datetime) -> Seen:
     online = False
     if entry.get("seen") and entry.get("state") == "active":
         seen = datetime.datetime.fromisoformat(str(entry["seen"]).replace("Z", "+00:00"))
@@ -141,6 +143,6 @@ def _seen(entry: Mapping[str, Any], now: datetime.datetime) -> Seen:
 
 
 def approval(config: CentreSection, site: str, fingerprint: str) -> str:
-    """What to type to let a site in."""
+    """Return the command that approves a site's join request."""
     home = ["--home", config.home] if config.home else []
     return shlex.join([*config.command, "site", "approve", site, "--fingerprint", fingerprint, *home])

@@ -1,4 +1,4 @@
-"""``fl fleet``: bring sites from bare host to training, upgrade them, take them back."""
+"""The ``fl fleet`` commands for rollouts: plan, apply, resume, pause, rollback, status and history."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from edge.fleet.session import Session
     from edge.fleet.state import RolloutState
 
-app = typer.Typer(help="Roll out, upgrade and look after a fleet of sites.", no_args_is_help=True)
+app = typer.Typer(help="Roll out, upgrade and maintain a fleet of sites.", no_args_is_help=True)
 app.add_typer(bundle_app, name="bundle")
 
-Force = Annotated[bool, typer.Option("--force", help="Wait for neither rounds nor windows.")]
+Force = Annotated[bool, typer.Option("--force", help="Ignore open rounds and maintenance windows.")]
 
 DIFFERENCES = 2
 """Exit status of a plan with differences."""
@@ -31,7 +31,7 @@ DIFFERENCES = 2
 
 @app.callback()
 def fleet() -> None:
-    """Roll out, upgrade and look after a fleet of sites."""
+    """Roll out, upgrade and maintain a fleet of sites."""
 
 
 @app.command()
@@ -39,27 +39,30 @@ def plan(
     file: File,
     names: Names = None,
     labels: Labels = None,
-    diff: Annotated[bool, typer.Option("--diff", help="Show the chart's values and the commands, too.")] = False,
+    diff: Annotated[bool, typer.Option("--diff", help="Also show the Helm values diff and the commands.")] = False,
     parallel: Parallel = 100,
     home: Home = None,
     as_json: AsJson = False,
 ) -> None:
-    """Say what apply would do at each site: host, cluster, image, Helm, identity, policy. Nothing is changed.
+    """Show what apply would change at each site.
 
-    The exit status is 0 when nothing would be done, 2 when something would, 4 when no site could be asked.
+    Covers the host, cluster, images, Helm release, identity and policy. Exits with status 0 if there are no changes,
+    2 if there are changes, and 4 if no site could be queried.
     """
     session = open_session(file, home, names, labels)
     plans = _plans(session, parallel)
     if as_json:
-        console.print_json([one.to_dict() for one in plans])
+        console.print_json([site_plan.to_dict() for site_plan in plans])
     else:
         _print_plans(plans, diff=diff)
-    if all(one.error for one in plans):
-        raise UnreachableError(f"no site could be asked: {plans[0].site}: {plans[0].error}")
-    if any(one.is_changing for one in plans):
+    if all(site_plan.error for site_plan in plans):
+        raise UnreachableError(f"no site could be queried: {plans[0].site}: {plans[0].error}")
+    if any(site_plan.is_changing for site_plan in plans):
         raise typer.Exit(DIFFERENCES)
-    if any(one.error for one in plans):
-        raise SitesError(f"{sum(bool(one.error) for one in plans)} of {len(plans)} sites could not be asked")
+    if any(site_plan.error for site_plan in plans):
+        raise SitesError(
+            f"{sum(bool(site_plan.error) for site_plan in plans)} of {len(plans)} sites could not be queried"
+        )
 
 
 @app.command()
@@ -69,14 +72,15 @@ def apply(
     labels: Labels = None,
     force: Force = False,
     without_centre: Annotated[
-        bool, typer.Option("--without-centre", help="Ask no centre: rounds and links are then not looked at.")
+        bool, typer.Option("--without-centre", help="Do not contact the centre; skip the round and link checks.")
     ] = False,
     home: Home = None,
     as_json: AsJson = False,
 ) -> None:
-    """Roll the release out, wave after wave; stop and go back when a wave is not healthy.
+    """Roll out the release in waves.
 
-    Sites that are out of reach are put off, not failed: run resume when they are back.
+    An unhealthy wave stops the rollout and is rolled back. Unreachable sites are deferred, not failed: run resume
+    when they are online again.
     """
     from edge.fleet.state import begin
 
@@ -85,12 +89,12 @@ def apply(
         known = session.store.load()
         if known is not None and known.status in ("running", "paused"):
             raise InputError(
-                f"rollout {known.id} of {known.version} is {_words(known, held=True)}",
-                hint=f"fl fleet resume {file} goes on with it; fl fleet rollback {file} takes it back",
+                f"rollout {known.id} of {known.version} is {_status_text(known, held=True)}",
+                hint=f"continue it with fl fleet resume {file}, or undo it with fl fleet rollback {file}",
             )
         session.store.unpause()
         state = begin(session.fleet, session.wanted, force=force)
-        _roll(session, state, file, "begin", as_json=as_json, without_centre=without_centre)
+        _run_rollout(session, state, file, "begin", as_json=as_json, without_centre=without_centre)
 
 
 @app.command()
@@ -98,41 +102,44 @@ def resume(
     file: File,
     force: Force = False,
     without_centre: Annotated[
-        bool, typer.Option("--without-centre", help="Ask no centre: rounds and links are then not looked at.")
+        bool, typer.Option("--without-centre", help="Do not contact the centre; skip the round and link checks.")
     ] = False,
     home: Home = None,
     as_json: AsJson = False,
 ) -> None:
-    """Go on with a rollout that was paused or interrupted, or whose sites were out of reach or not let in yet."""
+    """Resume a paused or interrupted rollout.
+
+    Also retries sites that were unreachable or waiting for approval.
+    """
     session = open_session(file, home)
     with session.store.lock:
-        state = _known(session)
+        state = _latest_rollout(session)
         if state.status in ("stopped", "rolled back") or (state.status == "completed" and not state.unfinished):
-            raise InputError(f"rollout {state.id} is {state.status}", hint=f"fl fleet apply {file} begins another")
+            raise InputError(f"rollout {state.id} is {state.status}", hint=f"fl fleet apply {file} starts a new one")
         session = dataclasses.replace(
             open_session(file, home, tuple(state.sites)), store=session.store
-        )  # with its lock
+        )  # keep the store that holds the lock
         changed = [name for name, one in session.wanted.items() if one.digest != state.digests.get(name)]
         if changed:
             raise InputError(
-                f"{changed[0]} is to get something else now than when rollout {state.id} began",
-                hint="restore the fleet file and bundle, or take the rollout back with fl fleet rollback",
+                f"the desired state of {changed[0]} has changed since rollout {state.id} started",
+                hint="restore the fleet file and bundle, or undo the rollout with fl fleet rollback",
             )
         session.store.unpause()
         state.force = state.force or force
         state.reopen()
-        _roll(session, state, file, "resume", as_json=as_json, without_centre=without_centre)
+        _run_rollout(session, state, file, "resume", as_json=as_json, without_centre=without_centre)
 
 
 @app.command()
 def pause(file: File, home: Home = None) -> None:
-    """Have a rollout that runs elsewhere end after the sites that it is at."""
+    """Pause a running rollout after the sites in progress."""
     session = open_session(file, home)
-    state = _known(session)
+    state = _latest_rollout(session)
     if state.status != "running":
         raise InputError(f"rollout {state.id} is {state.status}", hint=f"fl fleet status {file}")
     session.store.pause()
-    console.say(f"rollout {state.id} ends with the sites that it is at; fl fleet resume {file} goes on")
+    console.say(f"rollout {state.id} pauses after the sites in progress; continue with fl fleet resume {file}")
 
 
 @app.command()
@@ -143,7 +150,7 @@ def rollback(
     home: Home = None,
     as_json: AsJson = False,
 ) -> None:
-    """Bring sites back to the release that they had before the latest rollout."""
+    """Roll sites back to the release before the last rollout."""
     from edge.fleet.live import shown
     from edge.fleet.rollout import Rollout
     from edge.fleet.room import Room
@@ -151,21 +158,21 @@ def rollback(
 
     session = open_session(file, home, names, labels)
     with session.store.lock:
-        state = _known(session)
-        meant = [site.id for site in session.sites if site.id in state.sites]
+        state = _latest_rollout(session)
+        selected = [site.id for site in session.sites if site.id in state.sites]
         with (
             session.connect(executes=True, hold=[session.store.lock.fileno()]) as connections,
             shown(state) as (say, changed),
-            contextlib.closing(Room(session.fleet.centre, say)) as room,
+            contextlib.closing(Room(session.fleet.centre, say)) as reporter,
         ):
-            work = Rollout(
+            rollout = Rollout(
                 session.fleet, session.wanted, state, session.store, connections, None, say=say, changed=changed
             )
-            done = work.roll_back(meant, parallel=max(wave.parallel for wave in state.waves))
+            done = rollout.roll_back(selected, parallel=max(wave.parallel for wave in state.waves))
             state.status, state.reason, state.ended = "rolled back", "fl fleet rollback", now()
             session.store.save(state)
             session.store.conclude(state)
-            room.tell(state, "rollback")
+            reporter.tell(state, "rollback")
     _report(state, as_json=as_json)
     if not done:
         raise SitesError("not every site could be rolled back", hint=f"fl fleet status {file}")
@@ -174,26 +181,26 @@ def rollback(
 @app.command()
 def status(
     file: File,
-    drift: Annotated[bool, typer.Option("--drift", help="Ask the sites whether they still are as wanted.")] = False,
+    drift: Annotated[bool, typer.Option("--drift", help="Check the sites for configuration drift.")] = False,
     parallel: Parallel = 100,
     home: Home = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show the latest rollout site by site, and with --drift what was changed since at the sites."""
+    """Show the status of the latest rollout for each site."""
     from edge.fleet.live import table
 
     session = open_session(file, home)
     state = session.store.load()
     plans = _plans(session, parallel) if drift else []
     if as_json:
-        facts = None if state is None else {**_facts(state), "reason": state.reason, "words": _words(state)}
+        facts = None if state is None else {**_to_json(state), "reason": state.reason, "words": _status_text(state)}
         console.print_json({"rollout": facts, "drift": [one.to_dict() for one in plans]})
     else:
         if state is None:
             console.say("nothing was rolled out yet")
         else:
             console.out.print(table(state))
-            console.say(f"rollout {state.id} is {_words(state)}" + (f": {state.reason}" if state.reason else ""))
+            console.say(f"rollout {state.id} is {_status_text(state)}" + (f": {state.reason}" if state.reason else ""))
         if plans:
             _print_plans(plans, diff=False)
     if any(one.is_changing for one in plans):
@@ -202,7 +209,7 @@ def status(
 
 @app.command()
 def history(file: File, home: Home = None, as_json: AsJson = False) -> None:
-    """List the rollouts of a fleet that have ended, latest first."""
+    """List finished rollouts, newest first."""
     session = open_session(file, home)
     entries = list(session.store.history())[::-1]
     if as_json:
@@ -213,23 +220,23 @@ def history(file: File, home: Home = None, as_json: AsJson = False) -> None:
          entry["reason"])
         for entry in entries
     ]  # fmt: skip
-    console.print_table(["rollout", "release", "status", "sites", "why"], rows)
+    console.print_table(["rollout", "release", "status", "sites", "reason"], rows)
 
 
 app.registered_commands += care_app.registered_commands
 
 
-# ---- what they share ----
+# ---- helpers ----
 
 
-def _known(session: Session) -> RolloutState:
+def _latest_rollout(session: Session) -> RolloutState:
     state = session.store.load()
     if state is None:
         raise InputError(f"nothing was rolled out to {session.fleet.fleet.name} yet", hint="fl fleet apply FLEET.yaml")
     return state
 
 
-def _roll(
+def _run_rollout(
     session: Session,
     state: RolloutState,
     file: Path,
@@ -238,7 +245,7 @@ def _roll(
     as_json: bool,
     without_centre: bool,
 ) -> None:
-    """Bring a rollout to its end, and say how that went."""
+    """Run a rollout, print the result, and raise if it did not complete at every site."""
     from edge.fleet.centre import CentreCommand
     from edge.fleet.live import shown
     from edge.fleet.rollout import Rollout
@@ -250,9 +257,9 @@ def _roll(
     with (
         session.connect(executes=True, hold=[session.store.lock.fileno()]) as connections,
         shown(state) as (say, changed),
-        contextlib.closing(Room(None if without_centre else session.fleet.centre, say)) as room,
+        contextlib.closing(Room(None if without_centre else session.fleet.centre, say)) as reporter,
     ):
-        room.tell(state, what)
+        reporter.tell(state, what)
         Rollout(
             session.fleet,
             session.wanted,
@@ -262,13 +269,13 @@ def _roll(
             centre,
             say=say,
             changed=changed,
-            wave_done=lambda wave: room.tell(state, "wave", wave=wave.name),
+            wave_done=lambda wave: reporter.tell(state, "wave", wave=wave.name),
         ).run()
-        room.tell(state, "end")
+        reporter.tell(state, "end")
     _report(state, as_json=as_json)
     if state.status in ("stopped", "rolled back"):
         raise RunError(f"rollout {state.id}: {state.reason}", hint=f"fl fleet status {file}")
-    asking = state.of("waiting for approval")
+    unapproved = state.of("waiting for approval")
     behind = state.of("deferred", "failed", "unhealthy")
     if state.status == "paused":
         raise SitesError(f"rollout {state.id} is paused: {state.reason}", hint=f"fl fleet resume {file}")
@@ -278,16 +285,18 @@ def _roll(
             f"{state.sites[behind[0]].status}: {state.sites[behind[0]].reason}",
             hint=f"fl fleet resume {file}",
         )
-    if asking:
-        who = f"{len(asking)} of {len(state.sites)} sites wait for approval"
-        raise SitesError(f"{who}: {asking[0]}: {state.sites[asking[0]].reason}", hint=f"then fl fleet resume {file}")
+    if unapproved:
+        summary = f"{len(unapproved)} of {len(state.sites)} sites are waiting for approval"
+        raise SitesError(
+            f"{summary}: {unapproved[0]}: {state.sites[unapproved[0]].reason}", hint=f"then fl fleet resume {file}"
+        )
 
 
 def _check_skew(centre: str, session: Session) -> None:
     from edge.fleet import skew
 
-    if words := skew.problem(centre, session.fleet.release.version):
-        raise InputError(words, hint="upgrade the centre first, one minor version at a time")
+    if problem := skew.problem(centre, session.fleet.release.version):
+        raise InputError(problem, hint="upgrade the centre first, one minor version at a time")
 
 
 def _plans(session: Session, parallel: int) -> list[SitePlan]:
@@ -311,7 +320,7 @@ def _print_plans(plans: list[SitePlan], *, diff: bool) -> None:
         if one.error:
             rows.append((one.site, one.kind, one.error))
         elif not one.is_changing:
-            rows.append((one.site, "", "as wanted"))
+            rows.append((one.site, "", "up to date"))
         for kind, words in one.changes.items():
             rows += [(one.site, kind, word) for word in words]
         rows += [(one.site, "warning", words) for words in one.warnings]
@@ -325,17 +334,17 @@ def _report(state: RolloutState, *, as_json: bool) -> None:
     from edge.fleet.live import title
 
     if as_json:
-        console.print_json(_facts(state))
+        console.print_json(_to_json(state))
     else:
         console.say(title(state))
 
 
-def _facts(state: RolloutState) -> dict[str, Any]:
+def _to_json(state: RolloutState) -> dict[str, Any]:
     from fl.config import to_dict
 
     return {**to_dict(state), "counts": state.counts()}
 
 
-def _words(state: RolloutState, *, held: bool = False) -> str:
-    """A rollout's status; one that says it runs although nobody holds the lock was interrupted."""
+def _status_text(state: RolloutState, *, held: bool = False) -> str:
+    """Return a rollout's status. If it is ``running`` but the caller holds the lock, it was interrupted."""
     return "interrupted" if state.status == "running" and held else state.status

@@ -1,6 +1,6 @@
-"""The fleet file, ``fleet.yaml``: gateway, release, how a rollout goes, and the sites.
+"""Dataclasses for the fleet file, ``fleet.yaml``: gateway, centre, release, rollout strategy and sites.
 
-What stands under ``defaults`` holds for every site that does not say otherwise. Secrets never stand in this file.
+Keys under ``defaults`` apply to every site that does not override them. The file never contains secrets.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class FleetSection:
     """The ``fleet`` key."""
 
     name: str
-    """Name of the fleet: small letters, digits and ``-``; its state lies in a directory of that name."""
+    """Name of the fleet and of its state directory: lower-case letters, digits and ``-``."""
 
     def __post_init__(self) -> None:
         check_name("fleet.name", self.name)
@@ -35,10 +35,10 @@ class GatewaySection:
     """The ``gateway`` key."""
 
     addresses: tuple[str, ...]
-    """Where sites reach the gateway, ``host:port``; the first that answers is used."""
+    """Gateway addresses as ``host:port``. A site uses the first that responds."""
 
     proxy: str | None = None
-    """Proxy through which sites reach it, ``http://host:port``; unset: directly."""
+    """HTTP proxy between the sites and the gateway, ``http://host:port``. Unset: connect directly."""
 
     def __post_init__(self) -> None:
         if not self.addresses:
@@ -52,30 +52,32 @@ class CentreSection:
     """The ``centre`` key."""
 
     command: tuple[str, ...] = ("fl",)
-    """The ``fl`` command of the centre; with ``[ssh, centre, fl]`` the one on another computer."""
+    """The centre's ``fl`` command. Use ``[ssh, centre, fl]`` if the centre is on another machine."""
 
     home: str | None = None
-    """The centre's directory, given to that command as ``--home``; unset: its own default."""
+    """The centre's state directory, passed to that command as ``--home``. Unset: the command's default."""
 
     timeout_s: float = 60.0
-    """How long one question to the centre may take."""
+    """Timeout for one request to the centre."""
 
     room: str | None = None
-    """URL of the control room, ``https://host:8444``, whose audit then has each rollout; unset: it is told nothing."""
+    """Control plane URL, ``https://host:8444``. If set, each rollout is recorded in the audit log."""
 
     token_file: Path | None = None
-    """File (0600) with an access token for ``room``, of an operator of all projects (``fl user token``)."""
+    """File (mode 0600) with an access token for ``room``, for an operator of all projects (``fl user token``)."""
 
     ca_file: Path | None = None
-    """Certificate authority of ``room``, PEM; unset: those of the system."""
+    """CA certificate for ``room``, in PEM format. Unset: the system's CAs."""
 
     def __post_init__(self) -> None:
         if not self.command:
             raise ConfigError("centre.command is empty", hint="command: [fl]")
         if self.room is not None and not self.room.startswith("https://"):
-            raise ConfigError(f"centre.room is {self.room!r}, must be https://host:port", hint="tokens travel in it")
+            raise ConfigError(f"centre.room is {self.room!r}, must be https://host:port", hint="it receives the token")
         if (self.room is None) != (self.token_file is None):
-            raise ConfigError("centre.room and centre.token_file go together", hint="fl user token NAME > centre.token")
+            raise ConfigError(
+                "centre.room and centre.token_file must be set together", hint="fl user token NAME > centre.token"
+            )
         check_range("centre.timeout_s", self.timeout_s, above=0, at_most=3600)
 
 
@@ -84,13 +86,13 @@ class ReleaseSection:
     """The ``release`` key."""
 
     version: str
-    """Version that sites get, the one of the bundle."""
+    """Version to roll out. Must match the bundle's version."""
 
     bundle: Path
-    """Directory that ``fl fleet bundle build`` made; relative paths start where the fleet file is."""
+    """Directory created by ``fl fleet bundle build``, relative to the fleet file."""
 
     signers: Path | None = None
-    """Who may sign a bundle: a file of ``ssh-keygen``'s allowed signers; unset: an unsigned bundle is taken."""
+    """OpenSSH allowed signers file used to verify the bundle. Unset: unsigned bundles are accepted."""
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"\d+\.\d+\.\d+([-+.][0-9A-Za-z.+-]+)?", self.version):
@@ -99,19 +101,19 @@ class ReleaseSection:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class WaveConfig:
-    """One entry of ``rollout.waves``; a site belongs to the first wave that takes it."""
+    """One entry of ``rollout.waves``; a site belongs to the first wave that selects it."""
 
     name: str
     """Name of the wave."""
 
     select: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Labels that a site must have; without any, every site is one."""
+    """Labels that a site must have. Empty: every site matches."""
 
     share: float = 1.0
-    """Share of the fleet that the wave takes at most, from those selected, in the file's order."""
+    """Maximum size of the wave as a fraction of the fleet. Matching sites are taken in file order."""
 
     parallel: int = 20
-    """How many sites are worked on at once."""
+    """Number of sites to work on at once."""
 
     def __post_init__(self) -> None:
         check_name("rollout.waves.name", self.name)
@@ -121,13 +123,13 @@ class WaveConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AbortConfig:
-    """The ``rollout.abort`` key: when a rollout stops by itself."""
+    """The ``rollout.abort`` key: thresholds at which a rollout stops."""
 
     failed: int | float = 0.1
-    """Sites that failed from which on it stops: a share of the wave (``0.1``) or a count (``3``)."""
+    """Stop when this many sites have failed: a fraction of the wave (``0.1``) or a count (``3``)."""
 
     unhealthy: int | float = 1
-    """Sites that do not pass their gate from which on it stops: a share of the wave or a count."""
+    """Stop when this many sites fail the health gate: a fraction of the wave or a count."""
 
     def __post_init__(self) -> None:
         check_share_or_count("rollout.abort.failed", self.failed)
@@ -139,19 +141,19 @@ class RolloutSection:
     """The ``rollout`` key."""
 
     waves: tuple[WaveConfig, ...] = (WaveConfig(name="canary", share=0.05), WaveConfig(name="rest"))
-    """The waves, in order; sites that no wave takes come last, in a wave of their own."""
+    """The waves, in order. Sites that no wave selects form an extra wave at the end."""
 
     soak_s: float = 300.0
-    """How long a wave must be healthy, without a restart of a pod, before the next begins."""
+    """Soak time: how long a wave must stay healthy, with no pod restart, before the next wave starts."""
 
     gate_s: float = 600.0
     """How long a site may take to become healthy after its upgrade."""
 
     max_unreachable: float = 0.05
-    """Share of the fleet that may be out of reach, at least one site; with more the rollout pauses."""
+    """Fraction of the fleet (at least one site) that may be unreachable before the rollout pauses."""
 
     abort: AbortConfig = dataclasses.field(default_factory=AbortConfig)
-    """When a rollout stops by itself."""
+    """Thresholds at which a rollout stops."""
 
     freeze_rounds: bool = True
     """Upgrade only while no round is open at the centre."""
@@ -160,14 +162,14 @@ class RolloutSection:
     """How long to wait for an open round to close before the rollout pauses."""
 
     rollback: Literal["none", "site", "wave", "all"] = "wave"
-    """What goes back to its last good release when a rollout stops: nothing, the sites at fault, their wave, or all
-    sites that this rollout changed."""
+    """What to roll back to the last good release when a rollout stops: nothing, the failing sites, their wave, or
+    all sites that this rollout changed."""
 
     smoke: Path | None = None
-    """Run file of a round with real training, asked of the first wave's sites alone; unset: none is made."""
+    """Run file for a smoke test: real training on the first wave's sites only. Unset: no smoke test."""
 
     smoke_s: float = 900.0
-    """How long that run may take."""
+    """Timeout for the smoke test."""
 
     def __post_init__(self) -> None:
         check_range("rollout.soak_s", self.soak_s, at_least=0)
@@ -186,26 +188,26 @@ class Fleet:
     """The whole fleet file."""
 
     fleet: FleetSection
-    """What the fleet is called."""
+    """The fleet's name."""
 
     gateway: GatewaySection
-    """Where sites reach the centre."""
+    """How sites connect to the centre."""
 
     release: ReleaseSection
-    """What sites get."""
+    """The release to roll out."""
 
     sites: tuple[Site, ...]
     """The sites, with ``defaults`` filled in."""
 
     centre: CentreSection = dataclasses.field(default_factory=CentreSection)
-    """How the rollout asks the centre for rounds, versions and join tokens."""
+    """How the rollout queries the centre for rounds, versions and join tokens."""
 
     rollout: RolloutSection = dataclasses.field(default_factory=RolloutSection)
-    """How a rollout goes."""
+    """The rollout strategy."""
 
     def __post_init__(self) -> None:
         if not self.sites:
-            raise ConfigError("sites is empty", hint="a site has at least an id and a host")
+            raise ConfigError("sites is empty", hint="each site needs at least an id and a host")
         seen: set[str] = set()
         for site in self.sites:
             if site.id in seen:
@@ -213,10 +215,10 @@ class Fleet:
             seen.add(site.id)
 
     def site(self, name: str) -> Site:
-        """The site of that id.
+        """Return the site with this id.
 
         Raises:
-            ConfigError: If there is none, naming the nearest.
+            ConfigError: If there is none. The message suggests the closest id.
         """
         for site in self.sites:
             if site.id == name:
@@ -225,16 +227,16 @@ class Fleet:
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any], *, beside: Path = Path()) -> Fleet:
-        """A fleet from the keys of its file.
+        """Parse and validate the contents of a fleet file.
 
         Args:
             values: The file's content.
-            beside: Directory at which relative paths start.
+            beside: Base directory for relative paths.
 
         A wave that selects no site is left out, and logged as a warning.
 
         Raises:
-            ConfigError: Naming the key at fault.
+            ConfigError: If a key is invalid.
         """
         values = dict(values)
         defaults = values.pop("defaults", {})
@@ -242,7 +244,7 @@ class Fleet:
             raise ConfigError(f"defaults is {defaults!r}, must be a table")
         for key in ("id", "host"):
             if key in defaults:
-                raise ConfigError(f"defaults.{key} cannot hold for every site", hint=f"give each site its {key}")
+                raise ConfigError(f"defaults.{key} cannot apply to every site", hint=f"give each site its {key}")
         load(Site, {**defaults, "id": "x", "host": "x"}, table="defaults")
         sites = values.get("sites", ())
         if isinstance(sites, (list, tuple)):
@@ -250,13 +252,13 @@ class Fleet:
         fleet = load(cls, values)
         for wave in fleet.rollout.waves:
             if not any(site.has_labels(wave.select) for site in fleet.sites):
-                # Those that it was meant for would go with the next wave, all at once.
+                # Warn, because the intended sites would otherwise be upgraded all at once in the next wave.
                 log.warning("the wave %s selects no site: none has %s", wave.name, labels_text(wave.select))
         return _with_paths(fleet, beside.resolve())
 
 
 def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """Two tables in one; tables within are merged, anything else of ``above`` wins.
+    """Merge two mappings recursively. Values in ``above`` take precedence.
 
     Example:
         >>> merged({"a": {"b": 1, "c": 2}}, {"a": {"b": 3}})
@@ -269,11 +271,11 @@ def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]
     return both
 
 
-def _with_paths(fleet: Fleet, beside: Path) -> Fleet:
-    """The fleet with its relative paths made absolute."""
+def _with_paths(fleet: Fleet, base_dir: Path) -> Fleet:
+    """Return the fleet with its relative paths made absolute."""
 
     def absolute(path: Path) -> Path:
-        return beside / path.expanduser()
+        return base_dir / path.expanduser()
 
     def located(site: Site) -> Site:
         key_file = absolute(site.ssh.key_file) if site.ssh.key_file else None

@@ -1,4 +1,4 @@
-"""The connections to a fleet's hosts: what is to be done there goes to the process that has them (``worker``)."""
+"""The ``fl fleet`` side of the worker protocol: start ``edge.fleet.worker`` and send it actions to run on hosts."""
 
 from __future__ import annotations
 
@@ -28,28 +28,28 @@ COMMAND = (*python("edge.fleet.worker"),)
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """What came of something that was done at a site."""
+    """The result of an action at one site."""
 
     site: str
     ok: bool
     result: Any = None
     kind: str = ""
-    """Of a failure: ``unreachable``, ``refused`` or ``failed``."""
+    """The kind of failure: ``unreachable``, ``refused`` or ``failed``."""
     error: str = ""
-    """In one line."""
+    """A one-line error message."""
     seconds: float = 0.0
 
 
 class Connections:
-    """Connections to hosts, through a worker process; both are gone when this is closed, however that happens.
+    """SSH connections to hosts, held by a worker process. The worker exits when this closes or its process dies.
 
     Args:
         hosts: Names and data for pyinfra's inventory.
-        log: File for what pyinfra says.
-        executes: Whether operations are run; otherwise it is only found out what they would do.
-        connect_timeout_s: For each connection.
-        command: The worker; tests have one whose hosts are made up.
-        hold: Open files that stay open until the worker is gone: the fleet's lock.
+        log: File for pyinfra's output.
+        executes: Whether to run operations. If false, this is a dry run.
+        connect_timeout_s: Timeout for each connection.
+        command: The worker's command line. Tests use a worker with fake hosts.
+        hold: File descriptors that stay open until the worker exits, such as the fleet's lock.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Connections:
         self._buffer = b""
 
     def __enter__(self) -> Connections:
-        # A socket's path is short by law; the fleet's own directory may not be.
+        # Unix socket paths have a short length limit, which the fleet's state directory could exceed.
         self._folder = Path(tempfile.mkdtemp(prefix="fl-fleet-"))
         self._group = Group(grace_s=2.0, hold=self._hold)
         try:
@@ -111,20 +111,20 @@ class Connections:
         is_stopping: Callable[[], bool] = lambda: False,
         tick: Callable[[], None] = lambda: None,
     ) -> Iterator[Answer]:
-        """Do something at sites, so many at once, and give their answers as they come.
+        """Run an action at several sites in parallel, and yield the results as they arrive.
 
         Args:
-            sites: Where.
-            do: What, see ``edge.fleet.worker``.
-            parallel: At how many at once.
-            arguments: For a site; asked just before it is its turn.
-            started: Told before a site's turn: what it writes down is on disk before anything happens there.
-            step: Told which operation a site is at.
-            is_stopping: Once it says so, no further site is begun; those at work end.
-            tick: Called now and then.
+            sites: Site ids.
+            do: Name of the action; see ``edge.fleet.worker``.
+            parallel: Maximum number of sites in progress.
+            arguments: Returns a site's arguments. Called just before the site starts.
+            started: Called before a site starts, so that state can be saved before the site changes.
+            step: Called with the name of each operation that a site starts.
+            is_stopping: Once it returns true, no more sites start. Sites in progress finish.
+            tick: Called periodically.
 
         Raises:
-            ProcessError: If the worker ends.
+            ProcessError: If the worker exits.
         """
         waiting, busy = deque(sites), dict[int, str]()
         while waiting or busy:
@@ -154,7 +154,7 @@ class Connections:
             tick()
 
     def _messages(self) -> Iterator[dict[str, Any]]:
-        """What has come within a tick."""
+        """Yield the worker's messages that arrive within one tick."""
         readable, _, _ = select.select([self._connection], [], [], TICK_S)
         if not readable:
             self._group.poll()
@@ -162,7 +162,7 @@ class Connections:
         piece = self._connection.recv(1 << 18)
         if not piece:
             time.sleep(TICK_S)
-            self._group.poll()  # says how it ended
+            self._group.poll()  # raises with the worker's exit status
             raise ProcessError("the fleet's worker closed its connection", hint=f"read {self._log}")
         lines = (self._buffer + piece).split(b"\n")
         self._buffer = lines.pop()

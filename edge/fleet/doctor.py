@@ -1,4 +1,4 @@
-"""The doctor: what stands in a site's way, why, and what to type. Pure: from answers to findings."""
+"""The checks of ``fl fleet doctor``: pure functions from a host's facts to findings with suggested fixes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from edge.fleet.skew import numbers
 Level = Literal["ok", "warning", "problem"]
 
 CLOCK_S = 5.0
-"""Certificates and signatures bear this much."""
+"""Clock skew that certificates and signatures tolerate."""
 
 CERTIFICATE_DAYS = 30
 LEAST_MTU = 1280
@@ -26,25 +26,25 @@ ARCHITECTURES = ("x86_64", "aarch64")
 CGROUP_2 = (
     "sed -i 's/^GRUB_CMDLINE_LINUX=\"/&systemd.unified_cgroup_hierarchy=1 /' /etc/default/grub && update-grub && reboot"
 )
-"""Debian and Ubuntu, whose systemd mounts version 2 unless it is told otherwise."""
+"""Enables cgroup v2 on Debian and Ubuntu."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that was looked at."""
+    """The result of one check."""
 
     check: str
-    """What."""
+    """Name of the check."""
     level: Level
-    """``problem``: the site cannot work so; ``warning``: it may not."""
+    """``problem``: the site cannot work; ``warning``: it might not work."""
     words: str
     """What was found."""
     command: str = ""
-    """What to type, at the host."""
+    """Suggested command to run on the host."""
 
 
 def findings(fleet: Fleet, site: Site, answers: Mapping[str, Any], *, now: datetime.datetime) -> list[Finding]:
-    """All that was found at a site, in the order in which one would look."""
+    """Run all checks on a site's facts, from the operating system up to the cluster."""
     checks = (_system, _clock, _resources, _network, _certificates, _gpu, _cluster, _versions)
     return [finding for check in checks for finding in check(fleet, site, answers, now)]
 
@@ -56,34 +56,36 @@ Answers = Mapping[str, Any]
 def _system(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
     os = answer_of(answers, "OsRelease")
     if os is None:
-        yield Finding("system", "warning", "the host does not say what it runs")
+        yield Finding("system", "warning", "could not identify the operating system")
     elif os["arch"] not in ARCHITECTURES:
-        yield Finding("system", "problem", f"{os['arch']} is not supported: {' and '.join(ARCHITECTURES)} are")
+        yield Finding("system", "problem", f"{os['arch']} is not supported, only {' and '.join(ARCHITECTURES)}")
     else:
         yield Finding("system", "ok", f"{os['name']}, {os['arch']}, kernel {os['kernel']}")
     cgroup = answer_of(answers, "CgroupVersion")
     if cgroup == 2:
         yield Finding("cgroup", "ok", "version 2")
     else:
-        words = f"version {cgroup}: Kubernetes 1.35 and later want 2" if cgroup else "none is mounted"
+        words = f"version {cgroup}: Kubernetes 1.35 and later need 2" if cgroup else "none is mounted"
         yield Finding("cgroup", "warning", words, CGROUP_2)
     others = answer_of(answers, "ContainerRuntimes") or {}
     if others and site.distro != "existing":
         listed = ", ".join(f"{name} {version}".strip() for name, version in sorted(others.items()))
-        yield Finding("runtimes", "warning", f"{listed} beside the cluster's own: they share disk and iptables rules")
+        yield Finding(
+            "runtimes", "warning", f"{listed} also installed: disk and iptables rules are shared with the cluster"
+        )
 
 
 def _clock(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
     clock = answer_of(answers, "Clock")
     if clock is None or "asked_at_s" not in answers:
-        yield Finding("clock", "warning", "the host does not say what time it is")
+        yield Finding("clock", "warning", "could not read the host's clock")
         return
     off_s = clock["epoch_s"] - answers["asked_at_s"]
     if abs(off_s) > CLOCK_S:
-        words = f"{abs(off_s):.0f} s {'ahead' if off_s > 0 else 'behind'}: certificates and signatures will not hold"
+        words = f"{abs(off_s):.0f} s {'ahead' if off_s > 0 else 'behind'}: certificates and signatures may be rejected"
         yield Finding("clock", "problem", words, "timedatectl set-ntp true")
     elif clock["is_synchronised"] is False:
-        yield Finding("clock", "warning", "right, but nothing keeps it so", "timedatectl set-ntp true")
+        yield Finding("clock", "warning", "correct, but not synchronised", "timedatectl set-ntp true")
     else:
         yield Finding("clock", "ok", f"{abs(off_s):.1f} s apart")
 
@@ -91,7 +93,7 @@ def _clock(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -
 def _resources(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
     disk, needs = answer_of(answers, "DiskOf"), site.needs
     if disk is None:
-        yield Finding("disk", "warning", "the host does not say how much room it has")
+        yield Finding("disk", "warning", "could not determine the free space")
     elif disk["free_mib"] < needs.disk_free_mib:
         words = f"{disk['free_mib']} MiB free on {disk['mount']}, needs.disk_free_mib is {needs.disk_free_mib}"
         yield Finding("disk", "problem", words, f"du -xh --max-depth=2 {disk['mount']} | sort -h | tail")
@@ -107,7 +109,7 @@ def _resources(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetim
         yield Finding("disk speed", "ok", f"{speed:g} MiB/s with syncs")
     memory = answer_of(answers, "MainMemory")
     if memory is None:
-        yield Finding("memory", "warning", "the host does not say how much it has")
+        yield Finding("memory", "warning", "could not determine the memory size")
     elif memory["available_mib"] < needs.memory_mib:
         words = f"{memory['available_mib']} of {memory['total_mib']} MiB available, the task needs {needs.memory_mib}"
         yield Finding("memory", "problem", words, "ps -eo rss,args --sort=-rss | head")
@@ -129,21 +131,21 @@ def _network(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime)
     if addresses:
         yield Finding("dns", "ok", f"{host} is {addresses[0]}")
     elif proxy:
-        yield Finding("dns", "ok", f"{host} is not known here; the proxy looks it up")
+        yield Finding("dns", "ok", f"{host} does not resolve on the host; the proxy resolves it")
     else:
-        yield Finding("dns", "problem", f"{host} is not known", f"getent hosts {host}; cat /etc/resolv.conf")
+        yield Finding("dns", "problem", f"{host} does not resolve", f"getent hosts {host}; cat /etc/resolv.conf")
     for address in fleet.gateway.addresses:
         reach = next((value for name, value in answers.items() if name.startswith(f"Reaches(address={address},")), None)
         through = f" through {proxy}" if proxy else ""
         if reach is None or reach["is_reached"] is None:
-            words = reach["reason"] if reach else "not asked"
+            words = reach["reason"] if reach else "not checked"
             yield Finding("egress", "warning", f"{address}: {words}", "apt-get install curl")
         elif reach["is_reached"]:
-            yield Finding("egress", "ok", f"{address} is reached{through}")
+            yield Finding("egress", "ok", f"{address} is reachable{through}")
         else:
             option = f" --proxy {proxy}" if proxy else ""
             command = f"curl -vk{option} https://{address}/"
-            yield Finding("egress", "problem", f"{address} is not reached{through}: {reach['reason']}", command)
+            yield Finding("egress", "problem", f"{address} is unreachable{through}: {reach['reason']}", command)
 
 
 def _certificates(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
@@ -152,14 +154,14 @@ def _certificates(fleet: Fleet, site: Site, answers: Answers, now: datetime.date
         renew = renewals.get(path, "")
         days = (datetime.datetime.fromisoformat(end) - now).days
         if days < 0:
-            yield Finding("certificates", "problem", f"{path} ended {-days} days ago", renew)
+            yield Finding("certificates", "problem", f"{path} expired {-days} days ago", renew)
         elif days < CERTIFICATE_DAYS:
-            yield Finding("certificates", "warning", f"{path} ends in {days} days", renew)
+            yield Finding("certificates", "warning", f"{path} expires in {days} days", renew)
         else:
             yield Finding("certificates", "ok", f"{path}: {days} days")
     authority = answer_of(answers, "CertificateAuthority")
     if authority is not None and not authority["has_key_usage"]:
-        words = "MicroK8s' authority has no keyUsage: Python 3.13 and other strict clients refuse it"
+        words = "the MicroK8s CA has no keyUsage: Python 3.13 and other strict clients reject it"
         yield Finding("authority", "warning", words, microk8s.RENEW_AUTHORITY)
 
 
@@ -179,13 +181,13 @@ def _gpu(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> 
     others = {name for node in nodes for name, count in devices_of(node).items() if count and name != resource}
     words = f"pods are offered {offered} of {wanted} {resource}"
     if others:
-        yield Finding("gpu in pods", "problem", f"{words}, but {', '.join(sorted(others))}", "gpu.resource names one")
+        yield Finding("gpu in pods", "problem", f"{words}, but {', '.join(sorted(others))}", "set gpu.resource")
     elif site.gpu.vendor == "nvidia" and not any(node.get("takes_plugin", True) for node in nodes):
         label = f"{kubectl} label node {nodes[0]['name']} {nvidia.LABEL}=true"
-        yield Finding("gpu in pods", "problem", f"{words}: no node has the label that the device plugin wants", label)
+        yield Finding("gpu in pods", "problem", f"{words}: no node has the label that the device plugin needs", label)
     else:
         logs = f"{kubectl} {nvidia.LOGS}" if site.gpu.vendor == "nvidia" else f"{kubectl} describe nodes"
-        yield Finding("gpu in pods", "problem", f"{words}: the device plugin does not see them", logs)
+        yield Finding("gpu in pods", "problem", f"{words}: the device plugin does not detect them", logs)
 
 
 def _nvidia(site: Site, answers: Answers) -> Findings:
@@ -209,9 +211,9 @@ def _cluster(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime)
     nodes = answer_of(answers, "Nodes")
     if nodes is None:
         if site.distro == "existing":
-            yield Finding("cluster", "problem", "does not answer", "kubectl get nodes")
+            yield Finding("cluster", "problem", "does not respond", "kubectl get nodes")
         else:
-            yield Finding("cluster", "ok", "not there yet; fl fleet apply brings it")
+            yield Finding("cluster", "ok", "not installed yet; fl fleet apply installs it")
     else:
         bad = [node["name"] for node in nodes if not node["is_ready"]]
         versions = ", ".join(sorted({node["version"] for node in nodes}))
@@ -221,29 +223,29 @@ def _cluster(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime)
             yield Finding("cluster", "ok", f"{len(nodes)} ready, {versions}")
     snap = answer_of(answers, "SnapState")
     if snap is not None and not snap["is_held"]:
-        words = "MicroK8s refreshes by itself, in the middle of a round"
+        words = "automatic snap refreshes can restart MicroK8s during a round"
         yield Finding("refresh", "warning", words, "snap refresh --hold microk8s")
     addons = answer_of(answers, "MicroK8sState")
     if addons is not None and addons["is_running"] and "rbac" not in addons["addons"]:
-        yield Finding("rbac", "problem", "off: every pod may do everything", f"{microk8s.PROGRAM} enable rbac")
+        yield Finding("rbac", "problem", "disabled: every pod has full permissions", f"{microk8s.PROGRAM} enable rbac")
 
 
 def _versions(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
-    """What is there beside the newest version that this release knows."""
+    """Compare installed versions with the newest ones that this release was checked against."""
     distro = distros.of(site)
     nodes = [node["version"] for node in answer_of(answers, "Nodes") or ()]
     plugin = next((value for name, value in answers.items() if name.endswith(f"release={nvidia.PLUGIN})")), None)
-    there = [
+    installed = [
         (distro.title, max(nodes, key=numbers, default=""), distro.last_read),
         ("Helm", answer_of(answers, "HelmVersion") or "", tools.HELM_READ),
         ("NVIDIA's toolkit", answer_of(answers, "ContainerToolkit") or "", nvidia.TOOLKIT_READ),
         ("NVIDIA's device plugin", plugin["revisions"][-1]["app_version"] if plugin else "", nvidia.PLUGIN_READ),
     ]
-    for title, version, known in there:
+    for title, version, known in installed:
         if not version:
             continue
         is_newer = numbers(version)[:2] > numbers(known)
-        words = f"{title} {version}, known up to {known}"
+        words = f"{title} {version}, checked up to {known}"
         if is_newer:
             yield Finding(
                 "versions", "warning", f"{words}: try it at one site first", "fl fleet apply FLEET.yaml --site ID"

@@ -1,4 +1,8 @@
-"""Whether sites are healthy after their upgrade: pods, release, link, soak. Pure: from answers to reasons."""
+"""The rollout's health gate: decide from collected facts whether upgraded sites are healthy. Does no I/O.
+
+A site passes if its release is deployed, its pods are ready, its GPUs are offered and the centre sees it online. It
+must then stay so, with no pod restart, for the soak time. Used by ``edge.fleet.rollout``.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +16,12 @@ from edge.fleet.wanted import IDENTITY_SECRET, Wanted
 
 
 def answer_of(answers: Mapping[str, Any], fact: str) -> Any:
-    """The answer of a fact, whatever its arguments; the first one that was asked."""
+    """Return the first value collected for a fact, regardless of its arguments."""
     return next((value for name, value in answers.items() if name.startswith(f"{fact}(")), None)
 
 
 def objects_of(answers: Mapping[str, Any]) -> set[str]:
-    """All objects of the cluster that any answer names."""
+    """Return all Kubernetes objects found by any ``Objects`` fact."""
     return {name for key, value in answers.items() if key.startswith("Objects(") for name in value or ()}
 
 
@@ -31,7 +35,7 @@ def release_of(answers: Mapping[str, Any], wanted: Wanted) -> dict[str, Any] | N
 
 
 def good_revision(answers: Mapping[str, Any], wanted: Wanted) -> int | None:
-    """The revision that runs, or ran before one that failed; ``None``: none ever did."""
+    """Return the deployed revision, or the last one before a failure, or ``None`` if none was ever deployed."""
     name = f"release={wanted.site.release_name})"
     for key, value in answers.items():
         if key.startswith("HelmRelease(") and key.endswith(name) and value:
@@ -43,7 +47,7 @@ def good_revision(answers: Mapping[str, Any], wanted: Wanted) -> int | None:
 
 
 def restarts(answers: Mapping[str, Any]) -> dict[str, int]:
-    """How often the containers of each pod were started again."""
+    """Return each pod's container restart count."""
     return {pod["name"]: pod["restarts"] for pod in answer_of(answers, "Pods") or ()}
 
 
@@ -59,19 +63,19 @@ def devices_of(node: Mapping[str, Any]) -> Mapping[str, int]:
 
 
 def gpus(site: Site, nodes: Iterable[Mapping[str, Any]]) -> tuple[int, int]:
-    """GPUs that pods are offered, and how many there should be."""
+    """Return the number of allocatable GPUs and the expected number."""
     offered = sum(devices_of(node).get(site.gpu.resource_name, 0) for node in nodes)
     return offered, site.gpu.task_count if site.gpu.is_mig else site.gpu.count * site.gpu.replicas
 
 
 def trouble(answers: Mapping[str, Any], wanted: Wanted, seen: Seen | None, *, asks_centre: bool) -> str:
-    """What keeps a site from being healthy; empty if nothing does.
+    """Return the reason why a site is unhealthy, or an empty string if it is healthy.
 
     Args:
-        answers: Of ``edge.fleet.questions.health``.
-        wanted: The site as it shall be.
-        seen: The site as the centre sees it.
-        asks_centre: Whether the centre must see it.
+        answers: Values of the facts in ``edge.fleet.fact_sets.health``.
+        wanted: The site's desired state.
+        seen: The site's status at the centre.
+        asks_centre: Whether the site must be online at the centre.
     """
     if not wanted.has_release:
         return ""
@@ -81,10 +85,10 @@ def trouble(answers: Mapping[str, Any], wanted: Wanted, seen: Seen | None, *, as
     if release["status"] != "deployed":
         return f"the release is {release['status']}"
     if release["digest"] != wanted.digest:
-        return f"another release runs, {release['digest'] or 'not one of the fleet'}"
+        return f"another release is deployed: {release['digest'] or 'not installed by the fleet'}"
     pods = answer_of(answers, "Pods")
     if pods is None:
-        return "the cluster does not answer"
+        return "the cluster does not respond"
     if not pods:
         return "there is no pod"
     for pod in pods:
@@ -94,45 +98,45 @@ def trouble(answers: Mapping[str, Any], wanted: Wanted, seen: Seen | None, *, as
     if nodes is not None:
         offered, needed = gpus(wanted.site, nodes)
         if offered < needed:
-            return f"pods are offered {offered} of {needed} {wanted.site.gpu.resource_name}: fl fleet doctor says why"
+            return f"pods are offered {offered} of {needed} {wanted.site.gpu.resource_name}: run fl fleet doctor"
     if asks_centre:
         if seen is None or not seen.is_online:
-            return "the link is down: the centre has not heard of the site"
+            return "the link is down: the site is offline at the centre"
         if seen.version != wanted.version:
-            return f"the site says it is {seen.version or 'of no version'}, not {wanted.version}"
+            return f"the site reports {seen.version or 'no version'}, not {wanted.version}"
     return ""
 
 
 def restarted(before: Mapping[str, int], after: Mapping[str, int]) -> str:
-    """Which pod was started again, or replaced, between two looks; empty if none was."""
+    """Describe a pod that was restarted or replaced between two checks, or return an empty string."""
     for name, count in after.items():
         if name not in before:
             return f"pod {name} is new"
         if count > before[name]:
-            return f"pod {name} was started again"
+            return f"pod {name} restarted"
     gone = sorted(set(before) - set(after))
     return f"pod {gone[0]} is gone" if gone else ""
 
 
 class Watch:
-    """A wave at its gate: healthy within its time, then for the whole soak without a restart.
+    """Tracks a wave through its gate: sites must become healthy in time, then stay healthy for the soak time.
 
     Args:
-        sites: Who is watched.
+        sites: Ids of the sites to track.
         soak_s: How long all must stay healthy.
-        gate_s: How long one may take to become healthy.
-        at_s: Now, on a clock that only goes forward.
+        gate_s: How long a site may take to become healthy.
+        at_s: The current time on a monotonic clock.
     """
 
     def __init__(self, sites: Iterable[str], *, soak_s: float, gate_s: float, at_s: float) -> None:
-        self.waiting: dict[str, str] = dict.fromkeys(sites, "not looked at yet")
+        self.waiting: dict[str, str] = dict.fromkeys(sites, "not checked yet")
         """Sites that are not healthy yet, with the reason."""
         self.unhealthy: dict[str, str] = {}
         """Sites that did not become or stay healthy."""
         self.lost: dict[str, str] = {}
-        """Sites that cannot be asked now."""
+        """Sites that are currently unreachable."""
         self.asking: dict[str, str] = {}
-        """Sites that an operator has to let in, with what to type: their time begins when that is done."""
+        """Sites waiting for approval, with the command that approves them. Their timeout starts after approval."""
         self._steady: dict[str, Mapping[str, int]] = {}
         self._soak_s, self._gate_s, self._began_s = soak_s, gate_s, at_s
         self._since_s = dict.fromkeys(self.waiting, at_s)
@@ -140,11 +144,11 @@ class Watch:
 
     @property
     def watched(self) -> list[str]:
-        """Sites to look at."""
+        """Sites that still have to be checked."""
         return [name for name in (*self.waiting, *self._steady) if name not in self.unhealthy]
 
     def saw(self, name: str, reason: str, restarts: Mapping[str, int]) -> None:
-        """A look at a site: what is wrong, and how often its pods were started again."""
+        """Record a health check: the problem, if any, and the pods' restart counts."""
         self.lost.pop(name, None)
         self.asking.pop(name, None)
         if name in self._steady:
@@ -158,19 +162,19 @@ class Watch:
             self._steady[name] = restarts
 
     def asks(self, name: str, words: str, at_s: float) -> None:
-        """A site that waits for an operator, who may take as long as it takes."""
+        """Record that a site is waiting for approval, which resets its timeout."""
         self.lost.pop(name, None)
         self.asking[name] = self.waiting[name] = words
         self._since_s[name] = at_s
 
     def missed(self, name: str, error: str) -> None:
-        """A site that could not be asked: nobody waits for it."""
+        """Record that a site is unreachable. The gate does not wait for it."""
         self.lost[name] = error
 
     def is_over(self, at_s: float) -> bool:
-        """Whether there is nothing left to wait for; sites that took too long become unhealthy.
+        """Return whether the gate has finished, and mark sites that timed out as unhealthy.
 
-        Sites that ask to be let in are waited for as long as any other, and then left to ask.
+        The gate waits up to ``gate_s`` for approvals, then finishes and leaves those sites waiting.
         """
         late = [name for name in self.waiting if name not in (*self.lost, *self.unhealthy, *self.asking)]
         self.unhealthy |= {name: self.waiting[name] for name in late if at_s - self._since_s[name] > self._gate_s}

@@ -1,4 +1,4 @@
-"""Where the hosts are and how to log in: for pyinfra and for OpenSSH from one file, so that both mean the same host."""
+"""Generate the pyinfra inventory and OpenSSH configuration from the fleet file, so that both use the same settings."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fl.errors import ConfigError
 from fl.system.files import write_atomic
 
 KEEPALIVE_S = 15
-"""A connection on which nothing comes back is given up after four times this; pyinfra alone would wait for ever."""
+"""A silent connection is closed after four of these intervals. By default pyinfra would wait indefinitely."""
 
 HOP = re.compile(r"(?:^|[,@/])([^,@:/]+)(?=[,:]|$)")
 """The name of each host in a ``ProxyJump``."""
@@ -31,7 +31,7 @@ Host *
 
 
 def ssh_config(fleet: Fleet) -> str:
-    """A configuration of OpenSSH in which each site's id is a host."""
+    """Return an OpenSSH configuration with one ``Host`` block per site id."""
     return "\n\n".join([*map(_block, fleet.sites), COMMON])
 
 
@@ -51,9 +51,9 @@ def _block(site: Site) -> str:
 
 
 def _own_configs(fleet: Fleet) -> dict[str, str]:
-    """For each site the part of ``ssh_config`` that speaks of it, and of sites that others are reached through.
+    """Return a minimal OpenSSH configuration per site: its own block, and those of sites used as jump hosts.
 
-    Paramiko 4 compares a name with every block of a file, which takes 0.2 s where there are 2,000.
+    Paramiko 4 matches a name against every block of a file, which takes 0.2 s with 2,000 blocks.
     """
     hops = {hop for site in fleet.sites for hop in HOP.findall(site.ssh.jump or "")}
     through = [site for site in fleet.sites if site.id in hops]
@@ -64,12 +64,12 @@ def _own_configs(fleet: Fleet) -> dict[str, str]:
 
 
 def hosts(fleet: Fleet, wanted: Mapping[str, Wanted], config: Path) -> list[tuple[str, dict[str, Any]]]:
-    """Names and data as pyinfra's inventory takes them.
+    """Return host names and host data for pyinfra's inventory.
 
     Args:
         fleet: The fleet file.
-        wanted: What each site shall be; sites that are not in it are left out.
-        config: What ``write_ssh_config`` gave.
+        wanted: Desired state by site id. Other sites are omitted.
+        config: The path returned by ``write_ssh_config``.
     """
     return [(site.id, host_data(site, wanted[site.id], config)) for site in fleet.sites if site.id in wanted]
 
@@ -93,7 +93,7 @@ def host_data(site: Site, wanted: Wanted, config: Path) -> dict[str, Any]:
 
 
 def write_ssh_config(fleet: Fleet, directory: Path) -> Path:
-    """The configuration as a file in the fleet's directory, and beside it one for each site, for pyinfra."""
+    """Write the OpenSSH configuration to the fleet's state directory, plus one file per site for pyinfra."""
     for site in fleet.sites:
         if site.ssh.key_file and not site.ssh.key_file.is_file():
             raise ConfigError(f"no such file: {site.ssh.key_file}, ssh.key_file of site {site.id}")
@@ -112,9 +112,9 @@ def _folder(config: Path) -> Path:
 def inventory_text(fleet: Fleet, wanted: Mapping[str, Wanted], config: Path) -> str:
     """An ``inventory.py`` for plain pyinfra."""
     listed = json.dumps([[name, data] for name, data in hosts(fleet, wanted, config)], indent=1, ensure_ascii=True)
-    listed = listed.replace("'", r"\u0027")  # so that no text ends the quotes around it
+    listed = listed.replace("'", r"\u0027")  # so that no value can close the enclosing string literal
     return (
-        f'"""Inventory of the fleet {fleet.fleet.name}, made from its fleet file by `fl fleet inventory`."""\n\n'
+        f'"""Inventory of the fleet {fleet.fleet.name}, generated from its fleet file by `fl fleet inventory`."""\n\n'
         f"import json\n\nhosts = [(name, data) for name, data in json.loads(r'''\n{listed}\n''')]\n"
     )
 

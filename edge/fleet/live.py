@@ -1,4 +1,4 @@
-"""A rollout in the terminal: the sites by wave, as they go; elsewhere a line for each thing that happens."""
+"""Show a rollout's progress: a live table on a terminal, otherwise one line per event."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ COLOURS = {
     "rolled back": "yellow",
 }
 MOST_ROWS = 30
-"""A terminal shows no more; sites that are at work or in trouble come first."""
+"""Row limit on a terminal. Sites that are in progress or have a problem are shown first."""
 
 
 def table(state: RolloutState, *, most: int | None = None) -> Table:
-    """The sites by wave."""
-    grown = Table(box=None, header_style="bold", pad_edge=False, title_justify="left", title=title(state))
-    for column in ("wave", "site", "status", "what"):
-        grown.add_column(column, overflow="fold" if column == "what" else "ellipsis")
+    """Return a table of the sites, grouped by wave."""
+    result = Table(box=None, header_style="bold", pad_edge=False, title_justify="left", title=title(state))
+    for column in ("wave", "site", "status", "detail"):
+        result.add_column(column, overflow="fold" if column == "detail" else "ellipsis")
     rows = [(wave.name, name) for wave in state.waves for name in wave.sites]
     if most is not None and len(rows) > most:
         rows.sort(key=lambda row: state.sites[row[1]].status in ("waiting", "done", "unchanged"))
@@ -37,27 +37,27 @@ def table(state: RolloutState, *, most: int | None = None) -> Table:
     for wave, name in rows:
         site = state.sites[name]
         colour = COLOURS.get(site.status, "")
-        grown.add_row(
+        result.add_row(
             wave,
             name,
             f"[{colour}]{site.status}[/]" if colour else site.status,
             (site.step or site.reason).replace("[", r"\["),
         )
-    return grown
+    return result
 
 
 def title(state: RolloutState) -> str:
-    """One line: which rollout, where it stands, how many sites have which status."""
+    """Return a one-line summary: fleet, version, status and the number of sites in each status."""
     counts = ", ".join(f"{count} {status}" for status, count in state.counts().items())
     return f"{state.fleet} {state.version}: {state.status}; {counts}"
 
 
 @contextlib.contextmanager
 def shown(state: RolloutState) -> Iterator[tuple[Callable[[str], None], Callable[[], None]]]:
-    """Show a rollout while it goes on.
+    """Display a rollout while it runs.
 
     Yields:
-        What to call with a line, and what to call when something changed.
+        A function that prints a line, and a function to call when the state has changed.
     """
     if not console.err.is_terminal:
         yield console.say, lambda: None

@@ -1,4 +1,4 @@
-"""What a bundle holds: ``bundle.json``, one entry a file and one an image."""
+"""The bundle manifest, ``bundle.json``, with one entry per file and image. Written by ``edge.fleet.bundle``."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class File:
     """A file of a bundle, stored under its digest."""
 
     kind: Kind
-    """What it is for."""
+    """The file's role."""
     name: str
     """Its name before it was bundled."""
     version: str = ""
@@ -60,15 +60,15 @@ class Image:
     digest: str
     """``sha256:…`` of its manifest or index."""
     media_type: str
-    """Of that."""
+    """Media type of the manifest or index."""
     size_bytes: int
-    """Of that."""
+    """Size of the manifest or index."""
     value: str = ""
-    """Dotted value of the chart that gets repository, tag and digest; empty for none."""
+    """Dotted Helm value that receives the repository, tag and digest; empty for none."""
     only: Only = ""
-    """Sites that take it; empty: all."""
+    """Which sites receive the image; empty for all."""
     blobs: tuple[Blob, ...]
-    """All that it is made of, the manifest included."""
+    """All blobs of the image, including the manifest."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +78,7 @@ class Manifest:
     format: int = FORMAT
     """Version of this format."""
     version: str
-    """Release that the bundle is."""
+    """Release version of the bundle."""
     files: tuple[File, ...]
     """Its files."""
     images: tuple[Image, ...]
@@ -87,7 +87,7 @@ class Manifest:
     def __post_init__(self) -> None:
         if self.format != FORMAT:
             raise ConfigError(
-                f"the bundle has format {self.format}, this fl reads {FORMAT}", hint="use the fl that made it"
+                f"the bundle has format {self.format}, this fl reads {FORMAT}", hint="use the fl version that built it"
             )
 
     def first(self, kind: Kind) -> File | None:
@@ -100,7 +100,7 @@ class Manifest:
 
     @property
     def blobs(self) -> dict[str, int]:
-        """Size by digest of all that the bundle stores, each once."""
+        """Sizes of all distinct blobs in the bundle, by digest."""
         sizes = {blob.sha256: blob.size_bytes for image in self.images for blob in image.blobs}
         return sizes | {file.sha256: file.size_bytes for file in self.files}
 
@@ -120,12 +120,12 @@ def read_manifest(bundle: Path) -> Manifest:
     except (OSError, ValueError) as err:
         raise InputError(f"cannot read {path}: {err}") from err
     if not isinstance(values, Mapping):
-        raise InputError(f"{path} is no manifest")
+        raise InputError(f"{path} is not a bundle manifest")
     return load(Manifest, values)
 
 
 def dump_manifest(manifest: Manifest) -> str:
-    """A manifest's text: the same manifest is the same text."""
+    """Serialise a manifest deterministically."""
     return json.dumps(to_dict(manifest), indent=1, sort_keys=True) + "\n"
 
 

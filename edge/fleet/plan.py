@@ -1,4 +1,4 @@
-"""What an apply would do at a site, in words. Pure: from answers and pyinfra's dry run to differences."""
+"""Build the output of ``fl fleet plan`` from a host's facts and pyinfra's dry run. Does no I/O."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ class SitePlan:
 
     site: str
     error: str
-    """Why nothing can be said about it; empty else."""
+    """Why the site could not be planned; empty on success."""
     kind: str
-    """Of the error: ``unreachable``, ``refused`` or ``failed``."""
+    """The kind of error: ``unreachable``, ``refused`` or ``failed``."""
     version: str
-    """What runs there; empty for nothing."""
+    """The installed version; empty if there is none."""
     changes: Mapping[str, list[str]]
-    """By ``KINDS``."""
+    """Descriptions of the changes, grouped by ``KINDS``."""
     commands: tuple[str, ...]
-    """What would be run there."""
+    """The shell commands that would run on the host."""
     diff: str
-    """Of the chart's values, as a unified diff."""
+    """Unified diff of the Helm values."""
     warnings: tuple[str, ...] = ()
-    """What else a person should know."""
+    """Warnings for the operator."""
 
     @property
     def is_changing(self) -> bool:
@@ -41,22 +41,22 @@ class SitePlan:
         return any(self.changes.values())
 
     def to_dict(self) -> dict[str, Any]:
-        """As JSON takes it."""
+        """Return the plan as a JSON-serialisable dictionary."""
         return dataclasses.asdict(self)
 
 
 def failed(site: str, kind: str, error: str) -> SitePlan:
-    """The plan of a site that did not answer."""
+    """Return the plan of a site that could not be queried."""
     return SitePlan(site, error, kind, "", {}, (), "")
 
 
 def planned(wanted: Wanted, result: Mapping[str, Any], centre: str) -> SitePlan:
-    """A site's plan.
+    """Build a site's plan.
 
     Args:
-        wanted: The site as it shall be.
-        result: The worker's answer: survey and changes.
-        centre: fedfleet's version at the centre; empty if it could not be asked.
+        wanted: The site's desired state.
+        result: The worker's result: facts and changes.
+        centre: The centre's fedfleet version; empty if unknown.
     """
     answers = result["answers"]
     changes: dict[str, list[str]] = {kind: [] for kind in KINDS}
@@ -81,7 +81,7 @@ def planned(wanted: Wanted, result: Mapping[str, Any], centre: str) -> SitePlan:
 def _diff(answers: Mapping[str, Any], wanted: Wanted) -> str:
     old = gate.answer_of(answers, "TextOf") or ""
     lines = difflib.unified_diff(
-        old.splitlines(keepends=True), wanted.values.splitlines(keepends=True), "values, there", "values, wanted"
+        old.splitlines(keepends=True), wanted.values.splitlines(keepends=True), "current values", "desired values"
     )
     return "".join(lines)
 
@@ -89,18 +89,18 @@ def _diff(answers: Mapping[str, Any], wanted: Wanted) -> str:
 def _warnings(answers: Mapping[str, Any], wanted: Wanted, release: Mapping[str, Any] | None, centre: str) -> list[str]:
     found = []
     if release is not None and release["status"].startswith("pending"):
-        found.append(f"the release is {release['status']}: somebody's helm was killed; apply brings it back first")
+        found.append(f"the release is {release['status']}: helm was interrupted; apply rolls it back first")
     if centre and (words := skew.problem(centre, wanted.version)):
         found.append(words)
     own = [("MicroK8s", name) for name in microk8s.OWN_IMAGES if wanted.first("snap")]
     own += [("NVIDIA's device plugin", nvidia.PLUGIN_IMAGE)] if wanted.first("gpu-chart") else []
     for title, name in own:
         if not any(f"{name}:" in image.reference for image in wanted.images):
-            found.append(f"the bundle has {title}, but not its image {name}: that needs an internet")
+            found.append(f"the bundle has {title}, but not its image {name}: the host needs internet access")
             break
     disk = gate.answer_of(answers, "DiskOf")
     missing = sum(size for name, size in wanted.blobs.items() if name not in (gate.answer_of(answers, "Blobs") or {}))
-    # Blobs, and images unpacked from them.
+    # Allow for the blobs and for the images unpacked from them.
     if disk is not None and disk["free_mib"] < 3 * missing >> 20:
         found.append(f"{disk['free_mib']} MiB are free, about {3 * missing >> 20} are needed")
     return found

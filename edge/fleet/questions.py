@@ -1,4 +1,4 @@
-"""What to ask a host in one trip: all that the deploys of a site look at, and what a person wants to know besides."""
+"""The sets of facts that the worker collects from a host in one round trip, for deploys, the gate and the doctor."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from edge.fleet.wanted import IDENTITY_SECRET, JOIN_SECRET, POLICY, Wanted
 
 
 def survey(wanted: Wanted) -> list[Part]:
-    """The state of a site, as far as anything is done about it."""
-    at = wanted.site
+    """Return the facts that the site's deploys depend on."""
+    site = wanted.site
     parts: list[Part] = [
         (system.OsRelease, {}),
         (system.CgroupVersion, {}),
@@ -31,11 +31,11 @@ def survey(wanted: Wanted) -> list[Part]:
         (cluster.Nodes, {"kubectl": wanted.kubectl}),
     ]
     parts += [(system.FileOf, {"path": path}) for path in _files(wanted)]
-    if at.distro == "k3s":
+    if site.distro == "k3s":
         parts += [(cluster.K3sState, {})]
-    elif at.distro == "microk8s":
+    elif site.distro == "microk8s":
         parts += [(cluster.SnapState, {"snap": "microk8s"}), (cluster.MicroK8sState, {})]
-    if at.gpu.count:
+    if site.gpu.count:
         parts += [(gpu.NvidiaGpus, {}), (gpu.ContainerToolkit, {}), (system.BootId, {})]
     if wanted.has_release:
         parts += [part for part in _of_release(wanted) if part not in parts]
@@ -43,28 +43,28 @@ def survey(wanted: Wanted) -> list[Part]:
 
 
 def health(wanted: Wanted) -> list[Part]:
-    """Whether a site's release runs."""
-    at = wanted.site
-    selector = f"app.kubernetes.io/instance={at.release_name}"
+    """Return the facts for the health gate."""
+    site = wanted.site
+    selector = f"app.kubernetes.io/instance={site.release_name}"
     names = f"secret/{IDENTITY_SECRET} secret/{JOIN_SECRET}"
-    nodes: list[Part] = [(cluster.Nodes, {"kubectl": wanted.kubectl})] if at.gpu.count else []
+    nodes: list[Part] = [(cluster.Nodes, {"kubectl": wanted.kubectl})] if site.gpu.count else []
     return [
         *nodes,
-        (cluster.Pods, {"kubectl": wanted.kubectl, "namespace": at.namespace, "selector": selector}),
+        (cluster.Pods, {"kubectl": wanted.kubectl, "namespace": site.namespace, "selector": selector}),
         (release.HelmRelease, _release(wanted)),
-        (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": at.namespace, "names": names}),
+        (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": site.namespace, "names": names}),
     ]
 
 
 def joining(wanted: Wanted) -> list[Part]:
-    """What a site says that is about to join."""
-    at = wanted.site
-    selector = f"app.kubernetes.io/instance={at.release_name}"
-    return [(cluster.JoiningKeys, {"kubectl": wanted.kubectl, "namespace": at.namespace, "selector": selector})]
+    """Return the facts about a site's pending join request."""
+    site = wanted.site
+    selector = f"app.kubernetes.io/instance={site.release_name}"
+    return [(cluster.JoiningKeys, {"kubectl": wanted.kubectl, "namespace": site.namespace, "selector": selector})]
 
 
 def examination(wanted: Wanted, *, addresses: tuple[str, ...], proxy: str | None) -> list[Part]:
-    """What the doctor looks at: it takes longer, and writes a little."""
+    """Return the doctor's additional facts, which are slower and write a temporary file."""
     host = split_address("gateway.addresses", addresses[0])[0]
     parts: list[Part] = [
         (system.Mtu, {}),
@@ -80,18 +80,20 @@ def examination(wanted: Wanted, *, addresses: tuple[str, ...], proxy: str | None
 
 
 def _of_release(wanted: Wanted) -> list[Part]:
-    at = wanted.site
-    names = [f"namespace/{at.namespace}"]
-    if at.gpu.count:
+    site = wanted.site
+    names = [f"namespace/{site.namespace}"]
+    if site.gpu.count:
         names += [f"namespace/{PLUGIN}"]
     parts: list[Part] = [
         (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": "default", "names": name}) for name in names
     ]
     own = (f"secret/{JOIN_SECRET}", f"secret/{IDENTITY_SECRET}", f"configmap/{POLICY}")
-    parts += [(cluster.Objects, {"kubectl": wanted.kubectl, "namespace": at.namespace, "names": name}) for name in own]
+    parts += [
+        (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": site.namespace, "names": name}) for name in own
+    ]
     parts += health(wanted)
-    parts += [(system.TextOf, {"path": f"{tools.HOME}/values-{at.release_name}.yaml"})]
-    if at.gpu.count:
+    parts += [(system.TextOf, {"path": f"{tools.HOME}/values-{site.release_name}.yaml"})]
+    if site.gpu.count:
         runtime_class = "runtimeclass/nvidia"
         parts += [(cluster.Objects, {"kubectl": wanted.kubectl, "namespace": "default", "names": runtime_class})]
         plugin = {"helm": wanted.helm, "release": PLUGIN, "namespace": PLUGIN}
@@ -104,17 +106,17 @@ def _release(wanted: Wanted) -> dict[str, str]:
 
 
 def _files(wanted: Wanted) -> list[str]:
-    at = wanted.site
+    site = wanted.site
     files = [f"{tools.BUNDLE}/bundle.json"] if wanted.signers else []
     if wanted.has_release:
-        files += [f"{tools.HOME}/values-{at.release_name}.yaml"]
-    if at.distro == "k3s":
+        files += [f"{tools.HOME}/values-{site.release_name}.yaml"]
+    if site.distro == "k3s":
         files += [k3s_files.CONFIG, k3s_files.REGISTRIES, APPLIED, k3s.CREDENTIALS, k3s.ENCRYPTION]
-        if at.kubernetes.hardened:
+        if site.kubernetes.hardened:
             files += [k3s_files.SYSCTL]
-            files += [k3s_files.PSA, k3s_files.AUDIT] if at.kubernetes.role == "server" else []
+            files += [k3s_files.PSA, k3s_files.AUDIT] if site.kubernetes.role == "server" else []
         if airgap := wanted.first("k3s-images"):
             files += [f"{k3s.IMAGES}/{airgap.name}"]
-    if at.gpu.count:
+    if site.gpu.count:
         files += [KNOWN, f"{tools.HOME}/values-{PLUGIN}.yaml"]
     return files

@@ -1,7 +1,7 @@
-"""The rollout: wave after wave, staged, upgraded between rounds, gated, and taken back when it goes wrong.
+"""The state machine behind ``fl fleet apply``, ``resume`` and ``rollback``.
 
-Everything that changes a site is written down before; so an interrupted rollout goes on where it stopped, and every
-step can be done twice.
+Each wave is staged, upgraded between training rounds, checked by the health gate, and rolled back on failure. State is
+saved before a site's release changes and every step is idempotent, so an interrupted rollout can be resumed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from fl.config import share_or_count, time_windows
 from fl.errors import UnreachableError
 
 LOOK_S = 5.0
-"""Pause between two looks at rounds and health; shorter for a short soak."""
+"""Polling interval for rounds and health checks. A short soak time shortens it."""
 
 LATER = "deferred sites"
 UNREACHABLE = "unreachable"
@@ -30,35 +30,35 @@ OUTSIDE = "outside its window"
 
 
 class Paused(Exception):  # noqa: N818 - not an error
-    """The rollout waits for a person."""
+    """The rollout needs an operator to resume it."""
 
 
 class Stopped(Exception):  # noqa: N818
     """The rollout ended before its last wave.
 
     Args:
-        reason: Why.
-        wave: In which wave.
-        guilty: Sites at fault.
+        reason: Why it stopped.
+        wave: The wave in which it stopped.
+        guilty: The sites that caused the stop.
     """
 
-    def __init__(self, reason: str, wave: WaveState, guilty: Sequence[str]) -> None:
+    def __init__(self, reason: str, wave: WaveState, failing: Sequence[str]) -> None:
         super().__init__(reason)
-        self.wave, self.guilty = wave, list(guilty)
+        self.wave, self.failing = wave, list(failing)
 
 
 class Rollout:
-    """Brings a rollout to its end.
+    """Runs a rollout until it completes, stops or pauses.
 
     Args:
         fleet: The fleet file.
-        wanted: What each site shall be.
-        state: Where it stands; changed and saved as it goes on.
-        store: Where it is saved.
-        connections: To the hosts; what is done at sites goes through them.
-        centre: What is asked there; ``None``: nothing is, and the link is not part of the gate.
-        say: Told what happens, a line each.
-        changed: Called whenever a site's status changed, for a table.
+        wanted: Desired state by site id.
+        state: The rollout's state, which is updated and saved as it progresses.
+        store: Where the state is saved.
+        connections: Connections to the hosts.
+        centre: Client for the centre. With ``None``, rounds are not awaited and the gate does not check the link.
+        say: Called with a line of text for each event.
+        changed: Called whenever a site's status changes, to refresh the display.
         wave_done: Called after each wave.
     """
 
@@ -80,10 +80,10 @@ class Rollout:
         self._wave_done = wave_done
 
     def run(self) -> None:
-        """Go on until it is completed, stopped or paused; ``state.status`` says which.
+        """Run the remaining waves. The outcome is recorded in ``state.status``.
 
         Raises:
-            ProcessError: If the worker ends; the rollout can be resumed.
+            ProcessError: If the worker exits; the rollout can be resumed.
         """
         state = self.state
         state.status, state.reason = "running", ""
@@ -92,14 +92,14 @@ class Rollout:
             for wave in state.waves:
                 if not wave.is_done:
                     self._wave(wave)
-            self._deferred()
+            self._retry_deferred()
         except Paused as pause:
             state.status, state.reason = "paused", str(pause)
         except Stopped as stop:
             self._say(f"stopped in wave {stop.wave.name}: {stop}")
             state.status, state.reason = "stopped", f"wave {stop.wave.name}: {stop}"
             self._save()
-            self._take_back(stop)
+            self._roll_back_after_stop(stop)
         else:
             state.status = "completed"
         state.ended = now() if state.status != "paused" else ""
@@ -112,12 +112,12 @@ class Rollout:
     def _wave(self, wave: WaveState) -> None:
         sites = [name for name in wave.sites if self._status(name) not in ("done", "unchanged", "deferred")]
         self._say(f"wave {wave.name}: {len(sites)} of {len(wave.sites)} sites")
-        self._windows(sites)
+        self._defer_outside_window(sites)
         self._stage(wave, sites)
-        self._check_reach(wave)
+        self._check_reachable(wave)
         staged = [name for name in sites if self._status(name) in ("staged", "releasing", "released")]
         if staged:
-            self._await_quiet(wave)
+            self._wait_for_rounds(wave)
             self._release(wave, staged)
         self._check_failed(wave)
         released = [name for name in wave.sites if self._status(name) == "released"]
@@ -133,8 +133,8 @@ class Rollout:
         self._save()
         self._wave_done(wave)
 
-    def _windows(self, sites: Iterable[str]) -> None:
-        """Put off the sites that may not be changed now."""
+    def _defer_outside_window(self, sites: Iterable[str]) -> None:
+        """Defer the sites that are outside their maintenance window."""
         moment = datetime.datetime.now(datetime.UTC)
         for name in sites:
             window = self.fleet.site(name).window
@@ -145,7 +145,7 @@ class Rollout:
         waiting = [name for name in sites if self._status(name) in ("waiting", "staging", "failed", "unhealthy")]
         for answer in self._each(wave, waiting, "stage", before=lambda name: self._set(name, "staging", save=False)):
             if not answer.ok:
-                self._went_wrong(answer)
+                self._record_failure(answer)
                 continue
             site = self.state.sites[answer.site]
             if not site.is_known:
@@ -157,27 +157,27 @@ class Rollout:
 
     def _release(self, wave: WaveState, sites: Sequence[str]) -> None:
         is_enrolling = any(self.state.sites[name].is_enrolling for name in sites)
-        seen = self._seen() if is_enrolling else {}
+        seen = self._sites_at_centre() if is_enrolling else {}
 
         def arguments(name: str) -> Mapping[str, Any]:
-            # One that asked already goes on asking with the token that it has.
-            is_asking = name in seen and seen[name].is_waiting
-            return {"token": self._token(name)} if self.state.sites[name].is_enrolling and not is_asking else {}
+            # A site with a pending join request keeps using its existing token.
+            is_pending = name in seen and seen[name].is_waiting
+            return {"token": self._token(name)} if self.state.sites[name].is_enrolling and not is_pending else {}
 
         ready = [name for name in sites if self._has_token(name)]
         for answer in self._each(
             wave, ready, "release", before=lambda name: self._set(name, "releasing"), arguments=arguments
         ):
             if not answer.ok:
-                self._went_wrong(answer)
+                self._record_failure(answer)
                 continue
             site = self.state.sites[answer.site]
             site.changed = site.changed or bool(answer.result["changed"])
             self._set(answer.site, "released")
         self._pause_if_asked()
 
-    def _went_wrong(self, answer: Answer) -> None:
-        """Out of reach is no failure, whether before or in the middle: its next turn brings it to its end."""
+    def _record_failure(self, answer: Answer) -> None:
+        """Mark a site as failed, or as deferred if it is unreachable, because a later attempt can finish the work."""
         if answer.kind == UNREACHABLE:
             self._set(answer.site, "deferred", answer.error)
         else:
@@ -185,7 +185,7 @@ class Rollout:
         self._say(f"{answer.site}: {'deferred' if answer.kind == UNREACHABLE else 'failed'}: {answer.error}")
 
     def _has_token(self, name: str) -> bool:
-        """Whether a site that needs a join token can get one; it is made when its turn comes."""
+        """Return whether the site can get a join token if it needs one. The token is created just before use."""
         if not self.state.sites[name].is_enrolling or self._centre is not None:
             return True
         self._set(name, "failed", "the site has no identity, and without a centre there is no join token")
@@ -195,22 +195,22 @@ class Rollout:
         assert self._centre is not None
         return self._centre.join_token(name)
 
-    # ---- what decides ----
+    # ---- checks ----
 
-    def _check_reach(self, wave: WaveState) -> None:
-        """Many sites out of reach are a sign that the fault is here; a single one never is."""
+    def _check_reachable(self, wave: WaveState) -> None:
+        """Pause if many sites are unreachable, which suggests a local fault. One site never causes a pause."""
         lost = [name for name in self.state.of("deferred") if not self.state.sites[name].reason.startswith(OUTSIDE)]
         total = len(self.state.sites)
         if wave.name != LATER and len(lost) > max(1, self.fleet.rollout.max_unreachable * total):
-            raise Paused(f"{len(lost)} of {total} sites are out of reach, more than rollout.max_unreachable")
+            raise Paused(f"{len(lost)} of {total} sites are unreachable, more than rollout.max_unreachable")
 
     def _check_failed(self, wave: WaveState) -> None:
         failed = [name for name in wave.sites if self._status(name) == "failed"]
         if failed and len(failed) >= share_or_count(self.fleet.rollout.abort.failed, len(wave.sites)):
             raise Stopped(f"{_listed(failed)} failed: {self.state.sites[failed[0]].reason}", wave, failed)
 
-    def _await_quiet(self, wave: WaveState) -> None:
-        """Until no round is open, or the one that was has closed and the next is only seconds old."""
+    def _wait_for_rounds(self, wave: WaveState) -> None:
+        """Wait until every round that is open now has closed. The next round may have just started."""
         if self._centre is None or self.state.force or not self.fleet.rollout.freeze_rounds:
             return
         began = time.monotonic()
@@ -231,18 +231,18 @@ class Rollout:
         try:
             return self._centre.open_rounds()
         except UnreachableError as error:
-            raise Paused(f"the centre cannot be asked for open rounds: {error.message}") from error
+            raise Paused(f"cannot query the centre for open rounds: {error.message}") from error
 
     def _pass_gate(self, wave: WaveState, sites: Sequence[str]) -> None:
-        """All healthy within their time, and then for the soak without a restart. Unchanged sites need no soak."""
+        """Wait for the sites to become healthy and stay healthy for the soak time. Skip the soak if none changed."""
         rollout = self.fleet.rollout
         changed = [name for name in sites if self.state.sites[name].changed]
         soak_s = rollout.soak_s if changed else 0.0
         watch = gate.Watch(sites, soak_s=soak_s, gate_s=rollout.gate_s, at_s=time.monotonic())
         pause_s = min(LOOK_S, max(soak_s / 10, 0.2))
         while sites:
-            self._look(wave, watch)
-            self._note_asking(watch, sites)
+            self._poll_health(wave, watch)
+            self._record_approval_status(watch, sites)
             is_over = watch.is_over(time.monotonic())
             for name, reason in watch.unhealthy.items():
                 if self._status(name) != "unhealthy":
@@ -254,13 +254,13 @@ class Rollout:
             time.sleep(pause_s)
         for name, error in watch.lost.items():
             if name in watch.waiting:
-                self._set(name, "deferred", f"out of reach since its upgrade: {error}")
+                self._set(name, "deferred", f"unreachable since its upgrade: {error}")
         healthy = [name for name in sites if self._status(name) == "released"]
-        self._enrolled(wave, [name for name in healthy if self.state.sites[name].is_enrolling])
+        self._delete_join_tokens(wave, [name for name in healthy if self.state.sites[name].is_enrolling])
 
-    def _look(self, wave: WaveState, watch: gate.Watch) -> None:
-        """One look at each site."""
-        seen = self._seen()
+    def _poll_health(self, wave: WaveState, watch: gate.Watch) -> None:
+        """Check the health of each watched site once."""
+        seen = self._sites_at_centre()
 
         def arguments(name: str) -> Mapping[str, Any]:
             return {"joining": True} if name in seen and seen[name].is_waiting else {}
@@ -271,25 +271,27 @@ class Rollout:
                 continue
             name, asks_centre = answer.site, self._centre is not None
             if arguments(name) and self.wanted[name].has_release:
-                self._asks(watch, name, seen[name].fingerprint, answer.result)
+                self._report_join_request(watch, name, seen[name].fingerprint, answer.result)
                 continue
             reason = gate.trouble(answer.result, self.wanted[name], seen.get(name), asks_centre=asks_centre)
             watch.saw(name, reason, gate.restarts(answer.result))
 
-    def _asks(self, watch: gate.Watch, name: str, fingerprint: str, answers: Mapping[str, Any]) -> None:
-        """A new site that asks to be let in: say so once, with what to type."""
-        own = gate.answer_of(answers, "JoiningKeys")
-        if own and own != fingerprint:
-            words = f"the centre was asked with the keys {fingerprint}, the site has {own}: do not let it in"
+    def _report_join_request(self, watch: gate.Watch, name: str, fingerprint: str, answers: Mapping[str, Any]) -> None:
+        """Report a new site's pending join request once, with the command that approves it."""
+        site_fingerprint = gate.answer_of(answers, "JoiningKeys")
+        if site_fingerprint and site_fingerprint != fingerprint:
+            message = (
+                f"the join request has the keys {fingerprint}, but the site has {site_fingerprint}: do not approve it"
+            )
         else:
-            same = "as the site says itself" if own else "compare them with the site's"
-            words = f"keys {fingerprint}, {same}: {approval(self.fleet.centre, name, fingerprint)}"
-        if watch.asking.get(name) != words:
-            self._say(f"{name} waits for approval: {words}")
-        watch.asks(name, words, time.monotonic())
+            advice = "confirmed by the site" if site_fingerprint else "compare them with the site's"
+            message = f"keys {fingerprint}, {advice}: {approval(self.fleet.centre, name, fingerprint)}"
+        if watch.asking.get(name) != message:
+            self._say(f"{name} is waiting for approval: {message}")
+        watch.asks(name, message, time.monotonic())
 
-    def _note_asking(self, watch: gate.Watch, sites: Iterable[str]) -> None:
-        """Write down who waits for approval, and who does no longer."""
+    def _record_approval_status(self, watch: gate.Watch, sites: Iterable[str]) -> None:
+        """Record which sites have started or stopped waiting for approval."""
         for name in sites:
             words, was_asking = watch.asking.get(name), self._status(name) == ASKING
             if words and self.state.sites[name].reason != words:
@@ -298,12 +300,12 @@ class Rollout:
                 self._set(name, "released")
 
     def _check_approved(self, wave: WaveState, healthy: Sequence[str]) -> None:
-        """A wave of which nobody was let in shows nothing about the release: the next one waits for it."""
+        """Pause if no site of the wave was approved, because the wave has then not tested the release."""
         asking = [name for name in wave.sites if self._status(name) == ASKING]
         is_last = wave.name == LATER or all(one.is_done for one in self.state.waves if one is not wave)
         if asking and not healthy and not is_last:
             raise Paused(
-                f"wave {wave.name} waits for approval of {_listed(asking)}: {self.state.sites[asking[0]].reason}"
+                f"wave {wave.name} is waiting for approval of {_listed(asking)}: {self.state.sites[asking[0]].reason}"
             )
 
     def _check_health(self, wave: WaveState) -> None:
@@ -311,25 +313,25 @@ class Rollout:
         if bad and len(bad) >= share_or_count(self.fleet.rollout.abort.unhealthy, len(wave.sites)):
             raise Stopped(f"{_listed(bad)} not healthy: {self.state.sites[bad[0]].reason}", wave, bad)
 
-    def _seen(self) -> Mapping[str, Seen]:
+    def _sites_at_centre(self) -> Mapping[str, Seen]:
         if self._centre is None:
             return {}
         try:
             return self._centre.sites()
         except UnreachableError as error:
-            self._say(f"the centre does not answer: {error.message}")
+            self._say(f"the centre does not respond: {error.message}")
             return {}
 
-    def _enrolled(self, wave: WaveState, sites: Iterable[str]) -> None:
-        """No join token is left at a site that has its identity."""
+    def _delete_join_tokens(self, wave: WaveState, sites: Iterable[str]) -> None:
+        """Delete the join tokens of sites that have enrolled."""
         for answer in self._each(wave, sites, "enrolled"):
             if answer.ok:
                 self.state.sites[answer.site].is_enrolling = False
             else:
-                self._say(f"{answer.site}: its join token, used up, is still there: {answer.error}")
+                self._say(f"{answer.site}: could not delete the used join token: {answer.error}")
 
     def _smoke(self, wave: WaveState, sites: Sequence[str]) -> None:
-        """A round with real training, before more sites are touched."""
+        """Run the smoke test, with real training, before more sites are changed."""
         rollout = self.fleet.rollout
         if self._centre is None:
             raise Paused("rollout.smoke needs a centre")
@@ -342,10 +344,10 @@ class Rollout:
             self.state.smoke = ""
             raise Stopped(f"the smoke run failed: {failed}", wave, sites)
 
-    # ---- afterwards ----
+    # ---- retry and rollback ----
 
-    def _deferred(self) -> None:
-        """One more turn for the sites that were out of reach; those that still are stay for the next resume."""
+    def _retry_deferred(self) -> None:
+        """Retry the deferred sites once. Those that are still unreachable are left for the next resume."""
         late = self.state.of("deferred")
         if not late:
             return
@@ -354,22 +356,22 @@ class Rollout:
         last = max(self.state.waves, key=lambda wave: wave.parallel)
         self._wave(WaveState(name=LATER, parallel=last.parallel, sites=tuple(late)))
 
-    def _take_back(self, stop: Stopped) -> None:
-        """Sites of the scope back to the release that they had."""
+    def _roll_back_after_stop(self, stop: Stopped) -> None:
+        """Roll back the sites that ``rollout.rollback`` selects."""
         scope = {
             "none": [],
-            "site": stop.guilty,
+            "site": stop.failing,
             "wave": list(stop.wave.sites),
             "all": list(self.state.sites),
         }[self.fleet.rollout.rollback]
-        scope = [name for name in scope if self._status(name) != ASKING]  # nothing runs there that could be at fault
+        scope = [name for name in scope if self._status(name) != ASKING]  # unapproved sites run nothing yet
         if self.roll_back(scope, stop.wave.parallel) and self.state.of("rolled back"):
             self.state.status = "rolled back"
 
     def roll_back(self, names: Iterable[str], parallel: int) -> bool:
-        """Bring sites back to the release that they had before this rollout; whether all are.
+        """Roll sites back to their release from before this rollout, and return whether all succeeded.
 
-        Sites that it has not touched are left alone.
+        Sites that the rollout has not changed are skipped.
         """
         sites = self.state.sites
         touched = [name for name in names if sites[name].is_known and sites[name].status not in UNTOUCHED]
@@ -387,7 +389,7 @@ class Rollout:
                 self._set(answer.site, "failed", f"not rolled back: {answer.error}")
         return everything
 
-    # ---- small things ----
+    # ---- helpers ----
 
     def _each(
         self,

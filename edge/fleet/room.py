@@ -1,4 +1,4 @@
-"""Tells the control room how a rollout goes, so that its audit has who rolled out what, when, and how that ended."""
+"""Report a rollout's progress to the control plane, whose audit log records who rolled out what, and the outcome."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ LONGEST_REASON = 500
 
 
 class Room:
-    """The control room of a fleet file's ``centre``.
+    """Client for the control plane named in the fleet file's ``centre`` section.
 
-    A rollout does not depend on it: what it does not take is said, once, and the rollout goes on.
+    Reporting is best effort: the first failure is printed, and the rollout continues.
 
     Args:
-        config: Its ``room``, ``token_file`` and ``ca_file``; without, or without ``room``, nothing is told.
-        say: Told what went wrong.
+        config: Provides ``room``, ``token_file`` and ``ca_file``. Without ``room``, nothing is reported.
+        say: Called with the message for the first failure.
         transport: For tests.
 
     Raises:
@@ -39,7 +39,7 @@ class Room:
         *,
         transport: httpx.BaseTransport | None = None,
     ) -> None:
-        self._say, self._has_said = say, False
+        self._say, self._has_warned = say, False
         self._http: httpx.Client | None = None
         if config is None or config.room is None or config.token_file is None:
             return
@@ -58,7 +58,7 @@ class Room:
         )
 
     def tell(self, state: RolloutState, what: What, *, wave: str = "") -> None:
-        """Write down where a rollout stands."""
+        """Record the rollout's current status in the audit log."""
         if self._http is None:
             return
         note = {
@@ -73,24 +73,24 @@ class Room:
         try:
             answer = self._http.post(f"fleets/{state.fleet}/rollouts", json=note)
         except httpx.HTTPError as err:
-            self._complain(str(err) or type(err).__name__)
+            self._warn_once(str(err) or type(err).__name__)
             return
         if answer.is_error:
-            self._complain(_words(answer))
+            self._warn_once(_error_detail(answer))
 
     def close(self) -> None:
         """Close the connection."""
         if self._http is not None:
             self._http.close()
 
-    def _complain(self, why: str) -> None:
-        if not self._has_said:
-            self._say(f"the control room does not write this rollout down: {why}")
-        self._has_said = True
+    def _warn_once(self, why: str) -> None:
+        if not self._has_warned:
+            self._say(f"could not record this rollout in the control plane's audit log: {why}")
+        self._has_warned = True
 
 
-def _words(answer: httpx.Response) -> str:
+def _error_detail(answer: httpx.Response) -> str:
     try:
         return str(answer.json()["detail"])
     except (ValueError, KeyError, TypeError):
-        return f"it answers with {answer.status_code}"
+        return f"HTTP status {answer.status_code}"

@@ -1,6 +1,6 @@
-"""A JSON Schema of the fleet file, for editors: made from the same classes that read it.
+"""Generate the fleet file's JSON Schema, for editors, from the dataclasses that parse it.
 
-``python -m edge.fleet.schema`` writes ``fleet.schema.json``; a test fails when it is not what the classes say.
+``python -m edge.fleet.schema`` writes ``fleet.schema.json``. A test fails if that file is out of date.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def schema() -> dict[str, Any]:
         del defaults["properties"][key]
     top["properties"]["defaults"] = {
         **defaults,
-        "description": "What holds for every site that does not say otherwise.",
+        "description": "Settings for every site that does not override them.",
     }
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", "title": "fedfleet's fleet file", **top}
 

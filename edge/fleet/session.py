@@ -1,4 +1,4 @@
-"""A fleet that is worked on: its file, what it asks for, its directory, and the connections to its hosts."""
+"""The context of one ``fl fleet`` command: fleet file, desired states, state directory and host connections."""
 
 from __future__ import annotations
 
@@ -24,26 +24,26 @@ HOME = Path(".fedfleet/fleet")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Session:
-    """A fleet that is worked on."""
+    """An opened fleet and the sites selected in it."""
 
     fleet: Fleet
     wanted: dict[str, Wanted]
-    """Of the sites that are meant."""
+    """Desired state of the selected sites."""
     store: Store
     worker: Sequence[str] = COMMAND
     """The worker's command line."""
 
     @property
     def sites(self) -> list[Site]:
-        """The sites that are meant."""
+        """The selected sites."""
         return [site for site in self.fleet.sites if site.id in self.wanted]
 
     @contextlib.contextmanager
     def connect(self, *, executes: bool, hold: Sequence[int] = ()) -> Iterator[Connections]:
-        """Connections to the hosts of these sites, each made when its turn comes.
+        """Start the worker, which connects to each selected host on first use.
 
         Raises:
-            InputError: If this install has no pyinfra.
+            InputError: If pyinfra is not installed.
         """
         if importlib.util.find_spec("pyinfra") is None:
             raise InputError("fl fleet needs pyinfra", hint=installing.command("edge"))
@@ -61,7 +61,7 @@ class Session:
             yield connections
 
     hands = connect
-    """Its earlier name."""
+    """Deprecated name of ``connect``."""
 
 
 def open_fleet(
@@ -75,9 +75,9 @@ def open_fleet(
 
     Args:
         file: The fleet file.
-        home: Directory of all fleets' states; the default is ``.fedfleet/fleet``.
-        names: Sites that are meant; without names and labels all are.
-        labels: Labels of the sites that are meant, ``key=value``.
+        home: State directory for fleets; the default is ``.fedfleet/fleet``.
+        names: Ids of the sites to select. Without names and labels, all sites are selected.
+        labels: Labels of the sites to select, as ``key=value``.
 
     Raises:
         InputError: If file, bundle or options cannot be used.
@@ -85,7 +85,7 @@ def open_fleet(
     fleet = Fleet.from_dict(read_yaml(file), beside=file.resolve().parent)
     for name in names:
         fleet.site(name)
-    meant = {site.id for site in chosen(fleet.sites, names, labels)}
+    selected = {site.id for site in chosen(fleet.sites, names, labels)}
     store = Store((home or HOME).resolve(), fleet.fleet.name)
     store.create()
-    return Session(fleet, {name: one for name, one in wanted(fleet).items() if name in meant}, store)
+    return Session(fleet, {name: one for name, one in wanted(fleet).items() if name in selected}, store)

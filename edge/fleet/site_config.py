@@ -1,4 +1,4 @@
-"""One site of the fleet file: its host, its cluster, its GPUs, its data."""
+"""Dataclasses for one site in the fleet file: its host, SSH access, cluster, GPUs and data."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ Distro = Literal["k3s", "microk8s", "existing"]
 
 UNFIT_WORD = re.compile(r"""^[-=]|[\s\0-\x1f"'%#]""")
 UNFIT_PATH = re.compile(r"""[\0-\x1f"%\\]|\$\{""")
-"""What would mean something else in a configuration of OpenSSH 9, where quotes keep blanks together and ``%`` begins a
-token: ssh_config(5)."""
+"""Characters with a special meaning in an OpenSSH 9 configuration, where quotes group words and ``%`` starts a token.
+See ssh_config(5)."""
 
 SECRET = re.compile(r"(?i)(password|passwd|passphrase|token|private_?key|api_?key|credential)")
 PEM = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----|^fl1\.")
 
 
 def check_name(key: str, value: str) -> None:
-    """Refuse what Kubernetes would not take as a name."""
+    """Raise if a value is not a valid Kubernetes name."""
     names.KUBERNETES.check(value, key=key)
 
 
@@ -38,17 +38,17 @@ def split_address(key: str, address: str) -> tuple[str, int]:
 
 
 def labels_text(labels: Mapping[str, str]) -> str:
-    """Labels as a message names them."""
+    """Format labels for a message."""
     return " and ".join(f"{key}={_text(value)}" for key, value in labels.items())
 
 
 def _text(value: object) -> str:
-    """A label as it was typed: ``true`` without quotes is a truth value to YAML."""
+    """Return a label value as written, because YAML parses an unquoted ``true`` as a boolean."""
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def refuse_secrets(where: str, value: Any, key: str = "") -> None:
-    """Refuse a table with what looks like a secret: it would lie in a file that is kept and shared."""
+    """Raise if a value looks like a secret, because fleet files are stored and shared."""
     if isinstance(value, Mapping):
         for name, item in value.items():
             refuse_secrets(where, item, f"{key}.{name}" if key else str(name))
@@ -57,7 +57,7 @@ def refuse_secrets(where: str, value: Any, key: str = "") -> None:
             refuse_secrets(where, item, f"{key}[{number}]")
     elif isinstance(value, str) and value and (PEM.search(value) or SECRET.search(key.rpartition(".")[2])):
         raise ConfigError(
-            f"{where}: {key} looks like a secret", hint="put it into a Secret of the cluster and name that"
+            f"{where}: {key} looks like a secret", hint="store it in a Kubernetes Secret and refer to that"
         )
 
 
@@ -66,22 +66,22 @@ class SshConfig:
     """The ``ssh`` key of a site."""
 
     user: str | None = None
-    """User to log in as; unset: what ``~/.ssh/config`` or ssh itself says."""
+    """User to log in as. Unset: the SSH default."""
 
     port: int = 22
     """Port of its sshd."""
 
     key_file: Path | None = None
-    """Private key to log in with; unset: the agent's, or the user's own."""
+    """Private key to log in with. Unset: ssh-agent or the user's default keys."""
 
     known_hosts: Path = Path("known_hosts")
-    """File with the pinned keys of hosts; ``fl fleet trust`` writes it. A host that is not in it is refused."""
+    """File of pinned host keys, written by ``fl fleet trust``. Connections to other hosts are refused."""
 
     jump: str | None = None
-    """Host to go through, ``user@host:port``, as ssh's ``ProxyJump``."""
+    """Jump host as ``user@host:port``, as for SSH's ``ProxyJump``."""
 
     connect_timeout_s: float = 15.0
-    """How long a connection may take to come about."""
+    """Timeout for establishing a connection."""
 
     def __post_init__(self) -> None:
         check_range("ssh.port", self.port, at_least=1, at_most=65535)
@@ -93,7 +93,7 @@ class SshConfig:
             ("known_hosts", self.known_hosts, UNFIT_PATH),
         ):
             if value is not None and (found := unfit.search(str(value))):
-                raise ConfigError(f"ssh.{key} is {str(value)!r}, and ssh takes no {found[0]!r} there")
+                raise ConfigError(f"ssh.{key} is {str(value)!r}, must not contain {found[0]!r}")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,41 +101,41 @@ class KubernetesConfig:
     """The ``kubernetes`` key of a site: its cluster."""
 
     channel: str = "1.34/stable"
-    """Track of the snap that MicroK8s is pinned to; refreshes are held. K3s has the version of the bundle."""
+    """Snap channel that MicroK8s is pinned to, with refreshes held. K3s uses the bundle's version."""
 
     role: Literal["server", "agent"] = "server"
-    """What K3s is on this host; an agent joins another host's server, and has no release of its own."""
+    """The host's K3s role. An agent joins another host's server and has no Helm release of its own."""
 
     server: str | None = None
     """For an agent: the server's address, ``https://host:6443``."""
 
     agent_token_file: str | None = None
-    """For an agent: file on the host with the server's token, put there by who runs that cluster."""
+    """For an agent: file on the host with the server's token, provided by the cluster's administrator."""
 
     kubeconfig: str | None = None
     """For ``distro: existing``: the kubeconfig file on the host."""
 
     registries: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """Content of K3s' ``registries.yaml``: mirrors of the site's own."""
+    """Content of the K3s ``registries.yaml``, for the site's registry mirrors."""
 
     encrypt_secrets: bool = True
-    """Have K3s encrypt Secrets at rest. It counts when the cluster is made; later only ``k3s secrets-encrypt`` changes
-    it."""
+    """Encrypt Secrets at rest in K3s. Applies when the cluster is created; afterwards only ``k3s secrets-encrypt``
+    can change it."""
 
     hardened: bool = True
-    """Kernel settings, audit policy and Pod Security as K3s' hardening guide has them."""
+    """Apply the kernel parameters, audit policy and Pod Security settings of the K3s hardening guide."""
 
     low_write: bool = False
     """For slow disks and SD cards: fewer events and fewer syncs of K3s' database."""
 
     addons: tuple[str, ...] = ("rbac", "dns", "hostpath-storage")
-    """MicroK8s add-ons to switch on."""
+    """MicroK8s add-ons to enable."""
 
     def __post_init__(self) -> None:
         if self.role == "agent" and not (self.server and self.agent_token_file):
             raise ConfigError("kubernetes.role is agent, which needs kubernetes.server and kubernetes.agent_token_file")
         if "rbac" not in self.addons:
-            raise ConfigError("kubernetes.addons lacks rbac: without it every pod may do everything")
+            raise ConfigError("kubernetes.addons lacks rbac: without it every pod has full permissions")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,53 +143,54 @@ class GpuConfig:
     """The ``gpu`` key of a site."""
 
     count: int = 0
-    """GPUs that the host has; 0: none is set up."""
+    """Number of GPUs in the host. 0 skips GPU setup."""
 
     sharing: Literal["none", "time-slicing"] = "none"
-    """Whether pods share a GPU in turns; memory is then not kept apart."""
+    """Whether pods share a GPU by time slicing, which gives no memory isolation."""
 
     replicas: int = 1
     """With time slicing: how many pods share one GPU."""
 
     min_driver: str = "550"
-    """Oldest NVIDIA driver that will do."""
+    """Minimum NVIDIA driver version."""
 
     vendor: Literal["nvidia", "amd", "intel"] = "nvidia"
-    """Whose they are. NVIDIA's are set up; for the others driver and device plugin must be there."""
+    """GPU vendor. The fleet sets up NVIDIA GPUs; for the others, install the driver and device plugin first."""
 
     resource: str = ""
-    """What the cluster calls them, where it is not the vendor's usual name: ``nvidia.com/mig-1g.10gb``,
+    """Kubernetes resource name, if it is not the vendor's default: ``nvidia.com/mig-1g.10gb``,
     ``gpu.intel.com/xe``."""
 
     per_task: int | None = None
-    """How many a task gets; unset: all that the host has, or one MIG device."""
+    """GPUs per task pod. Unset: all of the host's GPUs, or one MIG device."""
 
     def __post_init__(self) -> None:
         check_range("gpu.count", self.count, at_least=0, at_most=64)
         check_range("gpu.replicas", self.replicas, at_least=1, at_most=48)
         if (self.sharing == "time-slicing") != (self.replicas > 1):
             raise ConfigError(
-                f"gpu.sharing is {self.sharing} and gpu.replicas {self.replicas}: one contradicts the other"
+                f"gpu.sharing is {self.sharing} and gpu.replicas {self.replicas}: they contradict each other",
+                hint="time-slicing needs more than one replica; none needs exactly one",
             )
         check_range("gpu.per_task", self.per_task, at_least=1)
         if self.sharing != "none" and self.vendor != "nvidia":
-            raise ConfigError(f"gpu.sharing is {self.sharing}, which only NVIDIA's device plugin does")
+            raise ConfigError(f"gpu.sharing is {self.sharing}, which only NVIDIA's device plugin supports")
         if self.resource and "/" not in self.resource:
             raise ConfigError(f"gpu.resource is {self.resource!r}, must be like nvidia.com/mig-1g.10gb")
 
     @property
     def resource_name(self) -> str:
-        """What the cluster calls them."""
+        """The Kubernetes resource name of the GPUs."""
         return self.resource or gpu.MAKERS[self.vendor].resource
 
     @property
     def is_mig(self) -> bool:
-        """Whether a task gets a part of a GPU that the driver has cut off."""
+        """Whether the resource is a MIG partition of a GPU."""
         return self.resource.startswith(gpu.nvidia.MIG)
 
     @property
     def task_count(self) -> int:
-        """How many a task gets."""
+        """The number of GPUs per task pod."""
         if self.per_task is not None:
             return self.per_task
         return min(self.count, 1) if self.is_mig else self.count
@@ -218,16 +219,16 @@ class MountConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class NeedsConfig:
-    """The ``needs`` key of a site: what its task asks of the host; the doctor compares."""
+    """The ``needs`` key of a site: host requirements that ``fl fleet doctor`` checks."""
 
     memory_mib: int = 2048
     """Memory that the site's pods need."""
 
     disk_free_mib: int = 10_240
-    """Room that must be free for images and the outbox."""
+    """Free disk space needed for images and the outbox."""
 
     disk_mib_per_s: float = 20.0
-    """Slowest disk that will do, written with syncs."""
+    """Minimum synchronous write speed of the disk."""
 
     def __post_init__(self) -> None:
         check_range("needs.memory_mib", self.memory_mib, at_least=1)
@@ -237,10 +238,10 @@ class NeedsConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Site:
-    """One entry of ``sites``; every key but ``id`` and ``host`` can stand under ``defaults``, too."""
+    """One entry of ``sites``; every key but ``id`` and ``host`` can also be set under ``defaults``."""
 
     id: str
-    """The site's id, as the centre knows it."""
+    """The site's id at the centre."""
 
     host: str
     """Name or address of its host."""
@@ -249,10 +250,10 @@ class Site:
     """Labels for waves and for ``--label``."""
 
     distro: Distro = "k3s"
-    """Its Kubernetes: ``k3s`` and ``microk8s`` are installed, ``existing`` is used as it is."""
+    """Kubernetes distribution. The fleet installs ``k3s`` and ``microk8s``; ``existing`` uses the cluster as it is."""
 
     ssh: SshConfig = dataclasses.field(default_factory=SshConfig)
-    """How to log in."""
+    """SSH connection settings."""
 
     kubernetes: KubernetesConfig = dataclasses.field(default_factory=KubernetesConfig)
     """Its cluster."""
@@ -264,10 +265,10 @@ class Site:
     """Directories with the site's data."""
 
     needs: NeedsConfig = dataclasses.field(default_factory=NeedsConfig)
-    """What the host must have."""
+    """Host requirements."""
 
     window: str | None = None
-    """When the site may be changed: ``Sat 01:00-05:00 Europe/Berlin``, ``Mon-Fri 22:00-04:00 UTC``; unset: always."""
+    """Maintenance window, such as ``Sat 01:00-05:00 Europe/Berlin`` or ``Mon-Fri 22:00-04:00 UTC``. Unset: any time."""
 
     namespace: str = "fl-system"
     """Namespace of the release."""
@@ -276,13 +277,13 @@ class Site:
     """Name of the Helm release."""
 
     release_s: float = 300.0
-    """How long the pods of a new release may take to be ready, before Helm goes back by itself."""
+    """How long the pods of a new release may take to become ready before Helm rolls back."""
 
     policy: Path | None = None
-    """A policy file to put in place where the site has none; one that is there is the owner's, and stays."""
+    """Initial policy file for a site that has none. An existing policy belongs to the owner and is not replaced."""
 
     values: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """More values for the chart ``fl-site``; they win over those made from this file."""
+    """Extra values for the ``fl-site`` chart. They override the values generated from this file."""
 
     def __post_init__(self) -> None:
         check_site_name(self.id)

@@ -1,4 +1,4 @@
-"""Which versions work together: a centre with sites one minor version behind and one ahead."""
+"""The version skew policy that ``fl fleet`` enforces: sites may be one minor version behind or ahead of the centre."""
 
 from __future__ import annotations
 
@@ -6,26 +6,26 @@ import re
 
 
 def problem(centre: str, site: str) -> str:
-    """Why two versions do not go together; empty if they do.
+    """Return why two versions are incompatible, or an empty string if they are compatible.
 
     Example:
         >>> problem("0.4.0", "0.3.9"), problem("0.4.0", "0.5.1")
         ('', '')
         >>> problem("0.5.0", "0.3.0")
-        'the centre is 0.5.0 and the site 0.3.0: one minor version apart is the most'
+        'the centre is 0.5.0 and the site 0.3.0: they may differ by at most one minor version'
     """
     ours, theirs = _parts(centre), _parts(site)
     if ours is None or theirs is None:
-        return f"{centre if ours is None else site} is no version"
+        return f"{centre if ours is None else site} is not a valid version"
     if ours[0] != theirs[0]:
-        return f"the centre is {centre} and the site {site}: another major version"
+        return f"the centre is {centre} and the site {site}: the major versions differ"
     if abs(ours[1] - theirs[1]) > 1:
-        return f"the centre is {centre} and the site {site}: one minor version apart is the most"
+        return f"the centre is {centre} and the site {site}: they may differ by at most one minor version"
     return ""
 
 
 def numbers(version: str) -> tuple[int, ...]:
-    """A version's numbers, to compare.
+    """Return the numbers in a version string, for comparison.
 
     Example:
         >>> numbers("v1.34.1+k3s1") > numbers("v1.9")

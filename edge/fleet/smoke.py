@@ -1,4 +1,4 @@
-"""The smoke run of a rollout: a run file's round, asked of the canary sites and nobody else."""
+"""Prepare the run file for a rollout's smoke test, which trains on the canary sites only."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from fl.runfile import RunConfig
 
 
 def text_for(run_file: Path, sites: Sequence[str]) -> str:
-    """A run file's text with these sites as the only ones that are asked.
+    """Return the run file's text, restricted to these sites.
 
-    Counts that ask for more sites than there are come down to them: all of the canaries have to answer then.
+    Site counts above the number of canaries are reduced to that number, so that all canaries must then reply.
 
     Args:
         run_file: The fleet file's ``rollout.smoke``.
@@ -34,7 +34,7 @@ def text_for(run_file: Path, sites: Sequence[str]) -> str:
     if not chosen:
         raise ConfigError(
             f"round.sites of {run_file} has none of the sites that were upgraded, {', '.join(sites[:3])}",
-            hint="leave round.sites out: the rollout names the sites itself",
+            hint="remove round.sites: the rollout selects the sites itself",
         )
     rounds = dataclasses.replace(
         config.round,
@@ -47,12 +47,12 @@ def text_for(run_file: Path, sites: Sequence[str]) -> str:
 
 
 def _at_most(wanted: int | float, count: int) -> int | float:
-    """A share stays; a count cannot be more than there are."""
+    """Cap a count. A fraction is returned unchanged."""
     return min(wanted, count) if isinstance(wanted, int) else wanted
 
 
 def _without_none(table: dict[str, Any]) -> dict[str, Any]:
-    """TOML has no word for what is not set."""
+    """Remove ``None`` values, because TOML has no null."""
     return {
         key: _without_none(value) if isinstance(value, dict) else value
         for key, value in table.items()

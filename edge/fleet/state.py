@@ -1,4 +1,4 @@
-"""A rollout's state on disk: what is wanted, which site is where; written before and after what changes a site."""
+"""The persistent state of a rollout (``rollout.json``) and the history of rollouts, in the fleet's state directory."""
 
 from __future__ import annotations
 
@@ -40,23 +40,23 @@ UNTOUCHED = ("waiting", "staging", "staged", "unchanged", "rolled back")
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class SiteState:
-    """Where a site is."""
+    """A site's progress in a rollout."""
 
     status: SiteStatus = "waiting"
     reason: str = ""
-    """Why, in words."""
+    """Explanation of the status."""
     before: int | None = None
-    """Revision that ran before this rollout; ``None``: none did."""
+    """The Helm revision from before this rollout; ``None`` if there was none."""
     is_known: bool = False
-    """Whether ``before`` was looked up: without that nothing is rolled back."""
+    """Whether ``before`` has been determined. The site is not rolled back otherwise."""
     is_enrolling: bool = False
     """Whether it got a join token in this rollout."""
     changed: bool = False
-    """Whether anything was changed at it."""
+    """Whether the rollout changed anything at the site."""
     seconds: float = 0.0
-    """How long was worked on it."""
+    """Total time spent on the site."""
     step: str = ""
-    """What it is at."""
+    """The operation in progress."""
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -78,15 +78,15 @@ class RolloutState:
     fleet: str
     version: str
     digests: dict[str, str]
-    """What each site gets; a rollout goes on only with the same."""
+    """Digest of each site's desired state. A rollout can be resumed only if these are unchanged."""
     force: bool = False
-    """Whether rounds are not waited for."""
+    """Whether to ignore open rounds and maintenance windows."""
     status: Status = "running"
     reason: str = ""
     started: str
     ended: str = ""
     smoke: str = ""
-    """How the smoke run went; empty until there was one."""
+    """Outcome of the smoke test; empty until it has run."""
     waves: tuple[WaveState, ...]
     sites: dict[str, SiteState]
 
@@ -96,11 +96,11 @@ class RolloutState:
 
     @property
     def unfinished(self) -> list[str]:
-        """Sites that another turn may bring to their end."""
+        """Sites that ``fl fleet resume`` would retry."""
         return self.of("deferred", "failed", "waiting for approval")
 
     def reopen(self) -> None:
-        """Give the unfinished sites another turn."""
+        """Queue the unfinished sites for another attempt."""
         again = self.unfinished
         for name in again:
             self.sites[name].status = "waiting"
@@ -116,7 +116,7 @@ class RolloutState:
 
 
 def begin(fleet: Fleet, wanted: Mapping[str, Wanted], *, force: bool) -> RolloutState:
-    """A new rollout, of the sites that are wanted."""
+    """Create the state for a new rollout to the selected sites."""
     sites = [site for site in fleet.sites if site.id in wanted]
     waves = tuple(
         WaveState(name=wave.name, parallel=wave.parallel, sites=tuple(names))
@@ -136,29 +136,29 @@ def begin(fleet: Fleet, wanted: Mapping[str, Wanted], *, force: bool) -> Rollout
 
 
 def now() -> str:
-    """This moment, UTC, ISO 8601."""
+    """Return the current UTC time in ISO 8601 format."""
     return datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
 
 
 class Store:
-    """The directory of one fleet: its lock, the present rollout, the history.
+    """One fleet's state directory: its lock, current rollout and history.
 
     Args:
-        home: Directory of all fleets.
-        fleet: Name of this one.
+        home: State directory for all fleets.
+        fleet: Name of this fleet.
     """
 
     def __init__(self, home: Path, fleet: str) -> None:
         self.directory = home / fleet
-        self.lock = Lock(self.directory / "lock", hint="fl fleet status shows what is going on; fl fleet pause ends it")
+        self.lock = Lock(self.directory / "lock", hint="fl fleet status shows the rollout; fl fleet pause pauses it")
 
     @property
     def log(self) -> Path:
-        """What pyinfra says."""
+        """Path of the worker's log, with pyinfra's output."""
         return self.directory / "worker.log"
 
     def create(self) -> None:
-        """Make the directory."""
+        """Create the directory."""
         self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
 
     def load(self) -> RolloutState | None:
@@ -183,7 +183,7 @@ class Store:
             raise InputError(f"{path} is damaged: {error}") from error
 
     def save(self, rollout: RolloutState) -> None:
-        """Write the rollout down; a crash leaves the old or the new one."""
+        """Save the rollout atomically."""
         values = to_dict(rollout)
         write_atomic(self.directory / "rollout.json", json.dumps(values, indent=1) + "\n", mode=0o600)
 
@@ -204,7 +204,7 @@ class Store:
             file.write(json.dumps(entry) + "\n")
 
     def history(self) -> Iterator[dict[str, Any]]:
-        """Rollouts that have ended, oldest first; a line that was cut off by a crash is passed over."""
+        """Yield finished rollouts, oldest first, skipping lines truncated by a crash."""
         try:
             lines = (self.directory / "history.jsonl").read_text(encoding="utf-8").splitlines()
         except FileNotFoundError:
@@ -215,17 +215,17 @@ class Store:
             except ValueError:
                 continue
 
-    # A file, because who pauses is another process than who rolls out.
+    # A pause request is a file, because it comes from another process.
 
     @property
     def is_pausing(self) -> bool:
-        """Whether somebody asked for a pause."""
+        """Whether a pause has been requested."""
         return (self.directory / "pause").exists()
 
     def pause(self) -> None:
-        """Ask for one."""
+        """Request a pause."""
         write_atomic(self.directory / "pause", now() + "\n")
 
     def unpause(self) -> None:
-        """Take that back."""
+        """Clear the pause request."""
         (self.directory / "pause").unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""Where things lie on a host: what the fleet keeps there, and its Helm."""
+"""Paths of the fleet's files on a host, and the Helm command line that operations use there."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import shlex
 from typing import Final
 
 HOME: Final = "/var/lib/fedfleet"
-"""What the fleet keeps on a host: blobs, the chart, the record of what it installed."""
+"""The fleet's directory on a host: blobs, the chart, and markers for installed components."""
 
 INSTALLED: Final = f"{HOME}/installed"
 BLOBS: Final = f"{HOME}/blobs"
@@ -14,7 +14,7 @@ BUNDLE: Final = f"{HOME}/bundle"
 SIGNERS: Final = "/etc/fedfleet/allowed_signers"
 
 PROGRAMS: Final = f"{HOME}/bin"
-"""Here lies the bundle's Helm. A host may have one of its own, of a version that knows other flags."""
+"""Directory of the bundle's Helm. The host's own Helm may be a version with different flags."""
 
 HELM_LOCK: Final = "/run/lock/fedfleet-helm"
 
@@ -22,7 +22,7 @@ HELM_OLDEST: Final = 4
 """Helm 3 has no ``--rollback-on-failure`` (pkg/cmd/upgrade.go of v3.21 and v4.1)."""
 
 HELM_READ: Final = "4.1"
-"""Newest Helm whose flags and answers were read."""
+"""Newest Helm version whose flags and output this code was checked against."""
 
 HELM_PROGRAM: Final = f"env PATH={PROGRAMS}:$PATH helm"
 """The bundle's Helm, or the host's own where the bundle has none."""

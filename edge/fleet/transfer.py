@@ -1,6 +1,6 @@
-"""Sends a large file to a host: over OpenSSH where the host is reached by it, resumed where it stopped.
+"""Resumable, verified upload of a bundle file to a host, with OpenSSH for SSH hosts. Used by ``operations.files``.
 
-pyinfra's own upload has no timeout, starts anew each time, and takes four times as long as ``scp``.
+pyinfra's own upload has no timeout, cannot resume, and takes four times as long as ``scp``.
 """
 
 from __future__ import annotations
@@ -22,43 +22,43 @@ from pyinfra.api.state import State
 from edge.fleet import tools
 
 STALL_S = 60
-"""A transfer that moves nothing for so long is given up."""
+"""A transfer is aborted after making no progress for this long."""
 
 FAILURE = "fedfleet_failure"
-"""Under this key a host remembers why its transfer failed: pyinfra keeps no words of a function."""
+"""Key in ``host.connector_data`` for a transfer's error message, which pyinfra would otherwise discard."""
 
 CHECK_TIMEOUT_S = 900
 
 HASH = "if command -v openssl >/dev/null; then openssl sha256 -r; else sha256sum; fi"
-"""Digest of standard input; OpenSSL's is four times as fast where the processor helps."""
+"""Digest of standard input; OpenSSL's is four times as fast on CPUs with SHA instructions."""
 
 
 SMALL_BYTES = 48 << 10
-"""What goes into a command line: a manifest is not worth a connection of its own."""
+"""Files up to this size are sent in a command line, to avoid opening another connection."""
 
 AES_COUNT = "grep -cwm1 aes /proc/cpuinfo 2>/dev/null || true"
-"""1 where the processor computes AES."""
+"""Prints 1 if the CPU has AES instructions."""
 
 
 class TransferError(PyinfraError):
-    """A file did not arrive whole."""
+    """An upload failed or arrived damaged."""
 
 
 def send(state: State, host: Host, source: str, sha256: str, size_bytes: int) -> bool:
     """Send a file into the host's blobs.
 
     Args:
-        state: pyinfra's.
-        host: To which.
-        source: The file here.
-        sha256: Its digest, which is its name there.
+        state: The pyinfra state.
+        host: The destination.
+        source: Path of the local file.
+        sha256: Its digest, which is also its name on the host.
         size_bytes: Its size.
 
     Returns:
-        True once it is there whole, checked by its digest.
+        True once the complete file is on the host and its digest is verified.
 
     Raises:
-        TransferError: If the connection stalls or breaks, or what arrived is something else.
+        TransferError: If the connection stalls or breaks, or the digest does not match.
     """
     try:
         _send(host, source, sha256, size_bytes)
@@ -73,30 +73,30 @@ def _send(host: Host, source: str, sha256: str, size_bytes: int) -> None:
     part = f"{target}.part"
     if size_bytes <= SMALL_BYTES:
         text = base64.b64encode(Path(source).read_bytes()).decode()
-        # cat says why it cannot write; the last word of base64 is only that it cannot.
+        # Write through cat, because its error message gives the cause and that of base64 does not.
         _shell(host, f"echo {text} | base64 -d | cat > {part}")
-        return _keep(host, part, target, sha256)
+        return _verify_and_rename(host, part, target, sha256)
     has_aes, size = _shell(host, f"{AES_COUNT}; stat -c %s {part} 2>/dev/null || echo 0")[-2:]
-    there = int(size)
-    if there > size_bytes:
+    offset = int(size)
+    if offset > size_bytes:
         _shell(host, f"rm -f {part}")
-        there = 0
-    if there < size_bytes:
+        offset = 0
+    if offset < size_bytes:
         if type(host.connector).__name__ == "SSHConnector":
-            _over_ssh(host, Path(source), part, there, has_aes=int(has_aes) > 0)
+            _over_ssh(host, Path(source), part, offset, has_aes=int(has_aes) > 0)
         elif not host.put_file(source, part, **_privileges(host)):
-            raise TransferError(f"could not put {source}")
-    return _keep(host, part, target, sha256)
+            raise TransferError(f"could not upload {source}")
+    return _verify_and_rename(host, part, target, sha256)
 
 
-def _keep(host: Host, part: str, target: str, sha256: str) -> None:
-    """Give what arrived its name, if it is what it shall be."""
+def _verify_and_rename(host: Host, part: str, target: str, sha256: str) -> None:
+    """Verify the uploaded file's digest and move it into place."""
     fits = f'[ "$({{ {HASH}; }} < {part} | cut -c1-64)" = {sha256} ]'
-    # What does not fit its digest is of no use for a resumed transfer either.
+    # Delete a file with the wrong digest, so that it is not resumed.
     check = f"{fits} && sync {part} && mv {part} {target}"
     output = _shell(host, f"{{ {check}; }} || {{ rm -f {part}; echo mismatch; }}", timeout_s=CHECK_TIMEOUT_S)
     if output and output[-1] == "mismatch":
-        raise TransferError(f"{Path(target).name} arrived damaged, with another digest than {sha256[:12]}")
+        raise TransferError(f"{Path(target).name} arrived damaged: its digest is not {sha256[:12]}")
 
 
 def ssh_words(host: Host) -> list[str]:
@@ -119,9 +119,9 @@ def ssh_words(host: Host) -> list[str]:
 
 @functools.cache
 def _faster_cipher(*words: str) -> tuple[str, ...]:
-    """Options that put AES-GCM before the ciphers that OpenSSH would take, among those that its configuration allows.
+    """Return SSH options that prefer AES-GCM among the ciphers that the configuration allows.
 
-    OpenSSH prefers ChaCha20, which costs several times as much where both processors compute AES.
+    OpenSSH prefers ChaCha20, which costs several times as much when both CPUs have AES instructions.
     """
     if subprocess.run(["sh", "-c", AES_COUNT], capture_output=True, check=False).stdout.strip() != b"1":
         return ()
@@ -132,7 +132,7 @@ def _faster_cipher(*words: str) -> tuple[str, ...]:
 
 
 def _over_ssh(host: Host, source: Path, part: str, offset: int, *, has_aes: bool) -> None:
-    """The rest of a file, appended at the host."""
+    """Append the rest of a file, from ``offset``, to the partial file on the host."""
     program, *words = ssh_words(host)
     if has_aes:
         words = [*_faster_cipher(program, *words), *words]
@@ -154,19 +154,21 @@ def _over_ssh(host: Host, source: Path, part: str, offset: int, *, has_aes: bool
                 process.kill()
                 process.wait()
     if process.returncode != 0:
-        said = err.decode(errors="replace").strip().splitlines()
-        raise TransferError(f"{source.name} broke off: {said[-1] if said else f'ssh ended with {process.returncode}'}")
+        errors = err.decode(errors="replace").strip().splitlines()
+        raise TransferError(
+            f"{source.name} was interrupted: {errors[-1] if errors else f'ssh status {process.returncode}'}"
+        )
 
 
 def _watch(process: Any, file: IO[bytes], name: str) -> None:
-    """Wait for the end, as long as something moves: the process reads from the very file that we have open."""
+    """Wait for ssh to exit, or raise if it stalls. It shares our file descriptor, so the offset shows its progress."""
     position, moved_s = -1, time.monotonic()
     while process.poll() is None:
         now = os.lseek(file.fileno(), 0, os.SEEK_CUR)
         if now != position:
             position, moved_s = now, time.monotonic()
         elif time.monotonic() - moved_s > STALL_S:
-            raise TransferError(f"{name}: nothing moved for {STALL_S} s")
+            raise TransferError(f"{name}: no progress for {STALL_S} s")
         gevent.sleep(0.02)
 
 

@@ -1,4 +1,4 @@
-"""Pins the SSH keys of hosts: read from the host, shown to a person, kept in the fleet's known_hosts file."""
+"""Scan SSH host keys and pin them in the fleet's known_hosts file. Used by ``fl fleet trust``."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ class HostKey:
 
     @property
     def line(self) -> str:
-        """Of known_hosts."""
+        """The key as a known_hosts line."""
         return f"{self.name} {self.kind} {self.key}"
 
 
 def scan(site: Site, *, timeout_s: int = 10) -> list[HostKey]:
-    """The keys that a host shows now. Whether they are its own, only a person can say.
+    """Return the keys that a host presents. They are unauthenticated, so an operator must verify them.
 
     Raises:
-        UnreachableError: If it shows none.
+        UnreachableError: If it presents none.
     """
     words = ["ssh-keyscan", "-T", str(timeout_s), "-p", str(site.ssh.port), "-t", TYPES, "--", site.host]
     try:
@@ -53,7 +53,7 @@ def scan(site: Site, *, timeout_s: int = 10) -> list[HostKey]:
         if len(parts) == 3 and not line.startswith("#"):
             keys.append(HostKey(_name(site), parts[1], parts[2]))
     if not keys:
-        raise UnreachableError(f"{site.host} port {site.ssh.port} shows no SSH key: site {site.id} cannot be pinned")
+        raise UnreachableError(f"{site.host} port {site.ssh.port} presents no SSH key: site {site.id} cannot be pinned")
     return sorted(keys, key=lambda key: (key.kind != "ssh-ed25519", key.kind))
 
 
@@ -70,7 +70,7 @@ def pinned(site: Site) -> list[HostKey]:
 
 
 def pin(site: Site, keys: list[HostKey]) -> None:
-    """Keep these keys for a host, instead of those that were kept before."""
+    """Pin these keys for a host, replacing its previous keys."""
     path = site.ssh.known_hosts
     path.parent.mkdir(parents=True, exist_ok=True)
     try:

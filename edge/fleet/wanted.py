@@ -1,4 +1,4 @@
-"""What the fleet file and the bundle ask of one site, as plain data: the worker and plain pyinfra both read it."""
+"""Compute each site's desired state from the fleet file and bundle, as plain data for the worker and plain pyinfra."""
 
 from __future__ import annotations
 
@@ -22,39 +22,39 @@ IDENTITY_SECRET = "fl-site-identity"  # noqa: S105
 POLICY = "fl-site-policy"
 
 QUESTION_S = 20
-"""How long the cluster may take to answer a question."""
+"""Request timeout for kubectl."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Wanted:
-    """One site as it shall be."""
+    """The desired state of one site."""
 
     site: Site
     """Its entry of the fleet file."""
     version: str
     """Release."""
     digest: str
-    """Of chart, values and images, 16 hexadecimal digits: two releases with the same digest are the same."""
+    """Digest of chart, values and images (16 hexadecimal digits), which identifies the release."""
     values: str
     """The chart's values, as YAML."""
     files: tuple[File, ...]
-    """Files of the bundle that this site takes."""
+    """Files of the bundle that this site needs."""
     images: tuple[Image, ...]
     """Its images."""
     policy: str | None = None
-    """Content of the policy file to start with."""
+    """Content of the initial policy file."""
     bundle: str
-    """The bundle's directory here."""
+    """Local path of the bundle."""
     manifest: str
     """Content of its manifest."""
     signature: str = ""
-    """Content of the manifest's signature; empty for a bundle that nobody signed."""
+    """Content of the manifest's signature; empty if the bundle is unsigned."""
     signers: str = ""
-    """Content of the file of those who may sign."""
+    """Content of the allowed signers file."""
 
     @property
     def distro(self) -> distros.Distro:
-        """Its Kubernetes, as the host has it."""
+        """The site's Kubernetes distribution."""
         return distros.of(self.site)
 
     @property
@@ -69,7 +69,7 @@ class Wanted:
 
     @property
     def has_release(self) -> bool:
-        """Whether this host gets a release: a K3s agent only lends its cores."""
+        """Whether this host gets a Helm release. A K3s agent only adds a node."""
         return self.site.kubernetes.role == "server"
 
     def first(self, kind: str) -> File | None:
@@ -91,16 +91,16 @@ class Wanted:
 
     @property
     def blobs(self) -> dict[str, int]:
-        """Size by digest of all that must lie on the host."""
+        """Sizes of all blobs that the host needs, by digest."""
         sizes = {file.sha256: file.size_bytes for file in self.files}
         return sizes | {blob.sha256: blob.size_bytes for image in self.images for blob in image.blobs}
 
     def source(self, sha256: str) -> str:
-        """Where a file of the bundle lies here."""
+        """Return the local path of a bundle file."""
         return str(Path(self.bundle) / "blobs" / sha256)
 
     def to_dict(self) -> dict[str, Any]:
-        """As JSON takes it."""
+        """Return the desired state as a JSON-serialisable dictionary."""
         values: dict[str, Any] = to_dict(self)
         return values
 
@@ -111,32 +111,32 @@ class Wanted:
 
 
 def wanted(fleet: Fleet) -> dict[str, Wanted]:
-    """What each site of a fleet shall be, by its id.
+    """Return the desired state of each site, by id.
 
     Raises:
-        InputError: If there is no bundle, it is another release's, or lacks what a site needs.
+        InputError: If the bundle is missing, has another version, or lacks a file that a site needs.
     """
     bundle = fleet.release.bundle
     manifest = read_manifest(bundle)
     if manifest.version != fleet.release.version:
         raise ConfigError(
             f"release.version is {fleet.release.version}, the bundle at {bundle} is {manifest.version}",
-            hint=f"write version: {manifest.version}, or build the other bundle",
+            hint=f"set version: {manifest.version}, or build the other bundle",
         )
     signature = _read(bundle / SIGNATURE)
     signers = ""
     if fleet.release.signers is not None:
         signers = _read(fleet.release.signers)
         if not signers or not signature:
-            lacks = fleet.release.signers if not signers else bundle / SIGNATURE
-            raise ConfigError(f"release.signers asks for a signed bundle, but {lacks} is missing")
+            missing = fleet.release.signers if not signers else bundle / SIGNATURE
+            raise ConfigError(f"release.signers requires a signed bundle, but {missing} is missing")
     text = _read(bundle / MANIFEST)
     found = {}
     for site in fleet.sites:
         files, images = _parts(manifest, site)
         values = dump_yaml(chart_values(fleet, site, images))
         chart = next((file.sha256 for file in files if file.kind == "chart"), "")
-        one = Wanted(
+        desired = Wanted(
             site=site,
             version=manifest.version,
             digest=_digest(chart, values, images),
@@ -150,13 +150,13 @@ def wanted(fleet: Fleet) -> dict[str, Wanted]:
             signers=signers,
         )
         for kind in _needed(site):
-            one.need(kind)
-        found[site.id] = one
+            desired.need(kind)
+        found[site.id] = desired
     return found
 
 
 def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[str, Any]:
-    """Values for the chart ``fl-site``: from the fleet file, then the site's own on top."""
+    """Return the ``fl-site`` chart values generated from the fleet file, overridden by the site's ``values``."""
     values: dict[str, Any] = {
         "site": {"id": site.id},
         "gateway": {"addresses": list(fleet.gateway.addresses)},
@@ -186,7 +186,7 @@ def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[st
 
 
 def _parts(manifest: Manifest, site: Site) -> tuple[tuple[File, ...], tuple[Image, ...]]:
-    """What of a bundle a site takes: no K3s for a MicroK8s, no GPU parts without a GPU."""
+    """Select the bundle's files and images that match a site's distribution, role and GPUs."""
     kinds = {"k3s": {"k3s", "k3s-install", "k3s-images"}, "microk8s": {"snap", "snap-assertion"}}.get(
         site.distro, set()
     )

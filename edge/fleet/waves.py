@@ -1,4 +1,4 @@
-"""Which site belongs to which wave."""
+"""Assign sites to rollout waves, and select sites for the ``--site`` and ``--label`` options."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from edge.fleet.site_config import Site
 from fl.errors import ConfigError
 
 LAST = WaveConfig(name="others")
-"""Takes the sites that no wave takes."""
+"""The final wave, for sites that no other wave selects."""
 
 
 def waves_of(waves: Sequence[WaveConfig], sites: Sequence[Site]) -> list[tuple[WaveConfig, list[str]]]:
     """The waves with their sites; each site is in one, and a wave without sites is left out.
 
     Guarantees:
-        The same file gives the same waves. Nothing is drawn by chance, so that a resumed rollout goes on as it began.
+        The assignment is deterministic, so a resumed rollout has the same waves.
     """
     left = list(sites)
     found = []
@@ -36,10 +36,10 @@ def has_labels(site: Site, wanted: Mapping[str, str]) -> bool:
 
 
 def chosen(sites: Sequence[Site], names: Sequence[str], labels: Sequence[str]) -> list[Site]:
-    """The sites that options name: by id or by ``key=value``; without options all.
+    """Select sites by id and ``key=value`` labels. Without either, select all.
 
     Raises:
-        ConfigError: If a label is none, or nobody is left.
+        ConfigError: If a label is malformed or no site matches.
     """
     wanted = {}
     for label in labels:
@@ -49,8 +49,8 @@ def chosen(sites: Sequence[Site], names: Sequence[str], labels: Sequence[str]) -
         wanted[key] = value
     for key, value in wanted.items():
         if not any(site.has_labels({key: value}) for site in sites):
-            raise ConfigError(f"no site is meant: none has {key}={value}", hint="fl fleet status lists them")
+            raise ConfigError(f"no site matches: none has {key}={value}", hint="fl fleet status lists them")
     found = [site for site in sites if (not names or site.id in names) and site.has_labels(wanted)]
     if not found:
-        raise ConfigError("no site is meant", hint="fl fleet status lists them")
+        raise ConfigError("no site matches", hint="fl fleet status lists them")
     return found

@@ -1,15 +1,15 @@
-"""The process that holds the connections: pyinfra's API under gevent, one greenlet a site, told what to do.
+"""The worker process that holds the SSH connections and runs pyinfra's API under gevent, one greenlet per site.
 
-It is started by ``edge.fleet.connections`` and speaks lines of JSON over a socket: ``{"id", "site", "do", …}`` in,
-``{"id", "step"}`` while at work and ``{"id", "ok", …}`` at the end out. A site's operations run one after the other in
-its own greenlet, so a slow site keeps nobody waiting; pyinfra's own loop would have all sites wait at each operation.
+``edge.fleet.connections`` starts it and exchanges JSON lines with it over a Unix socket: a request ``{"id", "site",
+"do", …}``, progress messages ``{"id", "step"}`` and a result ``{"id", "ok", …}``. Each site's operations run in order
+in its own greenlet, so a slow site delays no other. pyinfra's own loop would wait for all sites after each operation.
 """
 
 from gevent import monkey
 
 monkey.patch_all()
 
-# What is imported above must be patched before anything else is loaded.
+# gevent must patch the standard library before anything else is imported.
 import contextlib  # noqa: E402
 import dataclasses  # noqa: E402
 import json  # noqa: E402
@@ -46,19 +46,19 @@ PROBE_TIMEOUT_S = 10
 HOST_KEY = ("host key error", "No host key for")
 LINK = (TimeoutError, OSError, SSHException, EOFError)
 STEP, TELL = "fedfleet_step", "fedfleet_tell"
-"""Under these keys a host remembers what it is at, and who wants to know."""
+"""Keys in ``host.connector_data`` for the current operation's name and the progress callback."""
 
 LAST = ("plan", "examine", "collect", "remove")
-"""After these nothing more is asked of a host: its connection would only be kept."""
+"""Actions after which a host's connection is closed, because no further request follows."""
 
-NO_SUDO = "sudo was refused: it asks for a password, or does not list what is needed"
+NO_SUDO = "sudo was refused: it requires a password, or does not allow the needed commands"
 
 
 class SiteError(Exception):
-    """What went wrong at one site.
+    """A failure at one site.
 
     Args:
-        kind: ``unreachable`` (later perhaps), ``refused`` (a key, a password) or ``failed``.
+        kind: ``unreachable`` (may be temporary), ``refused`` (host key, authentication or sudo) or ``failed``.
         message: One line.
     """
 
@@ -68,15 +68,15 @@ class SiteError(Exception):
 
 
 class Steps(BaseStateCallback):
-    """Tells which operation a site is at."""
+    """Reports the operation that each site is running."""
 
     @staticmethod
     def operation_host_start(state: State, host: Host, op_hash: str) -> None:
         """Called by pyinfra."""
         host.connector_data[STEP] = name_of(host, op_hash)
-        tell = host.connector_data.get(TELL)
-        if tell is not None:
-            tell(host.connector_data[STEP])
+        on_step = host.connector_data.get(TELL)
+        if on_step is not None:
+            on_step(host.connector_data[STEP])
 
 
 def name_of(host: Host, op_hash: str) -> str:
@@ -86,13 +86,13 @@ def name_of(host: Host, op_hash: str) -> str:
 
 
 class Worker:
-    """Serves one connection from the process that decides.
+    """Serves requests from the ``fl fleet`` process.
 
     Args:
-        connection: To that process.
+        connection: Socket to that process.
         hosts: Name and data of each host, as pyinfra's inventory takes them.
-        executes: Whether operations are run; otherwise it is only found out what they would do.
-        connect_timeout_s: For each connection.
+        executes: Whether to run operations. If false, this is a dry run.
+        connect_timeout_s: Timeout for each SSH connection.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class Worker:
         self.state.is_executing = executes
         self.state.add_callback_handler(Steps())  # type: ignore[no-untyped-call]
         self._hosts = {str(host.data.get("fedfleet_site") or host.name): host for host in inventory}
-        self._doing: dict[str, Callable[..., Any]] = {
+        self._actions: dict[str, Callable[..., Any]] = {
             "survey": self._survey,
             "plan": self._plan,
             "stage": self._stage,
@@ -126,27 +126,27 @@ class Worker:
         }
 
     def serve(self, lines: Iterable[str]) -> None:
-        """Until the other side closes."""
+        """Handle requests until the other side closes the socket."""
         with ctx_state.use(self.state):
             for line in lines:
                 request = json.loads(line)
-                gevent.spawn(self._answer, request)
+                gevent.spawn(self._handle, request)
 
-    def _answer(self, request: Mapping[str, Any]) -> None:
+    def _handle(self, request: Mapping[str, Any]) -> None:
         host = self._hosts[request["site"]]
         busy = self._busy.setdefault(host.name, BoundedSemaphore())
-        with busy, ctx_host.use(host):  # pyinfra keeps what a host is at in the host: one thing at a time
+        with busy, ctx_host.use(host):  # one request per host at a time, because pyinfra keeps state on the host
             number = request["id"]
             host.connector_data[TELL] = lambda step: self._send({"id": number, "step": step})
             host.connector_data[STEP] = "the survey"
             began = time.monotonic()
             try:
-                result = self._doing[request["do"]](host, **request.get("arguments", {}))
+                result = self._actions[request["do"]](host, **request.get("arguments", {}))
                 answer: dict[str, Any] = {"ok": True, "result": result}
             except Exception as error:
-                answer = {"ok": False, **self._explained(host, error)}
+                answer = {"ok": False, **self._failure_result(host, error)}
             if request["do"] in LAST:
-                self._drop(host)
+                self._disconnect(host)
             answer["seconds"] = round(time.monotonic() - began, 3)
             self._send({"id": number, **answer})
 
@@ -155,16 +155,16 @@ class Worker:
         with self._writing:
             self._connection.sendall(line.encode())
 
-    # ---- what can be asked for ----
+    # ---- actions ----
 
     def _survey(self, host: Host) -> dict[str, Any]:
-        wanted = self._begin(host)
-        return self._ask(host, questions.survey(wanted), SURVEY_TIMEOUT_S, remember=True)
+        wanted = self._connect(host)
+        return self._collect_facts(host, questions.survey(wanted), SURVEY_TIMEOUT_S, remember=True)
 
     def _plan(self, host: Host) -> dict[str, Any]:
         answers = self._survey(host)
         before = set(self.state.ops[host])
-        site.site(join_token="-")  # noqa: S106 - of a site that has its identity, none is wanted
+        site.site(join_token="-")  # noqa: S106 - a placeholder, unused if the site has an identity
         changes = []
         for op_hash, data in self.state.ops[host].items():
             if op_hash not in before and data.operation_meta.will_change:
@@ -184,78 +184,80 @@ class Worker:
         return self._run(host, site.release, join_token=token)
 
     def _enrolled(self, host: Host) -> dict[str, Any]:
-        self._begin(host)
+        self._connect(host)
         host.connector_data[ASKED] = {}
         return self._run(host, site.enrolled)
 
     def _roll_back(self, host: Host, revision: int | None) -> dict[str, Any]:
-        self._begin(host)
+        self._connect(host)
         host.connector_data[ASKED] = {}
         return self._run(host, site.roll_back, revision=revision)
 
     def _remove(self, host: Host) -> dict[str, Any]:
-        self._begin(host)
+        self._connect(host)
         host.connector_data[ASKED] = {}
         return self._run(host, removal.remove)
 
     def _health(self, host: Host, joining: bool = False) -> dict[str, Any]:
-        wanted = self._begin(host)
+        wanted = self._connect(host)
         more = questions.joining(wanted) if joining else []
-        return self._ask(host, questions.health(wanted) + more, SURVEY_TIMEOUT_S)
+        return self._collect_facts(host, questions.health(wanted) + more, SURVEY_TIMEOUT_S)
 
     def _examine(self, host: Host, addresses: list[str], proxy: str | None) -> dict[str, Any]:
-        wanted = self._begin(host)
+        wanted = self._connect(host)
         began = time.time()
-        answers = self._ask(host, questions.survey(wanted), SURVEY_TIMEOUT_S)
+        answers = self._collect_facts(host, questions.survey(wanted), SURVEY_TIMEOUT_S)
         answers["asked_at_s"] = (began + time.time()) / 2
         more = questions.examination(wanted, addresses=tuple(addresses), proxy=proxy)
-        return answers | self._ask(host, more, EXAMINATION_TIMEOUT_S)
+        return answers | self._collect_facts(host, more, EXAMINATION_TIMEOUT_S)
 
     def _collect(self, host: Host, since: str, lines: int) -> dict[str, str]:
-        wanted = self._begin(host)
+        wanted = self._connect(host)
         texts = {}
         for name, line in collection.commands(wanted, since=since, lines=lines).items():
             _, output = host.run_shell_command(f"{line} 2>&1", _timeout=SURVEY_TIMEOUT_S, **self._privileges(host))
             texts[name] = output.output
         return texts
 
-    # ---- how ----
+    # ---- helpers ----
 
-    def _begin(self, host: Host) -> Wanted:
-        """Connect where that is needed, and see to it that sudo will not ask."""
+    def _connect(self, host: Host) -> Wanted:
+        """Connect if necessary, check that sudo needs no password, and return the desired state."""
         client = getattr(host.connector, "client", None)
         transport = client.get_transport() if client is not None else None
         if host.connected and client is not None and (transport is None or not transport.is_active()):
-            self._drop(host)
+            self._disconnect(host)
         if not host.connected:
             try:
                 host.connect(show_errors=False, raise_exceptions=True)
             except ConnectError as error:
-                said = str(error.args[0] if error.args else error)
-                known = "refused" if any(word in said for word in (*HOST_KEY, "Authentication")) else "unreachable"
-                raise SiteError(known, said.strip()) from error
-            _send_at_once(host)
+                message = str(error.args[0] if error.args else error)
+                kind = "refused" if any(word in message for word in (*HOST_KEY, "Authentication")) else "unreachable"
+                raise SiteError(kind, message.strip()) from error
+            _disable_nagle(host)
         self.state.failed_hosts.discard(host)
         self.state.activate_host(host)
         if host.data.get("_sudo") and not host.connector_data.get("fedfleet_sudo"):
             ok, output = host.run_shell_command("sudo -n true", _sudo=False, _timeout=30)
             if not ok:
-                raise SiteError("refused", f"{NO_SUDO} ({_last(output.output_lines)})")
+                raise SiteError("refused", f"{NO_SUDO} ({_last_line(output.output_lines)})")
             host.connector_data["fedfleet_sudo"] = True
         return Wanted.from_dict(host.data.get("fedfleet"))
 
-    def _ask(self, host: Host, parts: list[Part], timeout_s: int, *, remember: bool = False) -> dict[str, Any]:
+    def _collect_facts(
+        self, host: Host, parts: list[Part], timeout_s: int, *, remember: bool = False
+    ) -> dict[str, Any]:
         survey = Survey(parts)
         ok, output = host.run_shell_command(survey.command, _timeout=timeout_s, **self._privileges(host))
         if not ok:
-            raise SiteError("failed", f"the host could not be asked: {_last(output.output_lines)}")
+            raise SiteError("failed", f"the host could not be queried: {_last_line(output.output_lines)}")
         answers = survey.read(output.stdout_lines)
         if remember:
             host.connector_data[ASKED] = answers
         return {name: _plain(answer) for name, answer in answers.items()}
 
     def _run(self, host: Host, deploy: Callable[..., Any], **arguments: Any) -> dict[str, Any]:
-        """A deploy of which each operation runs as it is called; how many changed something."""
+        """Run a deploy, executing each operation immediately. Return the number run and the names of the changes."""
         before = set(self.state.ops[host])
         host.connector_data.pop(FAILURE, None)
         deploy(**arguments)
@@ -269,31 +271,31 @@ class Worker:
     def _privileges(self, host: Host) -> dict[str, Any]:
         return {"_sudo": True} if host.data.get("_sudo") else {}
 
-    def _explained(self, host: Host, error: Exception) -> dict[str, str]:
-        """An exception as what it means for the site; whoever asked gets an answer whatever happens here."""
+    def _failure_result(self, host: Host, error: Exception) -> dict[str, str]:
+        """Convert an exception into a failure result. Never raises, so that every request gets a reply."""
         try:
-            failure = self._meaning(host, error)
+            failure = self._classify(host, error)
         except Exception as another:
             traceback.print_exception(another)
             failure = SiteError("failed", f"{type(error).__name__}: {error}")
         return {"kind": failure.kind, "error": str(failure)}
 
-    def _meaning(self, host: Host, error: Exception) -> SiteError:
-        """What an exception says about the site; after a failure the link is looked at."""
+    def _classify(self, host: Host, error: Exception) -> SiteError:
+        """Classify an exception, probing the connection to tell a failed command from a lost connection."""
         if isinstance(error, SiteError):
             return error
         if isinstance(error, LINK):
-            self._drop(host)
-            words = "no answer in time" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
+            self._disconnect(host)
+            words = "timed out" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
             return SiteError("unreachable", f"the connection was lost: {words}")
         step = host.connector_data.get(STEP, "the survey")
         if not self._is_reachable(host):
-            self._drop(host)
+            self._disconnect(host)
             return SiteError("unreachable", f"the connection was lost during {step}")
         if isinstance(error, NestedOperationError):
             meta = self.state.ops[host][error.args[0]].operation_meta
             lines = meta.stderr_lines or meta.stdout_lines if meta.is_complete() else []
-            reason = host.connector_data.pop(FAILURE, None) or _last(lines)
+            reason = host.connector_data.pop(FAILURE, None) or _last_line(lines)
             return SiteError("failed", f"{step}: {reason}")
         if not isinstance(error, PyinfraError):
             traceback.print_exception(error)
@@ -301,12 +303,12 @@ class Worker:
 
     def _is_reachable(self, host: Host) -> bool:
         if not host.connected:
-            return True  # it was not the link: nothing was sent yet
+            return True  # nothing was sent yet, so the connection is not the cause
         with contextlib.suppress(*LINK):
             return bool(host.run_shell_command("true", _timeout=PROBE_TIMEOUT_S)[0])
         return False
 
-    def _drop(self, host: Host) -> None:
+    def _disconnect(self, host: Host) -> None:
         client = getattr(host.connector, "client", None)
         if client is not None:
             with contextlib.suppress(Exception):
@@ -316,21 +318,21 @@ class Worker:
         host.connector_data.pop("fedfleet_sudo", None)
 
 
-def _last(lines: list[str]) -> str:
-    said = [line.strip() for line in lines if line.strip()]
-    return said[-1][:300] if said else "it said nothing"
+def _last_line(lines: list[str]) -> str:
+    non_empty = [line.strip() for line in lines if line.strip()]
+    return non_empty[-1][:300] if non_empty else "no output"
 
 
-def _send_at_once(host: Host) -> None:
-    """Switch Nagle's algorithm off, for which each command over paramiko waits 40 ms for an acknowledgement."""
+def _disable_nagle(host: Host) -> None:
+    """Disable Nagle's algorithm, which makes each command over paramiko wait 40 ms for an acknowledgement."""
     client = getattr(host.connector, "client", None)
     transport = client.get_transport() if client is not None else None
-    if transport is not None and isinstance(transport.sock, socket.socket):  # not a proxy's command
+    if transport is not None and isinstance(transport.sock, socket.socket):  # not a ProxyCommand
         transport.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 def _plain(value: Any) -> Any:
-    """An answer as JSON takes it."""
+    """Convert a fact's value to JSON-serialisable types."""
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: _plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
     if isinstance(value, Mapping):
@@ -340,14 +342,14 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def _nobody_to_ask(prompt: str = "") -> str:
+def _refuse_password_prompt(prompt: str = "") -> str:
     raise SiteError("refused", NO_SUDO)
 
 
 def main(path: str) -> None:
     """Connect to the process that started this one, and serve it."""
-    # pyinfra would ask at the terminal for sudo's password, in the middle of a rollout.
-    connectors.__dict__["getpass"] = _nobody_to_ask
+    # Otherwise pyinfra would prompt for the sudo password in the middle of a rollout.
+    connectors.__dict__["getpass"] = _refuse_password_prompt
     os.umask(0o077)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(
@@ -355,7 +357,7 @@ def main(path: str) -> None:
     )  # a connection is an open file, and 1024 is the usual limit
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(path)
-    # One reader for all: what it has read ahead is gone for another.
+    # Use a single reader, because a second one would miss the data that the first has buffered.
     with connection.makefile("r", encoding="utf-8") as lines:
         setup = json.loads(lines.readline())
         worker = Worker(

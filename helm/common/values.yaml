@@ -1,40 +1,40 @@
-# Descriptions of keys that both charts have: helm/make.py puts them in where a schema says `common: NAME`.
+# Schemas of the values that both charts have. helm/make.py inserts them wherever a schema has `common: NAME`.
 image:
   type: object
-  description: The image. A digest wins over the tag; `latest`, or neither, is refused.
+  description: Container image. A digest takes precedence over the tag. The tag `latest` is rejected.
   properties:
-    repository: {type: string, minLength: 1, default: "", description: "Name with its registry, without a tag."}
-    tag: {type: string, default: "", description: "Tag; empty: the chart's appVersion. `latest` is refused."}
-    digest: {type: string, pattern: "^(sha256:[0-9a-f]{64})?$", default: "", description: "`sha256:` and 64 hexadecimal digits: the image cannot become another one."}
-    pullPolicy: {type: string, enum: [IfNotPresent, Always, Never], default: IfNotPresent, description: "As Kubernetes means it; `Never` where images are imported into the node."}
+    repository: {type: string, minLength: 1, default: "", description: "Image name with registry, without a tag."}
+    tag: {type: string, default: "", description: "Tag; empty: the chart's appVersion. `latest` is rejected."}
+    digest: {type: string, pattern: "^(sha256:[0-9a-f]{64})?$", default: "", description: "Pins the image: `sha256:` followed by 64 hexadecimal digits."}
+    pullPolicy: {type: string, enum: [IfNotPresent, Always, Never], default: IfNotPresent, description: "Image pull policy. Use `Never` if images are imported into the node."}
 imagePullSecrets:
   type: array
   items: {type: string}
   default: []
-  description: Names of Secrets with which images are pulled.
+  description: Names of image pull Secrets.
 labels:
   type: object
   additionalProperties: {type: string}
   default: {}
-  description: More labels of everything that the chart makes.
+  description: Extra labels for all resources that the chart creates.
 annotations:
   type: object
   additionalProperties: {type: string}
   default: {}
   description: Annotations of the pod.
-nameOverride: {type: string, maxLength: 40, default: "", description: "In place of the chart's name in names."}
-fullnameOverride: {type: string, maxLength: 40, default: "", description: "In place of release and chart in names."}
+nameOverride: {type: string, maxLength: 40, default: "", description: "Replaces the chart name in resource names."}
+fullnameOverride: {type: string, maxLength: 40, default: "", description: "Replaces the release and chart name in resource names."}
 resources:
   type: object
-  description: What is kept free for the container, and what it may use at most.
+  description: Resource requests and limits of the container.
   properties:
-    requests: {type: object, additionalProperties: {type: [string, number]}, default: {}, description: "Kept free."}
-    limits: {type: object, additionalProperties: {type: [string, number]}, default: {}, description: "Most that it may use."}
+    requests: {type: object, additionalProperties: {type: [string, number]}, default: {}, description: "Resource requests."}
+    limits: {type: object, additionalProperties: {type: [string, number]}, default: {}, description: "Resource limits."}
 nodeSelector: {type: object, additionalProperties: {type: string}, default: {}, description: "Labels that a node must have."}
 tolerations:
   type: array
   default: []
-  description: Taints that are tolerated.
+  description: Tolerations of the pod.
   items:
     type: object
     properties:
@@ -42,8 +42,8 @@ tolerations:
       operator: {type: string, enum: [Exists, Equal], description: "`Exists`, or `Equal` to the value."}
       value: {type: string, description: "The taint's value."}
       effect: {type: string, enum: [NoSchedule, PreferNoSchedule, NoExecute], description: "The taint's effect; unset: all."}
-      tolerationSeconds: {type: integer, description: "For how long, with NoExecute."}
-affinity: {type: object, additionalProperties: true, default: {}, description: "Affinity of the pod, as Kubernetes writes it."}
+      tolerationSeconds: {type: integer, description: "How long a NoExecute taint is tolerated."}
+affinity: {type: object, additionalProperties: true, default: {}, description: "Affinity of the pod."}
 priorityClassName: {type: string, default: "", description: "PriorityClass of the pod; it must exist."}
-env: {type: object, additionalProperties: {type: string}, default: {}, description: "More environment variables; no secrets, everybody who may see pods can read them."}
-egress: {type: array, items: {type: object, additionalProperties: true}, default: [], description: "More egress rules, as a NetworkPolicy has them."}
+env: {type: object, additionalProperties: {type: string}, default: {}, description: "Extra environment variables. Do not put secrets here: anyone who can view pods can read them."}
+egress: {type: array, items: {type: object, additionalProperties: true}, default: [], description: "Extra NetworkPolicy egress rules."}

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: fl-server
-description: The centre of a fedfleet federation - SuperLink, its executor, the gateway and the control room in one pod
+description: The centre of a fedfleet federation - SuperLink, its executor, the gateway and the control plane in one pod
 type: application
 version: 0.2.0
 appVersion: 0.2.0

@@ -1,4 +1,4 @@
-"""What is done to a site, as pyinfra deploys: ``site``, ``removal``, ``collection``.
+"""The pyinfra deploys for a site: ``site`` (install and upgrade), ``removal`` and ``collection`` (logs).
 
-Each reads ``host.data.fedfleet``, which the generated inventory has (see ``edge.fleet.wanted``).
+Each reads the desired state from ``host.data.fedfleet`` in the generated inventory (``edge.fleet.desired_state``).
 """

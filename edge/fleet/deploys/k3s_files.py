@@ -1,4 +1,4 @@
-"""Configuration of K3s: pure text from the fleet file.
+"""Generate the K3s configuration files from a site's fleet file entry, without I/O. Used by ``deploys.site``.
 
 Hardening follows K3s' own guide: https://docs.k3s.io/security/hardening-guide.
 """
@@ -28,7 +28,7 @@ vm.overcommit_memory=1
 kernel.panic=10
 kernel.panic_on_oops=1
 """
-"""What a kubelet with protect-kernel-defaults asks of the kernel."""
+"""Kernel parameters that a kubelet with protect-kernel-defaults requires."""
 
 AUDIT_TEXT = """\
 apiVersion: audit.k8s.io/v1
@@ -62,18 +62,18 @@ plugins:
 def config_text(
     kubernetes: KubernetesConfig, *, site: str, encrypts: bool | None = None, gpu: GpuConfig | None = None
 ) -> str:
-    """K3s' ``config.yaml``.
+    """Return the text of the K3s ``config.yaml``.
 
     Args:
         kubernetes: The site's cluster.
         site: The site's id.
-        encrypts: Whether Secrets are encrypted at rest; as the fleet file says if not given.
+        encrypts: Whether Secrets are encrypted at rest; defaults to the fleet file's setting.
         gpu: The host's GPUs.
     """
     server = kubernetes.role == "server"
     labels = [f"fedfleet/site={site}"]
     if not server and gpu is not None and gpu.count and gpu.vendor == "nvidia":
-        labels += [f"{nvidia.LABEL}=true"]  # a server's node gets it from kubectl, which an agent's host has not
+        labels += [f"{nvidia.LABEL}=true"]  # servers are labelled with kubectl, which agents cannot use
     config: dict[str, Any] = {"node-label": labels}
     if gpu is not None and gpu.count and gpus.MAKERS[gpu.vendor].has_group:
         config["nonroot-devices"] = True
@@ -109,7 +109,7 @@ def config_text(
 
 
 def registries_text(kubernetes: KubernetesConfig) -> str:
-    """K3s' ``registries.yaml``; empty without mirrors."""
+    """Return the text of the K3s ``registries.yaml``, or an empty string if there are no mirrors."""
     if not kubernetes.registries:
         return ""
     text: str = yaml.safe_dump(dict(kubernetes.registries), sort_keys=True)
@@ -124,7 +124,7 @@ def started_with(
     encrypts: bool | None = None,
     gpu: GpuConfig | None = None,
 ) -> str:
-    """All that K3s reads at its start: when it differs, K3s must be started anew."""
+    """Return everything that K3s reads at startup. K3s must be restarted when this changes."""
     hardened = PSA_TEXT + AUDIT_TEXT + SYSCTL_TEXT if kubernetes.hardened else ""
     return (
         version

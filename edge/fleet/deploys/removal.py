@@ -1,4 +1,4 @@
-"""A host as it was before the fleet came: only what the fleet noted as its own goes."""
+"""The deploy behind ``fl fleet remove``. It removes only what the fleet recorded as installed by itself."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from edge.fleet.operations import files, gpu, helm, k3s, kube, microk8s
 
 @deploy("Remove")
 def remove() -> None:
-    """Release, namespaces, cluster, toolkit, Helm, files. The site's keys go with its namespace."""
+    """Remove the release, namespaces (with the site's keys), cluster, GPU toolkit, Helm and files."""
     wanted = of_host()
-    at, kubectl = wanted.site, wanted.kubectl
+    site, kubectl = wanted.site, wanted.kubectl
     if wanted.has_release:
-        for release, namespace in ((at.release_name, at.namespace), (PLUGIN, PLUGIN)):
+        for release, namespace in ((site.release_name, site.namespace), (PLUGIN, PLUGIN)):
             helm.uninstalled(
                 name=f"helm: remove {release}", helm=wanted.helm, release_name=release, namespace=namespace
             )
             kube.namespace_removed(name=f"cluster: remove namespace {namespace}", kubectl=kubectl, name_=namespace)
     k3s.removed(name="cluster: remove K3s")
     microk8s.removed(name="cluster: remove MicroK8s")
-    k3s.kernel_restored(name="host: set the kernel as it was", path=k3s_files.SYSCTL)
+    k3s.kernel_restored(name="host: restore kernel parameters", path=k3s_files.SYSCTL)
     gpu.toolkit_removed(name="host: remove the toolkit")
     helm.program_removed(name="host: remove helm")
     files.absent(name=f"host: remove {tools.HOME}", path=tools.HOME)

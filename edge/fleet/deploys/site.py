@@ -1,4 +1,7 @@
-"""A site: its host, its cluster, its images, its release. In three steps, of which only the last is felt."""
+"""The pyinfra deploys that install or upgrade a site. Called by ``edge.fleet.worker`` or a user's ``deploy.py``.
+
+``stage`` prepares the host, cluster and images while the site keeps working; ``release`` upgrades the Helm release.
+"""
 
 from __future__ import annotations
 
@@ -20,33 +23,33 @@ from edge.fleet.wanted import IDENTITY_SECRET, JOIN_SECRET, POLICY, Wanted
 
 PLUGIN = nvidia.PLUGIN
 PLUGIN_PART = f"namespace-{PLUGIN}"
-"""Noted at a host where the device plugin is the fleet's."""
+"""Marker recorded on hosts where the fleet installed the device plugin."""
 
 TRANSFER_TIMEOUT_S = 4 * 3600
-"""For one file, however large; one that stalls is given up long before."""
+"""Timeout for one file of any size. A stalled transfer is aborted much earlier."""
 
 
 def of_host() -> Wanted:
-    """What the host at work shall be."""
+    """Return the desired state of the current pyinfra host."""
     return Wanted.from_dict(host.data.get("fedfleet"))
 
 
 @deploy("Site")
 def site(join_token: str | None = None) -> None:
-    """All of it, from bare host to release."""
+    """Stage and release: take a bare host to a running site."""
     stage()
     release(join_token=join_token)
 
 
 @deploy("Stage")
 def stage() -> None:
-    """What can be done while the site works: blobs, cluster, images. Running pods are left alone."""
+    """Install the bundle's files, the cluster and the images, without touching running pods."""
     wanted = of_host()
     if wanted.signers:
         bundle.verified(name="host: verify the bundle", manifest=wanted.manifest, signature=wanted.signature,
                         signers=wanted.signers)  # fmt: skip
     sources = {sha256: (wanted.source(sha256), size_bytes) for sha256, size_bytes in wanted.blobs.items()}
-    files.blobs(name="host: bring the bundle's files", sources=sources, _timeout=TRANSFER_TIMEOUT_S)
+    files.blobs(name="host: upload the bundle's files", sources=sources, _timeout=TRANSFER_TIMEOUT_S)
     if _sets_up_gpus(wanted):
         _toolkit(wanted)  # first, because K3s looks for it when it starts
     if wanted.site.distro == "k3s":
@@ -58,7 +61,7 @@ def stage() -> None:
         _images(wanted)
         if _sets_up_gpus(wanted):
             distro = wanted.distro
-            gpu.runtime_there(name="host: look whether containerd knows the GPU", containerd=distro.containerd,
+            gpu.runtime_there(name="host: check containerd's GPU runtime", containerd=distro.containerd,
                               handler=distro.nvidia_handler, told=distro.nvidia_told)  # fmt: skip
     if program := wanted.first("helm"):
         helm.program(name="host: install helm", version=program.version, sha256=program.sha256)
@@ -69,44 +72,44 @@ def stage() -> None:
 
 @deploy("Release")
 def release(join_token: str | None = None) -> None:
-    """The release itself. A join token is used where the site has no identity yet."""
+    """Install or upgrade the Helm release. The join token is used only if the site has no identity yet."""
     wanted = of_host()
     if not wanted.has_release:
         return
-    at, kubectl = wanted.site, wanted.kubectl
-    kube.namespace(name=f"cluster: make namespace {at.namespace}", kubectl=kubectl, name_=at.namespace)
+    config, kubectl = wanted.site, wanted.kubectl
+    kube.namespace(name=f"cluster: create namespace {config.namespace}", kubectl=kubectl, name_=config.namespace)
     if _sets_up_gpus(wanted):
         _gpu_cluster(wanted)
     if join_token is not None:
-        enrolment.token(name="identity: hand over the join token", kubectl=kubectl, namespace=at.namespace,
+        enrolment.token(name="identity: store the join token", kubectl=kubectl, namespace=config.namespace,
                         secret=JOIN_SECRET, identity=IDENTITY_SECRET, value=join_token)  # fmt: skip
     if wanted.policy is not None:
-        kube.config_map(name="policy: give the site its first policy", kubectl=kubectl, namespace=at.namespace,
+        kube.config_map(name="policy: create the initial policy", kubectl=kubectl, namespace=config.namespace,
                         config_map=POLICY, key="policy.toml", value=wanted.policy)  # fmt: skip
-    values = f"{tools.HOME}/values-{at.release_name}.yaml"
+    values = f"{tools.HOME}/values-{config.release_name}.yaml"
     files.text(name="helm: write the values", path=values, content=wanted.values, mode="600")
     helm.release(
-        name=f"helm: release {at.release_name}",
+        name=f"helm: release {config.release_name}",
         helm=wanted.helm,
-        release_name=at.release_name,
-        namespace=at.namespace,
+        release_name=config.release_name,
+        namespace=config.namespace,
         chart=f"{tools.BLOBS}/{wanted.need('chart').sha256}",
         values=values,
         digest=wanted.digest,
-        timeout_s=int(at.release_s),
-        # A pod without an identity is ready when an operator has let it in; Helm would take it away before.
-        waits=enrolment.has_identity(kubectl, at.namespace, IDENTITY_SECRET),
+        timeout_s=int(config.release_s),
+        # A new site's pod is not ready until an operator approves it, so a waiting Helm would time out and roll back.
+        waits=enrolment.has_identity(kubectl, config.namespace, IDENTITY_SECRET),
     )
 
 
 @deploy("Enrolled")
 def enrolled() -> None:
-    """Once the site has its identity: no token is left in the cluster."""
+    """Delete the join token from the cluster after the site has enrolled."""
     wanted = of_host()
     if wanted.has_release:
         name = f"secret/{JOIN_SECRET}"
         kube.absent(
-            name="identity: take the join token away",
+            name="identity: delete the join token",
             kubectl=wanted.kubectl,
             namespace=wanted.site.namespace,
             object_=name,
@@ -115,12 +118,12 @@ def enrolled() -> None:
 
 @deploy("Roll back")
 def roll_back(revision: int | None) -> None:
-    """The release as it was at a revision; ``None``: none, as before the first."""
+    """Roll the release back to a revision, or uninstall it if ``revision`` is ``None``."""
     wanted = of_host()
     if wanted.has_release:
-        at = wanted.site
-        helm.rolled_back(name=f"helm: roll {at.release_name} back", helm=wanted.helm, release_name=at.release_name,
-                         namespace=at.namespace, revision=revision)  # fmt: skip
+        config = wanted.site
+        helm.rolled_back(name=f"helm: roll {config.release_name} back", helm=wanted.helm, revision=revision,
+                         release_name=config.release_name, namespace=config.namespace)  # fmt: skip
 
 
 def _images(wanted: Wanted) -> None:
@@ -141,16 +144,16 @@ def _k3s(wanted: Wanted) -> None:
     encrypts = _encrypts(wanted)
     has_gpu = _sets_up_gpus(wanted)
     if airgap := wanted.first("k3s-images"):
-        k3s.airgap_images(name="cluster: lay out K3s' images", file=airgap.name, sha256=airgap.sha256)
+        k3s.airgap_images(name="cluster: copy the K3s images", file=airgap.name, sha256=airgap.sha256)
     files.text(name="cluster: configure K3s", path=k3s_files.CONFIG, mode="600",
                content=k3s_files.config_text(kubernetes, site=wanted.site.id, encrypts=encrypts,
                                              gpu=wanted.site.gpu))  # fmt: skip
     if registries := k3s_files.registries_text(kubernetes):
         files.text(name="cluster: configure registries", path=k3s_files.REGISTRIES, content=registries, mode="600")
     else:
-        files.absent(name="cluster: configure no registries", path=k3s_files.REGISTRIES)
+        files.absent(name="cluster: remove the registry configuration", path=k3s_files.REGISTRIES)
     if kubernetes.hardened:
-        k3s.kernel(name="host: set the kernel", path=k3s_files.SYSCTL, content=k3s_files.SYSCTL_TEXT)
+        k3s.kernel(name="host: set kernel parameters", path=k3s_files.SYSCTL, content=k3s_files.SYSCTL_TEXT)
         if kubernetes.role == "server":
             files.text(name="cluster: set Pod Security", path=k3s_files.PSA, content=k3s_files.PSA_TEXT, mode="600")
             files.text(
@@ -168,7 +171,7 @@ def _k3s(wanted: Wanted) -> None:
     )
     k3s.started(name="cluster: start K3s", role=kubernetes.role, configuration=configuration)
     if has_gpu:
-        gpu.runtime(name="host: have containerd know the GPU", distro="k3s", role=kubernetes.role)
+        gpu.runtime(name="host: enable containerd's GPU runtime", distro="k3s", role=kubernetes.role)
     if kubernetes.role == "server":
         kube.ready(name="cluster: wait for the cluster", kubectl=wanted.kubectl)
 
@@ -185,27 +188,27 @@ def _microk8s(wanted: Wanted) -> None:
         missing=[name for name in microk8s_host.stands_on(channel) if name not in snaps],
     )
     microk8s.held(name="cluster: hold refreshes")
-    _images(wanted)  # its own among them: without a registry it becomes ready only when they are there
+    _images(wanted)  # first, because air-gapped MicroK8s is not ready until its system images are imported
     microk8s.running(name="cluster: start MicroK8s")
-    microk8s.addons(name="cluster: switch add-ons on", addons=wanted.site.kubernetes.addons)
+    microk8s.addons(name="cluster: enable add-ons", addons=wanted.site.kubernetes.addons)
     kube.ready(name="cluster: wait for the cluster", kubectl=wanted.kubectl)
 
 
 def _encrypts(wanted: Wanted) -> bool:
-    """Whether K3s is told that Secrets are encrypted: as it was when the cluster was made, K3s cannot be told later."""
+    """Return whether to configure Secret encryption. An existing K3s keeps its setting, which cannot be changed."""
     if wanted.site.kubernetes.role == "agent" or look(FileOf, path=k3s_host.CREDENTIALS) is None:
         return wanted.site.kubernetes.encrypt_secrets
     return look(FileOf, path=k3s_host.ENCRYPTION) is not None
 
 
 def _sets_up_gpus(wanted: Wanted) -> bool:
-    """Whether the fleet makes the cluster offer GPUs: NVIDIA's, unless an existing cluster offers them already."""
-    at = wanted.site
-    if not at.gpu.count or at.gpu.vendor != "nvidia":
+    """Return whether the fleet must set up GPUs: NVIDIA only, and not if an existing cluster already offers them."""
+    config = wanted.site
+    if not config.gpu.count or config.gpu.vendor != "nvidia":
         return False
-    if at.distro != "existing" or PLUGIN_PART in look(InstalledParts):
+    if config.distro != "existing" or PLUGIN_PART in look(InstalledParts):
         return True
-    return not any(node.devices.get(at.gpu.resource_name) for node in look(Nodes, kubectl=wanted.kubectl) or ())
+    return not any(node.devices.get(config.gpu.resource_name) for node in look(Nodes, kubectl=wanted.kubectl) or ())
 
 
 def _toolkit(wanted: Wanted) -> None:
@@ -216,7 +219,7 @@ def _toolkit(wanted: Wanted) -> None:
 
 def _gpu_cluster(wanted: Wanted) -> None:
     kubectl, handler = wanted.kubectl, wanted.distro.nvidia_handler
-    gpu.runtime_class(name="cluster: make the RuntimeClass", kubectl=kubectl, handler=handler)
+    gpu.runtime_class(name="cluster: create the RuntimeClass", kubectl=kubectl, handler=handler)
     gpu.labelled(name="cluster: label the node", kubectl=kubectl)
     chart = wanted.first("gpu-chart")
     if chart is None:
@@ -225,9 +228,9 @@ def _gpu_cluster(wanted: Wanted) -> None:
     text = nvidia.plugin_values(shared.sharing, shared.replicas, shared.resource_name)
     values = f"{tools.HOME}/values-{PLUGIN}.yaml"
     files.text(name="cluster: write the device plugin's values", path=values, content=text)
-    kube.namespace(name=f"cluster: make namespace {PLUGIN}", kubectl=wanted.kubectl, name_=PLUGIN, level="privileged")
+    kube.namespace(name=f"cluster: create namespace {PLUGIN}", kubectl=wanted.kubectl, name_=PLUGIN, level="privileged")
     helm.release(
-        name="cluster: release the device plugin",
+        name="cluster: install the device plugin",
         helm=wanted.helm,
         release_name=PLUGIN,
         namespace=PLUGIN,

@@ -1,6 +1,6 @@
-"""Kubernetes on a host: what each distribution calls its programs and units, and where it keeps things.
+"""The commands, systemd units and paths of each supported Kubernetes distribution.
 
-One module a distribution, and each fact about it in that module alone, with the version in which it was read.
+Each distribution has one module, which also names the upstream version that its details were checked against.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ __all__ = ["Distro", "existing", "k3s", "microk8s", "of"]
 
 
 def of(site: Site) -> Distro:
-    """The distribution of a site."""
+    """Return the distribution that a site uses."""
     if site.distro == "existing":
         assert site.kubernetes.kubeconfig is not None
         return existing.cluster(site.kubernetes.kubeconfig)

@@ -1,4 +1,4 @@
-"""What there is to know about a Kubernetes on its host."""
+"""The ``Distro`` record, through which deploys and the doctor use any Kubernetes distribution."""
 
 from __future__ import annotations
 
@@ -8,35 +8,35 @@ from collections.abc import Mapping
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Distro:
-    """A cluster as its host sees it.
+    """The commands and paths of a Kubernetes distribution on a host.
 
-    Programs are command lines with full paths: sudo looks in its ``secure_path`` only, which on Debian lacks
-    ``/snap/bin``, and on Red Hat's systems ``/usr/local/bin``.
+    Commands use absolute paths, because sudo searches only its ``secure_path``, which lacks ``/snap/bin`` on Debian
+    and ``/usr/local/bin`` on Red Hat systems.
     """
 
     title: str
-    """What people call it."""
+    """Display name."""
     kubectl: str
     """Its ``kubectl``."""
     ctr: str
     """The client of its containerd."""
     kubeconfig: str
-    """The administrator's file."""
+    """Path of the admin kubeconfig."""
     units: tuple[str, ...] = ()
-    """Its systemd units that can be on this host."""
+    """The systemd units that it may have on this host."""
     certificates: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Certificates that end some day, each with the command that renews it."""
+    """Paths of certificates that expire, each with the command that renews it."""
     authority: str = ""
-    """Its certificate authority, where clients have had trouble with one."""
+    """Path of the CA certificate, if strict clients are known to reject it."""
     nvidia_handler: str = "nvidia"
-    """What its containerd calls the runtime that knows NVIDIA's GPUs."""
+    """Name of the NVIDIA runtime handler in its containerd."""
     containerd: str = "containerd config dump"
-    """Prints its containerd's configuration."""
+    """Command that prints its containerd configuration."""
     nvidia_told: str = "nvidia-ctk runtime configure --runtime=containerd && systemctl restart containerd"
-    """What has its containerd know that runtime, once NVIDIA's toolkit is there."""
+    """Command that registers the NVIDIA runtime with containerd once the toolkit is installed."""
     last_read: str = ""
-    """Newest Kubernetes minor for which all this was read in its sources."""
+    """Newest Kubernetes minor version whose sources these details were checked against."""
 
     def kubectl_within(self, seconds: int) -> str:
-        """``kubectl`` whose questions end after so long."""
+        """Return the ``kubectl`` command with a request timeout."""
         return f"{self.kubectl} --request-timeout={seconds}s"

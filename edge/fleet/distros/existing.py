@@ -1,4 +1,4 @@
-"""A cluster that is there: used as it is. Whose it is can be told from where its administrator's file lies."""
+"""``distro: existing``: use a cluster that is already installed. Its kubeconfig path identifies the distribution."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from edge.fleet.distros.distro import Distro
 
 
 def cluster(kubeconfig: str) -> Distro:
-    """The cluster that a kubeconfig file on the host leads to.
+    """Return the distribution for a kubeconfig path on the host.
 
-    A K3s or MicroK8s that somebody else installed has its own ``kubectl`` and containerd, and often no others.
+    A separately installed K3s or MicroK8s has its own ``kubectl`` and containerd, often the only ones on the host.
     """
     for known in (k3s.SERVER, microk8s.MICROK8S):
         if kubeconfig == known.kubeconfig:
-            return dataclasses.replace(known, title=f"{known.title}, not the fleet's")
+            return dataclasses.replace(known, title=f"{known.title} (existing cluster)")
     return Distro(
         title="Kubernetes",
         kubectl=f"kubectl --kubeconfig {shlex.quote(kubeconfig)}",

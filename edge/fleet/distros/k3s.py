@@ -1,6 +1,6 @@
-"""K3s, as its installer lays it out.
+"""The paths, units and commands of K3s as set up by its installer.
 
-Read in ``install.sh``, ``pkg/daemons/control/deps``, ``pkg/agent/containerd`` of v1.34.1+k3s1 and in docs.k3s.io.
+Checked against ``install.sh``, ``pkg/daemons/control/deps``, ``pkg/agent/containerd`` of v1.34.1+k3s1 and docs.k3s.io.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ IMAGES: Final = "/var/lib/rancher/k3s/agent/images"
 """Archives in it are imported when K3s starts."""
 
 CONTAINERD: Final = "/var/lib/rancher/k3s/agent/etc/containerd/config.toml"
-"""Written by K3s at each start; it has NVIDIA's runtime if its program was found then."""
+"""Written by K3s at each start. Includes the NVIDIA runtime if its binary was found at that time."""
 
 CREDENTIALS: Final = f"{SERVER_FILES}/cred"
-"""There once a server has started."""
+"""Exists once a server has started."""
 
 ENCRYPTION: Final = f"{CREDENTIALS}/encryption-config.json"
-"""There if the cluster was made with ``secrets-encryption: true``. The API server reads it only with that
-flag, and without it cannot read a Secret that was encrypted. A cluster made without cannot be given the flag later."""
+"""Exists if the cluster was created with ``secrets-encryption: true``. Without that flag the API server ignores the
+file and cannot read encrypted Secrets. The flag cannot be added to an existing cluster."""
 
 SERVER_UNIT: Final = "k3s"
 AGENT_UNIT: Final = "k3s-agent"

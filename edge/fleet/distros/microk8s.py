@@ -1,7 +1,7 @@
-"""MicroK8s, as its snap lays it out.
+"""The paths, units and commands of MicroK8s as set up by its snap.
 
-Read in ``snap/snapcraft.yaml``, ``snap/hooks/install``, ``scripts`` and ``microk8s-resources`` of tag v1.34 and of the
-main branch. Each program is called by its path: Debian's sudo does not look in ``/snap/bin``.
+Checked against ``snap/snapcraft.yaml``, ``snap/hooks/install``, ``scripts`` and ``microk8s-resources`` of tag v1.34
+and the main branch. Commands use absolute paths, because Debian's sudo does not search ``/snap/bin``.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ PROGRAM: Final = "/snap/bin/microk8s"
 DATA: Final = "/var/snap/microk8s/current"
 CONTAINERD: Final = f"{DATA}/args/containerd-template.toml"
 """The stock file has had the runtime ``nvidia-container-runtime`` since 2020. ``nvidia-ctk`` must not touch it: it
-copies the whole CRI section into a file that containerd reads later, with variables that only MicroK8s' own start
-fills in."""
+copies the whole CRI section into a file that containerd reads later, including variables that only the MicroK8s
+startup script substitutes."""
 
 OWN_IMAGES: Final = ("calico/cni", "calico/node", "coredns/coredns", "cdkbot/hostpath-provisioner", "pause")
-"""What it needs to become ready (``build-scripts/images.txt`` has the tags). It pulls them; the snap holds none."""
+"""System images that it needs to become ready (tags: ``build-scripts/images.txt``). The snap contains none."""
 
 
 def base(channel: str) -> str:
-    """The snap on which MicroK8s of a channel stands: ``core22`` from 1.34 on, ``core20`` before.
+    """Return the base snap for a MicroK8s channel: ``core22`` from 1.34 on, ``core20`` before.
 
     Example:
         >>> base("1.34/stable"), base("1.33/stable"), base("latest/edge")
@@ -35,7 +35,7 @@ def base(channel: str) -> str:
 
 
 def snap_name(file: str) -> str:
-    """A snap's name, of the file that ``snap download`` makes.
+    """Return a snap's name, given the name of the file that ``snap download`` creates.
 
     Example:
         >>> snap_name("microk8s_8511.snap")
@@ -45,7 +45,7 @@ def snap_name(file: str) -> str:
 
 
 def stands_on(channel: str) -> tuple[str, ...]:
-    """Snaps that must be there before it: its base, and ``snapd`` (snapd's overlord/snapstate/handlers.go)."""
+    """Return the snaps that must be installed first: the base and ``snapd`` (overlord/snapstate/handlers.go)."""
     return ("snapd", base(channel))
 
 

@@ -1,1 +1,1 @@
-"""Facts of a host: each a command and how to read its answer. The command itself never fails for what it may find."""
+"""The pyinfra facts: each is a shell command and a parser. Commands succeed even if what they inspect is missing."""

@@ -1,4 +1,4 @@
-"""Certificates of a cluster: how long they last, and whether today's clients take them."""
+"""Facts about a cluster's certificates, for the doctor: expiry dates, and whether strict clients accept the CA."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from pyinfra.api.facts import FactBase
 
 
 class CertificateEnds(FactBase[dict[str, datetime.datetime]]):
-    """When certificates end, by path; those that do not exist are left out."""
+    """Expiry times of certificates, by path. Missing files are omitted."""
 
     def command(self, paths: str) -> str:
-        """A line a certificate; ``paths`` are separated by blanks."""
+        """Print one line per certificate. ``paths`` is space-separated."""
         files = " ".join(shlex.quote(path) for path in paths.split())
         ask = 'openssl x509 -noout -enddate -in "$f" 2>/dev/null'
         return f'for f in {files}; do [ -r "$f" ] && echo "$f $({ask})"; done; true'
 
     @staticmethod
     def default() -> dict[str, datetime.datetime]:
-        """None known."""
+        """Return no certificates."""
         return {}
 
     def process(self, output: list[str]) -> dict[str, datetime.datetime]:
-        """From ``/path notAfter=Nov 25 10:11:12 2027 GMT``."""
+        """Parse ``/path notAfter=Nov 25 10:11:12 2027 GMT``."""
         ends = {}
         for line in output:
             if found := re.match(r"(\S+) notAfter=(\w{3}) +(\d+) (\S+) (\d{4}) GMT", line):
@@ -44,15 +44,15 @@ class Authority:
 
 
 class CertificateAuthority(FactBase[Authority | None]):
-    """Whether an authority says what it is for: without keyUsage, Python 3.13 and others refuse it."""
+    """The extensions of a CA certificate. Python 3.13 and other strict clients reject a CA without keyUsage."""
 
     def command(self, path: str) -> str:
-        """The certificate in words."""
+        """Print the certificate as text."""
         file = shlex.quote(path)
         return f"if [ -r {file} ]; then openssl x509 -noout -text -in {file} 2>/dev/null; fi; true"
 
     def process(self, output: list[str]) -> Authority | None:
-        """``None`` without such a file."""
+        """Return ``None`` if the file does not exist."""
         text = "\n".join(output)
         if "Certificate:" not in text:
             return None

@@ -1,4 +1,4 @@
-"""K3s and MicroK8s on a host, and what the cluster says about its nodes and pods."""
+"""Facts about K3s and MicroK8s on a host, and about the cluster's nodes, pods and objects."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ class K3s:
 
     version: str
     role: str
-    """``server``, ``agent`` or ``none`` (the program alone)."""
+    """``server``, ``agent`` or ``none`` (only the binary is installed)."""
     state: str
-    """What systemd says about its unit."""
+    """State of its systemd unit."""
 
 
 class K3sState(FactBase[K3s | None]):
     """Version, role and state of K3s; ``None`` if it is not installed."""
 
     def command(self) -> str:
-        """The unit file tells the role."""
+        """Print the version and the installed unit, which determines the role."""
         known = '[ -f /etc/systemd/system/$u.service ] && echo "$u $(systemctl is-active $u)"'
         units = f"{k3s.SERVER_UNIT} {k3s.AGENT_UNIT}"
         there = f'p=$(command -v k3s || echo {k3s.PROGRAM}); [ -x "$p" ]'
         return f'{there} && {{ "$p" --version 2>&1; for u in {units}; do {known}; done; }}; true'
 
     def process(self, output: list[str]) -> K3s | None:
-        """From ``k3s version v1.34.1+k3s1 (24fc436e)``."""
+        """Parse ``k3s version v1.34.1+k3s1 (24fc436e)``."""
         version = next((line.split()[2] for line in output if line.startswith("k3s version ")), None)
         if version is None:
             return None
@@ -69,7 +69,7 @@ class SnapState(FactBase[Snap | None]):
         return f"snap list {shlex.quote(snap)} 2>/dev/null || true"
 
     def process(self, output: list[str]) -> Snap | None:
-        """The columns of the second line."""
+        """Parse the columns of the second line."""
         if len(output) < 2 or not output[0].startswith("Name"):
             return None
         columns = output[1].split()
@@ -79,22 +79,22 @@ class SnapState(FactBase[Snap | None]):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MicroK8s:
-    """A MicroK8s that answers."""
+    """The status of an installed MicroK8s."""
 
     is_running: bool
     addons: tuple[str, ...]
 
 
 class MicroK8sState(FactBase[MicroK8s | None]):
-    """Whether MicroK8s runs, and its add-ons that are switched on; ``None`` if it is not installed."""
+    """Whether MicroK8s is running, and its enabled add-ons; ``None`` if it is not installed."""
 
     def command(self) -> str:
-        """Its own report; without a cluster that answers, it is text."""
+        """Run ``microk8s status``, which prints plain text instead of YAML if the cluster is down."""
         program = microk8s.PROGRAM
         return f"[ -x {program} ] && {program} status --format yaml --timeout 15 2>&1; true"
 
     def process(self, output: list[str]) -> MicroK8s | None:
-        """YAML, or the sentence that it does not run."""
+        """Parse the YAML. Any other output means that MicroK8s is not running."""
         text = "\n".join(output)
         report: Any = None
         with contextlib.suppress(yaml.YAMLError):
@@ -117,20 +117,20 @@ class Node:
     devices: Mapping[str, int] = dataclasses.field(default_factory=dict)
     """All devices that it offers, by resource: ``nvidia.com/gpu``, ``nvidia.com/mig-1g.10gb``, ``amd.com/gpu``."""
     boot_id: str = ""
-    """Its kernel's."""
+    """Boot id of the node's kernel."""
     takes_plugin: bool = False
-    """Whether NVIDIA's device plugin goes to it, by its labels."""
+    """Whether the node's labels let the NVIDIA device plugin be scheduled on it."""
 
 
 class Nodes(FactBase[tuple[Node, ...] | None]):
-    """The cluster's nodes; ``None`` when it does not answer."""
+    """The cluster's nodes; ``None`` when it does not respond."""
 
     def command(self, kubectl: str) -> str:
-        """As JSON."""
+        """List the nodes as JSON."""
         return f"{kubectl} get nodes -o json 2>/dev/null || true"
 
     def process(self, output: list[str]) -> tuple[Node, ...] | None:
-        """GPUs are those that the device plugin offers."""
+        """Parse the nodes. GPUs are counted from their allocatable resources."""
         items = _items(output)
         if items is None:
             return None
@@ -165,21 +165,21 @@ class Pod:
     is_ready: bool
     restarts: int
     reason: str
-    """Why it is not ready, in Kubernetes' own word; empty when it is."""
+    """The Kubernetes reason why it is not ready; empty if it is ready."""
     images: tuple[str, ...]
-    """Digests that its containers really run."""
+    """Digests of the images that its containers are running."""
 
 
 class Pods(FactBase[tuple[Pod, ...] | None]):
     """The pods of a namespace that a label selects; ``None`` when the cluster does not answer."""
 
     def command(self, kubectl: str, namespace: str, selector: str) -> str:
-        """As JSON."""
+        """List the pods as JSON."""
         chosen = f"-n {shlex.quote(namespace)} -l {shlex.quote(selector)}"
         return f"{kubectl} get pods {chosen} -o json 2>/dev/null || true"
 
     def process(self, output: list[str]) -> tuple[Pod, ...] | None:
-        """A pod that ended well, a hook's for instance, is passed over."""
+        """Parse the pods, skipping those that have succeeded, such as hooks."""
         items = _items(output)
         if items is None:
             return None
@@ -187,27 +187,27 @@ class Pods(FactBase[tuple[Pod, ...] | None]):
 
 
 class Objects(FactBase[dict[str, str]]):
-    """Objects that exist, ``kind/name`` by their digest annotation (empty without one).
+    """The digest annotation (or an empty string) of each existing object, keyed by ``kind/name``.
 
-    A Secret counts when it holds something: the chart makes that of a site's identity empty, and the site keeps the
-    keys of a join that is on its way there (``joining.*``).
+    A Secret counts only if it has data other than ``joining.*`` keys, because the chart creates the identity Secret
+    empty and the site stores the keys of a pending join request in it.
     """
 
     def command(self, kubectl: str, namespace: str, names: str) -> str:
-        """``names`` are ``kind/name``, separated by blanks; those that do not exist are no error."""
+        """Get the objects in ``names`` (space-separated ``kind/name``), ignoring missing ones."""
         asked = " ".join(shlex.quote(name) for name in names.split())
         return f"{kubectl} get -n {shlex.quote(namespace)} {asked} --ignore-not-found -o json 2>/dev/null || true"
 
     @staticmethod
     def default() -> dict[str, str]:
-        """None."""
+        """Return no objects."""
         return {}
 
     def process(self, output: list[str]) -> dict[str, str]:
-        """One object, a list, or nothing."""
+        """Parse one object, a list, or empty output."""
         objects = {}
         for item in _items(output) or ():
-            if item["kind"] == "Secret" and not _holds(item):
+            if item["kind"] == "Secret" and not _has_data(item):
                 continue
             annotations = item["metadata"].get("annotations") or {}
             objects[f"{item['kind'].lower()}/{item['metadata']['name']}"] = annotations.get("fedfleet/digest", "")
@@ -215,30 +215,30 @@ class Objects(FactBase[dict[str, str]]):
 
 
 class JoiningKeys(FactBase[str]):
-    """Fingerprint of the keys that a site has made to join with, as its pod tells it; empty once it has joined."""
+    """Fingerprint of the keys in a site's join request, from its pod's log; empty once it has joined."""
 
     def command(self, kubectl: str, namespace: str, selector: str) -> str:
-        """The log of the step that joins."""
+        """Print the log of the ``enrol`` init container."""
         chosen = f"-n {shlex.quote(namespace)} -l {shlex.quote(selector)} -c enrol --tail=50"
         return f"{kubectl} logs {chosen} 2>/dev/null || true"
 
     @staticmethod
     def default() -> str:
-        """Nothing said."""
+        """Return no fingerprint."""
         return ""
 
     def process(self, output: list[str]) -> str:
-        """From ``this site's keys: 3f9c…; compare them with the operator``."""
+        """Parse ``this site's keys: 3f9c…; compare them with the operator``."""
         found = re.findall(r"this site's keys: (\S+);", "\n".join(output))
         return found[-1] if found else ""
 
 
-def _holds(secret: dict[str, Any]) -> bool:
+def _has_data(secret: dict[str, Any]) -> bool:
     return any(not key.startswith("joining.") for key in secret.get("data") or ())
 
 
 def _items(output: list[str]) -> list[dict[str, Any]] | None:
-    """The objects of ``kubectl``'s JSON; ``None`` for what is none."""
+    """Return the objects in ``kubectl``'s JSON output, or ``None`` if the output is not a JSON object."""
     try:
         document = json.loads("\n".join(output) or "null")
     except ValueError:

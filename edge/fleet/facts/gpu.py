@@ -1,4 +1,4 @@
-"""GPUs of a host, and what containers need to use them."""
+"""Facts about a host's NVIDIA GPUs and container toolkit."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ class Gpus:
 
 
 class NvidiaGpus(FactBase[Gpus]):
-    """NVIDIA GPUs as the driver sees them."""
+    """NVIDIA GPUs reported by the driver."""
 
     def command(self) -> str:
-        """Errors come as lines, too: a driver that was upgraded under a running kernel module says so."""
+        """Run ``nvidia-smi``, keeping errors such as a version mismatch between driver and kernel module."""
         query = f"nvidia-smi --query-gpu={FIELDS} --format=csv,noheader,nounits 2>&1"
         return f"if command -v nvidia-smi >/dev/null; then {query}; else echo 'no nvidia-smi'; fi; true"
 
     @staticmethod
     def default() -> Gpus:
-        """Nothing known."""
+        """Return no GPUs."""
         return Gpus((), "no answer")
 
     def process(self, output: list[str]) -> Gpus:
-        """One line a GPU."""
+        """Parse one line per GPU."""
         devices = []
         for line in output:
             columns = [column.strip() for column in line.split(",")]
@@ -60,9 +60,9 @@ class ContainerToolkit(FactBase[str | None]):
     """Version of the NVIDIA container toolkit; ``None`` if it is not installed."""
 
     def command(self) -> str:
-        """Its own tool."""
+        """Run ``nvidia-ctk --version``."""
         return "nvidia-ctk --version 2>/dev/null || true"
 
     def process(self, output: list[str]) -> str | None:
-        """From ``NVIDIA Container Toolkit CLI version 1.17.8``."""
+        """Parse ``NVIDIA Container Toolkit CLI version 1.17.8``."""
         return next((line.split()[-1] for line in output if "version" in line), None)

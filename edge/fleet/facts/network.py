@@ -1,4 +1,4 @@
-"""Whether a host reaches the gateway: name, route, proxy."""
+"""Facts for the doctor about DNS resolution and connectivity from a host to the gateway."""
 
 from __future__ import annotations
 
@@ -9,54 +9,54 @@ import shlex
 from pyinfra.api.facts import FactBase
 
 REASONS = {
-    5: "the proxy's name is not known",
-    6: "the name is not known",
+    5: "the proxy's name does not resolve",
+    6: "the name does not resolve",
     7: "the connection was refused",
     28: "no answer within 10 s",
     56: "the proxy refused",
     97: "the proxy refused",
 }
-"""Exit statuses of curl that mean: not reached. Any other got as far as the gateway, which wants a site's key."""
+"""Exit statuses of curl that mean unreachable. Any other failure comes from the gateway, which requires mTLS."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Reach:
-    """How far a host got."""
+    """The result of a connectivity check."""
 
     is_reached: bool | None
-    """``None`` when the host cannot tell: it has no curl."""
+    """``None`` if the check could not run because the host has no curl."""
     reason: str
 
 
 class Resolves(FactBase[tuple[str, ...]]):
-    """Addresses of a name, as the host sees them."""
+    """The addresses that a name resolves to on the host."""
 
     def command(self, host: str) -> str:
-        """Through the system's resolver, ``/etc/hosts`` included."""
+        """Use the system resolver, including ``/etc/hosts``."""
         return f"timeout 10 getent ahosts {shlex.quote(host)} || true"
 
     @staticmethod
     def default() -> tuple[str, ...]:
-        """None."""
+        """Return no addresses."""
         return ()
 
     def process(self, output: list[str]) -> tuple[str, ...]:
-        """Each once, in order."""
+        """Return the addresses in order, without duplicates."""
         return tuple(dict.fromkeys(line.split()[0] for line in output if line.strip()))
 
 
 class Reaches(FactBase[Reach]):
-    """Whether a connection to the gateway comes about."""
+    """Whether the host can connect to the gateway."""
 
     def command(self, address: str, proxy: str = "") -> str:
-        """Curl's exit status is the answer."""
+        """Run curl and print its exit status."""
         through = f"--proxy {shlex.quote(proxy)}" if proxy else "--noproxy '*'"
         ask = f"curl -sk -o /dev/null --connect-timeout 10 --max-time 15 {through} {shlex.quote(f'https://{address}/')}"
         return f"if command -v curl >/dev/null; then {ask}; echo curl $?; else echo none; fi"
 
     @staticmethod
     def default() -> Reach:
-        """Nothing known."""
+        """Return an unknown result."""
         return Reach(None, "no answer")
 
     def process(self, output: list[str]) -> Reach:

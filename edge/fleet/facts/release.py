@@ -1,4 +1,4 @@
-"""The site's Helm release, its images, and what the fleet wrote down on the host."""
+"""Facts about the site's Helm release, its images, and the files and markers that the fleet keeps on the host."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Revision:
     chart: str
     app_version: str
     digest: str
-    """Of chart, values and images together, as the fleet wrote it into the description; empty if somebody else did."""
+    """Digest of chart, values and images, from the description; empty if the fleet did not create the revision."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -40,12 +40,12 @@ class Release:
 
     @property
     def is_pending(self) -> bool:
-        """Whether an operation was begun and never ended: helm was killed, or still works."""
+        """Whether an operation is unfinished: Helm was killed or is still running."""
         return self.now.status in PENDING
 
     @property
     def last_good(self) -> Revision | None:
-        """The revision that runs, or ran last."""
+        """The deployed revision, or else the most recently superseded one."""
         for revision in reversed(self.revisions):
             if revision.status == "deployed":
                 return revision
@@ -57,12 +57,12 @@ class HelmRelease(FactBase[Release | None]):
     """History of a release; ``None`` if there is none, or no Helm."""
 
     def command(self, helm: str, release: str, namespace: str) -> str:
-        """``history`` has status, versions and description in one answer."""
+        """Run ``helm history``, which reports status, versions and description together."""
         names = f"{shlex.quote(release)} -n {shlex.quote(namespace)}"
         return f"timeout 30 {helm} history {names} --max 10 -o json 2>/dev/null || true"
 
     def process(self, output: list[str]) -> Release | None:
-        """A rollback's revision has the digest of the one it went back to."""
+        """Parse the history. A rollback inherits the digest of its target revision."""
         try:
             entries: list[dict[str, Any]] = json.loads("\n".join(output) or "[]")
         except ValueError:
@@ -70,10 +70,10 @@ class HelmRelease(FactBase[Release | None]):
         digests: dict[int, str] = {}
         revisions = []
         for entry in sorted(entries, key=lambda entry: int(entry["revision"])):
-            number, said = int(entry["revision"]), entry.get("description", "")
-            ours = re.search(r"fedfleet ([0-9a-f]{16})", said)
-            back = re.search(r"Rollback to (\d+)", said)
-            digests[number] = ours[1] if ours else digests.get(int(back[1]), "") if back else ""
+            number, description = int(entry["revision"]), entry.get("description", "")
+            ours = re.search(r"fedfleet ([0-9a-f]{16})", description)
+            rollback = re.search(r"Rollback to (\d+)", description)
+            digests[number] = ours[1] if ours else digests.get(int(rollback[1]), "") if rollback else ""
             revisions.append(
                 Revision(number, entry["status"], entry.get("chart", ""), entry.get("app_version", ""), digests[number])
             )
@@ -84,11 +84,11 @@ class HelmVersion(FactBase[str | None]):
     """Version of the Helm that the fleet uses on the host; ``None`` without one."""
 
     def command(self) -> str:
-        """The short form has no commit."""
+        """Print only the version, without the commit."""
         return f"{tools.HELM_PROGRAM} version --template '{{{{.Version}}}}' 2>/dev/null || true"
 
     def process(self, output: list[str]) -> str | None:
-        """``v4.1.4``."""
+        """Return the version, such as ``v4.1.4``."""
         return output[0].strip() or None
 
 
@@ -96,50 +96,50 @@ class Images(FactBase[dict[str, str]]):
     """Images that containerd has: digest by reference."""
 
     def command(self, ctr: str) -> str:
-        """The table; ``ls -q`` would leave the digests out."""
+        """Print the full table, because ``ls -q`` omits the digests."""
         return f"{ctr} images ls 2>/dev/null || true"
 
     @staticmethod
     def default() -> dict[str, str]:
-        """None."""
+        """Return no images."""
         return {}
 
     def process(self, output: list[str]) -> dict[str, str]:
-        """``REF TYPE DIGEST SIZE …``."""
+        """Parse rows of ``REF TYPE DIGEST SIZE …``."""
         rows = [line.split() for line in output]
         return {row[0]: row[2] for row in rows if len(row) > 3 and row[2].startswith("sha256:")}
 
 
 class Blobs(FactBase[dict[str, int]]):
-    """Bundle files that lie on the host, whole or in part: size by name."""
+    """Sizes of the complete and partial bundle files on the host, by name."""
 
     def command(self) -> str:
-        """Those in part end in ``.part``."""
+        """List names and sizes. Partial files end in ``.part``."""
         return f"cd {tools.BLOBS} 2>/dev/null && stat -c '%n %s' -- * 2>/dev/null; true"
 
     @staticmethod
     def default() -> dict[str, int]:
-        """None."""
+        """Return no files."""
         return {}
 
     def process(self, output: list[str]) -> dict[str, int]:
-        """Name and size."""
+        """Parse lines of name and size."""
         rows = [line.rsplit(" ", 1) for line in output]
         return {row[0]: int(row[1]) for row in rows if len(row) == 2 and row[1].isdigit()}
 
 
 class InstalledParts(FactBase[frozenset[str]]):
-    """What the fleet installed on this host, as it wrote down before it did; nothing else may be removed."""
+    """The components that the fleet installed, each recorded before installation. Only these may be removed."""
 
     def command(self) -> str:
-        """A file a part."""
+        """List the marker files, one per component."""
         return f"ls {tools.INSTALLED} 2>/dev/null || true"
 
     @staticmethod
     def default() -> frozenset[str]:
-        """Nothing."""
+        """Return no components."""
         return frozenset()
 
     def process(self, output: list[str]) -> frozenset[str]:
-        """By name."""
+        """Return the marker names."""
         return frozenset(line.strip() for line in output if line.strip())

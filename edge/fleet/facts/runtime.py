@@ -1,4 +1,4 @@
-"""Container runtimes that stand on a host beside those of K3s and MicroK8s."""
+"""A fact for the doctor: container runtimes on a host other than those of K3s and MicroK8s."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ PROGRAMS = ("containerd", "dockerd", "crio", "podman")
 
 
 class ContainerRuntimes(FactBase[dict[str, str]]):
-    """Versions by program; one that does not say has an empty version."""
+    """Versions by program name. The version is empty if it could not be parsed."""
 
     def command(self) -> str:
-        """A line a program that is there."""
+        """Print one line per installed runtime."""
         programs = " ".join(PROGRAMS)
         return (
             f'for p in {programs}; do command -v $p >/dev/null && echo "$p $($p --version 2>&1 | head -1)"; done; true'
@@ -21,11 +21,11 @@ class ContainerRuntimes(FactBase[dict[str, str]]):
 
     @staticmethod
     def default() -> dict[str, str]:
-        """None."""
+        """Return no runtimes."""
         return {}
 
     def process(self, output: list[str]) -> dict[str, str]:
-        """The first thing that looks like a version."""
+        """Take the first version number on each line."""
         found = {}
         for line in output:
             program, _, rest = line.partition(" ")

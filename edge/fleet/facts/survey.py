@@ -1,4 +1,4 @@
-"""Many facts in one question: over a bad link a round trip costs more than all commands together."""
+"""Collect many facts with one SSH command, because on a slow connection round trips dominate. Used by the worker."""
 
 from __future__ import annotations
 
@@ -13,35 +13,35 @@ Part = tuple[type[FactBase[Any]], Mapping[str, Any]]
 
 
 def name_of(fact: type[FactBase[Any]], arguments: Mapping[str, Any]) -> str:
-    """How a fact with its arguments is remembered."""
+    """Return the cache key for a fact and its arguments."""
     return f"{fact.__name__}({', '.join(f'{key}={arguments[key]}' for key in sorted(arguments))})"
 
 
 class Survey:
-    """A question of several parts.
+    """A batch of facts that is collected with one shell script.
 
     Args:
-        parts: What to ask.
+        parts: The facts and their arguments.
     """
 
     def __init__(self, parts: Sequence[Part]) -> None:
         self.parts = tuple(parts)
-        # A mark that no output can contain by accident or on purpose.
+        # The separator is random so that no command's output can contain it, by accident or on purpose.
         self._mark = f"--{secrets.token_hex(8)}--"
 
     @property
     def command(self) -> str:
-        """All parts as one shell script; a part that fails leaves the others alone."""
-        asked = [fact().command(**arguments) for fact, arguments in self.parts]
-        # A line of its own, also after an output that does not end one.
-        mark = f"printf '\\n%s\\n' '{self._mark}'"
-        return "\n".join(f"{mark}; ( {command}\n) 2>/dev/null </dev/null" for command in asked) + "\necho"
+        """The shell script for all facts. A failing command does not affect the others."""
+        commands = [fact().command(**arguments) for fact, arguments in self.parts]
+        # The leading newline puts the separator on its own line even after output without a final newline.
+        separator = f"printf '\\n%s\\n' '{self._mark}'"
+        return "\n".join(f"{separator}; ( {command}\n) 2>/dev/null </dev/null" for command in commands) + "\necho"
 
     def read(self, output: Sequence[str]) -> dict[str, Any]:
-        """The answers by ``name_of``.
+        """Parse the script's output into fact values, keyed by ``name_of``.
 
         Raises:
-            ValueError: If the answer was cut off.
+            ValueError: If the output is truncated.
         """
         pieces: list[list[str]] = []
         for line in output:
@@ -50,7 +50,7 @@ class Survey:
             elif pieces:
                 pieces[-1].append(line)
         if len(pieces) != len(self.parts):
-            raise ValueError(f"{len(pieces)} of {len(self.parts)} answers came back")
+            raise ValueError(f"{len(pieces)} of {len(self.parts)} facts were returned")
         answers = {}
         pieces = [piece[:-1] if piece[-1:] == [""] else piece for piece in pieces]
         for (fact, arguments), lines in zip(self.parts, pieces, strict=True):

@@ -1,4 +1,4 @@
-"""The machine under a site: system, disk, memory, clock, network."""
+"""Facts about a site's host: operating system, disk, memory, clock, network, files and systemd units."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class OsRelease(FactBase[Os | None]):
     """Distribution, architecture and kernel."""
 
     def command(self) -> str:
-        """The file of every modern distribution, then ``uname``."""
+        """Print ``/etc/os-release``, then ``uname``."""
         return "cat /etc/os-release 2>/dev/null; uname -m -r"
 
     def process(self, output: list[str]) -> Os | None:
@@ -42,7 +42,7 @@ class CgroupVersion(FactBase[int | None]):
     """1 or 2; Kubernetes 1.35 and later need 2."""
 
     def command(self) -> str:
-        """The type of the file system."""
+        """Print the type of the cgroup file system."""
         return "stat -fc %T /sys/fs/cgroup 2>/dev/null || true"
 
     def process(self, output: list[str]) -> int | None:
@@ -60,14 +60,14 @@ class Disk:
 
 
 class DiskOf(FactBase[Disk | None]):
-    """Size and free room of the file system that a path lies on, or will."""
+    """Size and free space of the file system that contains a path, or will contain it."""
 
     def command(self, path: str) -> str:
         """``df`` of the nearest directory that exists."""
         return f'p={shlex.quote(path)}; while [ ! -e "$p" ]; do p=$(dirname "$p"); done; df -Pk "$p"'
 
     def process(self, output: list[str]) -> Disk | None:
-        """From the second line, whose columns POSIX fixes."""
+        """Parse the second line, whose columns are defined by POSIX."""
         columns = output[-1].split()
         if len(output) < 2 or len(columns) < 6 or not columns[1].isdigit():
             return None
@@ -75,7 +75,7 @@ class DiskOf(FactBase[Disk | None]):
 
 
 class DiskSpeed(FactBase[float | None]):
-    """MiB per second of writes with a sync each, as K3s' database makes them; 16 MiB are written and removed."""
+    """Synchronous write speed in MiB/s, which the K3s database depends on. Writes and removes a 16 MiB file."""
 
     def command(self, path: str) -> str:
         """``dd`` with ``oflag=dsync``."""
@@ -84,7 +84,7 @@ class DiskSpeed(FactBase[float | None]):
         return f"{made}; LC_ALL=C dd if=/dev/zero of={file} bs=256k count=64 oflag=dsync 2>&1; rm -f {file}"
 
     def process(self, output: list[str]) -> float | None:
-        """From ``16777216 bytes (17 MB, 16 MiB) copied, 0.21 s, 80 MB/s``."""
+        """Parse ``16777216 bytes (17 MB, 16 MiB) copied, 0.21 s, 80 MB/s``."""
         for line in output:
             if found := re.match(r"(\d+) bytes.* copied, ([\d.e-]+) s", line):
                 return round(int(found[1]) / 2**20 / max(float(found[2]), 1e-6), 1)
@@ -100,14 +100,14 @@ class Memory:
 
 
 class MainMemory(FactBase[Memory | None]):
-    """How much memory there is, and how much could be had now."""
+    """Total and available memory."""
 
     def command(self) -> str:
-        """The kernel's own account."""
+        """Print ``/proc/meminfo``."""
         return "cat /proc/meminfo"
 
     def process(self, output: list[str]) -> Memory | None:
-        """In KiB there."""
+        """Convert from KiB to MiB."""
         found = dict(re.findall(r"^(\w+):\s+(\d+)", "\n".join(output), re.MULTILINE))
         if "MemTotal" not in found:
             return None
@@ -123,27 +123,27 @@ class Time:
 
 
 class Clock(FactBase[Time | None]):
-    """What time the host has, and whether something keeps it right."""
+    """The host's time, and whether its clock is synchronised."""
 
     def command(self) -> str:
-        """``timedatectl`` answers where systemd keeps the time; chrony sets the same flag in the kernel."""
+        """Run ``date`` and ``timedatectl``, which reads a kernel flag that chrony also sets."""
         return "date +%s.%N; timedatectl show -p NTPSynchronized --value 2>/dev/null || echo unknown"
 
     def process(self, output: list[str]) -> Time | None:
-        """``None`` for a ``date`` that cannot say."""
+        """Return ``None`` if the output of ``date`` cannot be parsed."""
         try:
             epoch_s = float(output[0].replace(".%N", ".0").removesuffix(".N"))
         except ValueError:
             return None
-        said = output[1].strip() if len(output) > 1 else "unknown"
-        return Time(epoch_s, {"yes": True, "no": False}.get(said))
+        synchronised = output[1].strip() if len(output) > 1 else "unknown"
+        return Time(epoch_s, {"yes": True, "no": False}.get(synchronised))
 
 
 class Mtu(FactBase[int | None]):
-    """Largest packet of the interface that the default route takes."""
+    """MTU of the default route's interface."""
 
     def command(self) -> str:
-        """Routes, then links."""
+        """Print the routes, then the interfaces."""
         return "ip -o route show default 2>/dev/null; ip -o link show 2>/dev/null || true"
 
     def process(self, output: list[str]) -> int | None:
@@ -157,19 +157,19 @@ class Mtu(FactBase[int | None]):
 
 
 class BootId(FactBase[str]):
-    """What the kernel calls its present run: Kubernetes writes the same into its node."""
+    """The kernel's boot id, which Kubernetes also records in the Node."""
 
     def command(self) -> str:
-        """One line."""
+        """Print the boot id."""
         return "cat /proc/sys/kernel/random/boot_id"
 
     @staticmethod
     def default() -> str:
-        """Nothing known."""
+        """Return no boot id."""
         return ""
 
     def process(self, output: list[str]) -> str:
-        """As it stands."""
+        """Return the first line."""
         return output[0].strip()
 
 
@@ -186,12 +186,12 @@ class FileOf(FactBase[FileState | None]):
     """Digest, mode and owner of a file; ``None`` if there is none."""
 
     def command(self, path: str) -> str:
-        """The digest of a directory is empty."""
+        """Print digest, mode and owner. A directory has no digest."""
         file = shlex.quote(path)
         return f"if [ -e {file} ]; then sha256sum {file} 2>/dev/null || echo -; stat -c '%a %U' {file}; fi"
 
     def process(self, output: list[str]) -> FileState | None:
-        """Two lines."""
+        """Parse the two lines of output."""
         if len(output) < 2:
             return None
         digest = output[0].lstrip("\\").split()[0]
@@ -203,17 +203,17 @@ class Units(FactBase[dict[str, str]]):
     """States of systemd units: ``active``, ``inactive``, ``failed``, ``activating``, ``unknown`` and so on."""
 
     def command(self, names: str) -> str:
-        """One word a unit, in the order of ``names`` (separated by blanks); no systemd, no words."""
+        """Print the space-separated ``names``, then one state per unit (none without systemd)."""
         units = " ".join(shlex.quote(name) for name in names.split())
         return f"echo {shlex.quote(names)}; systemctl is-active {units} 2>/dev/null || true"
 
     @staticmethod
     def default() -> dict[str, str]:
-        """Nothing known."""
+        """Return no units."""
         return {}
 
     def process(self, output: list[str]) -> dict[str, str]:
-        """By name."""
+        """Return the states by unit name."""
         names = output[0].split()
         states = [line.strip() for line in output[1:]] + ["unknown"] * len(names)
         return dict(zip(names, states, strict=False))
@@ -223,14 +223,14 @@ class TextOf(FactBase[str]):
     """Content of a small file; empty if there is none."""
 
     def command(self, path: str) -> str:
-        """Its first 64 KiB."""
+        """Print the first 64 KiB."""
         return f"head -c 65536 {shlex.quote(path)} 2>/dev/null || true"
 
     @staticmethod
     def default() -> str:
-        """Nothing."""
+        """Return no content."""
         return ""
 
     def process(self, output: list[str]) -> str:
-        """With a newline at its end."""
+        """Return the text with a final newline."""
         return "\n".join(output) + "\n"

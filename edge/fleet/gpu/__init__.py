@@ -1,4 +1,4 @@
-"""GPUs by their maker: what a cluster calls them, and what makes it offer them to pods. One module a maker."""
+"""GPU vendors, one module each: Kubernetes resource names, and the setup needed to offer GPUs to pods."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ from edge.fleet.gpu import amd, intel, nvidia
 from edge.fleet.gpu.maker import Maker
 
 MAKERS: Final = {"nvidia": nvidia.MAKER, "amd": amd.MAKER, "intel": intel.MAKER}
-"""By the name that fleet files give them."""
+"""Vendors by the value of ``gpu.vendor`` in the fleet file."""
 
 __all__ = ["MAKERS", "Maker", "amd", "intel", "nvidia"]

@@ -1,4 +1,4 @@
-"""AMD, as ROCm's k8s-device-plugin 1.31 offers it. The fleet installs neither driver nor plugin.
+"""AMD GPUs, as offered by ROCm's k8s-device-plugin 1.31. The fleet installs neither driver nor plugin.
 
 Device files, ``/dev/kfd`` and ``/dev/dri/renderD*``, are ``root:render`` with mode 0660
 (ROCm/k8s-device-plugin#39).

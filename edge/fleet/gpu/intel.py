@@ -1,4 +1,4 @@
-"""Intel, as intel-device-plugins-for-kubernetes offers it with the driver i915. The fleet installs neither.
+"""Intel GPUs, as offered by intel-device-plugins-for-kubernetes with the i915 driver. The fleet installs neither.
 
 With the driver xe the resource is ``gpu.intel.com/xe``. Device files are ``root:render`` with mode 0660, as AMD's are.
 """

@@ -1,4 +1,4 @@
-"""What there is to know about a maker of GPUs."""
+"""The record that describes a GPU vendor to the deploys and the chart values."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import dataclasses
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Maker:
-    """A maker of GPUs, as Kubernetes sees its devices."""
+    """How a GPU vendor's devices appear in Kubernetes."""
 
     resource: str
     """Resource of its device plugin for a whole GPU."""
     runtime_class: str = ""
-    """RuntimeClass of pods that get one; empty: the node's own runtime will do."""
+    """RuntimeClass for pods with a GPU. Empty: the node's default runtime."""
     has_group: bool = False
-    """Whether its device files belong to a group of the host, which pods that do not run as root are not in."""
+    """Whether its device files belong to a host group that non-root pods are not members of."""

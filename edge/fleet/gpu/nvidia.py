@@ -1,7 +1,7 @@
-"""NVIDIA: driver and container toolkit on the host, device plugin in the cluster.
+"""Constants and configuration for NVIDIA GPUs: the host's driver and container toolkit, and the device plugin.
 
-Read in the chart of k8s-device-plugin 0.17.4 and its main branch, in ``packaging/debian/control`` of
-nvidia-container-toolkit 1.18, and in docs.nvidia.com.
+Checked against the chart of k8s-device-plugin 0.17.4 and its main branch, ``packaging/debian/control`` of
+nvidia-container-toolkit 1.18, and docs.nvidia.com.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ RUNTIME_CLASS: Final = "nvidia"
 MAKER: Final = Maker(resource="nvidia.com/gpu", runtime_class=RUNTIME_CLASS)
 
 MIG: Final = "nvidia.com/mig-"
-"""Before a profile: ``nvidia.com/mig-1g.10gb`` is a tenth of an H100's memory or so."""
+"""Resource name prefix of MIG profiles, such as ``nvidia.com/mig-1g.10gb`` (10 GB of a GPU's memory)."""
 
 TOOLKIT: Final = "nvidia-container-toolkit"
 TOOLKIT_PACKAGES: Final = ("libnvidia-container1", "libnvidia-container-tools", f"{TOOLKIT}-base", TOOLKIT)
-"""All that one must have where apt reaches no repository; Debian's own has none of them."""
+"""All packages that an air-gapped host needs. Debian's repository has none of them."""
 
 TOOLKIT_READ: Final = "1.18"
-"""Newest toolkit whose packages and tool were read."""
+"""Newest toolkit version that this code was checked against."""
 
 PLUGIN: Final = "nvidia-device-plugin"
-"""Release, namespace and chart."""
+"""Name of the device plugin's release, namespace and chart."""
 
 PLUGIN_READ: Final = "0.17"
-"""Newest chart of it that was read whole."""
+"""Newest chart version that this code was checked against."""
 
 PLUGIN_IMAGE: Final = "k8s-device-plugin"
-"""Name of the image that the chart asks for, with the chart's version as its tag."""
+"""Name of the image that the chart uses, with the chart's version as its tag."""
 
 LABEL: Final = "nvidia.com/gpu.present"
 TAKEN: Final[Mapping[str, str]] = {
@@ -42,15 +42,15 @@ TAKEN: Final[Mapping[str, str]] = {
     "feature.node.kubernetes.io/pci-10de.present": "true",
     "feature.node.kubernetes.io/cpu-model.vendor_id": "NVIDIA",
 }
-"""Since 0.15.0 the plugin goes only to nodes with one of these. The last two are node-feature-discovery's, which the
-chart brings but does not switch on; the first is for everybody."""
+"""Since 0.15.0 the plugin is scheduled only on nodes with one of these labels. The first is for manual use. The others
+come from node-feature-discovery, which the chart includes but does not enable."""
 
 LOGS: Final = f"-n {PLUGIN} logs -l app.kubernetes.io/name={PLUGIN}"
-"""After ``kubectl``: what the plugin says."""
+"""Arguments for ``kubectl`` that print the plugin's logs."""
 
 
 def driver_installation(version: str, *, is_ubuntu: bool) -> str:
-    """What installs a driver: Ubuntu has one package a branch, others have it from NVIDIA's package repository.
+    """Return the command that installs a driver: Ubuntu's per-branch package, or the one from NVIDIA's repository.
 
     Example:
         >>> driver_installation("550.54", is_ubuntu=True), driver_installation("550", is_ubuntu=False)
@@ -64,7 +64,7 @@ def driver_installation(version: str, *, is_ubuntu: bool) -> str:
 
 
 def runtime_class(handler: str) -> dict[str, Any]:
-    """The RuntimeClass that pods with a GPU name, for a containerd that calls its runtime ``handler``."""
+    """Return the RuntimeClass manifest for GPU pods, given containerd's name for the NVIDIA runtime."""
     return {
         "apiVersion": "node.k8s.io/v1",
         "kind": "RuntimeClass",
@@ -78,8 +78,8 @@ def plugin_values(sharing: str, replicas: int, resource: str = MAKER.resource) -
 
     Args:
         sharing: ``time-slicing`` offers each device ``replicas`` times.
-        replicas: How often.
-        resource: What is offered; a MIG profile has the plugin name each profile.
+        replicas: Number of time slices per device.
+        resource: Resource name. A MIG profile selects the ``mixed`` MIG strategy.
     """
     values: dict[str, Any] = {"runtimeClassName": RUNTIME_CLASS}
     is_mig = resource.startswith(MIG)

@@ -1,1 +1,1 @@
-"""Operations of a site: a wanted state into commands, each with its own timeout; none where all is right."""
+"""Idempotent pyinfra operations: each yields commands with timeouts, or none if the host is in the desired state."""

@@ -1,4 +1,4 @@
-"""The bundle at a host: what it may import is what somebody trusted signed."""
+"""The operation that verifies a bundle's signature on the host, before anything from the bundle is installed."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from edge.fleet.facts.system import FileOf
 from edge.fleet.operations.command import Commands, command, look
 
 NAMESPACE = "fedfleet-bundle"
-"""What signatures of bundles are made for; one made for something else does not count."""
+"""The ``ssh-keygen`` signature namespace. Signatures created for another purpose are rejected."""
 
 SIGNER = "fleet"
 
 
 @operation()
 def verified(manifest: str, signature: str, signers: str) -> Commands:
-    """A manifest on the host that the host itself has checked.
+    """Ensure that the host has the manifest and has verified its signature.
 
     Args:
         manifest: Content of ``bundle.json``.
         signature: Content of ``bundle.json.sig``.
-        signers: Who may sign, in the form of ``ssh-keygen``. A host that has its own list uses that.
+        signers: An OpenSSH allowed signers file. A host that already has one keeps and uses its own.
     """
     path = f"{tools.BUNDLE}/bundle.json"
     there = look(FileOf, path=path)
     if there and there.sha256 == hashlib.sha256(manifest.encode()).hexdigest():
-        host.noop("this bundle was verified here")
+        host.noop("this bundle is already verified")
         return
     own = shlex.quote(tools.SIGNERS)
     lines = [
@@ -38,7 +38,7 @@ def verified(manifest: str, signature: str, signers: str) -> Commands:
         "umask 022",
         f"mkdir -p {tools.BUNDLE} /etc/fedfleet",
         f"cd {tools.BUNDLE}",
-        # One stream, three files: the lengths cut it.
+        # Standard input carries three files, which are split by length.
         f"head -c {len(manifest.encode())} > new.json; head -c {len(signature.encode())} > new.sig; cat > new.signers",
         f"[ -e {own} ] || install -m 644 new.signers {own}",
         f"ssh-keygen -Y verify -f {own} -I {SIGNER} -n {NAMESPACE} -s new.sig < new.json",

@@ -1,4 +1,4 @@
-"""What all operations share: a command with its timeout, and facts that were already asked."""
+"""Helpers for all operations: commands with timeouts, cached facts, and markers for installed components."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ Commands = Generator[PyinfraCommand, None, None]
 """What an operation yields."""
 
 ASKED = "fedfleet_facts"
-"""Under this key a host remembers the answers of its last survey, until a command changes something."""
+"""Key in ``host.connector_data`` for the facts of the last survey. Any command invalidates them."""
 
 FACT_TIMEOUT_S = 60
 
 
 class FactError(PyinfraError):
-    """A host did not answer a question, so nothing can be concluded about it."""
+    """A fact could not be collected, or shows that the host does not meet a requirement."""
 
 
 def look(fact: type[FactBase[T]], **arguments: Any) -> T:
-    """A fact about the host at work: from its survey while nothing was changed since, else asked now.
+    """Return a fact about the current host, from the survey if that is still valid, otherwise by querying the host.
 
     Raises:
-        FactError: If the host does not answer: a default value would make an operation install what is there.
+        FactError: If the host does not respond. A default value could make an operation reinstall something.
     """
     known = host.connector_data.get(ASKED) or {}
     name = name_of(fact, arguments)
@@ -41,17 +41,17 @@ def look(fact: type[FactBase[T]], **arguments: Any) -> T:
         return known[name]  # type: ignore[no-any-return]
     answer: T = host.get_fact(fact, **arguments, _timeout=FACT_TIMEOUT_S)
     if host.state is not None and any(failed == host for failed in host.state.failed_hosts):
-        raise FactError(f"no answer to {name}")
+        raise FactError(f"could not collect the fact {name}")
     return answer
 
 
 def command(*words: str, timeout_s: int, stdin: str | None = None) -> StringCommand:
-    """A shell command that ends within its time, at the host too.
+    """Return a shell command with a timeout that is also enforced on the host.
 
     Args:
-        words: Shell text; what comes from outside must be quoted.
-        timeout_s: How long it may take. The host itself ends it then: a command whose connection broke would go on.
-        stdin: What it reads; not in its arguments, so not in a log and not in a list of processes.
+        words: Shell text. The caller must quote untrusted values.
+        timeout_s: Time limit. The host enforces it, because a command would outlive a broken connection.
+        stdin: Standard input. Unlike arguments, it does not appear in logs or the process list.
     """
     if host.state is not None and host.state.is_executing:
         host.connector_data[ASKED] = {}
@@ -62,10 +62,10 @@ def command(*words: str, timeout_s: int, stdin: str | None = None) -> StringComm
 
 
 def note(part: str) -> str:
-    """Shell text that writes down, durably, that a part is about to be installed by us."""
+    """Return shell text that durably records that the fleet is about to install a component."""
     return f"mkdir -p {tools.INSTALLED} && touch {tools.INSTALLED}/{part} && sync {tools.INSTALLED} &&"
 
 
 def blob(sha256: str) -> str:
-    """Where a file of the bundle lies on the host."""
+    """Return the path of a bundle file on the host."""
     return f"{tools.BLOBS}/{sha256}"

@@ -1,4 +1,4 @@
-"""How a site gets its identity: it makes its keys itself; what comes from outside is a token that works once."""
+"""The operation that gives a new site its single-use join token. The site generates its own keys."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from edge.fleet.operations.command import Commands, command, look
 
 
 def has_identity(kubectl: str, namespace: str, identity: str) -> bool:
-    """Whether a site has joined: the Secret of that name holds more than the keys of a join on its way."""
+    """Return whether a site has enrolled: its identity Secret has more than the keys of a pending join request."""
     known = f"secret/{identity}"
     return known in look(Objects, kubectl=kubectl, namespace=namespace, names=known)
 
 
 @operation()
 def token(kubectl: str, namespace: str, secret: str, identity: str, value: str) -> Commands:
-    """A Secret with a join token, for a site that has no identity yet; a token left from an earlier try is replaced.
+    """Store a join token in a Secret if the site has no identity yet, replacing a token from an earlier attempt.
 
     Args:
         kubectl: kubectl's command line (``edge.fleet.distros``).
-        namespace: Of the release.
+        namespace: The release's namespace.
         secret: Name of the Secret that takes the token.
         identity: Name of the Secret whose existence means that the site has joined.
         value: The token; it goes through standard input only.

@@ -1,4 +1,4 @@
-"""Files on a host: small ones through standard input, large ones resumed where they stopped."""
+"""Operations for files on a host. Small files are sent on standard input; large ones use resumable uploads."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from edge.fleet.transfer import send
 
 @operation()
 def text(path: str, content: str, mode: str = "644") -> Commands:
-    """A file with this content, replaced as a whole.
+    """Ensure that a file has this content and mode, replacing it atomically.
 
     Args:
-        path: Where.
-        content: What, with a newline at its end.
+        path: Path on the host.
+        content: The text, with a final newline.
         mode: Permissions, in octal.
     """
     state = look(FileOf, path=path)
     if state and state.sha256 == hashlib.sha256(content.encode()).hexdigest() and state.mode == mode:
-        host.noop(f"{path} is as wanted")
+        host.noop(f"{path} is up to date")
         return
     file, part = shlex.quote(path), shlex.quote(f"{path}.part")
     folder = shlex.quote(str(PurePosixPath(path).parent))
@@ -39,7 +39,7 @@ def text(path: str, content: str, mode: str = "644") -> Commands:
 
 @operation()
 def absent(path: str) -> Commands:
-    """No such file or directory."""
+    """Ensure that a file or directory does not exist."""
     if look(FileOf, path=path) is None:
         host.noop(f"{path} is not there")
         return
@@ -48,10 +48,10 @@ def absent(path: str) -> Commands:
 
 @operation()
 def blobs(sources: Mapping[str, tuple[str, int]]) -> Commands:
-    """Files of the bundle on the host, each under its digest; what is there does not travel, a part of one goes on.
+    """Upload the bundle files that the host lacks, each named by its digest. Partial uploads are resumed.
 
     Args:
-        sources: The file here and its size, by its digest. The host checks the digest when all of it has arrived.
+        sources: Local path and size, by digest. The host verifies the digest after the upload.
     """
     there = look(Blobs)
     missing = [sha256 for sha256, (_, size_bytes) in sources.items() if there.get(sha256) != size_bytes]
@@ -66,7 +66,7 @@ def blobs(sources: Mapping[str, tuple[str, int]]) -> Commands:
 
 @operation()
 def pruned(keep: tuple[str, ...]) -> Commands:
-    """No blobs but these; those that came in part and are not wanted any more go, too."""
+    """Delete all complete and partial blobs except those in ``keep``."""
     gone = sorted(name for name in look(Blobs) if name.partition(".")[0] not in keep)
     if not gone:
         host.noop("no blob is left over")

@@ -1,4 +1,4 @@
-"""GPUs for containers: NVIDIA's toolkit, a runtime that knows them, the RuntimeClass, the node's label."""
+"""Operations that set up NVIDIA GPUs: container toolkit, containerd runtime, RuntimeClass and node label."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ KNOWN = f"{tools.HOME}/gpu-runtime"
 
 
 def check_driver(oldest: str) -> None:
-    """Refuse a host whose driver will not do, before anything is installed for it.
+    """Check the host's NVIDIA driver before installing anything that depends on it.
 
     Args:
-        oldest: Version of NVIDIA's driver, ``550`` or ``550.54.15``.
+        oldest: Minimum driver version, such as ``550`` or ``550.54.15``.
 
     Raises:
-        FactError: If it has none, or an older one.
+        FactError: If the driver is missing or too old.
     """
     found = look(NvidiaGpus)
     if not found.devices:
-        hint = f"install NVIDIA's driver {oldest} or newer, or write gpu: {{count: 0}}"
-        raise FactError(f"no GPU is seen: {found.problem}; {hint}")
+        hint = f"install NVIDIA's driver {oldest} or newer, or set gpu: {{count: 0}}"
+        raise FactError(f"no GPU detected: {found.problem}; {hint}")
     there = found.devices[0].driver
     if numbers(there) < numbers(oldest):
         raise FactError(f"NVIDIA's driver is {there}, gpu.min_driver is {oldest}: install a newer one")
@@ -46,10 +46,10 @@ def check_driver(oldest: str) -> None:
 
 @operation()
 def toolkit(packages: Sequence[str] = ()) -> Commands:
-    """The NVIDIA container toolkit.
+    """Install the NVIDIA container toolkit.
 
     Args:
-        packages: Blobs of its Debian packages, with all that they depend on; without any, apt is asked.
+        packages: Digests of its Debian packages and their dependencies. If empty, install with apt.
     """
     there = look(ContainerToolkit)
     if there:
@@ -71,11 +71,11 @@ def toolkit(packages: Sequence[str] = ()) -> Commands:
 
 @operation()
 def runtime(distro: str, role: str = "server") -> Commands:
-    """A containerd that knows NVIDIA's runtime: K3s looks for it at its start only, MicroK8s has always had it.
+    """Ensure that containerd has the NVIDIA runtime. K3s detects it only at startup; MicroK8s always has it.
 
     Args:
         distro: ``k3s`` or ``microk8s``.
-        role: K3s' on this host, ``server`` or ``agent``.
+        role: The host's K3s role, ``server`` or ``agent``.
     """
     if distro != "k3s":
         host.noop("the runtime is part of its configuration")
@@ -90,17 +90,17 @@ def runtime(distro: str, role: str = "server") -> Commands:
 
 @operation()
 def runtime_there(containerd: str, handler: str, told: str) -> Commands:
-    """A containerd that is not the fleet's to change, and must know NVIDIA's runtime already.
+    """Check that the containerd of an existing cluster, which the fleet must not change, has the NVIDIA runtime.
 
     Args:
-        containerd: Prints its configuration.
-        handler: What it calls the runtime.
-        told: What its owner has to type if it does not know it.
+        containerd: Command that prints its configuration.
+        handler: Name of the runtime handler.
+        told: Command that the cluster's owner must run if the runtime is missing.
     """
     if look(FileOf, path=KNOWN) is not None:
         host.noop("the runtime is known")
         return
-    missing = f"the cluster's containerd has no runtime {handler}, and is not the fleet's to change: {told}"
+    missing = f"the cluster's containerd has no runtime {handler}, and the fleet does not manage it; run: {told}"
     there = f"{containerd} 2>/dev/null | grep -qE {shlex.quote(f'runtimes.[^a-z]?{handler}([^a-z-]|$)')}"
     checked = f"{{ {there} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }}"
     yield command(f"{checked} && mkdir -p {tools.HOME} && touch {KNOWN}", timeout_s=60)
@@ -108,11 +108,11 @@ def runtime_there(containerd: str, handler: str, told: str) -> Commands:
 
 @operation()
 def runtime_class(kubectl: str, handler: str) -> Commands:
-    """A RuntimeClass ``nvidia`` for that handler; one that is not the fleet's stays.
+    """Ensure that the RuntimeClass ``nvidia`` exists. One that the fleet did not create is left unchanged.
 
     Args:
         kubectl: kubectl's command line (``edge.fleet.distros``).
-        handler: What containerd calls NVIDIA's runtime.
+        handler: Name of the NVIDIA runtime handler in containerd.
     """
     document, digest = digested(nvidia.runtime_class(handler))
     known = f"runtimeclass/{nvidia.RUNTIME_CLASS}"
@@ -127,7 +127,7 @@ def runtime_class(kubectl: str, handler: str) -> Commands:
 
 @operation()
 def labelled(kubectl: str) -> Commands:
-    """This host's node with the label by which NVIDIA's device plugin finds it.
+    """Label this host's node so that the NVIDIA device plugin is scheduled on it.
 
     Args:
         kubectl: kubectl's command line (``edge.fleet.distros``).
@@ -137,17 +137,17 @@ def labelled(kubectl: str) -> Commands:
     if any(node.takes_plugin for node in here or nodes):
         host.noop("the device plugin finds this node")
         return
-    # The kernel's boot id is the one thing that host and node surely call the same.
+    # Match on the boot id, because the node name can differ from the host name.
     mine = f'{{range .items[?(@.status.nodeInfo.bootID=="{boot}")]}}{{.metadata.name}}{{end}}'
     named = f"n=$({kubectl} get nodes -o jsonpath={shlex.quote(mine)})"
-    missing = f"this host is no node of the cluster; label its GPU nodes: kubectl label node NAME {nvidia.LABEL}=true"
+    missing = f"this host is not a cluster node; label the GPU nodes: kubectl label node NAME {nvidia.LABEL}=true"
     checked = f'{{ [ -n "$n" ] || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }}'
     yield command(f'{named} && {checked} && {kubectl} label node "$n" {nvidia.LABEL}=true --overwrite', timeout_s=60)
 
 
 @operation()
 def toolkit_removed() -> Commands:
-    """No toolkit of ours."""
+    """Remove the toolkit if the fleet installed it."""
     if "toolkit" not in look(InstalledParts):
         host.noop("the toolkit is not ours")
         return

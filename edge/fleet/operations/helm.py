@@ -1,4 +1,4 @@
-"""Helm on a host: the program, a release, the way back."""
+"""Operations for Helm on a host: install the binary; install, upgrade, roll back and uninstall a release."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ HISTORY = 5
 
 @operation()
 def program(version: str, sha256: str) -> Commands:
-    """The bundle's Helm, beside whatever Helm the host has: the two may know different flags.
+    """Install the bundle's Helm in its own directory, because the host's Helm may support different flags.
 
     Args:
-        version: As Helm says it, ``v4.1.4``.
-        sha256: Blob with the program.
+        version: Helm's version, such as ``v4.1.4``.
+        sha256: Digest of the binary.
     """
     if look(HelmVersion) == version:
         host.noop(f"helm {version} is there")
@@ -34,7 +34,7 @@ def program(version: str, sha256: str) -> Commands:
 
 
 def check_own() -> None:
-    """Refuse a host whose own Helm will not do; asked where the bundle brings none.
+    """Check the host's own Helm. Called when the bundle contains none.
 
     Raises:
         FactError: If it has none, or one before version 4.
@@ -43,7 +43,7 @@ def check_own() -> None:
     if there is None or int(there.removeprefix("v").partition(".")[0]) < tools.HELM_OLDEST:
         has = f"helm {there}" if there else "no helm"
         raise FactError(
-            f"the host has {has}, version {tools.HELM_OLDEST} is needed: name helm in bundle.yaml, and build it anew"
+            f"the host has {has}, version {tools.HELM_OLDEST} is needed: add helm to bundle.yaml and rebuild the bundle"
         )
 
 
@@ -58,17 +58,17 @@ def release(
     timeout_s: int = TIMEOUT_S,
     waits: bool = True,
 ) -> Commands:
-    """A release of this chart with these values; one that was left half-way is brought back first.
+    """Install or upgrade a release, first recovering from an interrupted Helm operation.
 
     Args:
         helm: Helm's command line (``edge.fleet.tools.helm``).
-        release_name: Of the release.
-        namespace: Its namespace, which exists.
-        chart: File at the host.
-        values: File at the host.
-        digest: Of chart, values and images, 16 hexadecimal digits; written into the release.
-        timeout_s: How long its pods may take. Helm goes back by itself after that.
-        waits: Whether Helm waits for its pods; without, a person may take as long as it takes to let them in.
+        release_name: Name of the release.
+        namespace: Its namespace, which must exist.
+        chart: Path of the chart on the host.
+        values: Path of the values file on the host.
+        digest: Digest of chart, values and images (16 hexadecimal digits), stored in the release's description.
+        timeout_s: How long the pods may take to become ready before Helm rolls back.
+        waits: Whether Helm waits for the pods. False for a new site, whose approval can take any time.
     """
     state = look(HelmRelease, helm=helm, release=release_name, namespace=namespace)
     if state and state.now.status == "deployed" and state.now.digest == digest:
@@ -91,13 +91,13 @@ def release(
 def rolled_back(
     helm: str, release_name: str, namespace: str, revision: int | None, timeout_s: int = TIMEOUT_S
 ) -> Commands:
-    """A release back at an earlier revision, or gone if there was none before.
+    """Roll a release back to an earlier revision, or uninstall it if there was none.
 
     Args:
         helm: Helm's command line.
-        release_name: Of the release.
+        release_name: Name of the release.
         namespace: Its namespace.
-        revision: To which; ``None`` takes the release away.
+        revision: Target revision. ``None`` uninstalls the release.
         timeout_s: How long its pods may take.
 
     Raises:
@@ -115,7 +115,7 @@ def rolled_back(
     if wanted is None:
         raise OperationError(f"{release_name} has no revision {revision} any more")
     if state.now.status == "deployed" and (state.now.revision == revision or state.now.digest == wanted.digest != ""):
-        host.noop(f"{release_name} is at revision {revision} or its like")
+        host.noop(f"{release_name} is at revision {revision} or an identical one")
         return
     yield _locked(
         f"{helm} rollback {names} {revision} --wait --timeout {timeout_s}s --history-max {HISTORY}",
@@ -125,7 +125,7 @@ def rolled_back(
 
 @operation()
 def uninstalled(helm: str, release_name: str, namespace: str, timeout_s: int = TIMEOUT_S) -> Commands:
-    """No such release."""
+    """Uninstall a release if it exists."""
     if look(HelmRelease, helm=helm, release=release_name, namespace=namespace) is None:
         host.noop(f"there is no release {release_name}")
         return
@@ -135,7 +135,7 @@ def uninstalled(helm: str, release_name: str, namespace: str, timeout_s: int = T
 
 @operation()
 def program_removed() -> Commands:
-    """No Helm in ``/usr/local/bin`` that was put there by us, as earlier releases did."""
+    """Remove a Helm binary that an earlier fedfleet release installed in ``/usr/local/bin``."""
     if "helm" not in look(InstalledParts):
         host.noop("helm is not ours")
         return
@@ -143,7 +143,7 @@ def program_removed() -> Commands:
 
 
 def _recovery(helm: str, names: str, state: Release) -> PyinfraCommand:
-    """Out of ``pending-…``: back to what ran, or away with a first installation that never ended."""
+    """Recover from a ``pending-…`` status: roll back, or uninstall an unfinished first installation."""
     good = state.last_good
     if good is None:
         return _locked(f"{helm} uninstall {names} --wait --timeout 120s", timeout_s=180)
@@ -151,5 +151,5 @@ def _recovery(helm: str, names: str, state: Release) -> PyinfraCommand:
 
 
 def _locked(line: str, *, timeout_s: int) -> PyinfraCommand:
-    """One Helm at a time: the one of a rollout that was killed may still be at work there."""
+    """Run Helm under a lock, because the Helm of a killed rollout may still be running on the host."""
     return command(f"flock -w {timeout_s} {tools.HELM_LOCK} {line}", timeout_s=timeout_s + 10)

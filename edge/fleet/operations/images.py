@@ -1,4 +1,4 @@
-"""Container images of the bundle on a host: assembled from blobs, imported, and kept from the garbage collector."""
+"""The operation that assembles a bundle's image from blobs on the host, imports it into containerd and pins it."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from edge.fleet.facts.release import Images
 from edge.fleet.operations.command import Commands, command, look
 
 PINNED = "io.cri-containerd.pinned=pinned"
-"""Label by which the kubelet's garbage collector passes an image over: without a registry it could not come back."""
+"""Label that exempts an image from kubelet garbage collection. An air-gapped host could not pull it again."""
 
 
 @operation()
 def imported(ctr: str, reference: str, digest: str, media_type: str, size_bytes: int, blobs: Sequence[str]) -> Commands:
-    """An image in containerd, from blobs that lie on the host; each is checked against its digest first.
+    """Import an image into containerd from blobs on the host, after verifying their digests.
 
     Args:
         ctr: containerd's command line (``edge.fleet.distros``).
         reference: Full name, ``registry.example.org/fl-site:0.2.0``.
         digest: ``sha256:…`` of its manifest or index.
-        media_type: Of that.
-        size_bytes: Of that.
+        media_type: Media type of the manifest or index.
+        size_bytes: Size of the manifest or index.
         blobs: Digests of all its blobs without ``sha256:``, the manifest included.
     """
-    # A chart asks by digest, and the kubelet then looks for that name: the tag alone would send it to a registry.
+    # The chart refers to images by digest. If only the tag were imported, the kubelet would pull from a registry.
     names = (reference, f"{reference.rpartition(':')[0]}@{digest}")
     there = look(Images, ctr=ctr)
     if all(there.get(name) == digest for name in names):
@@ -50,7 +50,7 @@ def imported(ctr: str, reference: str, digest: str, media_type: str, size_bytes:
         f'for b in {" ".join(blobs)}; do ln "{tools.BLOBS}/$b" "$d/blobs/sha256/$b"; done',
         'printf %s \'{"imageLayoutVersion":"1.0.0"}\' > "$d/oci-layout"',
         'cat > "$d/index.json"',
-        # A cluster that was just installed starts its containerd in its own time.
+        # On a newly installed cluster, containerd may still be starting.
         f"for i in $(seq 60); do {ctr} version >/dev/null 2>&1 && break; sleep 1; done",
         f'tar -C "$d" -cf - . | {ctr} images import -',
         *(f"{ctr} images label {shlex.quote(name)} {PINNED}" for name in names),

@@ -1,4 +1,4 @@
-"""K3s on a host, server or agent, with nothing from the internet."""
+"""Operations that install, start and remove a K3s server or agent without internet access."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from edge.fleet.facts.system import FileOf
 from edge.fleet.operations.command import Commands, FactError, blob, command, look, note
 
 APPLIED = f"{tools.HOME}/k3s-applied"
-"""Digest of the configuration with which K3s was last started; it reads its files only then."""
+"""File with the digest of the configuration that K3s last started with. K3s reads its files only at startup."""
 
 
 @operation()
 def airgap_images(file: str, sha256: str) -> Commands:
-    """K3s' own images where it imports them at its start."""
+    """Copy the K3s air-gap images to the directory that K3s imports at startup."""
     path = f"{IMAGES}/{file}"
     there = look(FileOf, path=path)
     if there and there.sha256 == sha256:
@@ -34,16 +34,16 @@ def airgap_images(file: str, sha256: str) -> Commands:
 
 @operation()
 def installed(version: str, role: str, binary: str, script: str) -> Commands:
-    """K3s of that version, from the bundle and with its own installer, which also makes the one that removes it.
+    """Install K3s from the bundle with the official installer, which also creates the uninstall script.
 
     Args:
         version: ``v1.34.1+k3s1``.
         role: ``server`` or ``agent``.
-        binary: Blob with the program.
-        script: Blob with K3s' ``install.sh``.
+        binary: Digest of the K3s binary.
+        script: Digest of the K3s ``install.sh``.
 
     Raises:
-        FactError: If a K3s is there that somebody else installed: it is not ours to change.
+        FactError: If a different K3s is present that the fleet did not install.
     """
     state = look(K3sState)
     ours = "k3s" in look(InstalledParts)
@@ -51,7 +51,7 @@ def installed(version: str, role: str, binary: str, script: str) -> Commands:
         host.noop(f"k3s {version} is there")
         return
     if state and not ours:
-        raise FactError(f"k3s {state.version} was not installed by the fleet; write distro: existing for this site")
+        raise FactError(f"k3s {state.version} was not installed by the fleet; set distro: existing for this site")
     target = PROGRAM
     yield command(
         note("k3s"),
@@ -64,7 +64,7 @@ def installed(version: str, role: str, binary: str, script: str) -> Commands:
 
 @operation()
 def started(role: str, configuration: str) -> Commands:
-    """K3s running with its present configuration; it is started anew only when that changed.
+    """Ensure that K3s is running, and restart it only if its configuration has changed.
 
     Args:
         role: ``server`` or ``agent``.
@@ -87,7 +87,7 @@ def started(role: str, configuration: str) -> Commands:
 
 @operation()
 def removed() -> Commands:
-    """No K3s of ours, nor what it kept."""
+    """Remove K3s and its data if the fleet installed it."""
     if "k3s" not in look(InstalledParts):
         host.noop("k3s is not ours")
         return
@@ -99,7 +99,7 @@ def removed() -> Commands:
 
 @operation()
 def kernel(path: str, content: str) -> Commands:
-    """Kernel settings that a hardened kubelet asks for, now and after a start; what they were before is kept."""
+    """Set and persist the kernel parameters that a hardened kubelet requires, saving the previous values."""
     wanted = hashlib.sha256(content.encode()).hexdigest()
     state = look(FileOf, path=path)
     if state and state.sha256 == wanted:
@@ -109,14 +109,14 @@ def kernel(path: str, content: str) -> Commands:
     kept = f"{tools.INSTALLED}/sysctl"
     file = shlex.quote(path)
     before = f"mkdir -p {tools.INSTALLED} && {{ [ -e {kept} ] || sysctl {keys} > {kept}.new && mv {kept}.new {kept}; }}"
-    # The file comes last: one that is there means settings that hold.
+    # Move the file into place last, so that its presence implies that the settings were applied.
     held = f"cat > {file}.new && sysctl -q -p {file}.new && mv {file}.new {file}"
     yield command(f"{before}; {held}", timeout_s=60, stdin=content)
 
 
 @operation()
 def kernel_restored(path: str) -> Commands:
-    """The kernel as it was before."""
+    """Restore the saved kernel parameters."""
     if "sysctl" not in look(InstalledParts):
         host.noop("the kernel is as it was")
         return

@@ -1,4 +1,4 @@
-"""Objects of a cluster: namespace, Secret, manifest."""
+"""Operations on Kubernetes objects through kubectl: namespaces, ConfigMaps, manifests and node readiness."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from edge.fleet.operations.command import Commands, command, look, note
 
 @operation()
 def ready(kubectl: str, nodes: int = 1, timeout_s: int = 300) -> Commands:
-    """A cluster that answers, with nodes that are ready."""
+    """Wait until the API server responds and all nodes are ready."""
     there = look(Nodes, kubectl=kubectl) or ()
     if len(there) >= nodes and all(node.is_ready for node in there):
         host.noop("the cluster is ready")
@@ -29,7 +29,7 @@ def ready(kubectl: str, nodes: int = 1, timeout_s: int = 300) -> Commands:
 
 
 def digested(content: Mapping[str, Any]) -> tuple[str, str]:
-    """A manifest as JSON with its digest in an annotation, and the digest."""
+    """Return a manifest as JSON with its digest in an annotation, and the digest."""
     digest = hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:16]
     metadata = dict(content["metadata"])
     metadata["annotations"] = {**metadata.get("annotations", {}), "fedfleet/digest": digest}
@@ -38,7 +38,7 @@ def digested(content: Mapping[str, Any]) -> tuple[str, str]:
 
 @operation()
 def manifest(kubectl: str, content: Mapping[str, Any], namespace: str = "default") -> Commands:
-    """An object as in this manifest; its digest is kept in an annotation.
+    """Apply a manifest unless the existing object's digest annotation matches.
 
     Args:
         kubectl: kubectl's command line (``edge.fleet.distros``).
@@ -48,14 +48,14 @@ def manifest(kubectl: str, content: Mapping[str, Any], namespace: str = "default
     document, digest = digested(content)
     name = f"{str(content['kind']).lower()}/{content['metadata']['name']}"
     if look(Objects, kubectl=kubectl, namespace=namespace, names=name).get(name) == digest:
-        host.noop(f"{name} is as wanted")
+        host.noop(f"{name} is up to date")
         return
     yield command(f"{kubectl} apply -f -", timeout_s=60, stdin=document)
 
 
 @operation()
 def config_map(kubectl: str, namespace: str, config_map: str, key: str, value: str) -> Commands:
-    """A ConfigMap with one key, if there is none: one that is there belongs to the site's owner."""
+    """Create a ConfigMap with one key. An existing one belongs to the site's owner and is left unchanged."""
     known = f"configmap/{config_map}"
     if known in look(Objects, kubectl=kubectl, namespace=namespace, names=known):
         host.noop(f"{known} is there")
@@ -66,7 +66,7 @@ def config_map(kubectl: str, namespace: str, config_map: str, key: str, value: s
 
 @operation()
 def absent(kubectl: str, namespace: str, object_: str) -> Commands:
-    """No such object, ``kind/name``."""
+    """Delete the object ``kind/name`` if it exists."""
     if object_ not in look(Objects, kubectl=kubectl, namespace=namespace, names=object_):
         host.noop(f"{object_} is not there")
         return
@@ -75,7 +75,7 @@ def absent(kubectl: str, namespace: str, object_: str) -> Commands:
 
 @operation()
 def namespace(kubectl: str, name_: str, level: str = "restricted") -> Commands:
-    """A namespace that lets in pods of one Pod Security level; noted as ours if it was not there."""
+    """Create a missing namespace with a Pod Security level, and record that the fleet created it."""
     known = f"namespace/{name_}"
     if known in look(Objects, kubectl=kubectl, namespace="default", names=known):
         host.noop(f"{known} is there")
@@ -89,7 +89,7 @@ def namespace(kubectl: str, name_: str, level: str = "restricted") -> Commands:
 
 @operation()
 def namespace_removed(kubectl: str, name_: str) -> Commands:
-    """No such namespace, if it is one of ours."""
+    """Delete a namespace if the fleet created it."""
     if f"namespace-{name_}" not in look(InstalledParts):
         host.noop(f"namespace {name_} is not ours")
         return

@@ -1,4 +1,4 @@
-"""MicroK8s on a host: a pinned track, no refresh by itself, RBAC on."""
+"""Operations that install and remove MicroK8s, with a pinned channel, no automatic refresh, and RBAC enabled."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ SNAPD = "{ command -v snap >/dev/null || { echo 'the host has no snapd: apt-get 
 def installed(
     channel: str, snaps: Sequence[tuple[str, str]] = (), revision: str = "", missing: Sequence[str] = ()
 ) -> Commands:
-    """MicroK8s from that channel, or of that revision.
+    """Install MicroK8s from the bundle's snaps or from a snap store channel.
 
     Args:
         channel: ``1.34/stable``.
-        snaps: Blobs of assertion and snap, one pair a snap, ``microk8s`` last; without any, the snap store is asked.
-        revision: Of MicroK8s among them; empty: any will do that is there.
-        missing: Snaps that it stands on and that are not among them: the host must have them, or reach the store.
+        snaps: Digests of each snap's assertion and file, ``microk8s`` last. If empty, use the snap store.
+        revision: Revision of the bundled MicroK8s snap. If empty, any installed revision is accepted.
+        missing: Prerequisite snaps that are not bundled. The host must have them or be able to reach the store.
 
     Raises:
-        FactError: If a MicroK8s of another channel is there that somebody else installed.
+        FactError: If a MicroK8s of another channel is present that the fleet did not install.
     """
     snap = look(SnapState, snap="microk8s")
     ours = "microk8s" in look(InstalledParts)
@@ -42,9 +42,7 @@ def installed(
         host.noop(f"microk8s {snap.version} is there")
         return
     if snap and not ours:
-        raise FactError(
-            f"microk8s {snap.tracking} was not installed by the fleet; write distro: existing for this site"
-        )
+        raise FactError(f"microk8s {snap.tracking} was not installed by the fleet; set distro: existing for this site")
     if is_wanted:
         yield command("snap enable microk8s", timeout_s=300)
     elif snaps:
@@ -53,7 +51,7 @@ def installed(
             f"snap install --classic {tools.HOME}/{file}.snap && rm -f {tools.HOME}/{file}.snap"
             for assertion, file in snaps
         )
-        there = " && ".join([SNAPD, *(_there(name, channel) for name in missing)])
+        there = " && ".join([SNAPD, *(_require_snap(name, channel) for name in missing)])
         yield command(f"{there} &&", note("microk8s"), offline, timeout_s=900)
     elif snap:
         yield command(f"snap enable microk8s; snap refresh microk8s --channel={channel}", timeout_s=900)
@@ -62,16 +60,16 @@ def installed(
         yield command(f"{SNAPD} &&", note("microk8s"), store, timeout_s=900)
 
 
-def _there(name: str, channel: str) -> str:
-    """Shell text that ends in words where a snap is neither there nor to be had."""
-    words = f"MicroK8s {channel} stands on the snap {name}, which the host and the bundle lack: add it to snaps"
+def _require_snap(name: str, channel: str) -> str:
+    """Return shell text that fails with an explanation if a snap is missing and cannot be installed."""
+    words = f"MicroK8s {channel} requires the snap {name}, which the host and the bundle lack: add it to snaps"
     known = f"snap list {name} >/dev/null 2>&1 || snap install {name}"
     return f"{{ {known} || {{ echo {shlex.quote(words)} >&2; exit 1; }}; }}"
 
 
 @operation()
 def held() -> Commands:
-    """No refresh by itself: it would start the cluster anew in the middle of a round."""
+    """Hold automatic snap refreshes, which could restart the cluster during a round."""
     snap = look(SnapState, snap="microk8s")
     if snap and snap.is_held:
         host.noop("microk8s is held")
@@ -81,19 +79,19 @@ def held() -> Commands:
 
 @operation()
 def running() -> Commands:
-    """MicroK8s running and answering."""
+    """Start MicroK8s and wait until it is ready."""
     state = look(MicroK8sState)
     if state and state.is_running:
         host.noop("microk8s runs")
         return
-    words = "MicroK8s is not ready after 300 s; without an internet the bundle must have its own images, too"
+    words = "MicroK8s is not ready after 300 s; an air-gapped host needs the MicroK8s system images in the bundle"
     ready = f"{PROGRAM} status --wait-ready --timeout 300"
     yield command(f"{PROGRAM} start; {ready} || {{ echo {shlex.quote(words)} >&2; exit 1; }}", timeout_s=360)
 
 
 @operation()
 def addons(addons: Sequence[str]) -> Commands:
-    """Add-ons switched on; ``rbac`` among them, without which every pod may do everything."""
+    """Enable add-ons. They include ``rbac``, without which every pod has full permissions."""
     state = look(MicroK8sState)
     missing = [name for name in addons if state is None or name not in state.addons]
     if not missing:
@@ -105,7 +103,7 @@ def addons(addons: Sequence[str]) -> Commands:
 
 @operation()
 def removed() -> Commands:
-    """No MicroK8s of ours, nor its data."""
+    """Remove MicroK8s and its data if the fleet installed it."""
     if "microk8s" not in look(InstalledParts):
         host.noop("microk8s is not ours")
         return

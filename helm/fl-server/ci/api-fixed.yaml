@@ -1,4 +1,4 @@
-# The API split off, so many pods as is said, on a claim that is there.
+# Separate API pods with a fixed number of replicas, on an existing claim.
 addresses: ["fl.example.org:8443"]
 rosterAuthority: {keyHere: true}
 storage: {existingClaim: shared}

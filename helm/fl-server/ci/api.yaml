@@ -1,4 +1,4 @@
-# The API split off, scaled by what it is asked.
+# Separate API pods with autoscaling.
 addresses: ["fl.example.org:8443"]
 rosterAuthority: {keyHere: true}
 storage: {accessMode: ReadWriteMany, storageClassName: nfs}

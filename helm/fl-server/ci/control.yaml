@@ -1,4 +1,4 @@
-# The control room open to the cluster, with backups and everything that Prometheus and Grafana read.
+# The control plane exposed in the cluster, with backups, Prometheus and Grafana.
 addresses: ["fl.example.org:8443"]
 rosterAuthority: {keyHere: true}
 control:

@@ -1,4 +1,4 @@
-# Every key away from its default, so that every branch renders.
+# Sets every key to a non-default value, so that every template branch renders.
 nameOverride: centre
 fullnameOverride: fl
 labels: {team: research}

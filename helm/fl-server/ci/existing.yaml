@@ -1,4 +1,4 @@
-# Everything existing, everything that can be off is off.
+# Uses existing resources and disables everything optional.
 addresses: ["fl.example.org:8443"]
 rosterAuthority: {keyHere: true}
 storage: {existingClaim: centre}

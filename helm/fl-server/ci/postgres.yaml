@@ -1,4 +1,4 @@
-# PostgreSQL in place of SQLite; the control room in the pod only.
+# PostgreSQL instead of SQLite; the control plane is reachable only inside the pod.
 addresses: ["fl.example.org:8443"]
 rosterAuthority: {keyHere: true}
 control: {enabled: false}

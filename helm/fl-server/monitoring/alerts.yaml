@@ -1,4 +1,4 @@
-# Alert rules for Prometheus over the control room's /metrics. Each says what is wrong, and what to type.
+# Prometheus alert rules for the control plane's /metrics. Each has a summary and a suggested action.
 groups:
   - name: fedfleet
     rules:
@@ -7,8 +7,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: The control room does not answer
-          action: Look at the log of fl server up; rounds that are under way go on without it
+          summary: The control plane is unreachable
+          action: Check the log of fl server up; active rounds continue without the control plane
 
       - alert: FedfleetSitesAway
         expr: >
@@ -17,15 +17,15 @@ groups:
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} sites are away, more than a fifth"
-          action: Look at the gateway's address and certificate; at a site, fl site status
+          summary: "{{ $value }} sites are offline, more than 20 %"
+          action: Check the gateway's address and certificate; at a site, fl site status
 
       - alert: FedfleetSiteAway
         expr: fedfleet_site_problem{condition="away"} == 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Site {{ $labels.site }}: away for 15 minutes"
+          summary: "Site {{ $labels.site }}: offline for 15 minutes"
           action: "at the site: fl site status"
 
       - alert: FedfleetSiteFails
@@ -33,7 +33,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Site {{ $labels.site }}: failed, and did not succeed since"
+          summary: "Site {{ $labels.site }}: failed, with no success since"
           action: "at the site: fl site status"
 
       - alert: FedfleetSiteProblem
@@ -49,24 +49,24 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} sites have a certificate that ends within two days"
-          action: fl site list; a site that is on renews by itself, one that was off too long needs fl site rejoin
+          summary: "{{ $value }} sites have a certificate that expires within two days"
+          action: fl site list; online sites renew automatically; after expiry, use fl site rejoin
 
       - alert: FedfleetBudgetsEnding
         expr: fedfleet_budgets_ending_sites > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} sites have less left of their budget for the day than their last round took"
-          action: fl site list; a site's page says what is left
+          summary: "{{ $value }} sites have less daily budget left than their last round used"
+          action: fl site list; the site's dashboard page shows the remaining budget
 
       - alert: FedfleetCentreCertificateEnding
         expr: fedfleet_centre_certificate_left_seconds < 86400
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "The {{ $labels.of }}'s certificate ends in {{ $value | humanizeDuration }}"
-          action: Restart fl server up; it makes a new one
+          summary: "The {{ $labels.of }}'s certificate expires in {{ $value | humanizeDuration }}"
+          action: Restart fl server up to issue a new certificate
 
       - alert: FedfleetRunFailed
         expr: delta(fedfleet_runs{state="failed"}[15m]) > 0
@@ -79,14 +79,14 @@ groups:
         expr: delta(fedfleet_run_lives[1h]) > 3
         labels: {severity: critical}
         annotations:
-          summary: "Run {{ $labels.run }} was started again {{ $value }} times within an hour"
+          summary: "Run {{ $labels.run }} restarted {{ $value }} times within an hour"
           action: "fl run log {{ $labels.run }}"
 
       - alert: FedfleetRunWaits
         expr: fedfleet_run_waits_seconds > 3600
         labels: {severity: warning}
         annotations:
-          summary: "Run {{ $labels.run }} waits for sites since {{ $value | humanizeDuration }}"
+          summary: "Run {{ $labels.run }} has been waiting for sites for {{ $value | humanizeDuration }}"
           action: "fl run show {{ $labels.run }}"
 
       - alert: FedfleetRunStuck
@@ -94,7 +94,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Run {{ $labels.run }} has not moved for {{ $value | humanizeDuration }}"
+          summary: "Run {{ $labels.run }} has made no progress for {{ $value | humanizeDuration }}"
           action: "fl run show {{ $labels.run }}"
 
       - alert: FedfleetTooFewSites
@@ -102,16 +102,16 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Run {{ $labels.run }} tries a round again, attempt {{ $value }}: too few sites answer"
-          action: "fl run show {{ $labels.run }}; fewer sites with a lower run.quorum"
+          summary: "Run {{ $labels.run }} is retrying a round, attempt {{ $value }}: too few sites reply"
+          action: "fl run show {{ $labels.run }}; consider a lower round.quorum"
 
       - alert: FedfleetQueueStuck
         expr: fedfleet_queue_oldest_seconds > 3600 and on() sum(fedfleet_runs{state=~"starting|running"}) == 0
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "A run waits for {{ $value | humanizeDuration }} while none is running"
-          action: Look at the log of fl server up for the executor and the controller
+          summary: "A run has been queued for {{ $value | humanizeDuration }} while none is running"
+          action: Check the log of fl server up for executor and scheduler errors
 
       - alert: FedfleetRepliesFail
         expr: >
@@ -120,5 +120,5 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: More than a fifth of the replies of the last hour could not be used
-          action: The dashboard's run page says why, site by site; fedfleet_reply_errors_total has the classes
+          summary: More than 20 % of the replies in the last hour failed
+          action: See the run's dashboard page for each site's error, and fedfleet_reply_errors_total for the codes

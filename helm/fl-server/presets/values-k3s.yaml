@@ -1,4 +1,4 @@
-# K3s: its service load balancer opens the port on the node, local-path holds the volume.
+# K3s: its service load balancer opens the port on the node, and local-path provides the volume.
 service:
   type: LoadBalancer
   port: 8443

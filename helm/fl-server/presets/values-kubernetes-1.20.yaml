@@ -1,4 +1,4 @@
-# Kubernetes 1.20: what its API lacks is off. The chart itself sees the version where an object has an older form.
+# Kubernetes 1.20: disables features that its API lacks. The chart selects older API versions automatically.
 gatewayApi:
   enabled: false
 vpa:

@@ -1,4 +1,4 @@
-# MicroK8s. Once: microk8s enable rbac dns hostpath-storage.
+# MicroK8s. First run: microk8s enable rbac dns hostpath-storage.
 service:
   type: NodePort
   nodePort: 30443

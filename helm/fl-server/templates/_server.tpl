@@ -1,8 +1,8 @@
-{{/* Names, settings and refusals of the centre. */}}
+{{/* Names, configuration files and value validation for the centre. */}}
 
 {{- define "server.home" -}}/var/lib/fedfleet/server{{- end }}
 
-{{/* server.toml. Helm makes fractions of whole numbers: they are made whole again. */}}
+{{/* server.toml. Helm renders integers as floats, so they are converted back. */}}
 {{- define "server.settings" -}}
 {{- $v := .Values -}}
 {{- $enrolment := dict "approval" $v.enrolment.approval "token_hours" $v.enrolment.tokenHours "certificate_days" $v.enrolment.certificateDays -}}
@@ -33,21 +33,21 @@
 {{- regexFind ":[0-9]+$" $parts.host | trimPrefix ":" | default (ternary "443" "80" (eq $parts.scheme "https")) -}}
 {{- end }}
 
-{{/* What the control room calls outside the cluster: who signs people in, and who collects traces. */}}
+{{/* Egress rules for the identity provider and the trace collector. */}}
 {{- define "server.egressOutside" -}}
 {{- $env := .Values.env -}}
 {{- $oidc := .Values.settings.oidc | default dict -}}
 {{- with $oidc.issuer }}
-# control room --> identity provider
+# control plane --> identity provider
 {{ include "fl.egressCidrs" (dict "cidrs" $.Values.control.oidc.cidrs "ports" (list (include "server.port" .))) }}
 {{- end }}
 {{- with (default $env.OTEL_EXPORTER_OTLP_ENDPOINT $env.OTEL_EXPORTER_OTLP_TRACES_ENDPOINT) }}
-# centre --> collector of traces
+# centre --> trace collector
 {{ include "fl.egressCidrs" (dict "cidrs" (list "0.0.0.0/0" "::/0") "ports" (list (include "server.port" .))) }}
 {{- end }}
 {{- end }}
 
-{{/* Who is told when something happens. */}}
+{{/* Egress rules for notifications. */}}
 {{- define "server.egressNotify" -}}
 {{- $ports := list -}}
 {{- range .Values.settings.notify -}}
@@ -55,14 +55,14 @@
 {{- with .email }}{{ $ports = append $ports (regexFind "[0-9]+$" (.server | default "") | default "25") }}{{ end -}}
 {{- end -}}
 {{- with $ports | uniq | sortAlpha }}
-# control room --> mail servers and webhooks
+# control plane --> mail servers and webhooks
 {{ include "fl.egressCidrs" (dict "cidrs" $.Values.notify.cidrs "ports" .) }}
 {{- end }}
 {{- end }}
 
 {{/*
-The API version of a kind of the Gateway API: the newest that the cluster serves. TLSRoute is v1 since 1.5, which no
-longer serves v1alpha2; BackendTLSPolicy is v1 since 1.4. Rendered without a cluster, it is the one given.
+The newest version of a Gateway API kind that the cluster serves. TLSRoute is v1 since 1.5, which no longer serves
+v1alpha2; BackendTLSPolicy is v1 since 1.4. When rendering without a cluster, the given version is used.
 */}}
 {{- define "server.gatewayVersion" -}}
 {{- $group := "gateway.networking.k8s.io" -}}
@@ -84,57 +84,57 @@ longer serves v1alpha2; BackendTLSPolicy is v1 since 1.4. Rendered without a clu
 
 {{- define "server.validate" -}}
 {{- if not .Values.addresses -}}
-{{- fail "addresses is empty: where sites reach the gateway, such as [fl.example.org:8443]" -}}
+{{- fail "addresses is empty: set the gateway's address for sites, such as [fl.example.org:8443]" -}}
 {{- end -}}
 {{- $authority := .Values.rosterAuthority -}}
 {{- if and $authority.publicKey $authority.keyHere -}}
-{{- fail "rosterAuthority has both publicKey and keyHere: one of them" -}}
+{{- fail "rosterAuthority has both publicKey and keyHere: set only one" -}}
 {{- end -}}
 {{- if not (or $authority.publicKey $authority.keyHere) -}}
-{{- fail "rosterAuthority.publicKey is empty: fl roster init, on another machine, prints it (or rosterAuthority.keyHere: true)" -}}
+{{- fail "rosterAuthority.publicKey is empty: run fl roster init on another machine to get it (or set rosterAuthority.keyHere: true)" -}}
 {{- end -}}
 {{- range $key := list "addresses" -}}
-{{- if hasKey $.Values.settings $key }}{{ fail (printf "settings.%s: it has a value of its own, %s" $key $key) }}{{ end -}}
+{{- if hasKey $.Values.settings $key }}{{ fail (printf "settings.%s is not allowed: use the top-level value %s" $key $key) }}{{ end -}}
 {{- end -}}
 {{- with .Values.notify -}}
-{{- if ne (empty .existingSecret) (empty .keys) }}{{ fail "notify.existingSecret and notify.keys go together: which keys of which Secret" }}{{ end -}}
+{{- if ne (empty .existingSecret) (empty .keys) }}{{ fail "notify.existingSecret and notify.keys must be set together" }}{{ end -}}
 {{- end -}}
 {{- $passes := get .Values.ingress.annotations "nginx.ingress.kubernetes.io/ssl-passthrough" -}}
 {{- if and .Values.ingress.enabled .Values.ingress.className (not (contains "nginx" .Values.ingress.className)) (eq (len .Values.ingress.annotations) 1) $passes -}}
-{{- fail (printf "ingress.className is %s, and ingress.annotations are ingress-nginx's: this controller would end TLS, and sites show their certificates to the gateway itself; name its own annotation for passthrough, or take gatewayApi or service.type LoadBalancer" .Values.ingress.className) -}}
+{{- fail (printf "ingress.className is %s, but ingress.annotations are for ingress-nginx: this controller would terminate TLS, which breaks mTLS between sites and the gateway; set its TLS passthrough annotation, or use gatewayApi or service.type LoadBalancer" .Values.ingress.className) -}}
 {{- end -}}
-{{- if and .Values.ingress.enabled (not .Values.ingress.host) }}{{ fail "ingress.host is empty: the name under which sites reach the gateway" }}{{ end -}}
+{{- if and .Values.ingress.enabled (not .Values.ingress.host) }}{{ fail "ingress.host is empty: set the host name that sites connect to" }}{{ end -}}
 {{- $control := .Values.control -}}
 {{- if and $control.oidc.caKey (not (and $control.oidc.existingSecret .Values.settings.oidc)) -}}
-{{- fail "control.oidc.caKey needs control.oidc.existingSecret, whose key it is, and settings.oidc" -}}
+{{- fail "control.oidc.caKey needs control.oidc.existingSecret and settings.oidc" -}}
 {{- end -}}
 {{- $monitoring := .Values.monitoring -}}
 {{- if not $control.enabled -}}
 {{- if or $control.ingress.enabled $control.gatewayApi.enabled $monitoring.serviceMonitor.enabled -}}
-{{- fail "control.enabled is false: a route to the control room or a ServiceMonitor needs it" -}}
+{{- fail "control.enabled is false: a route to the control plane or a ServiceMonitor needs it" -}}
 {{- end -}}
 {{- end -}}
 {{- if $control.api.enabled -}}
-{{- if not $control.enabled }}{{ fail "control.enabled is false: control.api stands beside the control room" }}{{ end -}}
+{{- if not $control.enabled }}{{ fail "control.enabled is false: control.api needs the control plane" }}{{ end -}}
 {{- if not .Values.store.existingSecret }}{{ fail "control.api needs PostgreSQL: store.existingSecret is empty" }}{{ end -}}
 {{- if and (eq .Values.storage.accessMode "ReadWriteOnce") (not .Values.storage.existingClaim) -}}
-{{- fail "control.api needs a volume that all nodes see: storage.accessMode: ReadWriteMany, or storage.existingClaim" -}}
+{{- fail "control.api needs a volume that all nodes can mount: set storage.accessMode: ReadWriteMany, or storage.existingClaim" -}}
 {{- end -}}
 {{- $scale := $control.api.autoscaling -}}
 {{- if gt (int $scale.minReplicas) (int $scale.maxReplicas) }}{{ fail "control.api.autoscaling.minReplicas is more than maxReplicas" }}{{ end -}}
 {{- end -}}
-{{- if and $control.ingress.enabled (not $control.ingress.host) }}{{ fail "control.ingress.host is empty: the name of the dashboard" }}{{ end -}}
+{{- if and $control.ingress.enabled (not $control.ingress.host) }}{{ fail "control.ingress.host is empty: set the dashboard's host name" }}{{ end -}}
 {{- if $control.gatewayApi.enabled -}}
-{{- if not $control.gatewayApi.host }}{{ fail "control.gatewayApi.host is empty: the name of the dashboard" }}{{ end -}}
-{{- if not $control.gatewayApi.parentRefs }}{{ fail "control.gatewayApi.parentRefs is empty: the Gateway that the route belongs to" }}{{ end -}}
+{{- if not $control.gatewayApi.host }}{{ fail "control.gatewayApi.host is empty: set the dashboard's host name" }}{{ end -}}
+{{- if not $control.gatewayApi.parentRefs }}{{ fail "control.gatewayApi.parentRefs is empty: set the Gateway that the route belongs to" }}{{ end -}}
 {{- end -}}
 {{- if .Values.gatewayApi.enabled -}}
-{{- if not .Values.gatewayApi.host }}{{ fail "gatewayApi.host is empty: the name under which sites reach the gateway" }}{{ end -}}
-{{- if not .Values.gatewayApi.parentRefs }}{{ fail "gatewayApi.parentRefs is empty: the Gateway that the route belongs to" }}{{ end -}}
+{{- if not .Values.gatewayApi.host }}{{ fail "gatewayApi.host is empty: set the host name that sites connect to" }}{{ end -}}
+{{- if not .Values.gatewayApi.parentRefs }}{{ fail "gatewayApi.parentRefs is empty: set the Gateway that the route belongs to" }}{{ end -}}
 {{- end -}}
 {{- end }}
 
-{{/* Secrets that the centre wants as files which only it can read: file name by Secret and key. */}}
+{{/* Secret keys that the centre reads from private files: a list of secret, key and file name. */}}
 {{- define "server.secrets" -}}
 {{- $found := list -}}
 {{- with .Values.store }}{{ if .existingSecret }}{{ $found = append $found (dict "secret" .existingSecret "key" .key "file" "store.url") }}{{ end }}{{ end -}}
@@ -145,7 +145,7 @@ longer serves v1alpha2; BackendTLSPolicy is v1 since 1.4. Rendered without a clu
 {{- toJson $found -}}
 {{- end }}
 
-{{/* An init container that copies them to where their mode can be 0600: files of a Secret belong to root. */}}
+{{/* Init container that copies them with mode 0600, because files mounted from a Secret belong to root. */}}
 {{- define "server.copySecrets" -}}
 - name: secrets
   image: {{ include "fl.image" (dict "root" . "key" "image" "image" .Values.image) }}

@@ -3,7 +3,7 @@
 {{- $api := .Values.control.api }}
 {{- $home := include "server.home" . }}
 {{- $image := include "fl.image" (dict "root" . "key" "image" "image" .Values.image) }}
-# API and dashboard beside the control room: as many as are needed, any of them answers.
+# Extra replicas of the API and dashboard. Any replica can serve any request.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -16,7 +16,7 @@ spec:
   replicas: {{ $api.replicas }}
   {{- end }}
   revisionHistoryLimit: 5
-  # These are stateless: a new one first, so that somebody always answers.
+  # These pods are stateless. Start a new one first, so that the API stays available.
   strategy:
     type: RollingUpdate
     rollingUpdate:
@@ -47,7 +47,7 @@ spec:
       {{- end }}
       {{- include "fl.scheduling" . | nindent 6 }}
       {{- if not .Values.affinity }}
-      # On different nodes, if there are several.
+      # Prefer to spread the replicas over nodes.
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -60,7 +60,7 @@ spec:
       {{- end }}
       initContainers:
         {{- include "server.copySecrets" . | nindent 8 }}
-        # The centre's own pod makes the home, and brings its configuration; these wait for both.
+        # Wait until the centre's pod has created the state directory and written the current configuration.
         - name: wait
           image: {{ $image }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -96,7 +96,7 @@ spec:
             {{- with (include "server.oidcSecret" . | trim) }}
             {{- . | nindent 12 }}
             {{- end }}
-          # Until nobody is led here any more.
+          # Keep serving until the pod has been removed from the Service's endpoints.
           lifecycle:
             preStop:
               exec:
@@ -105,7 +105,7 @@ spec:
             - name: control
               containerPort: 8444
               protocol: TCP
-          # A store that is away is no reason to start it again: it says so to whoever asks.
+          # TCP probes, because a database outage should not restart the pod. The API reports the outage to clients.
           startupProbe:
             tcpSocket:
               port: control

@@ -52,7 +52,7 @@ spec:
           imagePullSecrets:
             {{- include "fl.pullSecrets" . | nindent 12 }}
           {{- end }}
-          # The centre's volume is mounted on one node at a time: beside the centre.
+          # Run on the centre's node, because its volume can be mounted on only one node at a time.
           affinity:
             podAffinity:
               requiredDuringSchedulingIgnoredDuringExecution:

@@ -70,7 +70,7 @@ spec:
       name: {{ $service }}
       sectionName: control
   validation:
-    # A name that the centre's own authority vouches for.
+    # A name in the certificate issued by the centre's CA.
     hostname: localhost
     caCertificateRefs:
       - group: ""

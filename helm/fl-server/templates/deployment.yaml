@@ -20,7 +20,7 @@ metadata:
 spec:
   replicas: 1
   revisionHistoryLimit: 5
-  # Never two: one SuperLink, one store, one volume.
+  # Never run two pods, because there is one SuperLink, one database and one volume.
   strategy:
     type: Recreate
   selector:
@@ -51,7 +51,7 @@ spec:
         {{- if $hasSecrets }}
         {{- include "server.copySecrets" . | nindent 8 }}
         {{- end }}
-        # Makes the home once, with keys that never leave it; brings the configuration each time.
+        # Creates the state directory and keys on first start, and writes the configuration on every start.
         - name: prepare
           image: {{ $image }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -110,7 +110,7 @@ spec:
               containerPort: 8444
               protocol: TCP
             {{- end }}
-          # The gateway answers for the centre: its supervisor starts each part again by itself, and gives up as a whole.
+          # The gateway serves the probes. The supervisor restarts failed processes, and exits if it cannot.
           startupProbe:
             httpGet:
               path: /live
@@ -124,7 +124,7 @@ spec:
             periodSeconds: 20
             timeoutSeconds: 5
             failureThreshold: 6
-          # Ready means: SuperLink answers, too.
+          # Readiness also requires SuperLink to respond.
           readinessProbe:
             httpGet:
               path: /ready

@@ -28,7 +28,7 @@ spec:
 {{- end }}
 {{- if .Values.gatewayApi.enabled }}
 ---
-# TLS goes through to the gateway, which wants to see each site's certificate itself.
+# TLS passthrough, because the gateway authenticates sites with mTLS.
 {{- $default := "gateway.networking.k8s.io/v1alpha2" }}
 {{- $given := .Values.gatewayApi.apiVersion }}
 apiVersion: {{ include "server.gatewayVersion" (dict "root" . "key" "gatewayApi" "kind" "TLSRoute" "versions" (list "v1" "v1alpha3" "v1alpha2") "given" $given "isDefault" (eq $given $default) "since" "Gateway API 1.5, or the experimental channel of an earlier one") }}

@@ -1,7 +1,7 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $name := include "fl.fullname" . }}
 {{- $policy := .Values.networkPolicy }}
-# Everything of this release: nothing in, nothing out, but what follows.
+# Default deny for all pods of this release. The following policies allow specific traffic.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -38,7 +38,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     {{- if .Values.control.enabled }}
-    # browsers, commands, Prometheus --> control room
+    # browsers, commands, Prometheus --> control plane
     - ports:
         - port: 8444
           protocol: TCP
@@ -60,7 +60,7 @@ spec:
       ports:
         - port: 8081
           protocol: TCP
-  # The centre calls its PostgreSQL, an identity provider, a collector of traces and whom it tells, where there are any.
+  # Egress to PostgreSQL, the identity provider, the trace collector and notification targets, if configured.
   egress:
     {{- include "fl.egressDns" $policy.dnsPorts | nindent 4 }}
     {{- if .Values.store.existingSecret }}
@@ -126,7 +126,7 @@ spec:
     {{- include "fl.egressDns" $policy.dnsPorts | nindent 4 }}
     # API --> PostgreSQL
     {{- include "fl.egressCidrs" (dict "cidrs" .Values.store.cidrs "ports" (list .Values.store.port)) | nindent 4 }}
-    # API --> control room
+    # API --> control plane
     - to:
         - podSelector:
             matchLabels:

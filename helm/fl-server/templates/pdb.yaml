@@ -14,7 +14,7 @@ spec:
 {{- end }}
 {{- if .Values.vpa.enabled }}
 ---
-# Recommends, and does nothing: a restart of the centre is an operator's decision.
+# Recommendations only, because restarting the centre is the operator's decision.
 apiVersion: autoscaling.k8s.io/v1
 kind: VerticalPodAutoscaler
 metadata:

@@ -1,5 +1,5 @@
 {{- if not .Values.storage.existingClaim }}
-# The centre itself: authority, store, journals, models. It outlives the release.
+# The centre's state: CA, database, journals and models. It is kept when the release is uninstalled.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

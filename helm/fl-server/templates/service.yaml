@@ -1,4 +1,4 @@
-# What sites reach: the gateway, and nothing else of the centre.
+# The Service for sites. It exposes only the gateway.
 apiVersion: v1
 kind: Service
 metadata:
@@ -38,7 +38,7 @@ metadata:
     fedfleet.dev/job: fedfleet
 spec:
   type: ClusterIP
-  # helm test asks a centre that is not ready, too: it then says why.
+  # Lets helm test reach a centre that is not ready and report the reason.
   publishNotReadyAddresses: true
   selector:
     {{- include "fl.selector" (dict "root" . "component" "server") | nindent 4 }}

@@ -1,4 +1,4 @@
-# helm test: do gateway and SuperLink answer?
+# helm test: check that the gateway and SuperLink respond.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -13,7 +13,7 @@ spec:
   restartPolicy: Never
   activeDeadlineSeconds: 120
   automountServiceAccountToken: false
-  # The Service's address stands in the environment, too: the cluster may have no DNS.
+  # Provides the Service's address in the environment, because the cluster may have no DNS.
   enableServiceLinks: true
   securityContext:
     {{- include "fl.podSecurity" . | nindent 4 }}
@@ -33,18 +33,18 @@ spec:
           import os, sys, time, urllib.error, urllib.request
           name = "{{ include "fl.fullname" . }}"
           host = os.environ.get(name.upper().replace("-", "_") + "_SERVICE_HOST", name)
-          url, said = f"http://{host}:8081/ready", ""
+          url, reason = f"http://{host}:8081/ready", ""
           until = time.monotonic() + 60
           while time.monotonic() < until:
               try:
                   print(urllib.request.urlopen(url, timeout=10).read().decode())
                   sys.exit(0)
               except urllib.error.HTTPError as err:
-                  said = err.read().decode()
+                  reason = err.read().decode()
               except OSError as err:
-                  said = str(err)
+                  reason = str(err)
               time.sleep(2)
-          sys.exit(f"the centre is not ready: {said}")
+          sys.exit(f"the centre is not ready: {reason}")
       resources:
         requests: {cpu: 10m, memory: 32Mi}
         limits: {memory: 128Mi}

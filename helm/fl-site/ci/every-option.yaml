@@ -1,4 +1,4 @@
-# Every key away from its default, so that every branch renders. What excludes it is in the files beside this one.
+# Sets every key to a non-default value, so that every branch renders. The other files cover conflicting options.
 nameOverride: site
 fullnameOverride: clinic
 labels: {team: radiology}

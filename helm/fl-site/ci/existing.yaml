@@ -1,4 +1,4 @@
-# Mode pod in a namespace that is there, with what an administrator made.
+# Mode pod with an existing namespace and PriorityClass.
 site: {id: clinic-4}
 gateway: {addresses: ["fl.example.org:8443"]}
 tasks:

@@ -1,4 +1,4 @@
-# Tasks in the site's own pod, everything existing, everything that can be off is off.
+# Tasks in the site's own pod; uses existing resources and disables everything optional.
 site: {id: clinic-2}
 gateway: {addresses: ["fl.example.org:8443"]}
 image: {repository: registry.example.org/fl-site-cuda}

@@ -1,5 +1,5 @@
-# K3s: it ships the RuntimeClass nvidia, which task pods with a GPU must name, and local-path storage. In an air gap
-# images lie in /var/lib/rancher/k3s/agent/images and are never pulled.
+# K3s provides the RuntimeClass nvidia, which task pods with a GPU must use, and local-path storage. On air-gapped
+# hosts, put the images in /var/lib/rancher/k3s/agent/images so that they are never pulled.
 image:
   pullPolicy: IfNotPresent
 gpu:

@@ -1,4 +1,4 @@
-# Plain Kubernetes (kubeadm, managed clusters): the GPU comes from NVIDIA's device plugin, the runtime is the node's.
+# Plain Kubernetes (kubeadm, managed clusters): GPUs through NVIDIA's device plugin, with the node's default runtime.
 gpu:
   mode: devicePlugin
   resourceName: nvidia.com/gpu

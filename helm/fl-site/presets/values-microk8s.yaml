@@ -1,5 +1,5 @@
-# MicroK8s. Once, at the site: microk8s enable rbac dns hostpath-storage. Without RBAC the site refuses to start, because
-# every task pod could then do everything in the cluster (runner.allowWithoutRbac overrides that).
+# MicroK8s. First run: microk8s enable rbac dns hostpath-storage. Without RBAC the site refuses to start, because
+# every task pod would have full permissions in the cluster (runner.allowWithoutRbac overrides this check).
 gpu:
   runtimeClassName: nvidia
 storage:

@@ -1,4 +1,4 @@
-{{/* What both charts share; helm/make.py copies it from helm/common into each. */}}
+{{/* Helpers shared by both charts. helm/make.py copies this file from helm/common into each chart. */}}
 
 {{- define "fl.name" -}}
 {{- default .Chart.Name .Values.nameOverride | trunc 40 | trimSuffix "-" -}}
@@ -17,7 +17,7 @@
 {{- end -}}
 {{- end }}
 
-{{/* Labels by which selectors find pods; they never change in a release's life. Argument: dict root, component. */}}
+{{/* Selector labels, which must never change for a release. Argument: dict root, component. */}}
 {{- define "fl.selector" -}}
 app.kubernetes.io/name: {{ include "fl.name" .root }}
 app.kubernetes.io/instance: {{ .root.Release.Name }}
@@ -34,28 +34,28 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version | replace 
 {{- end }}
 {{- end }}
 
-{{/* An image's full name, which is the same image tomorrow. Argument: dict root, key, image. */}}
+{{/* An image reference; the tag latest is rejected. Argument: dict root, key, image. */}}
 {{- define "fl.image" -}}
 {{- $tag := default .root.Chart.AppVersion .image.tag -}}
 {{- if not .image.repository -}}
-{{- fail (printf "%s.repository is empty: name the image" .key) -}}
+{{- fail (printf "%s.repository is empty: set it to the image's name" .key) -}}
 {{- end -}}
 {{- if .image.digest -}}
 {{- printf "%s@%s" .image.repository .image.digest -}}
 {{- else if eq $tag "latest" -}}
-{{- fail (printf "%s.tag is latest, which may be another image tomorrow: name a version, or %s.digest" .key .key) -}}
+{{- fail (printf "%s.tag is latest, which can point to a different image later: set a version, or %s.digest" .key .key) -}}
 {{- else -}}
 {{- printf "%s:%s" .image.repository $tag -}}
 {{- end -}}
 {{- end }}
 
-{{/* Pod Security restricted: of a pod, and of each container. */}}
+{{/* Security contexts for the restricted Pod Security Standard: one for pods, one for containers. */}}
 {{- define "fl.podSecurity" -}}
 runAsNonRoot: true
 runAsUser: 10001
 runAsGroup: 10001
 fsGroup: 10001
-# Files keep their modes: keys are 0600, and refused if others can read them.
+# Preserve file modes: keys are 0600 and are rejected if others can read them.
 fsGroupChangePolicy: OnRootMismatch
 seccompProfile:
   type: RuntimeDefault
@@ -107,7 +107,7 @@ priorityClassName: {{ . }}
 {{- end }}
 {{- end }}
 
-{{/* Resources without empty halves, numbers as Kubernetes takes them. */}}
+{{/* Resources as strings, omitting empty requests or limits. */}}
 {{- define "fl.resources" -}}
 {{- $given := dict -}}
 {{- range $half := list "requests" "limits" -}}
@@ -122,7 +122,7 @@ priorityClassName: {{ . }}
 {{- toYaml $given -}}
 {{- end }}
 
-{{/* Egress to names: DNS over UDP and TCP. Argument: list of ports. */}}
+{{/* Egress rule for DNS over UDP and TCP. Argument: list of ports. */}}
 {{- define "fl.egressDns" -}}
 # any pod --> DNS
 - ports:
@@ -148,7 +148,7 @@ priorityClassName: {{ . }}
     {{- end }}
 {{- end }}
 
-{{/* Selects a namespace; before 1.21 namespaces have no label with their name, so there all of them count. */}}
+{{/* Selects a namespace. Before 1.21 namespaces have no name label, so all namespaces are selected. */}}
 {{- define "fl.namespaceSelector" -}}
 {{- if semverCompare ">=1.21-0" .root.Capabilities.KubeVersion.Version -}}
 matchLabels:

@@ -1,4 +1,4 @@
-{{/* Names, settings and refusals of the site. */}}
+{{/* Names, configuration files and value validation for the site. */}}
 
 {{- define "site.home" -}}/var/lib/fedfleet/site{{- end }}
 
@@ -10,7 +10,7 @@
 {{- if include "site.isPod" . }}{{ .Values.tasks.namespace.name }}{{ else }}{{ .Release.Namespace }}{{ end -}}
 {{- end }}
 
-{{/* The claim of an entry of data. What it is made of is in its name: a volume cannot change its source. */}}
+{{/* Claim name for an entry of data. It includes a hash of the source, because a volume's source is immutable. */}}
 {{- define "site.claim" -}}
 {{- if .entry.claimName -}}
 {{- .entry.claimName -}}
@@ -22,7 +22,7 @@
 
 {{- define "site.mountPath" -}}{{ default (printf "/data/%s" .name) .mountPath }}{{- end }}
 
-{{/* Ports at which the way out ends: of the proxy, or of each gateway. */}}
+{{/* Egress ports: the proxy's, or those of all gateway addresses. */}}
 {{- define "site.gatewayPorts" -}}
 {{- $ports := list -}}
 {{- if .Values.gateway.proxy -}}
@@ -38,7 +38,7 @@
 
 {{- define "site.hasGpu" -}}{{- if and (gt (int .Values.gpu.count) 0) (ne .Values.gpu.mode "none") }}true{{ end }}{{- end }}
 
-{{/* Requests and limits of what runs tasks, with the GPU as a device plugin has it. */}}
+{{/* Resource limits for running tasks, including the device plugin's GPU resource. */}}
 {{- define "site.taskLimits" -}}
 {{- $limits := dict -}}
 {{- range $name, $amount := .Values.tasks.resources.limits -}}
@@ -50,7 +50,7 @@
 {{- toJson $limits -}}
 {{- end }}
 
-{{/* site.toml, as fl site enrol takes it: numbers are cast, because Helm makes fractions of them. */}}
+{{/* site.toml for fl site enrol. Numbers are cast, because Helm parses them as floats. */}}
 {{- define "site.settings" -}}
 {{- $v := .Values -}}
 {{- $toml := dict "id" $v.site.id "gateways" $v.gateway.addresses "proxy" $v.gateway.proxy -}}
@@ -91,7 +91,7 @@
 {{- toToml $toml | trim -}}
 {{- end }}
 
-{{/* pods.toml, as the runner takes it. */}}
+{{/* pods.toml for the runner. */}}
 {{- define "site.pods" -}}
 {{- $v := .Values -}}
 {{- $t := $v.tasks -}}
@@ -152,24 +152,24 @@
 {{- toToml $toml | trim -}}
 {{- end }}
 
-{{/* What is said before anything is made: the key, what is wrong with it, what to write. */}}
+{{/* Validates the values. Each error names the key, the problem and the fix. */}}
 {{- define "site.validate" -}}
 {{- if not .Values.site.id -}}
-{{- fail "site.id is empty: the site's id, as in fl site add ID" -}}
+{{- fail "site.id is empty: set the id used in fl site add ID" -}}
 {{- end -}}
 {{- if not (regexMatch "^[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$" .Values.site.id) -}}
-{{- fail (printf "site.id is %q: letters, digits, '.', '-' and '_', as Kubernetes' labels take them" .Values.site.id) -}}
+{{- fail (printf "site.id is %q: it must be a valid label value of letters, digits, '.', '-' and '_'" .Values.site.id) -}}
 {{- end -}}
 {{- if not .Values.gateway.addresses -}}
-{{- fail "gateway.addresses is empty: where the centre's gateway is, such as [fl.example.org:443]" -}}
+{{- fail "gateway.addresses is empty: set the address of the centre's gateway, such as [fl.example.org:443]" -}}
 {{- end -}}
 {{- if and (include "site.isPod" .) (eq .Values.tasks.namespace.name .Release.Namespace) -}}
-{{- fail (printf "tasks.namespace.name is %q, the namespace of the site's keys: tasks need one of their own" .Release.Namespace) -}}
+{{- fail (printf "tasks.namespace.name is %q, the namespace of the site's keys: tasks need a separate namespace" .Release.Namespace) -}}
 {{- end -}}
 {{- if and (eq .Values.gpu.mode "dra") (include "site.hasGpu" .) -}}
 {{- if not (include "site.isPod" .) }}{{ fail "gpu.mode is dra, which needs runner.mode pod" }}{{ end -}}
 {{- if semverCompare "<1.34-0" .Capabilities.KubeVersion.Version -}}
-{{- fail (printf "gpu.mode is dra, which needs Kubernetes 1.34; this is %s: gpu.mode devicePlugin" .Capabilities.KubeVersion.Version) -}}
+{{- fail (printf "gpu.mode is dra, which needs Kubernetes 1.34; this is %s: use gpu.mode devicePlugin" .Capabilities.KubeVersion.Version) -}}
 {{- end -}}
 {{- end -}}
 {{- $names := list -}}

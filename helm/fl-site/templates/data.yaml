@@ -3,7 +3,7 @@
 {{- $claim := include "site.claim" (dict "root" $ "entry" .) }}
 {{- $namespace := include "site.dataNamespace" $ }}
 ---
-# The site's data {{ .name }}: bound to one claim, read-only, never erased.
+# The site's data {{ .name }}: bound to one claim, read-only, never deleted.
 apiVersion: v1
 kind: PersistentVolume
 metadata:
@@ -12,7 +12,7 @@ metadata:
     {{- include "fl.labels" (dict "root" $ "component" "data") | nindent 4 }}
 spec:
   accessModes: [ReadOnlyMany]
-  # Kubernetes wants a size; nothing looks at it.
+  # Kubernetes requires a size, but it is not used.
   capacity:
     storage: 1Gi
   persistentVolumeReclaimPolicy: Retain

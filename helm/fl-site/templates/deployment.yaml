@@ -11,7 +11,7 @@ metadata:
 spec:
   replicas: 1
   revisionHistoryLimit: 5
-  # Never two: a site is one node of the federation, and a second pod would find no room on a full one.
+  # Never run two pods: a site is one node of the federation, and a full Kubernetes node has no room for a second pod.
   strategy:
     type: Recreate
   selector:
@@ -29,7 +29,7 @@ spec:
         {{- end }}
     spec:
       serviceAccountName: {{ include "fl.fullname" . }}
-      # Needed: the site keeps its identity in a Secret, and makes task pods.
+      # The site needs the token to store its identity in a Secret and to create task pods.
       automountServiceAccountToken: true
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
@@ -57,7 +57,7 @@ spec:
       {{- end }}
       initContainers:
         {{- if $isPod }}
-        # Refuses a cluster without the rights that are needed, or whose RBAC is off.
+        # Fails if the site lacks required permissions or if RBAC is disabled.
         - name: check-cluster
           image: {{ $image }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -75,7 +75,7 @@ spec:
             - name: tmp
               mountPath: /tmp
         {{- end }}
-        # Is the site that the Secret knows, or joins with the token; the token is mounted here and nowhere else.
+        # Restores the identity from the Secret, or enrols with the join token. Only this container mounts the token.
         - name: enrol
           image: {{ $image }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -169,7 +169,7 @@ spec:
             periodSeconds: 20
             timeoutSeconds: 5
             failureThreshold: 6
-          # Ready means: connected to the centre, and let in.
+          # Ready means that the site is connected to the centre and approved.
           readinessProbe:
             httpGet:
               path: /readyz

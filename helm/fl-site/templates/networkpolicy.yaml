@@ -2,7 +2,7 @@
 {{- $name := include "fl.fullname" . }}
 {{- $policy := .Values.networkPolicy }}
 {{- $isPod := include "site.isPod" . }}
-# Everything of this release: nothing in, nothing out, but what follows.
+# Default deny for all pods of this release. The following policies allow specific traffic.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -53,9 +53,9 @@ spec:
     {{- end }}
   egress:
     {{- include "fl.egressDns" $policy.dnsPorts | nindent 4 }}
-    # site --> gateway, or the proxy before it
+    # site --> gateway, or proxy
     {{- include "fl.egressCidrs" (dict "cidrs" $policy.gatewayCidrs "ports" (include "site.gatewayPorts" . | fromJsonArray)) | nindent 4 }}
-    # site --> API server: the Secret of its identity, its task pods
+    # site --> API server: identity Secret and task pods
     {{- include "fl.egressCidrs" $policy.apiServer | nindent 4 }}
     {{- with $policy.egress }}
     {{- toYaml . | nindent 4 }}
@@ -83,11 +83,11 @@ spec:
       ports:
         - port: 8080
           protocol: TCP
-    # helm test --> API server: which rights the site has
+    # helm test --> API server: check the site's permissions
     {{- include "fl.egressCidrs" $policy.apiServer | nindent 4 }}
 {{- if $isPod }}
 ---
-# The namespace for tasks: nothing in, nothing out, but what follows.
+# Default deny for the task namespace. The following policy allows specific traffic.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

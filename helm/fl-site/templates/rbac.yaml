@@ -7,7 +7,7 @@ metadata:
     {{- include "fl.labels" (dict "root" . "component" "site") | nindent 4 }}
 automountServiceAccountToken: false
 ---
-# In the namespace of the keys: one Secret, by its name.
+# In the site's namespace, access is limited to the identity Secret.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

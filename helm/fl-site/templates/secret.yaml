@@ -1,5 +1,5 @@
 {{- if .Values.identity.create }}
-# Empty: the site writes its keys into it, and nothing here ever holds one. It outlives the release.
+# Created empty: the site writes its keys into it, so Helm never holds them. It is kept on uninstall.
 apiVersion: v1
 kind: Secret
 metadata:

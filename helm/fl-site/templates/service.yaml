@@ -8,7 +8,7 @@ metadata:
     {{- include "fl.labels" (dict "root" . "component" "site") | nindent 4 }}
 spec:
   type: ClusterIP
-  # helm test asks a site that is not let in, too: it then says why.
+  # Lets helm test reach a site that is not approved and report the reason.
   publishNotReadyAddresses: true
   selector:
     {{- include "fl.selector" (dict "root" . "component" "site") | nindent 4 }}

@@ -14,7 +14,7 @@ metadata:
     pod-security.kubernetes.io/warn: restricted
 {{- end }}
 ---
-# Task pods run as it, without a token of it, and belong to it: they go when it goes.
+# Task pods run as this account without its token. It also owns them, so deleting it deletes them.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -24,7 +24,7 @@ metadata:
     {{- include "fl.labels" (dict "root" . "component" "tasks") | nindent 4 }}
 automountServiceAccountToken: false
 ---
-# What the runner may: make, see and delete task pods, give each its Secret, read why one does not start.
+# The runner creates, reads and deletes task pods, creates their Secrets, and reads events to diagnose failures.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -64,7 +64,7 @@ subjects:
     namespace: {{ .Release.Namespace }}
 {{- if and (include "site.hasGpu" .) (eq .Values.gpu.mode "devicePlugin") .Values.gpu.seeNodes .Values.tasks.namespace.create }}
 ---
-# How many GPUs there are stands at the nodes, which belong to no namespace.
+# GPU counts are read from Nodes, which are cluster-scoped.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -173,7 +173,7 @@ spec:
 {{- end }}
 {{- if .Values.tasks.prePull }}
 ---
-# Brings the image of tasks to every node that they may run on, and keeps it from the garbage collector.
+# Pulls the task image on every eligible node and protects it from garbage collection.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

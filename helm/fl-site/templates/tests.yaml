@@ -1,5 +1,5 @@
 {{- $image := include "fl.image" (dict "root" . "key" "image" "image" .Values.image) }}
-# helm test: is the site connected, and let in?
+# helm test: check that the site is connected and approved.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -14,7 +14,7 @@ spec:
   restartPolicy: Never
   activeDeadlineSeconds: 120
   automountServiceAccountToken: false
-  # The Service's address stands in the environment, too: the cluster may have no DNS.
+  # Provides the Service's address in the environment, because the cluster may have no DNS.
   enableServiceLinks: true
   securityContext:
     {{- include "fl.podSecurity" . | nindent 4 }}
@@ -34,18 +34,18 @@ spec:
           import os, sys, time, urllib.error, urllib.request
           name = "{{ include "fl.fullname" . }}"
           host = os.environ.get(name.upper().replace("-", "_") + "_SERVICE_HOST", name)
-          url, said = f"http://{host}:8080/readyz", ""
+          url, reason = f"http://{host}:8080/readyz", ""
           until = time.monotonic() + 60
           while time.monotonic() < until:
               try:
                   print(urllib.request.urlopen(url, timeout=5).read().decode())
                   sys.exit(0)
               except urllib.error.HTTPError as err:
-                  said = err.read().decode()
+                  reason = err.read().decode()
               except OSError as err:
-                  said = str(err)
+                  reason = str(err)
               time.sleep(2)
-          sys.exit(f"the site is not connected: {said}")
+          sys.exit(f"the site is not connected: {reason}")
       resources:
         requests: {cpu: 10m, memory: 32Mi}
         limits: {memory: 128Mi}
@@ -53,7 +53,7 @@ spec:
         {{- include "fl.security" . | nindent 8 }}
 {{- if include "site.isPod" . }}
 ---
-# helm test: has the site the rights that it needs, and no others; is RBAC on?
+# helm test: check that RBAC is enabled and that the site has exactly the permissions it needs.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,6 +1,6 @@
 ---
 # Source: fl-server/templates/networkpolicy.yaml
-# Everything of this release: nothing in, nothing out, but what follows.
+# Default deny for all pods of this release. The following policies allow specific traffic.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -45,7 +45,7 @@ spec:
     - ports:
         - port: 8443
           protocol: TCP
-    # browsers, commands, Prometheus --> control room
+    # browsers, commands, Prometheus --> control plane
     - ports:
         - port: 8444
           protocol: TCP
@@ -59,7 +59,7 @@ spec:
       ports:
         - port: 8081
           protocol: TCP
-  # The centre calls its PostgreSQL, an identity provider, a collector of traces and whom it tells, where there are any.
+  # Egress to PostgreSQL, the identity provider, the trace collector and notification targets, if configured.
   egress:
     # any pod --> DNS
     - ports:
@@ -172,7 +172,7 @@ data:
       listen = ["0.0.0.0:8443"]
 ---
 # Source: fl-server/templates/pvc.yaml
-# The centre itself: authority, store, journals, models. It outlives the release.
+# The centre's state: CA, database, journals and models. It is kept when the release is uninstalled.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -195,7 +195,7 @@ spec:
       storage: 20Gi
 ---
 # Source: fl-server/templates/service.yaml
-# What sites reach: the gateway, and nothing else of the centre.
+# The Service for sites. It exposes only the gateway.
 apiVersion: v1
 kind: Service
 metadata:
@@ -238,7 +238,7 @@ metadata:
     fedfleet.dev/job: fedfleet
 spec:
   type: ClusterIP
-  # helm test asks a centre that is not ready, too: it then says why.
+  # Lets helm test reach a centre that is not ready and report the reason.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: fl-server
@@ -270,7 +270,7 @@ metadata:
 spec:
   replicas: 1
   revisionHistoryLimit: 5
-  # Never two: one SuperLink, one store, one volume.
+  # Never run two pods, because there is one SuperLink, one database and one volume.
   strategy:
     type: Recreate
   selector:
@@ -299,13 +299,13 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Files keep their modes: keys are 0600, and refused if others can read them.
+        # Preserve file modes: keys are 0600 and are rejected if others can read them.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       
       initContainers:
-        # Makes the home once, with keys that never leave it; brings the configuration each time.
+        # Creates the state directory and keys on first start, and writes the configuration on every start.
         - name: prepare
           image: localhost/fl-server:0.2.0
           imagePullPolicy: IfNotPresent
@@ -369,7 +369,7 @@ spec:
             - name: control
               containerPort: 8444
               protocol: TCP
-          # The gateway answers for the centre: its supervisor starts each part again by itself, and gives up as a whole.
+          # The gateway serves the probes. The supervisor restarts failed processes, and exits if it cannot.
           startupProbe:
             httpGet:
               path: /live
@@ -383,7 +383,7 @@ spec:
             periodSeconds: 20
             timeoutSeconds: 5
             failureThreshold: 6
-          # Ready means: SuperLink answers, too.
+          # Readiness also requires SuperLink to respond.
           readinessProbe:
             httpGet:
               path: /ready
@@ -420,7 +420,7 @@ spec:
             sizeLimit: 4096Mi
 ---
 # Source: fl-server/templates/tests.yaml
-# helm test: do gateway and SuperLink answer?
+# helm test: check that the gateway and SuperLink respond.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -440,14 +440,14 @@ spec:
   restartPolicy: Never
   activeDeadlineSeconds: 120
   automountServiceAccountToken: false
-  # The Service's address stands in the environment, too: the cluster may have no DNS.
+  # Provides the Service's address in the environment, because the cluster may have no DNS.
   enableServiceLinks: true
   securityContext:
     runAsNonRoot: true
     runAsUser: 10001
     runAsGroup: 10001
     fsGroup: 10001
-    # Files keep their modes: keys are 0600, and refused if others can read them.
+    # Preserve file modes: keys are 0600 and are rejected if others can read them.
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
@@ -463,18 +463,18 @@ spec:
           import os, sys, time, urllib.error, urllib.request
           name = "fl-fl-server"
           host = os.environ.get(name.upper().replace("-", "_") + "_SERVICE_HOST", name)
-          url, said = f"http://{host}:8081/ready", ""
+          url, reason = f"http://{host}:8081/ready", ""
           until = time.monotonic() + 60
           while time.monotonic() < until:
               try:
                   print(urllib.request.urlopen(url, timeout=10).read().decode())
                   sys.exit(0)
               except urllib.error.HTTPError as err:
-                  said = err.read().decode()
+                  reason = err.read().decode()
               except OSError as err:
-                  said = str(err)
+                  reason = str(err)
               time.sleep(2)
-          sys.exit(f"the centre is not ready: {said}")
+          sys.exit(f"the centre is not ready: {reason}")
       resources:
         requests: {cpu: 10m, memory: 32Mi}
         limits: {memory: 128Mi}

@@ -16,7 +16,7 @@ metadata:
     pod-security.kubernetes.io/warn: restricted
 ---
 # Source: fl-site/templates/networkpolicy.yaml
-# Everything of this release: nothing in, nothing out, but what follows.
+# Default deny for all pods of this release. The following policies allow specific traffic.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -86,7 +86,7 @@ spec:
           protocol: UDP
         - port: 53
           protocol: TCP
-    # site --> gateway, or the proxy before it
+    # site --> gateway, or proxy
     - to:
         - ipBlock:
             cidr: 0.0.0.0/0
@@ -95,7 +95,7 @@ spec:
       ports:
         - port: 8443
           protocol: TCP
-    # site --> API server: the Secret of its identity, its task pods
+    # site --> API server: identity Secret and task pods
     - to:
         - ipBlock:
             cidr: 0.0.0.0/0
@@ -144,7 +144,7 @@ spec:
       ports:
         - port: 8080
           protocol: TCP
-    # helm test --> API server: which rights the site has
+    # helm test --> API server: check the site's permissions
     - to:
         - ipBlock:
             cidr: 0.0.0.0/0
@@ -157,7 +157,7 @@ spec:
           protocol: TCP
 ---
 # Source: fl-site/templates/networkpolicy.yaml
-# The namespace for tasks: nothing in, nothing out, but what follows.
+# Default deny for the task namespace. The following policy allows specific traffic.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -267,7 +267,7 @@ metadata:
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/tasks.yaml
-# Task pods run as it, without a token of it, and belong to it: they go when it goes.
+# Task pods run as this account without its token. It also owns them, so deleting it deletes them.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -283,7 +283,7 @@ metadata:
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/secret.yaml
-# Empty: the site writes its keys into it, and nothing here ever holds one. It outlives the release.
+# Created empty: the site writes its keys into it, so Helm never holds them. It is kept on uninstall.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -374,7 +374,7 @@ spec:
       storage: 8Gi
 ---
 # Source: fl-site/templates/rbac.yaml
-# In the namespace of the keys: one Secret, by its name.
+# In the site's namespace, access is limited to the identity Secret.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -394,7 +394,7 @@ rules:
     verbs: [get, patch]
 ---
 # Source: fl-site/templates/tasks.yaml
-# What the runner may: make, see and delete task pods, give each its Secret, read why one does not start.
+# The runner creates, reads and deletes task pods, creates their Secrets, and reads events to diagnose failures.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -482,7 +482,7 @@ metadata:
     helm.sh/chart: fl-site-0.2.0
 spec:
   type: ClusterIP
-  # helm test asks a site that is not let in, too: it then says why.
+  # Lets helm test reach a site that is not approved and report the reason.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: fl-site
@@ -510,7 +510,7 @@ metadata:
 spec:
   replicas: 1
   revisionHistoryLimit: 5
-  # Never two: a site is one node of the federation, and a second pod would find no room on a full one.
+  # Never run two pods: a site is one node of the federation, and a full Kubernetes node has no room for a second pod.
   strategy:
     type: Recreate
   selector:
@@ -532,7 +532,7 @@ spec:
         checksum/config: 7b66d180ba9909c5e6c6124ba95e0e565577b2851cb3e09bb8b8602c2797e728
     spec:
       serviceAccountName: fl-fl-site
-      # Needed: the site keeps its identity in a Secret, and makes task pods.
+      # The site needs the token to store its identity in a Secret and to create task pods.
       automountServiceAccountToken: true
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
@@ -541,13 +541,13 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Files keep their modes: keys are 0600, and refused if others can read them.
+        # Preserve file modes: keys are 0600 and are rejected if others can read them.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       
       initContainers:
-        # Refuses a cluster without the rights that are needed, or whose RBAC is off.
+        # Fails if the site lacks required permissions or if RBAC is disabled.
         - name: check-cluster
           image: localhost/fl-site:0.2.0
           imagePullPolicy: IfNotPresent
@@ -578,7 +578,7 @@ spec:
               readOnly: true
             - name: tmp
               mountPath: /tmp
-        # Is the site that the Secret knows, or joins with the token; the token is mounted here and nowhere else.
+        # Restores the identity from the Secret, or enrols with the join token. Only this container mounts the token.
         - name: enrol
           image: localhost/fl-site:0.2.0
           imagePullPolicy: IfNotPresent
@@ -677,7 +677,7 @@ spec:
             periodSeconds: 20
             timeoutSeconds: 5
             failureThreshold: 6
-          # Ready means: connected to the centre, and let in.
+          # Ready means that the site is connected to the centre and approved.
           readinessProbe:
             httpGet:
               path: /readyz
@@ -732,7 +732,7 @@ spec:
             sizeLimit: 1Gi
 ---
 # Source: fl-site/templates/tests.yaml
-# helm test: is the site connected, and let in?
+# helm test: check that the site is connected and approved.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -752,14 +752,14 @@ spec:
   restartPolicy: Never
   activeDeadlineSeconds: 120
   automountServiceAccountToken: false
-  # The Service's address stands in the environment, too: the cluster may have no DNS.
+  # Provides the Service's address in the environment, because the cluster may have no DNS.
   enableServiceLinks: true
   securityContext:
     runAsNonRoot: true
     runAsUser: 10001
     runAsGroup: 10001
     fsGroup: 10001
-    # Files keep their modes: keys are 0600, and refused if others can read them.
+    # Preserve file modes: keys are 0600 and are rejected if others can read them.
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
@@ -775,18 +775,18 @@ spec:
           import os, sys, time, urllib.error, urllib.request
           name = "fl-fl-site"
           host = os.environ.get(name.upper().replace("-", "_") + "_SERVICE_HOST", name)
-          url, said = f"http://{host}:8080/readyz", ""
+          url, reason = f"http://{host}:8080/readyz", ""
           until = time.monotonic() + 60
           while time.monotonic() < until:
               try:
                   print(urllib.request.urlopen(url, timeout=5).read().decode())
                   sys.exit(0)
               except urllib.error.HTTPError as err:
-                  said = err.read().decode()
+                  reason = err.read().decode()
               except OSError as err:
-                  said = str(err)
+                  reason = str(err)
               time.sleep(2)
-          sys.exit(f"the site is not connected: {said}")
+          sys.exit(f"the site is not connected: {reason}")
       resources:
         requests: {cpu: 10m, memory: 32Mi}
         limits: {memory: 128Mi}
@@ -799,7 +799,7 @@ spec:
           drop: [ALL]
 ---
 # Source: fl-site/templates/tests.yaml
-# helm test: has the site the rights that it needs, and no others; is RBAC on?
+# helm test: check that RBAC is enabled and that the site has exactly the permissions it needs.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -826,7 +826,7 @@ spec:
     runAsUser: 10001
     runAsGroup: 10001
     fsGroup: 10001
-    # Files keep their modes: keys are 0600, and refused if others can read them.
+    # Preserve file modes: keys are 0600 and are rejected if others can read them.
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
