@@ -1,4 +1,4 @@
-"""``fl site``: run one site of a federation, see how it is, check what its owner allows."""
+"""``fl site`` commands for the site's owner: ``run``, ``status``, ``policy`` and ``privacy``."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ import typer
 from fl import console
 
 app = typer.Typer(help="Run a site.", no_args_is_help=True)
-policy = typer.Typer(help="The site owner's policy file.", no_args_is_help=True)
+policy = typer.Typer(help="Check and sign the site owner's policy file.", no_args_is_help=True)
 app.add_typer(policy, name="policy")
 
-privacy = typer.Typer(help="What runs may still learn about a record of this site.", invoke_without_command=True)
+privacy = typer.Typer(help="Show or reset this site's privacy budget.", invoke_without_command=True)
 app.add_typer(privacy, name="privacy")
 
-HomeOption = Annotated[Path | None, typer.Option(help="The site's home; .fedfleet/site if not given.")]
+HomeOption = Annotated[Path | None, typer.Option(help="Site state directory; defaults to .fedfleet/site.")]
 
 
 @app.callback()
@@ -40,14 +40,14 @@ def run(
         typer.Option(metavar="TOKEN|@FILE|-", help="Join with this token first, if the site has not joined yet."),
     ] = None,
 ) -> None:
-    """Run a site: link, SuperNode and runner, until interrupted.
+    """Run a site's link, SuperNode and runner.
 
-    What it needs to know is in HOME/site.toml, what its owner allows in HOME/policy.toml.
+    Runs until interrupted. Reads its configuration from HOME/site.toml and the owner's policy from HOME/policy.toml.
     """
     from edge import site
     from edge.join_command import read_token
 
-    # Asked politely to end is the same as Ctrl-C: the SuperNode says goodbye first.
+    # Treat SIGTERM like Ctrl-C, so that the SuperNode deactivates its node before it exits.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if token is not None:
         site.join_first(_home(home), read_token(token), say=console.say)
@@ -59,34 +59,32 @@ def status(
     home: HomeOption = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print everything as JSON.")] = False,
 ) -> int:
-    """Show how the site is: what it waits for, its last contact, certificate, budgets, GPU.
+    """Show the site's connection, certificate, budgets and GPUs.
 
-    Ends with status 0 if it is connected, 4 if not, so that a probe can use it.
+    Also shows what the site is waiting for. Exits with status 0 if connected and 4 otherwise, for use in probes.
     """
     from edge.link.show import rows, status_now
 
-    said = status_now(_home(home))
+    report = status_now(_home(home))
     if as_json:
-        console.print_json(said)
+        console.print_json(report)
     else:
-        console.print_table(("", ""), rows(said, time.time()))
-    return 0 if said["state"] == "connected" else 4
+        console.print_table(("", ""), rows(report, time.time()))
+    return 0 if report["state"] == "connected" else 4
 
 
 @policy.command()
 def check(
-    file: Annotated[Path | None, typer.Argument(help="The policy file; that of the site's home if not given.")] = None,
+    file: Annotated[Path | None, typer.Argument(help="Policy file; defaults to HOME/policy.toml.")] = None,
     home: HomeOption = None,
     app_digest: Annotated[
-        str | None, typer.Option("--app", metavar="DIGEST", help="Say whether this app may run.")
+        str | None, typer.Option("--app", metavar="DIGEST", help="Check whether this app may run.")
     ] = None,
-    at: Annotated[
-        datetime.datetime | None, typer.Option(help="For this time, by the policy's time zone, instead of now.")
-    ] = None,
+    at: Annotated[datetime.datetime | None, typer.Option(help="Check at this time, in the policy's time zone.")] = None,
 ) -> None:
-    """Check a policy file, and say in words what it allows now.
+    """Validate a policy file and show what it allows now.
 
-    Ends with status 2 if the file cannot be used, or if it refuses the app of --app.
+    Exits with status 2 if the file is invalid, or if it refuses the app given with --app.
     """
     from edge import policy as rules
     from edge.link.show import policy_rows
@@ -96,7 +94,7 @@ def check(
 
     path = file or _home(home).policy
     if not path.exists():
-        raise ConfigError(f"no such file: {path}", hint="fl site run makes one; without it everything is allowed")
+        raise ConfigError(f"no such file: {path}", hint="fl site run creates one; without it everything is allowed")
     found = rules.Policy.from_file(path)
     zone = time_windows.find_zone(found.hours.time_zone)
     now = at.replace(tzinfo=zone) if at else datetime.datetime.now(zone)
@@ -110,19 +108,19 @@ def check(
 @policy.command()
 def sign(
     file: Annotated[Path, typer.Argument(help="The policy file.")],
-    key: Annotated[Path, typer.Option(help="The owner's private key, as fl secagg key makes one.")],
+    key: Annotated[Path, typer.Option(help="The owner's private key, created with fl secagg key.")],
     password_file: Annotated[Path | None, typer.Option(help="File with the key's password.")] = None,
 ) -> None:
-    """Sign a policy file: for sites that take a signed one only.
+    """Sign a policy file for a site that requires signatures.
 
-    The public key goes to HOME/keys/policy.pub of the site; from then on it takes no work without this signature.
+    Copy the public key to HOME/keys/policy.pub at the site. The site then refuses all work without a valid signature.
     """
     from edge import policy as rules
     from fl.secagg.storage import read_identity
 
     password = password_file.read_bytes().rstrip(b"\n") if password_file else None
-    beside = rules.sign(file, read_identity(key, "owner", password).key)
-    console.say(f"wrote {beside}")
+    signature_path = rules.sign(file, read_identity(key, "owner", password).key)
+    console.say(f"wrote {signature_path}")
 
 
 @privacy.callback()
@@ -131,33 +129,36 @@ def privacy_spent(
     home: HomeOption = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Show what runs have learned about a record of this site, and what others would leave of the owner's budget."""
+    """Show the privacy budget that runs have spent at this site.
+
+    Also shows the total ε after one more run, and whether the owner's budget would allow that run.
+    """
     if context.invoked_subcommand:
         context.obj = home
         return
     from edge.privacy import facts, rows
 
-    said = facts(_home(home))
+    report = facts(_home(home))
     if as_json:
-        console.print_json(said)
+        console.print_json(report)
     else:
-        console.print_table(("run", "answers", "ε", "last"), rows(said))
+        console.print_table(("run", "answers", "ε", "last"), rows(report))
 
 
 @privacy.command()
 def new(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(help="What to call the new data, such as a year.")],
-    because: Annotated[str, typer.Option(help="Why what was paid before does not count for it; kept in the ledger.")],
+    name: Annotated[str, typer.Argument(help="Name for the new dataset, such as a year.")],
+    because: Annotated[str, typer.Option(help="Why earlier spending does not apply; recorded in the ledger.")],
 ) -> None:
-    """Begin to count anew, because the site has new data; what was paid before stays in the ledger.
+    """Start a new privacy budget for a new dataset.
 
-    After a ledger was lost or damaged, this is what lets the site take part in private runs again.
+    Earlier spending stays in the ledger. Also use this to allow private runs again after a ledger was lost or damaged.
     """
     from edge.privacy import ledger
 
     ledger(_home(context.obj)).begin(name, because)
-    console.say(f"from now on runs pay for the data {name}")
+    console.say(f"runs are now charged to the dataset {name}")
 
 
 def _home(option: Path | None) -> Any:

@@ -1,7 +1,7 @@
-"""Short notes between two processes of one site: JSON objects as datagrams on unix sockets.
+"""Notifications between a site's link and runner: JSON objects sent as datagrams over Unix sockets.
 
-A note only says that it is worth looking now; whoever misses one looks a little later. So sending never waits,
-and a note to nobody is no error.
+A notification is only a wake-up hint, and a process that misses one polls shortly afterwards. Sending therefore never
+blocks, and a missing receiver is not an error.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ LONGEST_BYTES = 4096
 
 
 class Mailbox:
-    """A socket in the site's home that takes notes.
+    """A Unix socket that receives notifications.
 
     Args:
-        path: Where it is; what is there from an earlier life is replaced. Only the owner can write to it.
+        path: The socket's path, writable by its owner only. A stale socket is replaced.
 
     Raises:
-        StorageError: If it cannot be made.
+        StorageError: If the socket cannot be created.
     """
 
     def __init__(self, path: Path) -> None:
@@ -39,36 +39,32 @@ class Mailbox:
             path.chmod(0o600)
         except OSError as err:
             self._socket.close()
-            raise StorageError(f"cannot make the socket {path}: {err.strerror}") from err
+            raise StorageError(f"cannot create the socket {path}: {err.strerror}") from err
 
     def fileno(self) -> int:
-        """The socket, to wait for."""
+        """Return the socket's file descriptor, for polling."""
         return self._socket.fileno()
 
     def receive(self) -> list[dict[str, Any]]:
-        """All notes that have come; what is no JSON object is left out."""
+        """Return all pending notifications, skipping any that are not JSON objects."""
         notes = []
         with contextlib.suppress(BlockingIOError):
             while True:
-                said = self._socket.recv(LONGEST_BYTES)
+                datagram = self._socket.recv(LONGEST_BYTES)
                 with contextlib.suppress(ValueError):
-                    note = json.loads(said)
+                    note = json.loads(datagram)
                     if isinstance(note, dict):
                         notes.append(note)
         return notes
 
     def close(self) -> None:
-        """Take no more notes."""
+        """Close and remove the socket."""
         self._socket.close()
         self.path.unlink(missing_ok=True)
 
 
 def send(path: Path, note: Mapping[str, object]) -> bool:
-    """Leave a note in a mailbox, without waiting.
-
-    Returns:
-        Whether somebody has a mailbox there with room in it.
-    """
+    """Send a notification without blocking, and return whether a receiver accepted it."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender:
         try:
             with socket_name(path) as name:

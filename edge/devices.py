@@ -1,7 +1,7 @@
-"""Devices that a site's tasks ask of its cluster, and what that offers.
+"""The devices (GPUs) that a site's task pods request, and those that its cluster offers.
 
-The runner looks (``edge.runner.pods.devices``) and writes ``devices.json``; the link tells the centre, and ``fl site
-status`` the owner.
+The runner queries the cluster (``edge.runner.pods.devices``) and writes ``devices.json``. The link reports the file's
+contents to the centre, and ``fl site status`` shows them to the owner.
 """
 
 from __future__ import annotations
@@ -20,42 +20,42 @@ from fl.system.files import write_atomic
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Devices:
-    """What is asked for and what there is, by resource: ``nvidia.com/gpu``, ``nvidia.com/mig-1g.10gb``."""
+    """Requested and available devices by resource name, such as ``nvidia.com/gpu`` or ``nvidia.com/mig-1g.10gb``."""
 
     wanted: Mapping[str, int]
-    """What one task gets."""
+    """Devices requested by each task pod."""
     offered: Mapping[str, int] | None = None
-    """What all nodes have for pods, in use or not; ``None`` if the cluster does not let the site see its nodes."""
+    """Allocatable devices on all nodes, in use or not; ``None`` if the site may not list nodes."""
     on_one_node: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    """The most that a single node has: a task runs on one."""
+    """The largest number on any single node, because a pod cannot span nodes."""
 
     @property
     def problem(self) -> str:
-        """Why no task can have what it asks for; empty if one can, or nobody knows."""
+        """Why no node can satisfy the request; empty if one can, or if the nodes are not visible."""
         if self.offered is None:
             return ""
         for name, count in self.wanted.items():
-            there = self.on_one_node.get(name, 0)
-            if there >= count:
+            available = self.on_one_node.get(name, 0)
+            if available >= count:
                 continue
             others = ", ".join(f"{number} {other}" for other, number in self.offered.items() if other != name)
-            has = f"no node has more than {there}" if there else "no node has one"
-            return f"{count} {name} for a task: {has}{f'; there are {others}' if others else ''}"
+            has = f"no node has more than {available}" if available else "no node has one"
+            return f"{count} {name} for a task: {has}{f'; available are {others}' if others else ''}"
         return ""
 
     @property
     def gpus(self) -> list[dict[str, Any]]:
-        """As the probe lists a machine's own."""
+        """The cluster's devices, in the format of ``edge.probe``."""
         return [{"name": name, "count": count} for name, count in (self.offered or {}).items()]
 
     @property
     def no_gpus(self) -> str:
-        """Why the list is empty."""
+        """Why ``gpus`` is empty."""
         return "the cluster offers none" if self.offered is not None else "the cluster does not let the site see nodes"
 
 
 def is_gpu(resource: str) -> bool:
-    """Whether a resource is a GPU or a part of one, by its name.
+    """Return whether a resource name denotes a GPU or a GPU partition.
 
     Example:
         >>> is_gpu("gpu.intel.com/i915"), is_gpu("devices.kubevirt.io/kvm")
@@ -65,7 +65,7 @@ def is_gpu(resource: str) -> bool:
 
 
 def is_device(resource: str) -> bool:
-    """Whether a resource is a device plugin's: Kubernetes' own have no domain, or one of its domains.
+    """Return whether a resource belongs to a device plugin. Built-in resources have no domain or a Kubernetes one.
 
     Example:
         >>> is_device("amd.com/gpu"), is_device("memory"), is_device("attachable-volumes-csi.kubernetes.io/x")
@@ -76,7 +76,7 @@ def is_device(resource: str) -> bool:
 
 
 def count_of(amount: str) -> int:
-    """A number of devices as Kubernetes writes it, which is ``1k`` for a thousand; 0 for what is none.
+    """Parse a Kubernetes device count, in which ``1k`` is 1000. Return 0 for any other kind of quantity.
 
     Example:
         >>> count_of("7"), count_of("1k"), count_of("1Gi")
@@ -87,7 +87,7 @@ def count_of(amount: str) -> int:
 
 
 def read(home: Home, site: SiteFile) -> Devices | None:
-    """What the runner found last; ``None`` where tasks ask a cluster for no device."""
+    """Return the runner's latest result, or ``None`` if the site requests no devices from a cluster."""
     if site.pods is None:
         return None
     try:
@@ -97,10 +97,10 @@ def read(home: Home, site: SiteFile) -> Devices | None:
 
 
 def write(home: Home, devices: Devices | None) -> None:
-    """Keep what was found.
+    """Write ``devices.json``, or remove it if ``devices`` is ``None``.
 
     Raises:
-        StorageError: If the disk refuses.
+        StorageError: If the write fails.
     """
     if devices is None:
         home.devices.unlink(missing_ok=True)

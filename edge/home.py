@@ -1,18 +1,18 @@
-"""A site's home directory, and ``site.toml`` in it: who the site is and how it reaches the centre.
+"""The layout of a site's state directory (``--home``) and the schema of ``site.toml``. Used by every site process.
 
 ::
 
-    site.toml            this file's SiteFile; written by fl site join, changed by hand
+    site.toml            SiteFile; written by fl site join, then edited by hand
     policy.toml          the owner's policy (edge.policy)
-    keys/                transport.key, node.key, executor.secret: made here, 0600, never leave
-    certificates/        chain.pem and authorities.pem from the centre; local.{pem,key} of the link's own endpoint
-    secagg/              identity.key, authority.pub, roster, ledger: the site's part in secure aggregation
-    outbox/              replies on their way to the centre
-    files/               models that came, and updates on their way to the centre
-    runs/                what Flower apps wrote, a folder for each run, by Flower's number
+    keys/                transport.key, node.key, executor.secret: generated here, mode 0600, never sent
+    certificates/        chain.pem and authorities.pem from the centre; local.{pem,key} for the link's endpoint
+    secagg/              identity.key, authority.pub, roster, ledger: secure aggregation state
+    outbox/              replies waiting to be uploaded
+    files/               downloaded models, and updates waiting to be uploaded
+    runs/                output of Flower apps, one directory per Flower run id
     status.json          written by the link, read by fl site status
-    usage.json           what was used today
-    devices.json         in a cluster: GPUs that tasks ask for, and what its nodes offer
+    usage.json           today's traffic and GPU time
+    devices.json         in a cluster: requested and available GPUs
     link.sock runner.sock    datagrams between link and runner
 """
 
@@ -34,73 +34,73 @@ DEFAULT_HOME = Path(".fedfleet/site")
 DEFAULT_PORT = 443
 
 RESERVED = ("site", "data-dir", "secagg-dir", "task-rename")
-"""Keys of the node's config that a site sets itself."""
+"""Keys of ``node_config`` that the site sets itself."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SiteFile:
-    """``site.toml``."""
+    """The site's configuration, ``site.toml``."""
 
     id: str
-    """The site's id, as the centre knows it."""
+    """The site's id, as registered at the centre."""
 
     gateways: tuple[str, ...]
     """Addresses of the gateway, `host:port` or `[IPv6]:port`, tried in this order; the port is 443 if left out."""
 
     proxy: str = ""
-    """HTTP proxy that the link asks to CONNECT, `http://host:port`; empty connects directly. The environment's
-    `https_proxy` is not used."""
+    """HTTP CONNECT proxy for the link, `http://host:port`; empty connects directly. The environment variable
+    `https_proxy` is ignored."""
 
     proxy_credentials_file: Path | None = None
     """File with `user:password` for the proxy, readable by its owner only."""
 
     data_dir: Path | None = None
-    """Where the site's own data lies; tasks find it in the node's config."""
+    """Directory with the site's data; passed to tasks in `node_config`."""
 
     partition_id: int = 0
-    """Without a `data_dir`: which part of a task's common data is this site's, counted from 0."""
+    """Without `data_dir`: index of this site's partition of the task's shared dataset, starting at 0."""
 
     num_partitions: int = 1
-    """Without a `data_dir`: into how many parts the common data is cut."""
+    """Without `data_dir`: number of partitions of the shared dataset."""
 
     node_config: Mapping[str, bool | int | float | str] = dataclasses.field(default_factory=dict)
-    """What apps find in `context.node_config` besides, as with `flower-supernode --node-config`."""
+    """Additional entries for `context.node_config`, as with `flower-supernode --node-config`."""
 
     task: SiteTask = dataclasses.field(default_factory=SiteTask)
     """How tasks find the site's data."""
 
     health: str = ""
-    """Where the link answers `GET /livez` and `/readyz` for probes, `host:port`; empty answers nowhere."""
+    """Address, `host:port`, on which the link serves `GET /livez` and `/readyz`; empty disables the probes."""
 
     outbox_mib: int = 4096
-    """Most that replies may take up on disk while they wait to be sent."""
+    """Maximum disk space for replies that are waiting to be uploaded."""
 
     longest_backoff_s: float = 30.0
-    """Longest pause between two tries to reach the gateway; each is drawn at random between half of it and all."""
+    """Maximum delay between attempts to connect to the gateway. Jitter scales each delay by 0.5 to 1."""
 
     threads: int | None = None
-    """Compute threads of each of the site's processes; unset leaves the choice to them."""
+    """Number of compute threads per process; unset uses the libraries' defaults."""
 
     memory_mib: int | None = None
-    """Most memory of one task; unset sets no limit."""
+    """Memory limit of one task execution; unset means no limit."""
 
     time_s: float | None = None
-    """Longest that one task may take; unset sets no limit."""
+    """Wall-clock time limit of one task execution; unset means no limit."""
 
     cpu_s: int | None = None
-    """Most processor time of one task; unset sets no limit."""
+    """CPU time limit of one task execution; unset means no limit."""
 
     warm_apps: int = 3
-    """Apps that are kept imported for their next task; 0 imports an app anew in each task, as Flower does."""
+    """Number of apps that stay imported between messages; 0 imports the app for each message, as Flower does."""
 
     pods: Path | None = None
-    """File that says how tasks run as Kubernetes pods (`pods.toml`); unset runs them in processes of this machine."""
+    """Path of `pods.toml`, which configures Kubernetes task pods; unset runs tasks as local processes."""
 
     identity_secret: str = ""
-    """In a cluster: Secret of the site's own namespace that is kept up to date with its keys and certificates."""
+    """In a cluster: Secret in the site's namespace to which its keys and certificates are synced."""
 
     preload_at: Literal["start", "first-task"] = "start"
-    """When torch is imported: at once, or with the first task, which spares a site that only waits its memory."""
+    """When to import torch: at start-up, or for the first task, which saves memory at an idle site."""
 
     def __post_init__(self) -> None:
         check_site_name(self.id)
@@ -124,144 +124,144 @@ class SiteFile:
             if scheme != "http" or "@" in rest or not split_address(rest.rstrip("/"))[0]:
                 raise ConfigError(
                     f"proxy is {self.proxy.rpartition('@')[2]!r}, must be http://host:port",
-                    hint="a user and password go into proxy_credentials_file",
+                    hint="put the user and password in proxy_credentials_file",
                 )
 
 
 def _check_node_config(key: str, value: bool | int | float | str) -> None:
-    """Refuse what the SuperNode could not be told, or what a site says of itself."""
+    """Reject reserved keys, and entries that cannot be passed on the SuperNode's command line."""
     if key in RESERVED:
         raise ConfigError(f"node_config.{key} is set by the site itself", hint="site.toml has id and data_dir for that")
     if not re.fullmatch(r"[A-Za-z0-9_-]+", key):
-        raise ConfigError(f"node_config has the key {key!r}", hint="letters, digits, - and _")
+        raise ConfigError(f"node_config has the key {key!r}", hint="use only letters, digits, - and _")
     if not isinstance(value, bool | int | float | str) or (isinstance(value, float) and not math.isfinite(value)):
-        raise ConfigError(f"node_config.{key} is {value!r}, must be a number, a text, true or false")
+        raise ConfigError(f"node_config.{key} is {value!r}, must be a number, a string, true or false")
     if isinstance(value, str) and re.search(r'["\x00-\x1f]', value):
-        raise ConfigError(f"node_config.{key} has a quotation mark or a line break in it, which Flower cannot take")
+        raise ConfigError(f"node_config.{key} contains a quotation mark or a line break, which Flower rejects")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Home:
-    """Paths in a site's home."""
+    """Paths in a site's state directory."""
 
     path: Path
 
     @property
     def site_file(self) -> Path:
-        """Who the site is."""
+        """The site's configuration."""
         return self.path / "site.toml"
 
     @property
     def policy(self) -> Path:
-        """What the owner allows."""
+        """The owner's policy."""
         return self.path / "policy.toml"
 
     @property
     def keys(self) -> Path:
-        """Private keys; only the owner can read it."""
+        """Directory of private keys, readable by its owner only."""
         return self.path / "keys"
 
     @property
     def certificates(self) -> Path:
-        """What the centre issued."""
+        """Directory of certificates."""
         return self.path / "certificates"
 
     @property
     def chain(self) -> Path:
-        """The site's certificate and what leads to the authority, PEM."""
+        """The site's certificate chain, as PEM."""
         return self.certificates / "chain.pem"
 
     @property
     def authorities(self) -> Path:
-        """The transport authorities that are trusted now, PEM."""
+        """The currently trusted CA certificates, as PEM."""
         return self.certificates / "authorities.pem"
 
     @property
     def local_ca(self) -> Path:
-        """Whom the SuperNode trusts: the throwaway authority of the link's own endpoint."""
+        """The throwaway CA of the link's loopback endpoint, which the SuperNode trusts."""
         return self.certificates / "local.ca"
 
     @property
     def roster(self) -> Path:
-        """The signed roster, as the centre last had it."""
+        """The latest signed roster received from the centre."""
         return self.secagg / "roster"
 
     @property
     def transport_key(self) -> Path:
-        """The key of the site's certificate."""
+        """The private key for mTLS."""
         return self.keys / "transport.key"
 
     @property
     def node_key(self) -> Path:
-        """What the SuperNode signs with."""
+        """The SuperNode's signing key."""
         return self.keys / "node.key"
 
     @property
     def executor_secret(self) -> Path:
-        """What SuperNode and runner share, made at every start."""
+        """The secret shared by the SuperNode and the runner, regenerated at every start."""
         return self.keys / "executor.secret"
 
     @property
     def secagg(self) -> Path:
-        """The site's part in secure aggregation."""
+        """Directory of secure aggregation state."""
         return self.path / "secagg"
 
     @property
     def outbox(self) -> Path:
-        """Replies on their way."""
+        """Directory of replies waiting to be uploaded."""
         return self.path / "outbox"
 
     @property
     def files(self) -> Path:
-        """Models that came, and what goes beside replies."""
+        """Directory of downloaded models and of files attached to replies."""
         return self.path / "files"
 
     @property
     def status(self) -> Path:
-        """How the link is."""
+        """The link's status."""
         return self.path / "status.json"
 
     @property
     def usage(self) -> Path:
-        """What was used today."""
+        """Today's traffic and GPU time."""
         return self.path / "usage.json"
 
     @property
     def devices(self) -> Path:
-        """What tasks ask for and the cluster offers."""
+        """The requested and available devices in the cluster."""
         return self.path / "devices.json"
 
     @property
     def link_socket(self) -> Path:
-        """Where the link hears from the runner."""
+        """Socket on which the link receives notifications from the runner."""
         return self.path / "link.sock"
 
     @property
     def runner_socket(self) -> Path:
-        """Where the runner hears from the link."""
+        """Socket on which the runner receives notifications from the link."""
         return self.path / "runner.sock"
 
     def site(self) -> SiteFile:
-        """Who the site is.
+        """Load ``site.toml``.
 
         Raises:
-            ConfigError: If the site has not joined, or a key is wrong.
+            ConfigError: If the site is not enrolled, or a setting is invalid.
         """
         if not self.site_file.exists():
             cause = "no site.toml" if self.path.exists() else "no such directory"
-            raise ConfigError(f"{self.path} is no site's home: {cause}", hint="fl site join TOKEN")
+            raise ConfigError(f"{self.path} is not a site's state directory: {cause}", hint="fl site join TOKEN")
         site = load(SiteFile, read_toml(self.site_file))
         for path in (site.data_dir, self.path):
             if "'" in str(path) or '"' in str(path):
-                raise ConfigError(f"directory {path} has a quote in its name, which Flower cannot take")
+                raise ConfigError(f"directory {path} has a quote in its name, which Flower rejects")
         return site
 
 
 def split_address(address: str, default_port: int = DEFAULT_PORT) -> tuple[str, int]:
-    """Host and port of ``host:port``, ``[IPv6]:port``, ``host`` or ``[IPv6]``.
+    """Split ``host:port``, ``[IPv6]:port``, ``host`` or ``[IPv6]`` into host and port.
 
     Raises:
-        ConfigError: If it is none of them.
+        ConfigError: If the address has none of these forms.
 
     Example:
         >>> split_address("[::1]:8443"), split_address("gateway.example.org")
@@ -277,7 +277,7 @@ def split_address(address: str, default_port: int = DEFAULT_PORT) -> tuple[str, 
     fits = is_name and port.isdigit() and 0 < int(port) < 65536
     if not fits:
         hint = f"[{address}]:{default_port}" if _is_v6(address) else f"gateway.example.org:{default_port}"
-        raise ConfigError(f"{address!r} is no address host:port", hint=hint)
+        raise ConfigError(f"{address!r} is not a host:port address", hint=hint)
     return bare, int(port)
 
 

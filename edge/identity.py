@@ -1,7 +1,7 @@
-"""A site's keys, made here, and how it joins: asks with a token, waits, checks what it gets, and keeps it.
+"""Enrols a site: generates its keys, sends a join request, waits for approval, and verifies and stores the reply.
 
-A join happens beside what the site has: new keys lie in ``joining/`` of its home until the centre has said yes, and
-only then replace the old ones. A join that was interrupted goes on with the same token.
+Called by ``fl site join``, ``fl site run --token`` and ``fl site enrol``. New keys stay in ``joining/`` in the state
+directory and replace the old ones only after approval. An interrupted enrolment resumes with the same token.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Keys:
 
     @property
     def public(self) -> PublicKeys:
-        """What the centre gets to see."""
+        """The public keys, which are sent to the centre."""
         return PublicKeys(
             transport=spki(self.transport.public_key()),
             node=public_pem(self.node.public_key()),
@@ -72,42 +72,42 @@ def join(
     is_patient: bool = False,
     report: str = "",
 ) -> bool:
-    """Ask to take part, wait for the answer, and keep what came.
+    """Enrol the site with a join token, and store its keys and certificates.
 
     Args:
-        token: What the operator gave the site.
-        home: The site's; made if needed.
-        say: Called with a line for everything worth telling.
-        proxy: HTTP proxy for the link, ``http://host:port``; kept in ``site.toml``.
-        new_keys: Make all keys anew, also those that are there.
-        wait: Whether to wait for an operator, if one has to approve.
-        is_patient: Whether to wait for a gateway for as long as it takes, if none answers.
-        report: What the site's probe found, JSON.
+        token: The join token from the operator.
+        home: The state directory; created if needed.
+        say: Callback for progress messages.
+        proxy: HTTP proxy for the link, ``http://host:port``; saved in ``site.toml``.
+        new_keys: Whether to replace all existing keys.
+        wait: Whether to wait if an operator has to approve the site.
+        is_patient: Whether to retry indefinitely while no gateway responds.
+        report: The result of ``edge.probe``, as JSON.
 
     Returns:
-        Whether the site is let in; ``False`` only without ``wait``.
+        Whether the site was approved; ``False`` only without ``wait``.
 
     Raises:
-        RefusedError: If the centre says no, or what it sent cannot be trusted; the site is as it was.
-        UnreachableError: If no gateway answers, unless patient; the same command goes on later.
-        ConfigError: If the home is another site's, or has pinned another authority.
-        BusyError: If another process joins with this home.
+        RefusedError: If the centre refuses, or its reply fails verification. The site is left unchanged.
+        UnreachableError: If no gateway responds and ``is_patient`` is false. Calling again resumes.
+        ConfigError: If the state directory belongs to another site, or has pinned another roster signing key.
+        BusyError: If another process is enrolling with this state directory.
     """
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with Lock(home.path / "joining.lock", hint="another fl site join uses this home"):
+    with Lock(home.path / "joining.lock", hint="another fl site join is using this state directory"):
         site = _site_file(token, home, proxy)
         _check_pinned(token, home)
         keys = prepare(token, home, new_keys=new_keys or token.new_keys)
         say(f"this site's keys: {keys.public.fingerprint}; compare them with the operator")
-        said = ""
-        for reply in _answers(token, keys, site, report, say, is_patient=is_patient):
+        last_message = ""
+        for reply in _poll_replies(token, keys, site, report, say, is_patient=is_patient):
             if reply.state == "refused":
                 raise RefusedError(reply.message or "the centre refuses this site and gives no reason")
-            if reply.message and reply.message != said:
-                said = reply.message
-                say(said)
+            if reply.message and reply.message != last_message:
+                last_message = reply.message
+                say(last_message)
                 if reply.state == "waiting" and wait:
-                    say("waiting until then; when it is interrupted, the same command goes on")
+                    say("waiting for approval; if interrupted, run the same command to resume")
             if reply.state == "approved":
                 check_reply(reply, token, keys.public)
                 install(reply, token, home, keys, site)
@@ -115,14 +115,16 @@ def join(
                 return True
             if not wait:
                 return False
-    raise AssertionError("answers end with an answer")
+    raise AssertionError("not reached")
 
 
 def prepare(token: JoinToken, home: Home, *, new_keys: bool) -> Keys:
-    """The keys to join with, in ``joining/``: made once for a token, those of the site again unless they must be new.
+    """Return the keys for this token, creating them in ``joining/`` on the first call.
+
+    The node key and the identity key are reused unless ``new_keys`` is set.
 
     Raises:
-        StorageError: If they cannot be written.
+        StorageError: If the keys cannot be written.
     """
     directory, mark = home.path / "joining", f"{token.id} {'new' if new_keys else 'same'}\n"
     if not (directory / "token").exists() or (directory / "token").read_text() != mark:
@@ -136,7 +138,7 @@ def prepare(token: JoinToken, home: Home, *, new_keys: bool) -> Keys:
             _write_key(directory / "node.key", ec.generate_private_key(ec.SECP384R1()), ssh=True)
         if not (directory / IDENTITY).exists():
             write_private_key(directory / IDENTITY, Ed25519PrivateKey.generate())
-        write_atomic(directory / "token", mark)  # last: without it the directory is made again
+        write_atomic(directory / "token", mark)  # written last, because it marks the directory as complete
     return Keys(
         transport=_read_key(directory / "transport.key"),
         node=_read_key(directory / "node.key"),
@@ -145,7 +147,7 @@ def prepare(token: JoinToken, home: Home, *, new_keys: bool) -> Keys:
 
 
 def request_of(token: JoinToken, keys: Keys, report: str = "") -> link_pb2.JoinRequest:
-    """What a site asks: its public keys, with proofs that it has the private ones."""
+    """Build a join request: the public keys, with proof of possession of the private keys."""
     public = keys.public
     node_proof, identity_proof = sign_statement(public, token.id, keys.node, keys.identity)
     return link_pb2.JoinRequest(
@@ -162,11 +164,11 @@ def request_of(token: JoinToken, keys: Keys, report: str = "") -> link_pb2.JoinR
 
 
 def check_reply(reply: link_pb2.JoinReply, token: JoinToken, public: PublicKeys) -> None:
-    """Check what a centre sent before any of it is kept.
+    """Verify the centre's reply before any of it is stored.
 
     Raises:
-        RefusedError: If it is for another site or key, holds a secret, or names another roster authority.
-        RosterError: If the roster is not signed by the token's authority.
+        RefusedError: If it is for another site or key, contains a secret, or names another roster signing key.
+        RosterError: If the roster is not signed with the token's roster signing key.
     """
     if reply.site != token.site:
         raise RefusedError(f"the centre answered for {reply.site[:63]!r}, the token is for {token.site!r}")
@@ -174,13 +176,13 @@ def check_reply(reply: link_pb2.JoinReply, token: JoinToken, public: PublicKeys)
     chain, authorities = reply.certificates.transport_chain, reply.certificates.authorities
     check_certificates(chain, authorities, site=token.site, public=public.transport)
     if reply.roster_authority and reply.roster_authority != token.roster_authority:
-        raise RefusedError("the centre names another roster authority than the token")
+        raise RefusedError("the centre names a different roster signing key from the token")
     if reply.roster:
         read_roster(reply.roster, authority=token.roster_authority)
 
 
 def install(reply: link_pb2.JoinReply, token: JoinToken, home: Home, keys: Keys, site: dict[str, object]) -> None:
-    """Put keys and certificates in their places, and forget ``joining/``. May be done again after a crash.
+    """Install the keys and certificates, and remove ``joining/``. Safe to repeat after a crash.
 
     Raises:
         StorageError: If a file cannot be written.
@@ -208,10 +210,10 @@ def install(reply: link_pb2.JoinReply, token: JoinToken, home: Home, keys: Keys,
 
 
 def _site_file(token: JoinToken, home: Home, proxy: str) -> dict[str, object]:
-    """``site.toml`` as it will be: what the owner wrote stays, beside who the site is.
+    """Return the new contents of ``site.toml``: the owner's settings plus the token's site id and gateways.
 
     Raises:
-        ConfigError: If it is another site's, or cannot be used.
+        ConfigError: If the existing file belongs to another site or is invalid.
     """
     tables: dict[str, object] = {}
     if home.site_file.exists():
@@ -219,8 +221,8 @@ def _site_file(token: JoinToken, home: Home, proxy: str) -> dict[str, object]:
         tables = read_toml(home.site_file)
         if known.id != token.site and not token.new_keys:
             raise ConfigError(
-                f"{home.path} is the home of the site {known.id}, the token is for {token.site}",
-                hint="--home names another directory",
+                f"{home.path} is the state directory of the site {known.id}, the token is for {token.site}",
+                hint="choose another directory with --home",
             )
     tables |= {"id": token.site, "gateways": list(token.gateways), **({"proxy": proxy} if proxy else {})}
     load(SiteFile, tables)
@@ -231,13 +233,13 @@ def _check_pinned(token: JoinToken, home: Home) -> None:
     path = home.secagg / AUTHORITY
     if path.exists() and (pinned := read_public_key(str(path))) != token.roster_authority:
         raise ConfigError(
-            f"the token names the roster authority {fingerprint(token.roster_authority)}, "
+            f"the token names the roster signing key {fingerprint(token.roster_authority)}, "
             f"this site has pinned {fingerprint(pinned)}",
             hint=f"compare both with the operator's before you remove {path}",
         )
 
 
-def _answers(
+def _poll_replies(
     token: JoinToken,
     keys: Keys,
     site: dict[str, object],
@@ -246,30 +248,30 @@ def _answers(
     *,
     is_patient: bool,
 ) -> Iterator[link_pb2.JoinReply]:
-    """The centre's answers until it has decided; each address in turn, and patience once one of them has answered."""
-    # The link's way to the centre, with its proxy and limits; heavy to import, and needed here only.
+    """Poll the gateways in turn and yield their replies. After the first reply, retry failures indefinitely."""
+    # The link's channel options include the proxy. Imported here because the import is slow.
     from edge.link.channel import options, target
 
-    chosen = options(load(SiteFile, site))
-    has_answered, failures, said = False, 0, ""
+    channel_options = options(load(SiteFile, site))
+    has_answered, failures, last_error = False, 0, ""
     for address in itertools.cycle(token.gateways):
         try:
-            reply = _ask(token, keys, target(address), chosen, report)
+            reply = _send_request(token, keys, target(address), channel_options, report)
         except UnreachableError as err:
             failures += 1
             if not has_answered and not is_patient and failures >= TRIES * len(token.gateways):
                 raise
-            if err.message != said:
+            if err.message != last_error:
                 say(f"{err.message}; trying again")
-                said = err.message
+                last_error = err.message
             time.sleep(PAUSE_S)
             continue
-        has_answered, said = True, ""
+        has_answered, last_error = True, ""
         yield reply
         time.sleep(min(60.0, max(0.5, reply.again_after_s)))
 
 
-def _ask(
+def _send_request(
     token: JoinToken, keys: Keys, address: str, options: tuple[tuple[str, object], ...], report: str
 ) -> link_pb2.JoinReply:
     key = token.private_key.private_bytes(
@@ -282,26 +284,26 @@ def _ask(
                 request_of(token, keys, report), timeout=ANSWER_S
             )
         except grpc.RpcError as err:
-            code, words = err.code(), " ".join(str(err.details() or "").split())
+            code, details = err.code(), " ".join(str(err.details() or "").split())
             if code in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED):
-                raise RefusedError(words or "the centre refuses this token and gives no reason") from err
+                raise RefusedError(details or "the centre refuses this token and gives no reason") from err
             if code == grpc.StatusCode.INVALID_ARGUMENT:
-                raise RefusedError(words) from err
-            token.check_time()  # the gateway's TLS refuses a token long past its date without a word
+                raise RefusedError(details) from err
+            token.check_time()  # the TLS handshake rejects a long-expired token without giving a reason
             raise UnreachableError(
-                f"no gateway answers at {address}: {_tls_words(words) or words[-160:] or code.name}",
-                hint="the same command goes on where it stopped",
+                f"no gateway answers at {address}: {_describe_tls_error(details) or details[-160:] or code.name}",
+                hint="run the same command to resume",
             ) from err
     return reply
 
 
-def _tls_words(details: str) -> str:
+def _describe_tls_error(details: str) -> str:
     if "CERTIFICATE_VERIFY_FAILED" in details:
         return (
-            "its certificate is not of the authority in the token, or not valid by this machine's clock, "
-            f"which says {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime())}"
+            "its certificate is not signed by the token's CA, or is not valid at this machine's time, "
+            f"{time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime())}"
         )
-    return "nobody listens there" if "Connection refused" in details else ""
+    return "connection refused" if "Connection refused" in details else ""
 
 
 def _write_key(path: Path, key: ec.EllipticCurvePrivateKey, *, ssh: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""``fl site join``: make this site's keys and ask to take part."""
+"""``fl site join``: generate this site's keys and enrol with a join token."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import typer
 from fl import console
 from fl.errors import ConfigError
 
-app = typer.Typer(help="Run a site, or keep the list of sites.", no_args_is_help=True)
+app = typer.Typer(help="Run a site, or manage the centre's sites.", no_args_is_help=True)
 
 
 @app.callback()
 def site() -> None:
-    """Run a site, or keep the list of sites."""
+    """Run a site, or manage the centre's sites."""
 
 
 @app.command()
@@ -24,29 +24,28 @@ def join(
     token: Annotated[
         str, typer.Argument(metavar="TOKEN|@FILE|-", help="The join token; from a file with @, from stdin with -.")
     ],
-    home: Annotated[Path | None, typer.Option(help="The site's home. [dim]default: .fedfleet/site[/]")] = None,
-    proxy: Annotated[str, typer.Option(help="HTTP proxy on the way to the gateway, http://host:port.")] = "",
-    new_keys: Annotated[
-        bool, typer.Option("--new-keys", help="Make all keys anew, also those that are there.")
-    ] = False,
-    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the operator's approval, or not.")] = True,
+    home: Annotated[Path | None, typer.Option(help="Site state directory. [dim]default: .fedfleet/site[/]")] = None,
+    proxy: Annotated[str, typer.Option(help="HTTP proxy for the gateway connection, http://host:port.")] = "",
+    new_keys: Annotated[bool, typer.Option("--new-keys", help="Replace all existing keys.")] = False,
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the operator's approval.")] = True,
 ) -> None:
-    """Make this site's keys, ask to take part, and keep the certificates that come. The keys never leave.
+    """Enrol this site with a join token.
 
-    Other users of this machine can read the arguments of your commands: prefer @FILE or -.
+    Generates the site's keys and stores the certificates that the centre issues. The private keys never leave the site.
+    Other users of this machine can see command-line arguments, so prefer @FILE or -.
     """
     from edge.home import DEFAULT_HOME, Home
     from edge.identity import join as join_with
     from fl.link.token import decode
 
-    known = decode(read_token(token))
-    console.say(f"joining as {known.site} at {known.gateways[0]}; transport authority {known.fingerprint}")
-    if not join_with(known, Home(home or DEFAULT_HOME), say=console.say, proxy=proxy, new_keys=new_keys, wait=wait):
-        console.say("the same command goes on, once the operator has approved")
+    decoded = decode(read_token(token))
+    console.say(f"joining as {decoded.site} at {decoded.gateways[0]}; CA {decoded.fingerprint}")
+    if not join_with(decoded, Home(home or DEFAULT_HOME), say=console.say, proxy=proxy, new_keys=new_keys, wait=wait):
+        console.say("run the same command again after the operator has approved the site")
 
 
 def read_token(source: str) -> str:
-    """A join token as it is given on the command line: itself, ``@FILE``, or ``-`` for stdin.
+    """Read a join token from a command-line argument: the token itself, ``@FILE``, or ``-`` for stdin.
 
     Raises:
         ConfigError: If the file cannot be read.

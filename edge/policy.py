@@ -1,8 +1,8 @@
-"""What a site's owner allows: ``policy.toml`` in the site's home, read by the link and by the runner.
+"""The site owner's policy: ``policy.toml`` in the state directory, enforced by the link and the runner.
 
-The owner writes it, nobody else: the centre cannot change it, and is told only what was refused and why. It is read
-again when it changes. If the site's home pins a key (``keys/policy.pub``), the file counts only with a signature
-beside it (``policy.toml.sig``) that this key made, and a site without a valid one takes no work.
+Only the owner edits the file. The centre cannot change it, and learns only what was refused and why. The file is
+reloaded when it changes. If a key is pinned in ``keys/policy.pub``, the site refuses all work unless
+``policy.toml.sig`` is a valid signature of the file by that key.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from fl.secagg.storage import read_public_key
 
 FILE, SIGNATURE, PINNED = "policy.toml", ".sig", Path("keys", "policy.pub")
 UNUSABLE = "this site's policy file cannot be used: fl site status tells its owner why"
-"""What the centre hears of a policy file with a mistake in it."""
+"""The only text that the centre receives about an invalid policy file."""
 MIB = 1024 * 1024
 FIRST_POLICY = """\
 # What this site's owner allows. Everything that is not named here is allowed. Every key: docs/reference/site.md
@@ -62,7 +62,7 @@ FIRST_POLICY = """\
 # required = true                                # nothing leaves in clear
 # min_sites = 5                                  # smallest cohort of a sum
 """
-"""What a site starts with, where its owner has written nothing."""
+"""The initial policy file. ``_check_complete`` compares existing files with this exact text to detect truncation."""
 
 _CONTEXT = b"fedfleet site policy v1\0"
 _DIGEST = re.compile(r"[0-9a-f]{64}")
@@ -80,22 +80,22 @@ class AppsPolicy:
             if not _DIGEST.fullmatch(digest):
                 raise ConfigError(
                     f"apps.allow[{number}] is {digest[:80]!r}, must be a SHA-256 in lower-case hexadecimal",
-                    hint="the refusal of an app names its digest",
+                    hint="the error for a refused app shows its digest",
                 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HoursPolicy:
-    """The ``[hours]`` table: when."""
+    """The ``[hours]`` table: the training and transfer windows."""
 
     time_zone: str = "UTC"
-    """Zone of windows that name none, and of the day after which budgets start anew."""
+    """Default time zone of the windows. Daily budgets reset at midnight in this zone."""
 
     work: tuple[str, ...] = ()
-    """Windows in which tasks may start, such as `Mon-Fri 18:00-07:00`; empty is always."""
+    """Windows in which tasks may start, such as `Mon-Fri 18:00-07:00`; empty means always."""
 
     transfer: tuple[str, ...] = ()
-    """Windows in which models and updates may travel, such as `Sat 01:00-05:00 Europe/Berlin`; empty is always."""
+    """Windows in which models and updates may be sent, such as `Sat 01:00-05:00 Europe/Berlin`; empty means always."""
 
     def __post_init__(self) -> None:
         time_windows.find_zone(self.time_zone)
@@ -103,7 +103,7 @@ class HoursPolicy:
             _ = self.windows(name)
 
     def windows(self, name: str) -> list[time_windows.Window]:
-        """The windows of ``work`` or ``transfer``."""
+        """Parse the ``work`` or ``transfer`` windows."""
         try:
             return [time_windows.parse(text, self.time_zone) for text in getattr(self, name)]
         except ConfigError as err:
@@ -112,19 +112,19 @@ class HoursPolicy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitsPolicy:
-    """The ``[limits]`` table: how much."""
+    """The ``[limits]`` table: bandwidth limits and daily budgets."""
 
     upload_mbit_per_s: float | None = None
-    """Most that is sent, megabits a second; unset sets no limit."""
+    """Maximum upload rate in Mbit/s; unset means no limit."""
 
     download_mbit_per_s: float | None = None
-    """Most that is received, megabits a second; unset sets no limit."""
+    """Maximum download rate in Mbit/s; unset means no limit."""
 
     mib_per_day: float | None = None
-    """Models and updates of a day, both ways together, in MiB; unset sets no limit."""
+    """Daily traffic budget for models and updates, both directions together, in MiB; unset means no limit."""
 
     gpu_minutes_per_day: float | None = None
-    """Minutes of a day for which tasks may hold the GPU; unset sets no limit."""
+    """Minutes per day for which tasks may hold the GPU; unset means no limit."""
 
     def __post_init__(self) -> None:
         check_range("limits.upload_mbit_per_s", self.upload_mbit_per_s, at_least=0.01)
@@ -135,39 +135,39 @@ class LimitsPolicy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """A policy file. What it does not name is allowed."""
+    """A policy file. Anything that it does not restrict is allowed."""
 
     apps: AppsPolicy = field(default_factory=AppsPolicy)
     """Which code may run here."""
 
     hours: HoursPolicy = field(default_factory=HoursPolicy)
-    """When tasks may start and data may travel."""
+    """When tasks may start, and when models and updates may be transferred."""
 
     limits: LimitsPolicy = field(default_factory=LimitsPolicy)
-    """How much of the line and of the GPU."""
+    """Limits on bandwidth, daily traffic and GPU time."""
 
     data: DataPolicy = field(default_factory=DataPolicy)
-    """What questions about the site's data may learn."""
+    """Restrictions on federated analytics queries."""
 
     privacy: PrivacyPolicy = field(default_factory=PrivacyPolicy)
-    """What may be learned about one record, over all runs."""
+    """The differential privacy budget over all runs."""
 
     secagg: SitePolicy = field(default_factory=SitePolicy)
-    """The floors for privacy: the smallest cohort, and whether anything may leave in clear."""
+    """Minimum thresholds for secure aggregation, and whether unmasked results may leave the site."""
 
     vote: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    """What a model must reach on this site's data for its yes, by metric: ``accuracy = { at_least = 0.85 }``."""
+    """Metric bounds that a model must meet here for this site to vote yes: ``accuracy = { at_least = 0.85 }``."""
 
     def __post_init__(self) -> None:
         bounds_of(self.vote, "vote")
 
     @classmethod
     def from_file(cls, path: Path) -> Policy:
-        """The policy of a file, checked; the one that allows everything, if there is neither file nor pinned key.
+        """Load and validate a policy file. Without a file and a pinned key, return a policy that allows everything.
 
         Raises:
             ConfigError: On an unknown key or a value out of its range.
-            RefusedError: If a key is pinned beside it and the signature is missing or does not fit.
+            RefusedError: If a key is pinned and the signature is missing or invalid.
         """
         pinned = path.parent / PINNED
         if pinned.exists():
@@ -176,24 +176,24 @@ class Policy:
             return cls()
         try:
             found = load(cls, read_toml(path))
-            if not pinned.exists():  # what the owner signed is whole
-                _check_whole(path)
+            if not pinned.exists():  # a signed file cannot be truncated
+                _check_complete(path)
             return found
         except ConfigError as err:
             err.public = UNUSABLE
             raise
 
 
-def _check_whole(path: Path) -> None:
-    """Refuse a policy file of which nothing is left, or only the beginning of what a site starts with.
+def _check_complete(path: Path) -> None:
+    """Reject a policy file that is blank or a truncated copy of the initial file.
 
-    A disk was full, or a copy broke off. Comments alone are an owner's word, and allow everything.
+    This happens after a full disk or an interrupted copy. A file of other comments is valid and allows everything.
     """
     text = read_text(path)
     is_cut = FIRST_POLICY.startswith(text.strip()) and text.strip() != FIRST_POLICY.strip()
     if is_cut or is_blank(text):
         raise ConfigError(
-            f"{path} is {'cut short' if text.strip() else 'empty'}: what it forbids is unknown", hint=WHOLE
+            f"{path} is {'truncated' if text.strip() else 'empty'}: what it forbids is unknown", hint=WHOLE
         )
 
 
@@ -201,7 +201,7 @@ def check_app(policy: Policy, digest: str) -> None:
     """Refuse an app that the owner has not allowed.
 
     Args:
-        policy: The owner's.
+        policy: The owner's policy.
         digest: SHA-256 of the app's bundle (Flower's ``fab_hash``), in hexadecimal.
 
     Raises:
@@ -215,22 +215,22 @@ def check_work_hours(policy: Policy, now: datetime.datetime) -> None:
     """Refuse to start a task outside the owner's hours.
 
     Raises:
-        NotNowError: Saying when they begin.
+        NotNowError: With the start of the next window.
     """
     _check_hours(policy, "work", now)
 
 
 def check_transfer_hours(policy: Policy, now: datetime.datetime) -> None:
-    """Refuse to begin what will need a transfer outside the owner's hours.
+    """Refuse to start a transfer outside the owner's transfer windows.
 
     Raises:
-        NotNowError: Saying when they begin.
+        NotNowError: With the start of the next window.
     """
     _check_hours(policy, "transfer", now)
 
 
 def allows_work_s(policy: Policy, after: datetime.datetime) -> float | None:
-    """From when on new work is allowed, which needs hours of both kinds: seconds since 1970; ``None`` if never."""
+    """Return the Unix time at which work and transfer windows are next both open, or ``None`` if never."""
     opens = time_windows.all_open((policy.hours.windows("work"), policy.hours.windows("transfer")), after)
     return None if opens is None else opens.timestamp()
 
@@ -239,20 +239,20 @@ def _check_hours(policy: Policy, name: str, now: datetime.datetime) -> None:
     allowed = policy.hours.windows(name)
     if not time_windows.is_open(allowed, now):
         raise NotNowError(
-            f"outside hours.{name} of this site's policy; the next begin {time_windows.opens_next(allowed, now)}",
+            f"outside hours.{name} of this site's policy; the next starts {time_windows.opens_next(allowed, now)}",
             until_s=allows_work_s(policy, now),
         )
 
 
 def sign(path: Path, key: object) -> Path:
-    """Write the signature of a policy file beside it.
+    """Sign a policy file, and return the path of the signature file.
 
     Args:
         path: The policy file.
         key: The owner's private key, Ed25519.
 
     Raises:
-        ConfigError: If the file cannot be used.
+        ConfigError: If the file is invalid.
     """
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -260,24 +260,22 @@ def sign(path: Path, key: object) -> Path:
 
     assert isinstance(key, Ed25519PrivateKey)
     load(Policy, read_toml(path))
-    beside = path.with_name(path.name + SIGNATURE)
-    write_atomic(beside, key.sign(_CONTEXT + path.read_bytes()).hex() + "\n")
-    return beside
+    signature_path = path.with_name(path.name + SIGNATURE)
+    write_atomic(signature_path, key.sign(_CONTEXT + path.read_bytes()).hex() + "\n")
+    return signature_path
 
 
 def check_signature(path: Path, key: Ed25519PublicKey) -> None:
-    """Check that the owner's key signed the policy file as it is.
+    """Verify the owner's signature of a policy file.
 
     Raises:
-        RefusedError: If it did not.
+        RefusedError: If the signature is missing or invalid.
     """
-    beside = path.with_name(path.name + SIGNATURE)
+    signature_path = path.with_name(path.name + SIGNATURE)
     hint = f"the owner signs it: fl site policy sign {path} --key FILE"
     try:
-        key.verify(bytes.fromhex(beside.read_text(encoding="ascii").strip()), _CONTEXT + path.read_bytes())
+        key.verify(bytes.fromhex(signature_path.read_text(encoding="ascii").strip()), _CONTEXT + path.read_bytes())
     except FileNotFoundError as err:
-        raise RefusedError(
-            f"no such file: {err.filename}, and this site takes a signed policy only", hint=hint
-        ) from err
+        raise RefusedError(f"no such file: {err.filename}, and this site requires a signed policy", hint=hint) from err
     except (InvalidSignature, ValueError) as err:
-        raise RefusedError(f"{beside} is no signature of {path.name} by the pinned key", hint=hint) from err
+        raise RefusedError(f"{signature_path} is not a signature of {path.name} by the pinned key", hint=hint) from err

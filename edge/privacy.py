@@ -1,4 +1,4 @@
-"""What runs have learned about one record of this site: its ledger, for the owner to read."""
+"""Summarises the site's privacy ledger for ``fl site privacy``."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ from fl.privacy.ledger import FILE, Book, Ledger, price
 from fl.privacy.terms import UNITS
 
 WOULD_BE = (1.0, 2.0, 4.0)
-"""Runs of which it is said what they would make of the sum."""
+"""The ε values of hypothetical further runs, for which the resulting total is shown."""
 
 
 def ledger(home: Home) -> Ledger:
-    """The site's ledger, with its owner's budget.
+    """Return the site's privacy ledger, with the owner's budget.
 
     Raises:
-        ConfigError, RefusedError: If the policy cannot be used.
+        ConfigError, RefusedError: If the policy is invalid.
     """
     return Policy.from_file(home.policy).privacy.ledger(home.secagg / FILE)
 
 
 def facts(home: Home) -> dict[str, Any]:
-    """What was paid, and what more would come to.
+    """Return the privacy budget spent per run and in total, and the total after one more run.
 
     Raises:
-        RefusedError: If the ledger is not whole.
-        ConfigError: If the policy cannot be used.
+        RefusedError: If the ledger is incomplete or damaged.
+        ConfigError: If the policy is invalid.
     """
     policy = Policy.from_file(home.policy).privacy
-    book = policy.ledger(home.secagg / FILE).read() if home.secagg.is_dir() else Book()
-    rho = book.rho_of(policy.protects)
+    state = policy.ledger(home.secagg / FILE).read() if home.secagg.is_dir() else Book()
+    rho = state.rho_of(policy.protects)
     return {
-        "data": book.data,
+        "data": state.data,
         "epsilon": epsilon_of(rho, policy.delta),
         "delta": policy.delta,
         "rho": rho,
         "protects": policy.protects,
-        "hid_less": [run.run for run in book.runs.values() if run.protects in UNITS[: UNITS.index(policy.protects)]],
+        "hid_less": [run.run for run in state.runs.values() if run.protects in UNITS[: UNITS.index(policy.protects)]],
         "budget": policy.epsilon,
         "found_of_100": found_of_100(rho),
         "runs": [
@@ -52,7 +52,7 @@ def facts(home: Home) -> dict[str, Any]:
                 "first": run.first,
                 "last": run.last,
             }
-            for run in book.runs.values()
+            for run in state.runs.values()
         ],
         "after_another": {
             f"{epsilon:g}": epsilon_of(rho + rho_of(epsilon, policy.delta), policy.delta) for epsilon in WOULD_BE
@@ -60,16 +60,16 @@ def facts(home: Home) -> dict[str, Any]:
     }
 
 
-def rows(said: dict[str, Any]) -> list[tuple[str, str, str, str]]:
-    """The lines of ``fl site privacy``."""
+def rows(summary: dict[str, Any]) -> list[tuple[str, str, str, str]]:
+    """Return the rows of ``fl site privacy``."""
     found = [
         (run["run"], f"{run['answers']:,}", f"{run['epsilon']:.2f}", run["last"][:16].replace("T", " "))
-        for run in said["runs"]
+        for run in summary["runs"]
     ]
-    budget = said["budget"]
-    found.append(("together", "", f"{said['epsilon']:.2f}", "no limit" if budget is None else f"of {budget:g}"))
-    found += [(run, "", "", f"hid less than a {said['protects']}") for run in said["hid_less"]]
-    for epsilon, would_be in said["after_another"].items():
-        is_too_much = budget is not None and would_be > budget * (1 + 1e-9)
-        found.append((f"and a run of ε = {epsilon}", "", f"{would_be:.2f}", "refused" if is_too_much else ""))
+    budget = summary["budget"]
+    found.append(("total", "", f"{summary['epsilon']:.2f}", "no limit" if budget is None else f"of {budget:g}"))
+    found += [(run, "", "", f"protected a smaller unit than a {summary['protects']}") for run in summary["hid_less"]]
+    for epsilon, would_be in summary["after_another"].items():
+        exceeds_budget = budget is not None and would_be > budget * (1 + 1e-9)
+        found.append((f"and a run of ε = {epsilon}", "", f"{would_be:.2f}", "refused" if exceeds_budget else ""))
     return found

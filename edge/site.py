@@ -1,8 +1,8 @@
-"""``fl site run``: a site's link, SuperNode and runner as one group, each started again when it dies.
+"""``fl site run``: supervises a site's link, SuperNode and runner as one process group, and restarts each that exits.
 
-The SuperNode is Flower's, unmodified: it takes the link on loopback for its SuperLink, and is told to leave tasks to
-the runner (``process`` isolation). Nothing of the site listens to the network, unless ``health`` in ``site.toml`` says
-so.
+The SuperNode is Flower's, unmodified. It connects to the link on loopback as if that were SuperLink, and leaves task
+execution to the runner (``process`` isolation). No process listens on the network, except for the probes (``health`` in
+``site.toml``) and the runner's endpoint for task pods.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from fl.system.files import Lock, write_atomic
 from fl.system.processes import Group, Restart, python
 
 LINK, RUNNER, KEEPER = "link", "runner", "keeper"
-# An unattended site tries for long; whoever started it then starts it anew.
+# Sites run unattended, so allow many restarts. After that, exit and let the service manager restart the site.
 RESTART = Restart(most_deaths=20, within_s=120, first_delay_s=0.2, longest_delay_s=10)
 GRACE_S = 5.0
 READY_WITHIN_S = 300.0
@@ -29,45 +29,45 @@ TICK_S = 0.2
 
 
 def run(home: Home, *, say: Callable[[str], None]) -> None:
-    """Run a site that has joined until interrupted; its processes end with us, also when we are killed.
+    """Run an enrolled site until interrupted. Its processes stop with this one, even if it is killed.
 
     Args:
-        home: The site's.
-        say: Called with a line for everything worth telling.
+        home: The state directory.
+        say: Callback for log messages.
 
     Raises:
-        BusyError: If another process runs this site.
-        ConfigError: If the site has not joined, or a file cannot be used.
-        ProcessError: If a process cannot be kept alive.
-        StorageError: If the home cannot be written.
+        BusyError: If another process is running this site.
+        ConfigError: If the site is not enrolled, or a file is invalid.
+        ProcessError: If a process keeps failing.
+        StorageError: If the state directory cannot be written.
     """
     site = home.site()
 
-    def tell(line: str) -> None:
+    def log_line(line: str) -> None:
         say(f"{site.id}: {line}")
 
     with Lock(home.path / "lock", hint="another process runs this site") as lock:
         prepare(home)
         with Group(grace_s=GRACE_S, hold=[lock.fileno()]) as group:
             try:
-                _start(group, home, site, tell)
+                _start(group, home, site, log_line)
                 while True:
                     for line in group.poll():
-                        tell(line)
+                        log_line(line)
                     time.sleep(TICK_S)
             finally:
-                # The SuperNode says goodbye through the link, so the link goes last.
+                # Stop the link last, because the SuperNode deactivates its node through it.
                 for name in (RUNNER, supernode.SUPERNODE):
                     if name in group.children:
                         group.stop(name)
 
 
 def join_first(home: Home, token: str, *, say: Callable[[str], None]) -> None:
-    """Join with a token, unless this home has joined already; waits for the gateway and for an operator.
+    """Enrol with a join token unless already enrolled, waiting for the gateway and for approval.
 
     Raises:
-        RefusedError: If the centre says no.
-        ConfigError: If the token cannot be used, or the home is another site's.
+        RefusedError: If the centre refuses the enrolment.
+        ConfigError: If the token is invalid, or the state directory belongs to another site.
     """
     if home.site_file.exists() and home.chain.exists():
         return
@@ -78,31 +78,31 @@ def join_first(home: Home, token: str, *, say: Callable[[str], None]) -> None:
 
 
 def prepare(home: Home) -> None:
-    """Make what a site's processes need and what lives no longer than they do.
+    """Create the directories, the initial policy and the loopback certificate, and remove the stale status.
 
     Raises:
-        StorageError: If it cannot be written.
+        StorageError: If a file cannot be written.
     """
     for directory in (home.path, home.keys, home.certificates, home.secagg):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     home.keys.chmod(0o700)
     if not home.policy.exists() and not (home.path / PINNED).exists():
         write_atomic(home.policy, FIRST_POLICY, mode=0o600)
-    floors = home.secagg / "policy.toml"
-    if not floors.exists() and not floors.is_symlink():
-        floors.symlink_to(os.path.relpath(home.policy, home.secagg))
+    secagg_policy = home.secagg / "policy.toml"
+    if not secagg_policy.exists() and not secagg_policy.is_symlink():
+        secagg_policy.symlink_to(os.path.relpath(home.policy, home.secagg))
     home.status.unlink(missing_ok=True)
     local_certificate(home)
 
 
 def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None]) -> None:
-    """Start all three; the SuperNode when the link answers, because Flower waits longer after each failed call."""
+    """Start the site's processes. The SuperNode starts after the link is ready, to avoid Flower's backoff."""
     port, runtime_port = ports.free_port(), ports.free_port()
     supernode.make_secret(home)
     env = supernode.environment(home, site)
     argv = python("edge.link", "--home", str(home.path), "--port", str(port))
     group.start(LINK, fork_server.shared(argv), env=env, log=home.path / "link.log", restart=RESTART)
-    # It looks for the SuperNode by itself, and has imports to do meanwhile.
+    # The runner polls for the SuperNode, so it can start early and do its imports meanwhile.
     argv = command(home.path, f"{supernode.HOST}:{runtime_port}")
     group.start(RUNNER, fork_server.shared(argv), env=env, log=home.path / "runner.log", restart=RESTART)
     if site.identity_secret:
@@ -111,7 +111,7 @@ def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None])
     _wait(group, port, "the start of the link", say)
     supernode.start(group, home, site, link_port=port, port=runtime_port)
     _wait(group, runtime_port, "the start of the SuperNode", say)
-    say("the link, the SuperNode and the runner are up; fl site status tells more")
+    say("the link, the SuperNode and the runner are up; see fl site status")
 
 
 def _wait(group: Group, port: int, what: str, say: Callable[[str], None]) -> None:

@@ -1,8 +1,8 @@
-"""Flower's SuperNode, unmodified, as a process of the site's group.
+"""Configures and starts Flower's unmodified SuperNode for ``fl site run``.
 
-It takes the link for its SuperLink, authenticates itself there with the node's key, and leaves tasks to the runner
-(``process`` isolation). SuperNode and runner talk over plain HTTP on 127.0.0.1, because nothing leaves the machine
-there; a shared secret keeps other users of the machine from being handed a task and its data.
+The SuperNode connects to the link as if it were SuperLink, authenticates with the node key, and leaves task execution
+to the runner (``process`` isolation). It talks to the runner over plain HTTP on 127.0.0.1. A shared secret prevents
+other local users from claiming a task and its data.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from fl.system.processes import Group, Restart
 SUPERNODE = "supernode"
 HOST = "127.0.0.1"
 NOT_LET_IN = "Exit Code: 305"
-WAITS = "not let in yet: the node is not registered, or the centre is away; trying again"
-# Flower ends with 305 what it does not let in; the node is registered a moment after the site has joined.
+WAITS = "not authenticated yet: the node is not registered, or the centre is unreachable; trying again"
+# A SuperNode exits with code 305 if authentication fails, and a node is registered only shortly after enrolment.
 RESTART = Restart(expected={NOT_LET_IN: WAITS}, expected_delay_s=2.0)
 
 
 def node_config(home: Home, site: SiteFile) -> str:
-    """What the SuperNode tells every app about the site, as ``--node-config`` takes it."""
+    """Return the value of ``--node-config``, which describes the site to every app."""
     values: dict[str, bool | int | float | str] = {
         "partition-id": site.partition_id,
         "num-partitions": site.num_partitions,
@@ -42,7 +42,7 @@ def node_config(home: Home, site: SiteFile) -> str:
 
 
 def make_secret(home: Home) -> None:
-    """Make what SuperNode and runner share in this life.
+    """Generate the secret that the SuperNode and the runner share until the site restarts.
 
     Raises:
         StorageError: If it cannot be written.
@@ -54,11 +54,11 @@ def start(group: Group, home: Home, site: SiteFile, *, link_port: int, port: int
     """Start the SuperNode.
 
     Args:
-        group: Whose process it becomes.
-        home: The site's.
-        site: Who the site is.
-        link_port: Where the link's endpoint listens on loopback.
-        port: Where its Runtime API shall listen on loopback, for the runner.
+        group: The site's process group.
+        home: The state directory.
+        site: The site's configuration.
+        link_port: Loopback port of the link's endpoint.
+        port: Loopback port for the SuperNode's Runtime API, which the runner calls.
 
     Raises:
         ProcessError: If it cannot be started.
@@ -78,5 +78,5 @@ def start(group: Group, home: Home, site: SiteFile, *, link_port: int, port: int
 
 
 def environment(home: Home, site: SiteFile) -> dict[str, str]:
-    """The environment of the site's processes."""
+    """Return the environment variables of the site's processes."""
     return processes.environment(home=home.path / "flower", threads=site.threads)

@@ -1,6 +1,6 @@
-"""What a site has used today: bytes both ways and GPU seconds, kept in a small file that link and runner share.
+"""Tracks a site's daily traffic and GPU time against the owner's budgets, in ``usage.json``.
 
-A day ends at midnight of the policy's time zone. Both processes write, so each change is made under a file lock.
+A day ends at midnight in the policy's time zone. The link and the runner both write the file, under a file lock.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ FILE = "usage.json"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Day:
-    """What was used on one day."""
+    """One day's usage."""
 
     day: str
-    """Its date, ``2026-01-31``."""
+    """The date, such as ``2026-01-31``."""
     up_bytes: int = 0
-    """Sent to the centre: parts of updates."""
+    """Bytes of updates uploaded."""
     down_bytes: int = 0
-    """Received: parts of models, apps."""
+    """Bytes of models and apps downloaded."""
     gpu_s: float = 0.0
     """Seconds for which tasks held the GPU."""
 
 
 class Usage:
-    """Today's use, and what is left of the policy's budgets.
+    """Today's usage and the remaining budgets.
 
     Args:
-        path: The file; made when something is first used.
-        policy: Whose budgets and day.
+        path: Path of ``usage.json``; created on first use.
+        policy: Provides the budgets and the time zone.
     """
 
     def __init__(self, path: Path, policy: Policy) -> None:
@@ -49,7 +49,7 @@ class Usage:
         self.policy = policy
 
     def today(self, now: datetime.datetime | None = None) -> Day:
-        """What was used since midnight; nothing, if the file is of another day or cannot be read."""
+        """Return the usage since midnight, which is zero if the file is from another day or unreadable."""
         date = self._date(now)
         try:
             day = Day(**json.loads(self.path.read_text(encoding="utf-8")))
@@ -60,7 +60,7 @@ class Usage:
     def add(
         self, *, up_bytes: int = 0, down_bytes: int = 0, gpu_s: float = 0.0, now: datetime.datetime | None = None
     ) -> Day:
-        """Count something as used now.
+        """Add to today's usage.
 
         Raises:
             StorageError: If the file cannot be written.
@@ -72,14 +72,14 @@ class Usage:
         return day
 
     def bytes_left(self, now: datetime.datetime | None = None) -> int | None:
-        """What may still travel today; ``None`` without a budget."""
+        """Return today's remaining traffic budget in bytes, or ``None`` without a budget."""
         if self.policy.limits.mib_per_day is None:
             return None
         day = self.today(now)
         return max(0, int(self.policy.limits.mib_per_day * MIB) - day.up_bytes - day.down_bytes)
 
     def gpu_left_s(self, policy: Policy | None = None, now: datetime.datetime | None = None) -> float | None:
-        """Seconds for which tasks may still hold the GPU today; ``None`` without a budget."""
+        """Return today's remaining GPU time in seconds, or ``None`` without a budget."""
         minutes = (policy or self.policy).limits.gpu_minutes_per_day
         return None if minutes is None else max(0.0, minutes * 60 - self.today(now).gpu_s)
 
@@ -87,9 +87,9 @@ class Usage:
         """Refuse new work when a budget is spent.
 
         Raises:
-            NotNowError: Naming the budget and when it starts anew.
+            NotNowError: Naming the budget and when it resets.
         """
-        limits, again = self.policy.limits, f"it starts anew at midnight, {self.policy.hours.time_zone}"
+        limits, again = self.policy.limits, f"the budget resets at midnight, {self.policy.hours.time_zone}"
         if self.bytes_left(now) == 0:
             spent, budget = f"the {limits.mib_per_day:g} MiB of limits.mib_per_day", limits.mib_per_day
         elif self.gpu_left_s(now=now) == 0:
@@ -99,25 +99,25 @@ class Usage:
             )
         else:
             return
-        # A budget of nothing starts anew as nothing.
+        # A budget of zero never allows work, so there is no time to wait for.
         until_s = allows_work_s(self.policy, self._midnight(now)) if budget else None
         raise NotNowError(f"{spent} are spent; {again}", until_s=until_s)
 
     def check_bytes(self, size_bytes: int, now: datetime.datetime | None = None) -> None:
-        """Refuse work whose model and update could not travel today.
+        """Refuse work whose model and update exceed today's remaining traffic budget.
 
         Raises:
-            NotNowError: Until midnight; without a moment if no day's budget would do.
+            NotNowError: With the time at which to retry, or without one if the size exceeds the whole daily budget.
         """
         left, budget = self.bytes_left(now), self.policy.limits.mib_per_day
         if left is None or budget is None or size_bytes <= left:
             return
-        needs = f"{size_bytes / MIB:.1f} MiB would have to travel"
+        needs = f"{size_bytes / MIB:.1f} MiB would have to be transferred"
         if size_bytes > budget * MIB:
             raise NotNowError(f"{needs}, and limits.mib_per_day is {budget:g}", until_s=None)
         raise NotNowError(
             f"{needs}, and {left / MIB:.1f} are left of limits.mib_per_day; "
-            f"it starts anew at midnight, {self.policy.hours.time_zone}",
+            f"the budget resets at midnight, {self.policy.hours.time_zone}",
             until_s=allows_work_s(self.policy, self._midnight(now)),
         )
 
@@ -125,7 +125,7 @@ class Usage:
         return self._local(now).date().isoformat()
 
     def _midnight(self, now: datetime.datetime | None) -> datetime.datetime:
-        """When today ends."""
+        """Return the end of today."""
         local = self._local(now)
         return datetime.datetime.combine(local.date() + datetime.timedelta(days=1), datetime.time(), local.tzinfo)
 

@@ -1,1 +1,1 @@
-"""A site in a Kubernetes cluster: its identity in a Secret, so that a new pod is the same site; its rights checked."""
+"""Kubernetes support for a site: stores its identity in a Secret that survives the pod, and checks RBAC permissions."""

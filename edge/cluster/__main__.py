@@ -1,8 +1,7 @@
-"""``python -m edge.cluster``: keeps a site's Secret up to date while the site runs. Started by its supervisor.
+"""``python -m edge.cluster``: sync a running site's identity to its Secret. Started by ``fl site run``.
 
-The link renews certificates, the roster changes, the ledger grows: a few seconds later it is in the Secret. The client
-of the cluster is loaded when something has changed, and in a process that ends afterwards: an idle site does not pay
-for it.
+Renewed certificates, new rosters and ledger entries reach the Secret within a few seconds. The Kubernetes client is
+imported only after a change, in a short-lived child process, so that it uses no memory at an idle site.
 """
 
 from __future__ import annotations
@@ -23,24 +22,24 @@ AGAIN_S = 30.0
 
 
 def main() -> int:
-    """Look again and again."""
+    """Poll the state directory and save each change to the Secret."""
     parser = argparse.ArgumentParser(prog="edge.cluster", description="Keep a site's identity in a Secret.")
     parser.add_argument("--home", type=Path, required=True)
     parser.add_argument("--secret", required=True)
-    given = parser.parse_args()
-    home = Home(given.home.resolve())
-    kept = ""
+    args = parser.parse_args()
+    home = Home(args.home.resolve())
+    saved = ""
     while True:
-        now = mark(home)
-        if now != kept:
-            kept = now if _keep(home, given.secret) else ""
-            if not kept:
+        current = mark(home)
+        if current != saved:
+            saved = current if _save_in_child(home, args.secret) else ""
+            if not saved:
                 time.sleep(AGAIN_S)
         time.sleep(LOOK_S)
 
 
-def _keep(home: Home, secret: str) -> bool:
-    """Write the Secret in a process of its own; whether it worked."""
+def _save_in_child(home: Home, secret: str) -> bool:
+    """Write the Secret in a child process, and return whether that succeeded."""
     pid = os.fork()
     if pid:
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0

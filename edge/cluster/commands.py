@@ -1,4 +1,4 @@
-"""``fl site enrol`` and ``fl site check-cluster``: what the site's chart runs before the site itself."""
+"""``fl site enrol`` and ``fl site check-cluster``, which the site's Helm chart runs before the site starts."""
 
 from __future__ import annotations
 
@@ -9,29 +9,27 @@ import typer
 
 from fl import console
 
-app = typer.Typer(help="Run a site, or keep the list of sites.", no_args_is_help=True)
+app = typer.Typer(help="Run a site, or manage the centre's sites.", no_args_is_help=True)
 
 
 @app.callback()
 def site() -> None:
-    """Run a site, or keep the list of sites."""
+    """Run a site, or manage the centre's sites."""
 
 
 @app.command()
 def enrol(
-    secret: Annotated[str, typer.Option(help="Secret of this namespace that keeps the site's identity.")],
-    home: Annotated[Path | None, typer.Option(help="The site's home. [dim]default: .fedfleet/site[/]")] = None,
+    secret: Annotated[str, typer.Option(help="Secret in this namespace that stores the site's identity.")],
+    home: Annotated[Path | None, typer.Option(help="Site state directory. [dim]default: .fedfleet/site[/]")] = None,
     token: Annotated[
-        str | None, typer.Option(metavar="TOKEN|@FILE|-", help="Join with this, if the Secret is empty.")
+        str | None, typer.Option(metavar="TOKEN|@FILE|-", help="Join token, used if the Secret is empty.")
     ] = None,
-    settings: Annotated[
-        Path | None, typer.Option(help="TOML file with keys of site.toml that replace what it has.")
-    ] = None,
+    settings: Annotated[Path | None, typer.Option(help="TOML file with settings that override site.toml.")] = None,
 ) -> None:
-    """Inside a cluster: be the site that a Secret knows, or join and let it know.
+    """Restore the site's identity from a Secret, or enrol.
 
-    The Secret must be there; with an empty one the token is used, once. A token file that is missing is no error when
-    the Secret knows the site: the token can be deleted after the join.
+    Run this inside a Kubernetes cluster. The Secret must exist. If it is empty, the site enrols with the join token
+    and saves its identity there. After that, the token file is no longer needed and can be deleted.
     """
     from edge.cluster.identity import enrol as enrol_with
     from edge.cluster.secret import ClusterSecret
@@ -47,9 +45,10 @@ def enrol(
 def check_cluster(
     pods: Annotated[Path, typer.Argument(help="The site's pods.toml.")],
 ) -> None:
-    """Inside a cluster: say whether this account may make task pods there and nothing elsewhere.
+    """Check the runner's Kubernetes RBAC permissions.
 
-    Ends with status 2 if a right is missing, or if the cluster's RBAC is off, so that rights hold nobody back.
+    Run this inside the cluster. The service account must be able to create task pods in their namespace and nothing
+    elsewhere. Exits with status 2 if a permission is missing, or if the cluster does not enforce RBAC.
     """
     from edge.runner.pods.cluster import Cluster
     from edge.runner.pods.config import PodConfig
@@ -57,4 +56,4 @@ def check_cluster(
 
     config = PodConfig.from_file(pods)
     check_rights(Cluster(config.namespace), config)
-    console.say(f"the runner may make task pods in namespace {config.namespace}")
+    console.say(f"the runner may create task pods in namespace {config.namespace}")

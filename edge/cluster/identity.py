@@ -1,8 +1,8 @@
-"""A site's identity between its home, which may go with its pod, and the Secret that outlives it.
+"""Copies a site's identity between its state directory, which may be deleted with the pod, and a Kubernetes Secret.
 
-What is kept: who the site is (``site.toml``), its keys, its certificates, its part in secure aggregation. The keys of a
-join that is on its way are kept, too, and before the centre hears of them: a pod that is killed between the centre's
-yes and its own writing it down goes on with the same keys, and the one-time token counts once.
+Used by ``fl site enrol`` and ``python -m edge.cluster``. The Secret holds ``site.toml``, keys, certificates and the
+secure aggregation state. The keys of an enrolment in progress are saved before they are sent to the centre, so that a
+pod killed just after approval resumes with the same keys and the single-use token is not needed twice.
 """
 
 from __future__ import annotations
@@ -31,40 +31,40 @@ FILES: Mapping[str, str] = {
     "roster": "secagg/roster",
     "roster.json": "secagg/roster.json",
     "ledger.json": "secagg/ledger.json",
-    HEAD: f"secagg/{HEAD}",  # read before the payments that it counts: there may be more of these, never fewer
+    HEAD: f"secagg/{HEAD}",  # read before the ledger, which may then have more entries than it counts, never fewer
     FILE: f"secagg/{FILE}",
     "joining.token": "joining/token",
     "joining.transport.key": "joining/transport.key",
     "joining.node.key": "joining/node.key",
     "joining.identity.key": "joining/identity.key",
 }
-"""Names in the Secret, and where the file is in a site's home."""
+"""Maps each key of the Secret to its path in the state directory."""
 
 LIVING = ("secagg/ledger.json", FILES[HEAD], FILES[FILE], "secagg/roster", "secagg/roster.json")
-"""What a home that outlived its pod has newer than the Secret."""
+"""Files whose copy in a surviving state directory is newer than the Secret's."""
 
 MOST_PAYMENTS_BYTES = 512 * 1024
-"""A Secret holds 1 MiB. A longer privacy ledger stays in the home; a site without it takes no private work."""
+"""A Secret holds 1 MiB. A larger privacy ledger is not saved; a site that loses it refuses private runs."""
 
 
 class Store(Protocol):
-    """Where the files are kept: a Secret."""
+    """Storage for the identity files, normally a Secret."""
 
     def read(self) -> dict[str, bytes]:
-        """All files, by their names there."""
+        """Return all files by name."""
 
     def write(self, files: Mapping[str, bytes]) -> None:
-        """All files, in place of what was there."""
+        """Replace all files."""
 
 
 def restore(home: Home, store: Store) -> bool:
-    """Bring a home up to what is kept.
+    """Restore the state directory from the store.
 
     Returns:
-        Whether the site has joined, by what is kept or by what the home had.
+        Whether the site is enrolled, according to the store or the existing files.
 
     Raises:
-        StorageError: If the home cannot be written.
+        StorageError: If the state directory cannot be written.
     """
     kept = store.read()
     for name, content in kept.items():
@@ -79,11 +79,7 @@ def restore(home: Home, store: Store) -> bool:
 
 
 def keep(home: Home, store: Store) -> bool:
-    """Put what a home has into the store, if it is not there already.
-
-    Returns:
-        Whether anything was written.
-    """
+    """Save the identity files to the store if they changed, and return whether they did."""
     found = {name: path.read_bytes() for name, path in _paths(home).items() if path.is_file()}
     if len(found.get(FILE, b"")) > MOST_PAYMENTS_BYTES:
         del found[FILE]
@@ -94,7 +90,7 @@ def keep(home: Home, store: Store) -> bool:
 
 
 def mark(home: Home) -> str:
-    """A word for the content of everything that is kept; another one when something has changed."""
+    """Return a digest of all identity files, to detect changes."""
     digest = hashlib.sha256()
     for name, path in _paths(home).items():
         if path.is_file():
@@ -103,51 +99,51 @@ def mark(home: Home) -> str:
 
 
 def enrol(home: Home, store: Store, token: str | None, settings: Path | None, *, say: Callable[[str], None]) -> None:
-    """Be the site that the store knows; else join with a token, and let the store know it.
+    """Restore the site's identity from the store or, if the store is empty, enrol and save the identity there.
 
     Args:
-        home: The site's; made if needed.
-        store: Where its identity is kept.
-        token: A join token, needed once; afterwards it is not looked at.
-        settings: Keys of ``site.toml`` that the chart decides; they replace what the file has.
-        say: Called with a line for everything worth telling.
+        home: The state directory; created if needed.
+        store: Storage for the identity.
+        token: A join token; ignored once the site is enrolled.
+        settings: File with the chart's overrides for ``site.toml``.
+        say: Callback for progress messages.
 
     Raises:
-        ConfigError: If the site has not joined and there is no token, or a setting cannot be used.
-        RefusedError: If the centre says no.
-        StorageError: If the home or the store cannot be written.
+        ConfigError: If the site is not enrolled and there is no token, or a setting is invalid.
+        RefusedError: If the centre refuses the enrolment.
+        StorageError: If the state directory or the store cannot be written.
     """
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
     if restore(home, store):
         say("this site has joined before: its identity is in the Secret")
     else:
         if not token:
-            hint = "make a token at the centre with fl site add, and put it into the Secret that the chart names"
+            hint = "create a token at the centre with fl site add, and put it into the Secret that the chart names"
             raise ConfigError("this site has not joined, and there is no join token", hint=hint)
         from edge.identity import join, prepare
         from fl.link.token import decode
 
-        known = decode(token)
-        prepare(known, home, new_keys=known.new_keys)
+        decoded = decode(token)
+        prepare(decoded, home, new_keys=decoded.new_keys)
         keep(home, store)
-        join(known, home, say=say, is_patient=True)
+        join(decoded, home, say=say, is_patient=True)
     apply_settings(home, settings)
     if keep(home, store):
-        say("the site's identity is kept in the Secret")
+        say("the site's identity is stored in the Secret")
 
 
 def apply_settings(home: Home, settings: Path | None) -> None:
-    """Put the chart's settings into ``site.toml``, where they replace what join or a former chart wrote.
+    """Write the chart's settings to ``site.toml``, replacing those from enrolment or an earlier chart release.
 
     Raises:
-        ConfigError: If one is unknown or out of its range, or would make it another site.
+        ConfigError: If a setting is unknown or out of range, or would change the site's id.
     """
     if settings is None:
         return
     site: dict[str, Any] = read_toml(home.site_file)
     wanted = read_toml(settings)
     if wanted.get("id", site["id"]) != site["id"]:
-        hint = "a join token for that site, and another Secret"
+        hint = "use a join token for that site, and a different Secret"
         raise ConfigError(f"{settings} is for site {wanted['id']!r}, and the Secret is {site['id']!r}'s", hint=hint)
     for key in [key for key in site if key not in wanted and key not in ("id", "gateways", "proxy")]:
         del site[key]  # a setting that the chart has dropped falls back to its default

@@ -1,4 +1,4 @@
-"""One Secret of our own namespace, read and written with the rights of our service account."""
+"""Reads and writes the Secret that stores a site's identity, using the pod's service account."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ MOST_BYTES = 1000 * 1000
 
 
 def own_namespace() -> str:
-    """The namespace that we run in.
+    """Return the namespace of this pod.
 
     Raises:
-        UnreachableError: If we run in no cluster and nothing names one.
+        UnreachableError: If this is not a pod and ``FEDFLEET_NAMESPACE`` is unset.
     """
     if given := os.environ.get("FEDFLEET_NAMESPACE"):
         return given
@@ -36,41 +36,43 @@ def own_namespace() -> str:
 
 
 class ClusterSecret:
-    """A Secret that is there already: the chart makes it, empty, so that no right to create Secrets is needed.
+    """An existing Secret. The chart creates it empty, so that the site needs no permission to create Secrets.
 
     Args:
-        name: Its name.
-        namespace: Where it is; ours if not given.
+        name: The Secret's name.
+        namespace: The Secret's namespace; defaults to this pod's.
 
     Raises:
-        UnreachableError: If nothing says where the API server is; in every method, if that does not answer.
-        RefusedError: In every method, if there is no such Secret, or we may not.
+        UnreachableError: If no API server is configured; from any method, if it does not respond.
+        RefusedError: From any method, if the Secret does not exist or access is denied.
     """
 
     def __init__(self, name: str, namespace: str | None = None) -> None:
         self.name = name
         self.namespace = namespace or own_namespace()
         settings = client.Configuration()
-        known: Any = config
+        loader: Any = config
         try:
-            known.load_incluster_config(settings)
+            loader.load_incluster_config(settings)
         except config.ConfigException:
             try:
-                known.load_kube_config(os.environ.get("KUBECONFIG"), client_configuration=settings)
+                loader.load_kube_config(os.environ.get("KUBECONFIG"), client_configuration=settings)
             except (config.ConfigException, OSError) as err:
-                raise UnreachableError(f"no cluster to keep a Secret in: {err}", hint="set KUBECONFIG") from err
+                raise UnreachableError(
+                    f"no cluster is configured for the Secret: {err}", hint="set KUBECONFIG"
+                ) from err
         self._api: Any = client.CoreV1Api(client.ApiClient(settings))
 
     def read(self) -> dict[str, bytes]:
-        """What is in it, by name."""
+        """Return the Secret's files by name."""
         found = self._call(self._api.read_namespaced_secret, self.name, self.namespace)
         return {name: base64.b64decode(value) for name, value in (found.data or {}).items()}
 
     def write(self, files: Mapping[str, bytes]) -> None:
-        """Put these in place of what is in it; names that are not given are removed.
+        """Replace the Secret's contents, removing keys that are not in ``files``.
 
         Raises:
-            StorageError: If it is more than a Secret holds.
+            StorageError: If the files exceed the size limit of a Secret.
         """
         if (size_bytes := sum(map(len, files.values()))) > MOST_BYTES:
             raise StorageError(f"the site's identity is {size_bytes} bytes, more than a Secret holds")
@@ -88,7 +90,7 @@ class ClusterSecret:
             if err.status in (429, 500, 502, 503, 504):
                 raise UnreachableError(f"the cluster's API server cannot answer: {err.status} {err.reason}") from err
             what = f"Secret {self.namespace}/{self.name}"
-            hint = "helm upgrade the site's chart: it makes the Secret, and the Role to read and write it"
+            hint = "helm upgrade the site's chart: it creates the Secret, and the Role to read and write it"
             if err.status == 404:
                 raise RefusedError(f"there is no {what}", hint=hint) from err
             raise RefusedError(f"the cluster refuses {what}: {err.status} {err.reason}", hint=hint) from err

@@ -1,10 +1,10 @@
-"""The link: what the site's SuperNode takes for the SuperLink, with one connection to the centre behind it.
+"""The link: a site's local proxy for SuperLink, with one outbound mTLS connection to the gateway.
 
-A SuperNode wants its SuperLink to be there at all times, and asks it every three seconds. The link is there always: it
-answers on loopback, holds a question for mail until there is some, and takes replies at the speed of the disk. Behind
-it one gRPC connection goes out to the gateway, is found again after every loss, and carries what the owner allows.
+A SuperNode polls its SuperLink every three seconds and expects it to be always available. The link serves the Fleet
+API on loopback, turns those polls into long polls, and accepts replies at disk speed. Its gRPC connection to the
+gateway reconnects after every failure, and all transfers are subject to the owner's policy.
 
-``endpoint`` speaks Flower's Fleet API on loopback, ``channel`` holds the connection, ``centre`` makes calls over it,
-``outbox`` brings replies to the centre, ``limits`` keeps to the owner's policy, ``renewal`` and ``trust`` keep
-certificate and roster new, ``status`` says how it is. ``process`` puts them together.
+``endpoint`` serves the Fleet API, ``channel`` maintains the connection, ``centre`` makes calls over it, ``outbox``
+uploads replies, ``files`` transfers models and updates, ``limits`` enforces the policy, ``renewal`` and ``trust``
+refresh the certificate and the roster, and ``status`` reports the state. ``process`` wires them together.
 """

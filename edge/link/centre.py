@@ -1,4 +1,4 @@
-"""Flower's calls to the centre, over whichever connection there is: signed anew, counted, within the owner's limits."""
+"""Forwards Fleet API calls to the gateway for the endpoint and the outbox: re-signed, metered and rate-limited."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from fl.link import link_pb2
 CALL_S = 15.0
 PIECE_BYTES = 512 * 1024
 SMALL_BYTES = 64 * 1024
-"""What is not larger always passes: a refusal has to reach the run, whatever the hour and the budget."""
+"""Objects up to this size ignore transfer windows and budgets, because a refusal must always reach the run."""
 TRY_AGAIN = (429, 502, 503, 504)
-# A transfer is given up when nothing at all moved for so long; keepalive finds dead connections sooner.
+# Timeout of a transfer. Keepalive detects dead connections sooner.
 STALLED_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What the centre answered."""
+    """The centre's response to a call."""
 
     status: int
-    """HTTP's."""
+    """HTTP status code."""
     body: bytes
     refusal: str = ""
-    """Why the gateway refused, in words; empty if SuperLink answered."""
+    """Why the gateway refused the call; empty if the response is from SuperLink."""
 
 
 @dataclass(slots=True)
 class CentreClient:
-    """What the link can ask of the centre."""
+    """The link's client for Fleet API calls to the centre."""
 
     channel: Channel
     node: NodeKey
@@ -44,7 +44,7 @@ class CentreClient:
     """Flower's version headers, as the SuperNode last sent them."""
 
     def signature(self) -> link_pb2.Signature:
-        """A fresh one, by the centre's clock."""
+        """Sign the current time on the centre's clock."""
         return self.node.sign(time.time() + self.channel.clock_offset_s)
 
     async def call(
@@ -57,18 +57,18 @@ class CentreClient:
         hold_s: float = 0.0,
         headers: Mapping[str, str] | None = None,
     ) -> Answer:
-        """One call with a small body.
+        """Make a call with a small body.
 
         Args:
-            method: The last part of the path.
-            body: Flower's request.
-            wait_s: How long to wait for a connection; ``None`` as long as it takes.
-            timeout_s: How long to wait for the answer, beyond ``hold_s``.
-            hold_s: How long the gateway may hold it.
-            headers: More headers.
+            method: The Fleet API method, which is the last part of the path.
+            body: Flower's serialised request.
+            wait_s: How long to wait for a connection; ``None`` waits indefinitely.
+            timeout_s: How long to wait for the response, in addition to ``hold_s``.
+            hold_s: How long the gateway may hold the call as a long poll.
+            headers: Additional headers.
 
         Raises:
-            LostError: If there is no connection in time, or it was lost: the call may be repeated.
+            LostError: If there is no connection in time, or it was lost. The call can be retried.
             RefusedError: If the centre refuses this site or call.
         """
         async with self.channel.calling(wait_s) as stub:
@@ -84,13 +84,13 @@ class CentreClient:
         raise AssertionError("not reached")
 
     async def push(self, run_id: int, session_id: str, object_id: str, content: Path) -> Answer:
-        """Send one object.
+        """Upload one object of a reply.
 
         Args:
-            run_id: Of the reply that it belongs to.
-            session_id: SuperLink's, from ``push-messages``.
+            run_id: The reply's run.
+            session_id: SuperLink's upload session, from ``push-messages``.
             object_id: SHA-256 of the content.
-            content: File with it.
+            content: The file to upload.
 
         Raises:
             LostError, RefusedError: As ``call``.
@@ -141,7 +141,7 @@ class CentreClient:
         raise AssertionError("not reached")
 
     async def pull(self, method: str, body: bytes, *, wait_s: float | None = None) -> Answer:
-        """Fetch a large answer, whole: ``pull-object`` or ``get-fab``.
+        """Download a large response into memory: ``pull-object`` or ``get-fab``.
 
         Raises:
             LostError, RefusedError: As ``call``.
@@ -157,17 +157,17 @@ class CentreClient:
                 self.limits.count(down=len(piece.data))
                 await self.limits.down.take(len(piece.data))
             if not status and not refusal:
-                raise LostError("the centre's answer ended before it began")
+                raise LostError("the centre's response was empty")
             if size and len(data) != size:
-                raise LostError("the centre's answer was cut short")
+                raise LostError("the centre's response was truncated")
             return Answer(status or 403, bytes(data), refusal)
         raise AssertionError("not reached")
 
 
 def is_final(answer: Answer) -> bool:
-    """Whether asking again would bring the same answer."""
+    """Return whether a retry would get the same response."""
     return answer.status not in TRY_AGAIN and answer.status < 500
 
 
 Centre = CentreClient
-"""Its former name."""
+"""Deprecated alias."""

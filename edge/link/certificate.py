@@ -1,4 +1,4 @@
-"""The site's transport certificate: read, checked, and what the link shows the gateway."""
+"""Loads and checks the site's mTLS certificate and key for the link's connection to the gateway."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from fl.errors import ConfigError, RefusedError
 
 
 def credentials(home: Home) -> grpc.ChannelCredentials:
-    """The site's certificate and key, and whom it trusts.
+    """Return the gRPC credentials: the site's certificate and key, and the trusted CAs.
 
     Raises:
         ConfigError: If a file is missing.
-        RefusedError: If the certificate has run out.
+        RefusedError: If the certificate has expired.
     """
     try:
         chain, authorities = home.chain.read_bytes(), home.authorities.read_bytes()
@@ -30,19 +30,19 @@ def credentials(home: Home) -> grpc.ChannelCredentials:
     except FileNotFoundError as err:
         raise ConfigError(f"no such file: {err.filename}", hint="fl site join TOKEN") from err
     except ValueError as err:
-        raise ConfigError(f"{home.chain} is no certificate", hint="fl site join TOKEN") from err
+        raise ConfigError(f"{home.chain} is not a certificate", hint="fl site join TOKEN") from err
     if time.time() > ends_s:
         day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ends_s))
-        raise RefusedError(f"this site's certificate ran out on {day}; the operator lets it in: fl site rejoin ID")
+        raise RefusedError(f"this site's certificate expired on {day}; ask the operator to run fl site rejoin ID")
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     return grpc.ssl_channel_credentials(authorities, pem, chain)
 
 
 def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    """The site's transport key.
+    """Read a private EC key in PEM or OpenSSH format.
 
     Raises:
-        ConfigError: If it is missing, open to others, or no EC key.
+        ConfigError: If the file is missing, accessible to other users, or not an EC key.
     """
     try:
         data, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
@@ -55,11 +55,11 @@ def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
             key = load(data, password=None)
             if isinstance(key, ec.EllipticCurvePrivateKey):
                 return key
-    raise ConfigError(f"{path} is no private EC key")
+    raise ConfigError(f"{path} is not a private EC key")
 
 
 def ends_s(home: Home) -> float | None:
-    """Wall time at which the site's certificate runs out; ``None`` if there is none."""
+    """Return the Unix time at which the site's certificate expires, or ``None`` without a certificate."""
     try:
         return x509.load_pem_x509_certificate(home.chain.read_bytes()).not_valid_after_utc.timestamp()
     except (OSError, ValueError):

@@ -1,8 +1,8 @@
-"""The one connection to the centre: found again after any loss, renewed before its certificate runs out.
+"""The link's gRPC connection to the gateway, with reconnection, backoff and failover between addresses.
 
-A fresh gRPC channel is made for each try, so that names are looked up anew and no hidden backoff adds to ours. Two
-exist for moments only: when a certificate was renewed, the new one takes all new calls, and the old one is closed
-once its calls are through.
+Each attempt uses a new gRPC channel, so that DNS is resolved again and gRPC's own backoff does not add to ours. Two
+channels exist only briefly, after a certificate renewal: the new one takes all new calls, and the old one is closed
+when its calls have finished.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ FIRST_BACKOFF_S = 0.5
 HELLO_S = 10.0
 ASK_AGAIN_S = 60.0
 DRAIN_S = 120.0
-# Calls on a lost connection fail by themselves, with the reason.
+# Grace period in which calls on a lost connection fail with their own, more specific error.
 FAIL_S = 1.0
 JITTER = random.SystemRandom()
 PROTOCOL = 2
-"""The newest that is spoken here; with an older centre, models come inside Flower's messages."""
+"""The newest supported protocol version. With version 1, models are sent inside Flower's messages."""
 OPTIONS: tuple[tuple[str, Any], ...] = (
-    # A connection that went silent, as after a power cut of a router, is found within half a minute.
+    # Detect a silently dropped connection, for example after a router's power failure, within 30 s.
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -54,12 +54,12 @@ SAYS_NO = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 
 
 class LostError(UnreachableError):
-    """The connection to the centre was lost, or there is none yet; what was asked may be asked again."""
+    """There is no connection to the centre, or it was lost. The call can be retried."""
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Connection:
-    """One gRPC channel over which the gateway said hello."""
+    """A gRPC channel that has completed the ``Hello`` handshake."""
 
     address: str
     channel: grpc.aio.Channel
@@ -68,45 +68,45 @@ class Connection:
     since_s: float
     lost: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     ends_s: float | None = None
-    """Wall time at which the certificate that it was made with runs out."""
+    """Unix time at which this connection's client certificate expires."""
 
 
 class Channel:
     """The connection to the centre.
 
     Args:
-        home: The site's, with its certificate and keys.
-        site: How the centre is reached.
-        tell: Called with a line when something worth telling happened.
+        home: The state directory, with the certificate and keys.
+        site: The gateway addresses and proxy settings.
+        tell: Callback for log messages.
     """
 
     def __init__(self, home: Home, site: SiteFile, *, tell: Callable[[str], None]) -> None:
         self.home, self.site = home, site
-        self.words = "the first answer of the centre"
-        """What is waited for while there is no connection; empty while there is one."""
+        self.words = "connecting"
+        """Why there is no connection; empty while connected."""
         self.refused = ""
         """Why the centre refuses this site; empty if it does not."""
         self.message = ""
-        """What the centre has to say to the site's owner."""
+        """The centre's message for the site's owner."""
         self.clock_offset_s = 0.0
-        """The centre's clock minus ours, as far as known."""
+        """The centre's clock minus this site's, estimated at the handshake."""
         self.last_contact_s = 0.0
-        """Wall time of the last answer of the centre."""
+        """Unix time of the centre's last response."""
         self.renew_at_s = 0.0
-        """Wall time at which the certificate is to be renewed, as the centre said; 0 before it said anything."""
+        """Unix time at which the centre wants the certificate renewed; 0 before the first response."""
         self.roster_version = 0
-        """Of the roster that the centre has."""
-        self._tell = tell
+        """Version of the centre's roster."""
+        self._log = tell
         self._instance = secrets.token_hex(8)
-        self._now: Connection | None = None
-        self._up = asyncio.Event()
-        self._hurry = asyncio.Event()
+        self._current: Connection | None = None
+        self._connected = asyncio.Event()
+        self._retry_now = asyncio.Event()
         self._closing: set[asyncio.Task[None]] = set()
 
     @property
     def connection(self) -> Connection | None:
         """The connection that new calls use; ``None`` while there is none."""
-        return self._now
+        return self._current
 
     async def run(self) -> None:
         """Keep connected until cancelled."""
@@ -117,57 +117,57 @@ class Channel:
                 try:
                     self._use(await self._connect(address))
                     failures = 0
-                    await self._gone()
+                    await self._wait_until_lost()
                     delay_s = self._backoff_s(0)
                 except RefusedError as err:
-                    self._say_refused(err.message)
+                    self._set_refused(err.message)
                     longest_s = min(ASK_AGAIN_S, 2 * self.site.longest_backoff_s)
                     turn, delay_s = turn + 1, longest_s * JITTER.uniform(0.5, 1)
                 except FLError as err:
                     failures, turn = failures + 1, turn + 1
                     if self.words != err.message:
                         self.words = err.message
-                        self._tell(f"waiting for the centre: {err.message}")
+                        self._log(f"waiting for the centre: {err.message}")
                     delay_s = self._backoff_s(failures)
-                self._hurry.clear()
+                self._retry_now.clear()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._hurry.wait(), delay_s)
+                    await asyncio.wait_for(self._retry_now.wait(), delay_s)
         finally:
-            self._up.clear()
-            closing = [c for c in (self._now,) if c is not None]
-            self._now = None
+            self._connected.clear()
+            closing = [c for c in (self._current,) if c is not None]
+            self._current = None
             for connection in closing:
                 await connection.channel.close(0)
 
-    async def _gone(self) -> None:
-        """Wait until the connection in use is lost; one that replaces it after a renewal counts as the same."""
-        while (now := self._now) is not None:
+    async def _wait_until_lost(self) -> None:
+        """Wait until the current connection is lost. Replacing it after a renewal does not count as a loss."""
+        while (now := self._current) is not None:
             watch = asyncio.create_task(_watch(now))
             await now.lost.wait()
             watch.cancel()
-            if self._now is now:
-                self._up.clear()
-                self._now = None
-                self.words = self.words or "the connection to come back"
-                self._tell("the connection to the centre was lost")
+            if self._current is now:
+                self._connected.clear()
+                self._current = None
+                self.words = self.words or "reconnecting"
+                self._log("the connection to the centre was lost")
                 self._retire(now, grace_s=FAIL_S)
 
     def hurry(self) -> None:
-        """Try again now: something changed, such as the certificate."""
-        self._hurry.set()
+        """Skip the backoff delay, for example because the certificate has changed."""
+        self._retry_now.set()
 
     async def reconnect(self) -> None:
-        """Take a fresh connection for new calls, while those of the present one go on to their end.
+        """Open a new connection for new calls, and let the calls on the old one finish.
 
         Raises:
-            FLError: If there is none to be had; the present one stays in use.
+            FLError: If connecting fails. The old connection stays in use.
         """
-        old = self._now
+        old = self._current
         if old is None:
             self.hurry()
             return
         new = await self._connect(old.address)
-        if self._now is not old:  # lost meanwhile, and perhaps found again with the new certificate
+        if self._current is not old:  # lost in the meantime, and perhaps reconnected with the new certificate
             self._retire(new, grace_s=0)
             self.hurry()
             return
@@ -176,31 +176,31 @@ class Channel:
         self._retire(old, grace_s=DRAIN_S)
 
     def _use(self, connection: Connection) -> None:
-        self._now = connection
+        self._current = connection
         self.words = ""
         self.heard(connection.hello)
-        self._tell(f"connected to {connection.address} as {connection.hello.site}")
-        self._up.set()
+        self._log(f"connected to {connection.address} as {connection.hello.site}")
+        self._connected.set()
 
-    def heard(self, said: link_pb2.HelloReply | link_pb2.ReportReply) -> None:
-        """Take what the centre says about this site."""
-        self.message = said.message
-        self.roster_version = said.roster_version
-        self.renew_at_s = time.time() + max(0.0, said.renew_after_s)
-        is_out = said.state == "quarantined"
-        self.refused = (said.message or "the operator has put this site in quarantine") if is_out else ""
+    def heard(self, reply: link_pb2.HelloReply | link_pb2.ReportReply) -> None:
+        """Record the centre's message, roster version, renewal time and quarantine state."""
+        self.message = reply.message
+        self.roster_version = reply.roster_version
+        self.renew_at_s = time.time() + max(0.0, reply.renew_after_s)
+        is_quarantined = reply.state == "quarantined"
+        self.refused = (reply.message or "the operator has put this site in quarantine") if is_quarantined else ""
 
-    def _say_refused(self, words: str) -> None:
-        if self.refused != words:
-            self._tell(f"the centre refuses this site: {words}")
-        self.refused, self.words = words, "the centre to let this site in again"
+    def _set_refused(self, reason: str) -> None:
+        if self.refused != reason:
+            self._log(f"the centre refuses this site: {reason}")
+        self.refused, self.words = reason, "this site is refused"
 
     def _backoff_s(self, failures: int) -> float:
         return min(self.site.longest_backoff_s, FIRST_BACKOFF_S * 2.0 ** min(failures, 16)) * JITTER.uniform(0.5, 1)
 
     def _retire(self, connection: Connection, *, grace_s: float) -> None:
         async def close() -> None:
-            with contextlib.suppress(Exception):  # it is going away: how does not matter
+            with contextlib.suppress(Exception):  # errors of a discarded channel do not matter
                 await connection.channel.close(grace_s or None)
 
         task = asyncio.create_task(close())
@@ -208,12 +208,12 @@ class Channel:
         task.add_done_callback(self._closing.discard)
 
     async def _connect(self, address: str) -> Connection:
-        """A channel to one address over which the gateway said hello.
+        """Connect to one gateway address and complete the handshake.
 
         Raises:
-            RefusedError: If the centre, or the site's own certificate, says no.
-            UnreachableError: If nobody answers.
-            ConfigError: If a file of the site cannot be used.
+            RefusedError: If the centre refuses the site, or the site's certificate has expired.
+            UnreachableError: If the gateway does not respond.
+            ConfigError: If a key, certificate or credentials file is invalid.
         """
         until_s = ends_s(self.home)
         channel = grpc.aio.secure_channel(target(address), credentials(self.home), options(self.site))
@@ -232,34 +232,34 @@ class Channel:
             await channel.close()
             if err.code() in SAYS_NO:
                 raise RefusedError(err.details() or "the centre gave no reason") from err
-            raise UnreachableError(f"{address}: {_words(err)}") from err
+            raise UnreachableError(f"{address}: {_describe_error(err)}") from err
         except BaseException:
             await channel.close()
             raise
         now_s = time.time()
         if not 0 < hello.protocol <= PROTOCOL:
             await channel.close()
-            raise RefusedError(f"the centre (fedfleet {hello.version}) speaks another protocol, {hello.protocol}")
+            raise RefusedError(f"the centre (fedfleet {hello.version}) uses the unsupported protocol {hello.protocol}")
         self.last_contact_s = now_s
         self.clock_offset_s = hello.clock_s - (sent_s + now_s) / 2
         return Connection(address, channel, stub, hello, now_s, ends_s=until_s)
 
     @contextlib.asynccontextmanager
     async def calling(self, wait_s: float | None = None) -> AsyncIterator[link_pb2_grpc.LinkAsyncStub]:
-        """What to call the centre with, once there is a connection.
+        """Wait for a connection and yield its stub, translating gRPC errors.
 
         Args:
-            wait_s: How long to wait for one; ``None`` as long as it takes.
+            wait_s: How long to wait for a connection; ``None`` waits indefinitely.
 
         Raises:
-            LostError: If there is none in time, or it was lost during the block.
-            RefusedError: If the centre refused the call, in words.
+            LostError: If there is no connection in time, or it is lost during the block.
+            RefusedError: If the centre refuses the call.
         """
         try:
-            await asyncio.wait_for(self._up.wait(), wait_s)
+            await asyncio.wait_for(self._connected.wait(), wait_s)
         except TimeoutError as err:
             raise LostError(self.words or "no connection to the centre") from err
-        connection = self._now
+        connection = self._current
         if connection is None:
             raise LostError(self.words or "no connection to the centre")
         try:
@@ -270,8 +270,8 @@ class Channel:
             connection.lost.set()
             raise LostError("the connection was closed") from err
         except asyncio.CancelledError as err:
-            # gRPC cancels who waits on a channel that is closed, and also a call that could not be written to its end,
-            # before anybody knows of a loss. Whoever cancels this task itself means it otherwise.
+            # gRPC raises CancelledError when the channel is closed, and when a request cannot be fully written before
+            # the loss is detected. Only a real cancellation of this task must propagate.
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
@@ -282,7 +282,7 @@ class Channel:
         code = err.code()
         if code in SAYS_NO:
             connection.lost.set()
-            self._say_refused(err.details() or "the centre gave no reason")
+            self._set_refused(err.details() or "the centre gave no reason")
             return RefusedError(self.refused)
         if code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.UNIMPLEMENTED):
             return RefusedError(err.details() or code.name)
@@ -290,13 +290,13 @@ class Channel:
             return LostError(f"the gateway asks to slow down: {err.details()}")
         if code is grpc.StatusCode.CANCELLED and connection.lost.is_set():
             return LostError("the connection was closed")
-        if code is not grpc.StatusCode.DEADLINE_EXCEEDED:  # a busy centre is slow; keepalive finds out if it is gone
+        if code is not grpc.StatusCode.DEADLINE_EXCEEDED:  # the centre may just be busy; keepalive detects an outage
             connection.lost.set()
-        return LostError(_words(err))
+        return LostError(_describe_error(err))
 
 
 async def _watch(connection: Connection) -> None:
-    """Notice a connection that broke while no call was on it."""
+    """Detect a connection that fails while idle."""
     with contextlib.suppress(grpc.aio.UsageError):  # it was closed
         while (state := connection.channel.get_state()) is grpc.ChannelConnectivity.READY:
             await connection.channel.wait_for_state_change(state)
@@ -304,13 +304,13 @@ async def _watch(connection: Connection) -> None:
 
 
 def target(address: str) -> str:
-    """An address as gRPC takes it."""
+    """Format an address as a gRPC target."""
     host, port = split_address(address)
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def options(site: SiteFile) -> tuple[tuple[str, Any], ...]:
-    """What a channel to the gateway needs: keep-alive, the gateway's name, the proxy."""
+    """Return the gRPC channel options: keepalive, the gateway's TLS name and the proxy."""
     if not site.proxy:
         return (*OPTIONS, ("grpc.enable_http_proxy", 0))
     url = site.proxy.rstrip("/")
@@ -321,7 +321,7 @@ def options(site: SiteFile) -> tuple[tuple[str, Any], ...]:
 
 
 def _credentials(path: Path) -> str:
-    """``user:password`` of a file that nobody else can read."""
+    """Read ``user:password`` from a file that only its owner can access."""
     try:
         text, mode = path.read_text(encoding="utf-8").strip(), stat.S_IMODE(path.stat().st_mode)
     except OSError as err:
@@ -333,22 +333,22 @@ def _credentials(path: Path) -> str:
     return text
 
 
-def _words(err: grpc.aio.AioRpcError) -> str:
-    """What went wrong with a connection, in words that help; gRPC's own are long and cut."""
+def _describe_error(err: grpc.aio.AioRpcError) -> str:
+    """Return a short, readable description of a gRPC connection error."""
     details = str(err.details() or "")
     known = (
-        ("CERTIFICATE_VERIFY_FAILED", "its certificate is not of an authority that this site trusts, or not valid now"),
-        ("certificate expired", "it says that this site's certificate ran out"),
-        ("certificate unknown", "it does not know this site's certificate"),
-        ("Ssl handshake failed", "no TLS with it: does it speak TLS 1.3, and is this the gateway's port?"),
-        ("Connection refused", "nobody listens there"),
+        ("CERTIFICATE_VERIFY_FAILED", "its certificate is not signed by a CA that this site trusts, or not valid now"),
+        ("certificate expired", "it reports that this site's certificate has expired"),
+        ("certificate unknown", "it does not recognise this site's certificate"),
+        ("Ssl handshake failed", "TLS handshake failed: check that this is the gateway's port and that TLS 1.3 works"),
+        ("Connection refused", "connection refused"),
         ("HTTP proxy returned", details[details.find("HTTP proxy returned") :]),
-        ("DNS resolution failed", "there is no such name, or no name server answers"),
-        ("Domain name not found", "there is no such name"),
+        ("DNS resolution failed", "DNS lookup failed: unknown host name, or no name server responds"),
+        ("Domain name not found", "unknown host name"),
     )
-    for sign, words in known:
-        if sign.lower() in details.lower():
-            return words[:200]
+    for pattern, description in known:
+        if pattern.lower() in details.lower():
+            return description[:200]
     if err.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return "no answer in time"
+        return "timed out"
     return " ".join(details.split())[-160:] or err.code().name

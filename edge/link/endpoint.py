@@ -1,9 +1,9 @@
-"""What the SuperNode takes for the SuperLink: Flower's Fleet API over HTTPS on loopback, as an ASGI application.
+"""The link's stand-in for SuperLink: an ASGI application that serves Flower's Fleet API to the SuperNode on loopback.
 
-Flower's client waits 30 s for an answer, sleeps 3 s after an empty ``pull-messages``, and looks for a finished reply
-every 0.5 s once its confirmation has returned. So questions for mail are held until there is mail, a confirmation
-until the runner says that the reply is there, and what takes longer than Flower waits is answered with 503, which its
-client repeats: the work goes on meanwhile, and is answered when it asks again.
+Flower's client waits 30 s for a response, sleeps 3 s after an empty ``pull-messages``, and polls for a finished reply
+every 0.5 s after its confirmation returns. To avoid those delays, ``pull-messages`` is held until a message arrives,
+and a confirmation is held until the runner reports that the reply is ready. A call that would exceed Flower's timeout
+gets status 503. The work continues in the background, and Flower's retry receives the result.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 MIB = 1024 * 1024
 SMALL_BYTES, LARGE_BYTES = 8 * MIB, 2048 * MIB
 HOLD_S = 24.0
-"""Longest that an answer is held: Flower's client waits 30 s."""
+"""Maximum time to hold a request; Flower's client times out after 30 s."""
 CONFIRM_S = 20.0
 ACTIVATIONS = 8
 HEARTBEAT_S = 3.0
@@ -46,14 +46,14 @@ PASSED_ON = ("flwr-package-name", "flwr-package-version", "flwr-component-name")
 
 
 class Endpoint:
-    """The application.
+    """The ASGI application.
 
     Args:
-        centre: Who answers in the end.
-        outbox: Takes replies.
-        files: Fetches the models that messages name.
-        status: Is told what happens.
-        runner: Where the runner hears of mail; a path at which nobody listens is no error.
+        centre: Client to which calls are forwarded.
+        outbox: Stores and uploads replies.
+        files: Downloads the models that messages refer to.
+        status: Records activity and refusals.
+        runner: The runner's notification socket, which need not exist.
     """
 
     def __init__(self, centre: CentreClient, outbox: Outbox, files: Files, status: Status, *, runner: Path) -> None:
@@ -61,7 +61,7 @@ class Endpoint:
         self._answered: dict[str, asyncio.Event] = {}
         self._fetches: dict[tuple[str, bytes], asyncio.Task[Answer]] = {}
         self._apps: dict[int, str] = {}
-        self._mail: fleet.Mail | None = None
+        self._message: fleet.Mail | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._methods: dict[str, Callable[[bytes], Awaitable[Answer]]] = {
             "activate-node": self._activate,
@@ -85,42 +85,42 @@ class Endpoint:
         method = path.removeprefix(fleet.PREFIX)
         handler = self._methods.get(method) if path.startswith(fleet.PREFIX) else None
         if scope["method"] != "POST" or handler is None:
-            await _send(send, 404, _words("the link passes on Flower's Fleet calls only"))
+            await _send(send, 404, _error_body("the link forwards only Flower's Fleet API calls"))
             return
         body = await _body(receive, LARGE_BYTES if method == "push-object" else SMALL_BYTES)
         if body is None:
-            await _send(send, 413, _words("the body is too large"))
+            await _send(send, 413, _error_body("the body is too large"))
             return
         try:
             self._centre.node.check(headers, time.time())
         except RefusedError as err:
-            await _send(send, 403, _words(err.message))
+            await _send(send, 403, _error_body(err.message))
             return
         self._status.node_seen_s = time.time()
         self._centre.versions = {name: headers[name] for name in PASSED_ON if name in headers}
-        answer = await _unless_gone(self._answer(method, handler, body), receive)
+        answer = await _unless_disconnected(self._answer(method, handler, body), receive)
         if answer is not None:
-            await _send(send, answer.status, answer.body or (_words(answer.refusal) if answer.refusal else b""))
+            await _send(send, answer.status, answer.body or (_error_body(answer.refusal) if answer.refusal else b""))
 
     async def _answer(self, method: str, handler: Callable[[bytes], Awaitable[Answer]], body: bytes) -> Answer:
         try:
             if self._centre.channel.refused and method in ("activate-node", "get-run", "get-fab", "pull-object"):
                 await asyncio.sleep(HOLD_S / 4)
-                return Answer(503, _words(self._centre.channel.refused))
+                return Answer(503, _error_body(self._centre.channel.refused))
             return await asyncio.wait_for(handler(body), HOLD_S + 2)
         except (LostError, TimeoutError) as err:
-            log.info("%s: %s", method, err or "takes long")
-            return Answer(503, _words(str(err) or "the centre has not answered yet"))
+            log.info("%s: %s", method, err or "timed out")
+            return Answer(503, _error_body(str(err) or "the centre has not answered yet"))
         except RefusedError as err:
             log.warning("%s: refused: %s", method, err.message)
-            # The site may be let in again, so the SuperNode is to try again; a request that makes no sense never will.
-            return Answer(503 if self._centre.channel.refused else 400, _words(err.message))
+            # A refused site may be approved again, so the SuperNode should retry. An invalid request never succeeds.
+            return Answer(503 if self._centre.channel.refused else 400, _error_body(err.message))
         except StorageError as err:
             log.warning("%s: %s", method, err.message)
-            return Answer(503, _words(err.message))
+            return Answer(503, _error_body(err.message))
 
     def answered(self, message_id: str) -> None:
-        """The runner says that the reply to a message is in the SuperNode."""
+        """Release the held confirmation, because the runner has pushed the message's reply to the SuperNode."""
         if (event := self._answered.get(message_id)) is not None:
             event.set()
 
@@ -128,12 +128,12 @@ class Endpoint:
         return await self._centre.call("deactivate-node", body, wait_s=2.0, timeout_s=3.0)
 
     async def _activate(self, body: bytes) -> Answer:
-        """A new life of the SuperNode: what the earlier one had not handed over whole is lost."""
+        """Handle a SuperNode start. Replies that its previous process had not fully pushed are lost."""
         self._outbox.forget_unfinished()
         holds = {"fedfleet-holds": ",".join(self._outbox.holds())} if self._outbox.waiting else {}
-        self._status.run_id, self._mail = 0, None
+        self._status.run_id, self._message = 0, None
         self._answered.clear()
-        for _ in range(ACTIVATIONS):  # a centre that starts is ready in a moment, and Flower's own pauses double
+        for _ in range(ACTIVATIONS):  # a starting centre is ready soon, and Flower's own backoff is exponential
             answer = await self._centre.call("activate-node", body, wait_s=HOLD_S - 10, timeout_s=10.0, headers=holds)
             if answer.status != 503:
                 break
@@ -141,20 +141,20 @@ class Endpoint:
         return answer
 
     async def _heartbeat(self, body: bytes) -> Answer:
-        """Passed on if that is possible at once; a partition is no reason for the SuperNode to worry."""
+        """Forward a heartbeat if connected. Report success anyway, so that an outage does not stop the SuperNode."""
         with contextlib.suppress(LostError, RefusedError):
             answer = await self._centre.call("send-node-heartbeat", body, wait_s=0.2, timeout_s=HEARTBEAT_S)
             if answer.status == 401:
-                return answer  # the node is another one by now: Flower ends it, and it is started again
+                return answer  # the node was replaced: the SuperNode exits and is restarted
         return Answer(200, fleet.heard())
 
     async def _pull_messages(self, body: bytes) -> Answer:
-        """Held until there is mail that the owner wants."""
+        """Long-poll for a message that the owner's policy allows."""
         ends_at = time.monotonic() + HOLD_S
         self._status.run_id = 0
-        datagrams.send(self._runner, {"waits": True})  # so that the runner need not look by itself all the time
+        datagrams.send(self._runner, {"waits": True})  # so that the runner can poll less often
         while (left_s := ends_at - time.monotonic()) > 0.5:
-            # One message at a time, as Flower has it: the next one comes when the last reply has gone.
+            # One message at a time, as in Flower: deliver the next one only after the last reply has been uploaded.
             if not await self._outbox.empty(left_s):
                 break
             if self._centre.channel.refused:
@@ -175,7 +175,7 @@ class Endpoint:
             if mail is None:
                 continue
             try:
-                await self._check(mail)
+                await self._check_policy(mail)
             except RefusedError as err:
                 await self._refuse(mail, err)
                 continue
@@ -184,19 +184,15 @@ class Endpoint:
         return Answer(200, fleet.NO_MAIL)
 
     def _deliver(self, mail: fleet.Mail) -> None:
-        self._mail, self._status.run_id = mail, mail.run_id
+        self._message, self._status.run_id = mail, mail.run_id
         self._answered = {mail.message_id: asyncio.Event()}
         datagrams.send(self._runner, {"mail": mail.message_id, "run": mail.run_id})
         if digest := file_beside(mail.head):
-            self._files.want(mail.message_id, digest)  # it comes while the SuperNode and the runner do their part
+            self._files.want(mail.message_id, digest)  # download while the SuperNode and the runner prepare
         self._status.change()
 
-    async def _check(self, mail: fleet.Mail) -> None:
-        """Refuse a message that the owner does not want.
-
-        Raises:
-            RefusedError: Saying why.
-        """
+    async def _check_policy(self, mail: fleet.Mail) -> None:
+        """Raise ``RefusedError`` if the owner's policy or the free disk space does not allow a message."""
         limits = self._centre.limits
         limits.check_new_work()
         policy = limits.policy.now()
@@ -206,24 +202,24 @@ class Endpoint:
             self._files.check_room(digest, *sizes_beside(mail.head))
 
     async def _app_of(self, mail: fleet.Mail) -> str:
-        """The digest of the app that a message's run has."""
+        """Return the digest of the app of a message's run."""
         if mail.run_id not in self._apps:
             answer = await self._centre.call("get-run", fleet.get_run(mail), wait_s=5.0)
             if answer.status != 200:
-                return ""  # an app that nobody can name is not in the list
+                return ""  # an unidentified app matches no allow list
             self._apps = dict([*self._apps.items()][-99:])
             self._apps[mail.run_id] = fleet.app_of(answer.body)
         return self._apps[mail.run_id]
 
     async def _refuse(self, mail: fleet.Mail, refusal: RefusedError) -> None:
-        """Answer a message in the SuperNode's place, so that the run need not wait."""
+        """Send an error reply on the SuperNode's behalf, so that the run does not wait."""
         until_s = refusal.until_s if isinstance(refusal, NotNowError) else None
-        if until_s is not None:  # the centre waits by its own clock
+        if until_s is not None:  # convert to the centre's clock
             until_s += self._centre.channel.clock_offset_s
         self._status.refuse(refusal.message, mail.run_id, until_s)
         log.warning("a message of run %d is refused: %s", mail.run_id, refusal.message)
-        words = f"refused by the policy of site {self._status.site.id}: {refusal.message}"
-        await self._outbox.answer(*fleet.error_reply(mail.head, REFUSED, for_now(words, until_s)))
+        reason = f"refused by the policy of site {self._status.site.id}: {refusal.message}"
+        await self._outbox.answer(*fleet.error_reply(mail.head, REFUSED, for_now(reason, until_s)))
 
     async def _push_messages(self, body: bytes) -> Answer:
         answer = self._outbox.announce(body)
@@ -234,29 +230,29 @@ class Endpoint:
         try:
             is_wanted = await self._outbox.take(*fleet.pushed(body))
         except GivenUpError as err:
-            return Answer(403, _words(err.message))  # Flower's word for a run that is over
+            return Answer(403, _error_body(err.message))  # Flower's status for a finished run
         return Answer(200, fleet.stored(is_wanted))
 
     async def _get_run(self, body: bytes) -> Answer:
         return await self._centre.call("get-run", body, wait_s=HOLD_S - 10, timeout_s=10.0)
 
     async def _get_fab(self, body: bytes) -> Answer:
-        """The app; one whose content is not what the run names is refused here."""
+        """Download the app, and refuse it if its digest differs from the run's."""
         answer = await self._fetch("get-fab", body)
         if answer.status != 200:
             return answer
         _, named = fleet.fab_asked(body)
         found = fleet.fab_digest(answer.body)
-        if found != named and self._mail is not None:
-            await self._refuse(self._mail, RefusedError(f"the app that came is {found}, the run names {named}"))
-            return Answer(403, _words("the app is not the one that the run names"))
+        if found != named and self._message is not None:
+            await self._refuse(self._message, RefusedError(f"the received app is {found}, but the run names {named}"))
+            return Answer(403, _error_body("the app is not the one that the run names"))
         return answer
 
     async def _pull_object(self, body: bytes) -> Answer:
         return await self._fetch("pull-object", body)
 
     async def _fetch(self, method: str, body: bytes) -> Answer:
-        """A large answer: fetched whole once, also when the SuperNode has to ask for it several times."""
+        """Download a large response once, even if the SuperNode times out and repeats the request."""
         key = (method, body)
         task = self._fetches.get(key)
         if task is None:
@@ -264,7 +260,7 @@ class Endpoint:
         try:
             answer = await asyncio.wait_for(asyncio.shield(task), HOLD_S)
         except TimeoutError:
-            raise LostError("it is still on its way") from None
+            raise LostError("the download is still in progress") from None
         finally:
             if task.done():
                 self._fetches.pop(key, None)
@@ -278,7 +274,7 @@ class Endpoint:
                 await asyncio.sleep(0.1)
 
     async def _confirm(self, body: bytes) -> Answer:
-        """Passed on at once, answered when the reply is there: the SuperNode's first look then finds it."""
+        """Forward a confirmation, and respond once the reply is ready, so that the SuperNode's first poll finds it."""
         message_id = fleet.confirmed(body)
         datagrams.send(self._runner, {"whole": message_id})
         try:
@@ -289,15 +285,15 @@ class Endpoint:
         except LostError:
             is_confirmed = False
         if not is_confirmed:
-            self._later(self._confirm_there(body))
+            self._in_background(self._retry_confirm(body))
         event = self._answered.get(message_id)
         if event is not None and self._runner.exists():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(event.wait(), CONFIRM_S)
         return Answer(200, b"")
 
-    async def _confirm_there(self, body: bytes) -> None:
-        """Confirm when there is a connection again; the work goes on meanwhile."""
+    async def _retry_confirm(self, body: bytes) -> None:
+        """Retry a confirmation until the centre receives it, while the task execution continues."""
         while True:
             try:
                 if is_final(await self._centre.call("confirm-message-received", body)):
@@ -308,19 +304,19 @@ class Endpoint:
                 return
             await asyncio.sleep(0.2)
 
-    def _later(self, work: Any) -> None:
+    def _in_background(self, work: Any) -> None:
         task = asyncio.create_task(work)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 
     def stop(self) -> None:
-        """Fetch no more."""
+        """Cancel all downloads and background calls."""
         for task in (*self._fetches.values(), *self._background):
             task.cancel()
 
 
 async def _body(receive: Receive, limit: int) -> bytes | None:
-    """The body of a request; ``None`` if it is longer than ``limit``."""
+    """Read a request body; return ``None`` if it exceeds ``limit``."""
     pieces, size = [], 0
     while True:
         message = await receive()
@@ -334,8 +330,8 @@ async def _body(receive: Receive, limit: int) -> bytes | None:
             return b"".join(pieces)
 
 
-async def _unless_gone(work: Any, receive: Receive) -> Answer | None:
-    """The answer, or ``None`` if whoever asked hung up before: then nobody waits, and mail is not to be lost on him."""
+async def _unless_disconnected(work: Any, receive: Receive) -> Answer | None:
+    """Await ``work``. If the client disconnects first, cancel it and return ``None``, so that no message is lost."""
     task = asyncio.ensure_future(work)
 
     async def gone() -> None:
@@ -359,5 +355,5 @@ async def _send(send: Send, status: int, body: bytes) -> None:
     await send({"type": "http.response.body", "body": body})
 
 
-def _words(text: str) -> bytes:
+def _error_body(text: str) -> bytes:
     return json.dumps({"detail": text[:500]}).encode()

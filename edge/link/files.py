@@ -1,14 +1,14 @@
-"""Models on their way to the site, and updates on theirs to the centre, as files beside the SuperNode's messages.
+"""Downloads models and uploads updates as files, outside Flower's messages. Used by the endpoint and the outbox.
 
 ::
 
-    files/<digest>                      a model that came; the newest stay, so that the one that was evaluated need
-                                        not come again to be trained
-    files/<digest>.part                 one that comes; a link that was killed goes on where it ended
-    files/up/<reply's id>.<digest>      what belongs to a reply: the runner puts it here before the SuperNode hears of
-                                        the reply, and it goes first, so that whoever has the reply finds its file
+    files/<digest>                  a downloaded model; the newest are cached, so that a model downloaded for
+                                    evaluation is not downloaded again for training
+    files/<digest>.part             a partial download, which resumes after a restart
+    files/up/<reply id>.<digest>    a reply's attachment; the runner writes it before it pushes the reply, and it is
+                                    uploaded first, so that the server has the file when the reply arrives
 
-The owner's hours, rates and daily bytes hold for each piece: a transfer that they end goes on at the next byte later.
+The owner's windows, rate limits and daily budget apply to each chunk. A paused transfer resumes at the next byte.
 """
 
 from __future__ import annotations
@@ -34,94 +34,94 @@ from fl.system.digests import file_digest
 log = logging.getLogger(__name__)
 
 KEPT = 2
-"""Models that stay at the site."""
+"""Number of cached models."""
 TRIES = 3
 REFUSED_S = 5.0
 
 
 class Files:
-    """The files of a site's link.
+    """The link's file transfers and model cache.
 
     Args:
-        directory: Where they lie; made if needed.
-        centre: Who has them, and gets them.
-        runner: Where the runner hears that a model is not to be had.
+        directory: The ``files`` directory; created if needed.
+        centre: Client for the gateway.
+        runner: The runner's socket, which is notified when a download completes or fails.
     """
 
     def __init__(self, directory: Path, centre: CentreClient, *, runner: Path) -> None:
         self.directory, self._centre, self._runner = directory, centre, runner
-        self._coming: dict[str, asyncio.Task[None]] = {}
+        self._downloads: dict[str, asyncio.Task[None]] = {}
         self._named_by: dict[str, str] = {}
-        """The newest message that names each of them: an earlier one's run may be over."""
+        """The newest message that refers to each download, because an earlier message's run may have finished."""
         (directory / "up").mkdir(mode=0o700, parents=True, exist_ok=True)
-        for path in directory.iterdir():  # the power may have gone since: they are hashed again when they are wanted
+        for path in directory.iterdir():  # a power failure may have damaged them, so verify them on next use
             if DIGEST.fullmatch(path.name):
                 path.rename(part_of(path))
 
-    # ---- models come ----
+    # ---- downloads ----
 
     def check_room(self, digest: str, model_bytes: int, reply_bytes: int) -> None:
-        """Refuse a message whose model and reply don't fit today's bytes, or the disk even without older models.
+        """Refuse a message whose model and reply exceed today's traffic budget, or the disk space after eviction.
 
         Raises:
-            RefusedError: Saying how much is needed, and how much there is.
+            RefusedError: With the required and the available size.
         """
         path = self.directory / digest
         needed = max(0, model_bytes - size_of(path)[0]) + reply_bytes
         self._centre.limits.usage.check_bytes(needed)
-        if 0 < reply_bytes < model_bytes:  # one of 16 bits, whose error stays here in 32
+        if 0 < reply_bytes < model_bytes:  # a 16-bit update, whose rounding error is stored as float32
             needed += model_bytes
         if shutil.disk_usage(self.directory).free < needed:
-            self._forget(path, kept=1)
+            self._evict(path, kept=1)
         if (free := shutil.disk_usage(self.directory).free) < needed:
             raise RefusedError(f"the round needs {human_bytes(needed)} of disk, and {human_bytes(free)} are free")
 
     def want(self, message_id: str, digest: str) -> None:
-        """Have a model here that a message names; nothing happens if it is here or on its way."""
+        """Start downloading a message's model, unless it is cached or already being downloaded."""
         if not DIGEST.fullmatch(digest) or (self.directory / digest).exists():
             return
         self._named_by[digest] = message_id
-        if digest not in self._coming:
-            task = self._coming[digest] = asyncio.create_task(self._fetch(digest))
-            task.add_done_callback(lambda _: (self._coming.pop(digest), self._named_by.pop(digest)))
+        if digest not in self._downloads:
+            task = self._downloads[digest] = asyncio.create_task(self._fetch(digest))
+            task.add_done_callback(lambda _: (self._downloads.pop(digest), self._named_by.pop(digest)))
 
     async def _fetch(self, digest: str) -> None:
         path = self.directory / digest
-        self._forget(path)  # first, so that disk and page cache never hold three
+        self._evict(path)  # first, so that disk and page cache never hold three
         for tries_left in reversed(range(TRIES)):
             try:
                 await self._fetch_whole(path, digest)
-                self._forget(path)
-            except DamagedError as err:  # what an earlier life had of it may have suffered when the power went
+                self._evict(path)
+            except DamagedError as err:  # a power failure may have damaged the partial download
                 if tries_left:
                     continue
-                self._say_missing(digest, err)
+                self._report_missing(digest, err)
             except FLError as err:
-                self._say_missing(digest, err)
+                self._report_missing(digest, err)
             return
 
-    def _say_missing(self, digest: str, err: FLError) -> None:
-        log.warning("the model %s does not come: %s", digest[:16], err.message)
-        reason = "the site's disk does not take it" if isinstance(err, StorageError) else err.message
+    def _report_missing(self, digest: str, err: FLError) -> None:
+        log.warning("cannot download the model %s: %s", digest[:16], err.message)
+        reason = "it cannot be written to the site's disk" if isinstance(err, StorageError) else err.message
         datagrams.send(self._runner, {"missing": digest, "reason": reason})
 
     async def _fetch_whole(self, path: Path, digest: str) -> None:
         file = await asyncio.to_thread(GrowingFile, path, digest)
         try:
-            while not await self._fetch_on(file):
+            while not await self._resume_download(file):
                 await asyncio.sleep(JITTER.uniform(0.05, 0.2))
-            await asyncio.to_thread(file.finish, durable=False)  # the next life of the link hashes it anew
+            await asyncio.to_thread(file.finish, durable=False)  # the link verifies it again after a restart
         finally:
             file.close()
-        log.info("the model %s is here, %d bytes", digest[:16], file.size_bytes)
+        log.info("downloaded the model %s, %d bytes", digest[:16], file.size_bytes)
         datagrams.send(self._runner, {"here": digest})
 
-    async def _fetch_on(self, file: GrowingFile) -> bool:
-        """Fetch what is missing; ``False`` if the line or the owner's limits ended it first.
+    async def _resume_download(self, file: GrowingFile) -> bool:
+        """Download the rest of a file. Return ``False`` if a lost connection or the owner's limits interrupted it.
 
         Raises:
-            RefusedError: If the centre does not give it.
-            StorageError: If the disk refuses.
+            RefusedError: If the centre refuses the download.
+            StorageError: If the write fails.
         """
         limits = self._centre.limits
         await limits.may_travel()
@@ -154,45 +154,45 @@ class Files:
         except RefusedError:
             if not self._centre.channel.refused:
                 raise
-            await asyncio.sleep(REFUSED_S)  # the site, not the file: it may be let in again
+            await asyncio.sleep(REFUSED_S)  # the site is refused, not the file, and may be approved again
             return False
         return size is not None and file.size_bytes >= size
 
-    def _forget(self, newest: Path, kept: int = KEPT) -> None:
-        """Remove all but the newest models, and what came of others that nobody waits for."""
+    def _evict(self, newest: Path, kept: int = KEPT) -> None:
+        """Remove all but the newest models, and abandoned partial downloads."""
         found = [path for path in self.directory.iterdir() if DIGEST.match(path.name) and path != newest]
         whole = sorted((path for path in found if DIGEST.fullmatch(path.name)), key=lambda path: path.stat().st_mtime)
-        coming = {f"{digest}.part" for digest in (*self._coming, newest.name)}
+        coming = {f"{digest}.part" for digest in (*self._downloads, newest.name)}
         parts = [path for path in found if path not in whole and path.name not in coming]
         for path in (*whole[: max(0, len(whole) + 1 - kept)], *parts):
             path.unlink(missing_ok=True)
 
-    # ---- what belongs to replies goes ----
+    # ---- uploads ----
 
     def beside(self, reply_id: str) -> Path | None:
-        """The file that belongs to a reply and has not gone yet."""
+        """Return a reply's attachment, if it has not been uploaded yet."""
         return next((self.directory / "up").glob(f"{reply_id}.*"), None)
 
     def forget_others(self, reply_ids: Collection[str]) -> None:
-        """Remove what belongs to replies that a former life of the SuperNode had."""
+        """Remove the attachments of all other replies, which were lost when the SuperNode restarted."""
         for path in (self.directory / "up").iterdir():
             if path.name.partition(".")[0] not in reply_ids:
                 path.unlink(missing_ok=True)
 
     async def send(self, message_id: str, path: Path) -> bool:
-        """Send a reply's file, from where the centre has it on, and remove it when all of it is there.
+        """Upload a reply's attachment, resuming at the centre's offset, and remove it when the upload is complete.
 
         Args:
-            message_id: Of the message that the reply answers.
-            path: What ``beside`` found.
+            message_id: The message that the reply answers.
+            path: The attachment.
 
         Returns:
-            Whether the centre has it; if not, it is to be sent again a little later.
+            Whether the upload is complete. If not, the caller should retry later.
 
         Raises:
             LostError: If the connection was lost.
-            RefusedError: If the centre will never take it.
-            OSError: If it cannot be read.
+            RefusedError: If the centre refuses the file permanently.
+            OSError: If the file cannot be read.
         """
         limits, size = self._centre.limits, path.stat().st_size
         digest = path.name.rpartition(".")[2]
@@ -209,13 +209,13 @@ class Files:
         if state.status == FORBIDDEN:
             raise RefusedError(state.refusal)
         if state.refusal:
-            log.info("a file is not taken now: %s", state.refusal)
+            log.info("an upload was deferred: %s", state.refusal)
         if state.is_whole:
             _discard(path)
         return state.is_whole
 
     async def _read(self, path: Path, ask: link.FileAsk) -> AsyncIterator[Piece]:
-        """The rest of a file, for as long as the owner lets it travel."""
+        """Yield the remaining chunks of a file while the owner's limits allow."""
         limits = self._centre.limits
         yield link.FilePiece(ask=ask)
         with path.open("rb", buffering=0) as file:
@@ -229,13 +229,13 @@ class Files:
                 yield DataPiece(data)
 
     def stop(self) -> None:
-        """Fetch no more."""
-        for task in self._coming.values():
+        """Cancel all downloads."""
+        for task in self._downloads.values():
             task.cancel()
 
 
 def _discard(path: Path) -> None:
-    """Its name goes now; its bytes go in a thread, which takes up to a second a gigabyte."""
+    """Unlink a file now and close it in a thread, because freeing its blocks takes up to a second per gigabyte."""
     with contextlib.suppress(FileNotFoundError):
         file = path.open("rb")
         path.unlink()
@@ -243,7 +243,7 @@ def _discard(path: Path) -> None:
 
 
 async def _pieces(stub: link_pb2_grpc.LinkAsyncStub, ask: link.FileAsk) -> AsyncGenerator[link.FilePiece]:
-    """A file's pieces; whoever stops reading ends the call."""
+    """Yield a file's chunks, and cancel the call when the generator is closed."""
     call = stub.GetFile(ask, timeout=STALLED_S)
     try:
         async for piece in call:

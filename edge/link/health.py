@@ -1,4 +1,4 @@
-"""What Kubernetes' probes ask: plain HTTP, no secrets, nothing that changes anything."""
+"""The link's endpoints for Kubernetes liveness and readiness probes: plain HTTP, read-only, without secrets."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ Scope = MutableMapping[str, Any]
 
 
 class Health:
-    """An ASGI application: ``/livez`` (the link runs), ``/readyz`` (it is connected and let in), ``/status``.
+    """An ASGI application: ``/livez`` (the link runs), ``/readyz`` (connected and not refused), ``/status``.
 
     Args:
-        status: What there is to say.
+        status: The link's status.
     """
 
     def __init__(self, status: Status) -> None:
@@ -27,17 +27,17 @@ class Health:
         """Answer one HTTP request."""
         if scope["type"] != "http":
             return
-        said: dict[str, Any] = {"status": "ok"}
+        payload: dict[str, Any] = {"status": "ok"}
         code = 200
         channel = self._status.centre.channel
         if scope["path"] == "/readyz":
             if channel.connection is None or channel.refused:
-                said, code = {"status": "waiting", "waits_for": self._status.waits_for()}, 503
+                payload, code = {"status": "waiting", "waits_for": self._status.waits_for()}, 503
         elif scope["path"] == "/status":
-            said = self._status.as_dict()
+            payload = self._status.as_dict()
         elif scope["path"] != "/livez":
-            said, code = {"status": "no such path"}, 404
-        body = json.dumps(said).encode()
+            payload, code = {"status": "no such path"}, 404
+        body = json.dumps(payload).encode()
         headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
         await send({"type": "http.response.start", "status": code, "headers": headers})
         await send({"type": "http.response.body", "body": body if scope["method"] != "HEAD" else b""})

@@ -1,7 +1,7 @@
-"""How much travels, and when: the owner's rates, windows and daily budget, for models and updates.
+"""Enforces the owner's rate limits, time windows and daily traffic budget on the link's transfers.
 
-Small things (heartbeats, questions for mail, reports, refusals) always pass. New work is refused, with words, as soon
-as a transfer that it needs could not take place; what has begun waits for the next window or the next day.
+Small calls (heartbeats, polls, reports, refusals) are always allowed. A new message is refused, with a reason, if its
+transfers are not allowed now. A transfer in progress waits for the next window or the next day.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ BURST_S = 0.25
 
 
 class Bucket:
-    """A rate, as a token bucket that holds what a quarter of a second lets through.
+    """A token bucket rate limiter with a burst size of a quarter of a second.
 
     Args:
-        rate: Bytes a second now, asked at each use; ``None`` sets no limit.
+        rate: Returns the current limit in bytes per second, or ``None`` for no limit. Called on each use.
     """
 
     def __init__(self, rate: Callable[[], float | None]) -> None:
@@ -40,25 +40,25 @@ class Bucket:
         self._at = time.monotonic()
 
     async def take(self, size_bytes: int) -> None:
-        """Wait until so many bytes may pass. Waiters pass in the order in which they came."""
+        """Wait until ``size_bytes`` may be transferred. Callers are served in order of arrival."""
         rate = self._rate()
         if rate is None:
             return
         now = time.monotonic()
         self._tokens = min(self._tokens + (now - self._at) * rate, rate * BURST_S) - size_bytes
         self._at = now
-        # Below zero the bucket is in debt: who comes next waits for those before, too.
+        # A negative balance makes later callers wait for the earlier ones too.
         if self._tokens < 0:
             await asyncio.sleep(-self._tokens / rate)
 
     def piece_bytes(self, most: int) -> int:
-        """Size of the pieces in which to send, so that they come evenly: at most ``most``."""
+        """Return a chunk size, at most ``most``, that gives a smooth transfer at the current rate."""
         rate = self._rate()
         return most if rate is None else max(4096, min(most, int(rate * BURST_S)))
 
 
 class PolicyFile:
-    """The owner's policy as it is now: read again when the file changes.
+    """The owner's policy, reloaded when the file changes.
 
     Args:
         path: ``policy.toml``.
@@ -69,10 +69,10 @@ class PolicyFile:
         self._seen: tuple[object, ...] = ()
         self._policy = Policy()
         self.error = ""
-        """Why the file cannot be used; all work is refused meanwhile."""
+        """Why the file is invalid. All work is refused until it is fixed."""
 
     def now(self) -> Policy:
-        """The policy. One that cannot be read leaves the earlier one's rates in force; see ``check``."""
+        """Return the current policy. If the file is invalid, the previous rate limits stay in force; see ``check``."""
         seen = tuple(
             map(_stamp, (self.path, self.path.with_name(self.path.name + SIGNATURE), self.path.parent / PINNED))
         )
@@ -85,11 +85,7 @@ class PolicyFile:
         return self._policy
 
     def check(self) -> None:
-        """Refuse work while the file cannot be used.
-
-        Raises:
-            RefusedError: Saying what is wrong with it.
-        """
+        """Raise ``RefusedError`` if the policy file is invalid."""
         self.now()
         if self.error:
             raise RefusedError(rules.UNUSABLE)
@@ -104,11 +100,11 @@ def _stamp(path: Path) -> object:
 
 
 class Limits:
-    """What the owner lets pass.
+    """The owner's limits on transfers and new work.
 
     Args:
-        policy: The owner's.
-        usage: Where today's bytes are counted.
+        policy: The owner's policy.
+        usage: Path of ``usage.json``, in which today's traffic is counted.
     """
 
     def __init__(self, policy: PolicyFile, usage: Path) -> None:
@@ -121,14 +117,14 @@ class Limits:
 
     @property
     def usage(self) -> Usage:
-        """Today's use."""
+        """Today's usage."""
         return Usage(self._usage, self.policy.now())
 
     def check_new_work(self, now: datetime.datetime | None = None) -> None:
-        """Refuse a message that the owner does not want now: hours, budgets, an unusable policy.
+        """Refuse new work outside the owner's windows, over budget, or while the policy is invalid.
 
         Raises:
-            RefusedError: Saying which; a ``NotNowError`` knows until when.
+            RefusedError: With the reason. A ``NotNowError`` also has the time at which work is allowed again.
         """
         now = now or datetime.datetime.now(datetime.UTC)
         self.policy.check()
@@ -139,12 +135,12 @@ class Limits:
         self.usage.check(now)
 
     def hours(self, now_s: float | None = None) -> tuple[tuple[float, float], ...] | None:
-        """When the owner allows new work in the next days, in seconds since 1970; ``None`` at any hour."""
+        """Return the training windows of the next days as Unix times, or ``None`` if work is always allowed."""
         hours = self.policy.now().hours
         return _hours(hours, int((now_s or time.time()) // QUARTER_S))
 
     def closed(self, now: datetime.datetime | None = None) -> str:
-        """Why nothing may travel now, in words; empty if it may."""
+        """Return why transfers are not allowed now, or an empty string if they are."""
         try:
             rules.check_transfer_hours(self.policy.now(), now or datetime.datetime.now(datetime.UTC))
             left = self.usage.bytes_left(now)
@@ -155,12 +151,12 @@ class Limits:
         return ""
 
     async def may_travel(self) -> None:
-        """Wait until something may travel."""
+        """Wait until transfers are allowed."""
         while self.closed():
             await asyncio.sleep(LOOK_AGAIN_S)
 
     def count(self, *, up: int = 0, down: int = 0) -> None:
-        """Count bytes that travelled."""
+        """Count transferred bytes."""
         self._up += up
         self._down += down
         late = time.monotonic() - self._wrote_at > WRITE_EVERY_S
@@ -168,7 +164,7 @@ class Limits:
             self.flush()
 
     def flush(self) -> None:
-        """Write what was counted; a full disk costs the count, not the transfer."""
+        """Write the counts to disk. A full disk loses the counts but does not fail the transfer."""
         if self._up or self._down:
             with contextlib.suppress(FLError, OSError):
                 self.usage.add(up_bytes=self._up, down_bytes=self._down)

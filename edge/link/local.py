@@ -1,4 +1,4 @@
-"""The certificate of the link's own endpoint on loopback."""
+"""Generates the TLS certificate of the link's loopback endpoint, before the link and the SuperNode start."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from fl.link.certificates import for_loopback
 from fl.system.files import write_atomic
 
 LOCAL = ("local.pem", "local.key")
-# As long as a SuperNode may run: what the certificate vouches for never leaves this machine.
+# Must outlast any SuperNode process. The certificate is used only on this machine.
 LOCAL_LIFE = datetime.timedelta(days=3650)
 
 
 def local_certificate(home: Home) -> None:
-    """Make the certificate of the link's own endpoint, and its key; the SuperNode trusts ``local.ca``.
+    """Generate the endpoint's certificate and key, and ``local.ca``, which the SuperNode trusts.
 
-    A SuperNode reads that once, so the certificate outlives restarts of the link.
+    A SuperNode reads the CA only once, so the certificate is kept when the link restarts.
 
     Raises:
         StorageError: If they cannot be written.

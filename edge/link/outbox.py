@@ -1,26 +1,26 @@
-"""The outbox: replies that the SuperNode has handed over and the centre does not have whole yet, on disk.
+"""The outbox: stores the SuperNode's replies on disk until the centre has received them completely.
 
-Two ends work on a reply at once, each at its own speed::
+Receiving and uploading a reply run concurrently, each at its own speed::
 
-    SuperNode ── announce ──► take, take, … ──► whole                    the SuperNode is free for its next message
+    SuperNode ── announce ──► take, take, … ──► complete
                     │
-                    └─► _bring:  push-messages ──► push-object, 4 at once ──► the message itself, last ──► gone
-                                 └── again after a lost connection, and when SuperLink's session ran out (180 s)
+                    └─► _upload:  push-messages ──► push-object, 4 at a time ──► the message object, last ──► sent
+                                  └── repeated after a lost connection, or when SuperLink's session expires (180 s)
 
-* ``endpoint`` calls ``announce`` and ``take`` as the SuperNode does; what it brings is on disk before it is thanked.
-* ``_bring``, one task a reply, begins with the announcement. SuperLink says which objects it lacks, and only those are
-  sent, each as soon as it is here. So a loss costs nothing that had come.
-* A reply ends as *gone*, or as *given up*: its run is over, or thirty answers in a row brought it no further. A centre
-  that is away, or has shut this site out, ends nothing; the reply waits.
-* A link that is started again goes on with what ``load`` finds. A SuperNode that is started again has forgotten the
-  replies that it had not handed over whole, and so does the outbox.
+* ``endpoint`` calls ``announce`` and ``take`` for the SuperNode. Data is written before it is acknowledged.
+* ``_upload``, one asyncio task per reply, sends the announcement first. SuperLink lists the missing objects, and only
+  those are sent, each as soon as it is available. A lost connection therefore repeats no completed object.
+* A reply is either sent or abandoned, because its run has finished or 30 consecutive attempts made no progress. While
+  the centre is unreachable or refuses this site, the reply waits.
+* After a restart, the link resumes the replies that ``load`` finds. When the SuperNode restarts, the replies that it
+  had not fully pushed are dropped.
 
-Never true: a message at the centre whose objects are not; an object that is sent twice although SuperLink kept it; new
-mail for the SuperNode while something is here.
+Invariants: a message reaches the centre only after its objects; an object that SuperLink has kept is never resent; the
+SuperNode gets no new message while the outbox is not empty.
 
-In ``outbox/<message id>/`` lie ``announcement``, the SuperNode's ``push-messages``, and one file an object, named by
-the SHA-256 of its content. An update or a masked vector is no object but a file beside the reply (``edge.link.files``),
-and goes before its announcement.
+``outbox/<message id>/`` contains ``announcement`` (the SuperNode's ``push-messages`` request) and one file per object,
+named by its SHA-256. An update or masked vector is not an object but an attachment (``edge.link.files``), which is
+uploaded before the announcement.
 """
 
 from __future__ import annotations
@@ -50,15 +50,15 @@ log = logging.getLogger(__name__)
 ANNOUNCEMENT = "announcement"
 AT_ONCE = 4
 FRESH_S = 120.0
-"""A session that is older than this is renewed: the SuperLink ends it 180 s after its last object."""
+"""Age at which a session is renewed; SuperLink ends it 180 s after its last object."""
 MOST_FAILURES = 30
-"""Answers in a row that bring a reply no further, after which it is given up."""
+"""Consecutive attempts without progress after which a reply is abandoned."""
 LONGEST_PAUSE_S = 10.0
 CALL_WAIT_S = 10.0
 
 
 class GivenUpError(FLError):
-    """A reply that nobody wants any more, or that the centre will not take."""
+    """A reply was abandoned, because it is no longer needed or the centre refuses it."""
 
 
 @dataclass(eq=False, slots=True)
@@ -67,35 +67,35 @@ class OutgoingReply:
 
     head: fleet.ReplyHead
     announcement: bytes
-    """The SuperNode's ``push-messages``, which the SuperLink gets as it is."""
+    """The SuperNode's ``push-messages`` request, forwarded to SuperLink unchanged."""
     directory: Path
     file: Path | None = None
-    """What goes beside it and has not gone yet."""
+    """The attachment, until it has been uploaded."""
     file_bytes: int = 0
     here: set[str] = field(default_factory=set)
-    """Objects that the SuperNode has handed over."""
+    """Objects received from the SuperNode."""
     came: asyncio.Event = field(default_factory=asyncio.Event)
     session: str = ""
     session_at: float = 0.0
     missing: int | None = None
-    """Objects that the SuperLink still lacks; ``None`` before it was asked."""
+    """Number of objects that SuperLink is missing; ``None`` before the announcement."""
     task: asyncio.Task[None] | None = None
 
     @property
     def is_whole(self) -> bool:
-        """Whether the SuperNode has handed all of it over."""
+        """Whether all objects have been received from the SuperNode."""
         return self.here.issuperset(self.head.objects)
 
 
 class Outbox:
-    """All replies of the site that have not come yet.
+    """The site's replies that the centre has not received yet.
 
     Args:
-        directory: Where they lie; made if needed.
-        centre: Who takes them.
-        files: What goes beside them.
-        limit_bytes: Most that they may take up.
-        tell: Called with a line when something worth telling happened.
+        directory: The ``outbox`` directory; created if needed.
+        centre: Client for the gateway.
+        files: Uploads the attachments.
+        limit_bytes: Size above which new replies are rejected.
+        tell: Callback for log messages.
     """
 
     def __init__(
@@ -104,11 +104,11 @@ class Outbox:
         self.directory, self._files = directory, files
         self.waiting: dict[str, OutgoingReply] = {}
         self.sent = 0
-        """Replies that the centre has taken since the link started."""
+        """Number of replies uploaded since the link started."""
         self.given_up: list[str] = []
-        """What became of replies that it has not, in words."""
-        self._over: dict[str, str] = {}
-        self._centre, self._limit, self._tell = centre, limit_bytes, tell
+        """Reasons for the most recently abandoned replies."""
+        self._abandoned: dict[str, str] = {}
+        self._centre, self._limit, self._log = centre, limit_bytes, tell
         self._size = 0
         self._empty = asyncio.Event()
         self._empty.set()
@@ -116,44 +116,44 @@ class Outbox:
 
     @property
     def size_bytes(self) -> int:
-        """What lies in it."""
+        """Total size of the stored replies."""
         return self._size
 
     def load(self) -> None:
-        """Go on with what an earlier life of the link left."""
+        """Resume the uploads that were pending when the link last stopped."""
         for directory in sorted(self.directory.iterdir(), key=lambda path: path.stat().st_mtime):
             try:
                 body = (directory / ANNOUNCEMENT).read_bytes()
                 reply = OutgoingReply(_head(body), body, directory)
             except (OSError, FLError) as err:
-                log.warning("a reply that was not announced whole is left out: %s", err)
+                log.warning("dropped a reply with an incomplete announcement: %s", err)
                 shutil.rmtree(directory, ignore_errors=True)
                 continue
             for object_id in reply.head.objects:
                 with contextlib.suppress(OSError):
                     content = (directory / object_id).read_bytes()
-                    if hashlib.sha256(content).hexdigest() == object_id:  # else the power went while it was written
+                    if hashlib.sha256(content).hexdigest() == object_id:  # a power failure may have truncated it
                         reply.here.add(object_id)
                         self._size += len(content)
             if not self._find_file(reply, check=True):
-                log.warning("a reply is left out: its file was damaged when the power went")
+                log.warning("dropped a reply whose attachment was damaged by a power failure")
                 shutil.rmtree(directory, ignore_errors=True)
                 continue
             self._start(reply)
-            self._tell(f"a reply of {len(reply.here)} objects is still to be sent")
+            self._log(f"a reply of {len(reply.here)} objects is still to be sent")
 
     async def empty(self, timeout_s: float) -> bool:
-        """Wait until everything has come; whether it has."""
+        """Wait until the outbox is empty, and return whether it is."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._empty.wait(), timeout_s)
         return self._empty.is_set()
 
     def holds(self) -> list[str]:
-        """The messages that are answered by replies here which need nothing more from the SuperNode."""
+        """Return the ids of the messages whose complete replies are in the outbox."""
         return [reply.head.reply_to for reply in self.waiting.values() if reply.is_whole]
 
     def forget_unfinished(self) -> None:
-        """Drop what the SuperNode had not handed over whole: it was started anew, and has forgotten it."""
+        """Drop incomplete replies, which a restarted SuperNode cannot complete."""
         for reply in [reply for reply in self.waiting.values() if not reply.is_whole]:
             if reply.task:
                 reply.task.cancel()
@@ -161,11 +161,11 @@ class Outbox:
         self._files.forget_others(self.waiting)
 
     def announce(self, body: bytes) -> bytes:
-        """Take the SuperNode's ``push-messages``; the answer says which objects it is to hand over.
+        """Accept the SuperNode's ``push-messages`` request, and return a response that lists the objects to push.
 
         Raises:
-            RefusedError: If it cannot be read.
-            StorageError: If there is no room.
+            RefusedError: If the request is malformed.
+            StorageError: If the outbox or the disk is full.
         """
         head = _head(body)
         reply = self.waiting.get(head.message_id)
@@ -181,14 +181,14 @@ class Outbox:
         return fleet.wanting(head.message_id, head.message_id, lacking)
 
     async def take(self, message_id: str, object_id: str, content: bytes) -> bool:
-        """Take one object of a reply; ``False`` if no reply here needs it.
+        """Store one object of a reply. Return ``False`` if no reply needs it.
 
         Raises:
-            GivenUpError: If the reply was given up meanwhile.
-            StorageError: If there is no room on the disk.
+            GivenUpError: If the reply has been abandoned.
+            StorageError: If the disk is full.
         """
-        if words := self._over.get(message_id):
-            raise GivenUpError(words)
+        if reason := self._abandoned.get(message_id):
+            raise GivenUpError(reason)
         reply = self.waiting.get(message_id)
         if reply is None or object_id not in reply.head.objects:
             return False
@@ -200,18 +200,18 @@ class Outbox:
         return True
 
     async def answer(self, body: bytes, message_id: str, content: bytes) -> None:
-        """Send a reply that the link itself makes: an error, which is a single object."""
+        """Queue an error reply from the link itself, which consists of a single object."""
         self.announce(body)
         await self.take(message_id, message_id, content)
 
     def stop(self) -> None:
-        """Send no more; what is here stays on disk for the link's next life."""
+        """Cancel all uploads. The replies stay on disk and are resumed after a restart."""
         for reply in self.waiting.values():
             if reply.task:
                 reply.task.cancel()
 
     def _find_file(self, reply: OutgoingReply, *, check: bool = False) -> bool:
-        """Take up what goes beside a reply; ``False`` if that is to be checked and is not what its name says."""
+        """Find a reply's attachment. Return ``False`` if ``check`` is set and the file does not match its digest."""
         reply.file = self._files.beside(reply.head.message_id)
         if reply.file is not None:
             if check and not is_intact(reply.file, reply.file.suffix[1:]):
@@ -224,22 +224,22 @@ class Outbox:
     def _start(self, reply: OutgoingReply) -> None:
         self.waiting[reply.head.message_id] = reply
         self._empty.clear()
-        reply.task = asyncio.create_task(self._bring(reply))
+        reply.task = asyncio.create_task(self._upload(reply))
 
-    async def _bring(self, reply: OutgoingReply) -> None:
-        """Send one reply, however long it takes."""
+    async def _upload(self, reply: OutgoingReply) -> None:
+        """Upload one reply, without a time limit, then remove it."""
         try:
-            await self._until_all_came(reply)
+            await self._upload_with_retries(reply)
             self.sent += 1
         except GivenUpError as err:
             self.given_up = [*self.given_up[-9:], err.message]
-            self._over = {**dict([*self._over.items()][-9:]), reply.head.message_id: err.message}
-            self._tell(f"a reply was given up: {err.message}")
+            self._abandoned = {**dict([*self._abandoned.items()][-9:]), reply.head.message_id: err.message}
+            self._log(f"a reply was abandoned: {err.message}")
         except OSError as err:
-            self._tell(f"a reply was lost: {err}")
+            self._log(f"a reply was lost: {err}")
         self._remove(reply)
 
-    async def _until_all_came(self, reply: OutgoingReply) -> None:
+    async def _upload_with_retries(self, reply: OutgoingReply) -> None:
         failures = 0
         while True:
             before = reply.missing
@@ -247,35 +247,35 @@ class Outbox:
                 if not await self._send_file(reply):
                     failures += 1
                     if failures > MOST_FAILURES:
-                        raise GivenUpError(f"the centre did not take its file after {failures} tries")
+                        raise GivenUpError(f"the centre did not accept its file after {failures} attempts")
                     await asyncio.sleep(_pause_s(failures))
                     continue
-                names = await self._announce_there(reply)
+                names = await self._open_session(reply)
                 if await self._send(reply, names):
                     return
             except LostError:
                 await asyncio.sleep(JITTER.uniform(0.05, 0.2))  # the next call waits for a connection
                 continue
             except RefusedError as err:
-                # The site, not the reply: it may be let in again.
-                log.info("not taken now: %s", err.message)
+                # The site is refused, not the reply, and may be approved again.
+                log.info("upload deferred: %s", err.message)
                 await asyncio.sleep(JITTER.uniform(0.5, 1) * LONGEST_PAUSE_S)
                 continue
             except (GivenUpError, OSError):
                 raise
-            except Exception:  # a reply that nobody sends any more would hold up the site without a word
+            except Exception:  # if this task died, the reply would silently block the site
                 log.exception("sending a reply failed, trying again")
             failures = 0 if before is not None and (reply.missing or 0) < before else failures + 1
             if failures > MOST_FAILURES:
-                raise GivenUpError(f"the centre did not take it after {failures} tries")
+                raise GivenUpError(f"the centre did not accept it after {failures} attempts")
             if failures:
                 await asyncio.sleep(_pause_s(failures))
 
     async def _send_file(self, reply: OutgoingReply) -> bool:
-        """Send what goes beside a reply; whether there is nothing left of that.
+        """Upload a reply's attachment, if any, and return whether that is complete.
 
         Raises:
-            GivenUpError: If the centre will never take it.
+            GivenUpError: If the centre refuses it permanently.
         """
         if reply.file is None:
             return True
@@ -290,8 +290,8 @@ class Outbox:
         reply.file, reply.file_bytes = None, 0
         return True
 
-    async def _announce_there(self, reply: OutgoingReply) -> list[str]:
-        """Ask the SuperLink which objects it lacks; this begins a session of 180 s."""
+    async def _open_session(self, reply: OutgoingReply) -> list[str]:
+        """Announce a reply to SuperLink, which opens a 180 s session, and return the missing objects."""
         answer = await self._centre.call("push-messages", reply.announcement)
         self._check(answer)
         if answer.status != 200:
@@ -301,7 +301,7 @@ class Outbox:
         return names
 
     async def _send(self, reply: OutgoingReply, names: list[str]) -> bool:
-        """Send objects, a few at once, and the message itself last: who sees it may take the others for granted.
+        """Upload objects concurrently, and the message object last, so that its presence implies all the others.
 
         Returns:
             Whether the SuperLink has all of them now.
@@ -313,8 +313,8 @@ class Outbox:
         sends = [asyncio.create_task(self._worker(reply, queue)) for _ in range(min(AT_ONCE, len(queue)))]
         renew = asyncio.create_task(self._renew(reply))
         try:
-            came = all(await asyncio.gather(*sends))
-            return came and await self._worker(reply, [root] if root in names else [])
+            all_stored = all(await asyncio.gather(*sends))
+            return all_stored and await self._worker(reply, [root] if root in names else [])
         finally:
             for task in (*sends, renew):
                 task.cancel()
@@ -336,7 +336,7 @@ class Outbox:
         return True
 
     async def _renew(self, reply: OutgoingReply) -> None:
-        """Keep the SuperLink's session alive while objects take longer than it lives."""
+        """Renew SuperLink's session while objects take longer to upload than the session lasts."""
         while True:
             await asyncio.sleep(FRESH_S / 8)
             if time.monotonic() - reply.session_at > FRESH_S:
@@ -347,12 +347,12 @@ class Outbox:
                         reply.session_at = time.monotonic()
 
     def _check(self, answer: Answer) -> None:
-        """Give up what will never be taken: the run is over, or the node is another one by now."""
+        """Abandon a reply after a permanent error: the run has finished, or the node was replaced."""
         if answer.status != 200 and is_final(answer):
             if self._centre.channel.refused:
                 raise RefusedError(self._centre.channel.refused)  # the site is refused, not this reply
-            words = answer.refusal or (RUN_OVER if answer.status == 403 else f"status {answer.status}")
-            raise GivenUpError(words)
+            reason = answer.refusal or (RUN_OVER if answer.status == 403 else f"status {answer.status}")
+            raise GivenUpError(reason)
 
     def _write(self, path: Path, content: bytes) -> None:
         part = path.with_name(f".{path.name}.part")

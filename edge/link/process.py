@@ -34,22 +34,22 @@ from fl.errors import FLError
 from fl.system import memory
 
 HOST = "127.0.0.1"
-# On its way out the link lets the SuperNode say goodbye.
+# Time for the SuperNode's last calls while the link shuts down.
 GRACE_S = 2
 MIB = 1024 * 1024
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the link until it is asked to end; returns the exit status."""
+    """Run the link until it receives a stop signal, and return the exit status."""
     parser = argparse.ArgumentParser(prog="edge.link", description="Connect a site's SuperNode with the centre.")
-    parser.add_argument("--home", type=Path, required=True, help="the site's home")
-    parser.add_argument("--port", type=int, required=True, help="where the SuperNode finds the link, on 127.0.0.1")
-    given = parser.parse_args(arguments)
+    parser.add_argument("--home", type=Path, required=True, help="site state directory")
+    parser.add_argument("--port", type=int, required=True, help="port for the SuperNode, on 127.0.0.1")
+    args = parser.parse_args(arguments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s", stream=sys.stderr)
     logging.getLogger("grpc").setLevel(logging.WARNING)
     memory.reuse_buffers()
     try:
-        asyncio.run(run(Home(given.home), given.port))
+        asyncio.run(run(Home(args.home), args.port))
     except FLError as err:
         console.report_error(err)
         return err.exit_status
@@ -60,7 +60,7 @@ async def run(home: Home, port: int) -> None:
     """Serve until SIGTERM or SIGINT.
 
     Raises:
-        FLError: If the home cannot be used.
+        FLError: If the state directory is invalid.
     """
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -71,11 +71,11 @@ async def run(home: Home, port: int) -> None:
 
 @contextlib.asynccontextmanager
 async def running(home: Home, port: int) -> AsyncIterator[Status]:
-    """A link at work.
+    """Run the link for the duration of the context, and yield its status.
 
     Args:
-        home: The site's.
-        port: Where it listens on loopback.
+        home: The state directory.
+        port: The loopback port to listen on.
     """
     log = logging.getLogger("edge.link")
     site = home.site()
@@ -88,7 +88,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     endpoint = Endpoint(centre, outbox, files, status, runner=home.runner_socket)
     mailbox = Mailbox(home.link_socket)
     loop = asyncio.get_running_loop()
-    loop.add_reader(mailbox.fileno(), _read, mailbox, endpoint, files, status)
+    loop.add_reader(mailbox.fileno(), _handle_notifications, mailbox, endpoint, files, status)
     certificate, key = home.certificates / LOCAL[0], home.keys / LOCAL[1]
     if not (certificate.exists() and key.exists()):
         local_certificate(home)
@@ -96,7 +96,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     if site.health:
         servers.append(_server(Health(status), *split_address(site.health)))
     outbox.load()
-    works = [
+    coroutines = [
         channel.run(),
         Renewal(channel, tell=log.info).run(),
         trust.follow(home, centre, tell=log.info),
@@ -104,7 +104,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         status.report_forever(),
         *(server.serve() for server in servers),
     ]
-    tasks = [asyncio.create_task(work) for work in works]
+    tasks = [asyncio.create_task(work) for work in coroutines]
     try:
         yield status
     finally:
@@ -124,11 +124,11 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
 
 
 class _Server(uvicorn.Server):
-    """Signals are ours."""
+    """A uvicorn server that installs no signal handlers."""
 
     @contextlib.contextmanager
     def capture_signals(self) -> Any:
-        """Leave them alone."""
+        """Leave signal handling to ``run``."""
         yield
 
 
@@ -150,7 +150,7 @@ def _server(app: Any, host: str, port: int, **options: Any) -> _Server:
     return _Server(config)
 
 
-def _read(mailbox: Mailbox, endpoint: Endpoint, files: Files, status: Status) -> None:
+def _handle_notifications(mailbox: Mailbox, endpoint: Endpoint, files: Files, status: Status) -> None:
     for note in mailbox.receive():
         if isinstance(failed := note.get("failed"), str):
             status.fail(failed, int(note.get("run", 0)))

@@ -1,8 +1,8 @@
-"""The SuperNode's signature: checked when it calls, made anew when its call goes on.
+"""Verifies the SuperNode's signature on each call to the link, and re-signs the call before it is forwarded.
 
-Flower signs only a timestamp, which the SuperLink accepts for five minutes, and for five seconds if it lies in the
-future. The link, which is of the same site and can read the same key, signs what it passes on by the centre's clock.
-So a reply that waited for hours, or a site whose clock is off, is not refused for it.
+Flower signs only a timestamp, which SuperLink accepts up to five minutes in the past or five seconds in the future.
+The link reads the same node key and signs with the centre's time, so that SuperLink rejects neither a reply that
+waited for hours nor a site with clock skew.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ class NodeKey:
     """The key of the site's Flower node.
 
     Args:
-        path: Its file.
+        path: The private key file.
 
     Raises:
-        ConfigError: If it cannot be used.
+        ConfigError: If the key is invalid.
     """
 
     def __init__(self, path: Path) -> None:
@@ -40,10 +40,10 @@ class NodeKey:
         self.public = base64.b64encode(public_pem(self._key.public_key())).decode("ascii")
 
     def sign(self, clock_s: float) -> link_pb2.Signature:
-        """A signature as the SuperNode makes it.
+        """Sign a timestamp in the same way as the SuperNode.
 
         Args:
-            clock_s: The centre's time, seconds since 1970.
+            clock_s: The centre's time, as Unix time.
         """
         timestamp = datetime.datetime.fromtimestamp(clock_s, datetime.UTC).isoformat()
         signature = self._key.sign(timestamp.encode("ascii"), ec.ECDSA(hashes.SHA256()))
@@ -52,14 +52,14 @@ class NodeKey:
         )
 
     def check(self, headers: Mapping[str, str], clock_s: float) -> None:
-        """Check that a call on the local endpoint comes from who has the key: the port is open to the whole machine.
+        """Verify that a call is signed with the node key, because any local user can reach the loopback port.
 
         Args:
-            headers: Of the call, names in lower case.
+            headers: The request headers, with lower-case names.
             clock_s: This site's time.
 
         Raises:
-            RefusedError: If it does not.
+            RefusedError: If the signature is missing, invalid or too old.
         """
         try:
             timestamp = headers[TIMESTAMP]
@@ -70,4 +70,4 @@ class NodeKey:
         except (KeyError, ValueError, binascii.Error, UnicodeError, InvalidSignature) as err:
             raise RefusedError("this call is not signed by this site's SuperNode") from err
         if not fits:
-            raise RefusedError("this call is not signed by this site's SuperNode, or long ago")
+            raise RefusedError("this call is not signed by this site's SuperNode, or its signature has expired")

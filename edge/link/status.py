@@ -1,4 +1,4 @@
-"""How the link is: for the owner (``status.json``, ``fl site status``), for probes, and for the centre."""
+"""Publishes the link's status to the owner (``status.json``, ``fl site status``), the probes and the centre."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ TOLD_AT_ONCE = ("state", "waits_for", "gateway", "refused", "failed", "message",
 
 
 class Status:
-    """Gathers what there is to say.
+    """Collects the status of the link's components.
 
     Args:
-        home: The site's.
-        site: Who it is.
-        centre: The way to the centre.
-        outbox: Replies on their way.
-        facts: What the probe found.
+        home: The state directory.
+        site: The site's configuration.
+        centre: Client for the gateway.
+        outbox: The pending replies.
+        facts: The machine's properties, from ``edge.probe``.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Status:
 
     @property
     def facts(self) -> dict[str, Any]:
-        """What the probe found here; GPUs are the cluster's where tasks run in its pods."""
+        """The machine's properties, with the cluster's GPUs if tasks run in pods."""
         found = devices.read(self.home, self.site)
         return self._facts if found is None else {**self._facts, "gpus": found.gpus, "gpu_problem": found.no_gpus}
 
@@ -80,28 +80,28 @@ class Status:
         self.change()
 
     def change(self) -> None:
-        """Say that something changed that others want to know soon."""
+        """Trigger an early report to the centre."""
         self._changed.set()
 
     def fail(self, reason: str, run_id: int) -> None:
-        """Keep why an app could not answer, for the site's owner; the centre is never told these words."""
+        """Record why an app failed, for the site's owner only. The reason is never sent to the centre."""
         self._failed = [*self._failed[1 - FAILURES_KEPT :], {"reason": reason, "at_s": time.time(), "run_id": run_id}]
 
     def waits_for(self, *, private: bool = False) -> str:
-        """What the site waits for, in words; empty if it works or is ready to.
+        """Describe what the site is waiting for; empty if it is working or ready.
 
         Args:
-            private: Whether its owner asks, who is also told what stands in the site's files.
+            private: Whether to include details from the site's files, which only the owner may see.
         """
         channel = self.centre.channel
         if channel.refused:
-            return f"the centre to let it in: {channel.refused}"
+            return f"the centre to accept this site: {channel.refused}"
         if channel.words:
             return f"the centre: {channel.words}"
         policy = self.centre.limits.policy
         policy.now()
         if policy.error:
-            return "a policy file that can be used" + (f": {policy.error}" if private else "")
+            return "a valid policy file" + (f": {policy.error}" if private else "")
         closed = self.centre.limits.closed()
         if closed:
             return f"the owner's limits: {closed}"
@@ -110,10 +110,10 @@ class Status:
         if time.time() - self.node_seen_s > 60:
             return "the SuperNode to call"
         found = devices.read(self.home, self.site)
-        return f"what its cluster lacks: {found.problem}" if found is not None and found.problem else ""
+        return f"devices that the cluster lacks: {found.problem}" if found is not None and found.problem else ""
 
     def as_dict(self) -> dict[str, Any]:
-        """Everything, as in ``status.json``. Times are seconds since 1970 by the site's clock."""
+        """Return the contents of ``status.json``. Times are Unix times on the site's clock."""
         channel, limits = self.centre.channel, self.centre.limits
         usage, now = limits.usage, channel.connection
         ends_s = certificate.ends_s(self.home)
@@ -146,20 +146,20 @@ class Status:
             "gpu_left_s": usage.gpu_left_s(),
             "refused": [
                 {
-                    "reason": it.reason,
-                    "count": it.count,
-                    "last_s": it.last_s,
-                    "run_id": it.run_id,
-                    "until_s": it.until_s,
+                    "reason": refusal.reason,
+                    "count": refusal.count,
+                    "last_s": refusal.last_s,
+                    "run_id": refusal.run_id,
+                    "until_s": refusal.until_s,
                 }
-                for it in self._refused.values()
+                for refusal in self._refused.values()
             ],
             "failed": self._failed,
             "facts": self.facts,
         }
 
     def report(self) -> SiteReport:
-        """What the centre is told."""
+        """Return the report for the centre."""
         usage = self.centre.limits.usage
         return SiteReport(
             waits_for=self.waits_for(),
@@ -175,27 +175,27 @@ class Status:
         )
 
     def _hours(self) -> tuple[tuple[float, float], ...] | None:
-        """The owner's, by the centre's clock."""
-        hours, apart_s = self.centre.limits.hours(), self.centre.channel.clock_offset_s
-        return hours and tuple((round(begins_s + apart_s), round(ends_s + apart_s)) for begins_s, ends_s in hours)
+        """Return the owner's training windows on the centre's clock."""
+        hours, offset_s = self.centre.limits.hours(), self.centre.channel.clock_offset_s
+        return hours and tuple((round(begins_s + offset_s), round(ends_s + offset_s)) for begins_s, ends_s in hours)
 
     async def write_forever(self) -> None:
-        """Keep ``status.json`` true until cancelled."""
+        """Keep ``status.json`` up to date until cancelled."""
         before, wrote_at = "", 0.0
         while True:
             self.centre.limits.flush()
-            said = self.as_dict()
-            shape = json.dumps([said[key] for key in TOLD_AT_ONCE])
+            status = self.as_dict()
+            shape = json.dumps([status[key] for key in TOLD_AT_ONCE])
             if shape != before or time.monotonic() - wrote_at > WRITE_EVERY_S:
-                with contextlib.suppress(FLError):  # a full disk is told by what waits for it
-                    write_atomic(self.home.status, json.dumps(said, indent=2, ensure_ascii=False), mode=0o600)
+                with contextlib.suppress(FLError):  # the operations that need the disk report that it is full
+                    write_atomic(self.home.status, json.dumps(status, indent=2, ensure_ascii=False), mode=0o600)
                 if shape != before:
                     self.change()
                 before, wrote_at = shape, time.monotonic()
             await asyncio.sleep(TICK_S)
 
     async def report_forever(self) -> None:
-        """Tell the centre until cancelled: when something changed, and every minute."""
+        """Report to the centre after each change and every minute, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), REPORT_EVERY_S)
@@ -208,13 +208,13 @@ class Status:
                 self.change()
             except FLError:
                 pass
-            await asyncio.sleep(TICK_S)  # changes that come together are told together
+            await asyncio.sleep(TICK_S)  # batch changes that occur close together
 
 
 def read(home: Home) -> dict[str, Any] | None:
-    """What the link last wrote; ``None`` if it wrote nothing that can be read."""
+    """Return the contents of ``status.json``, or ``None`` if it is missing or unreadable."""
     try:
-        said = json.loads(home.status.read_text(encoding="utf-8"))
+        status = json.loads(home.status.read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return None
-    return said if isinstance(said, dict) and said.get("version") == VERSION else None
+    return status if isinstance(status, dict) and status.get("version") == VERSION else None

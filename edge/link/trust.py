@@ -1,4 +1,4 @@
-"""Keeps the signed roster and the trusted authorities as new as the centre's, while the site is connected."""
+"""Keeps the site's signed roster and trusted CAs in sync with the centre. Runs inside the link."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ AGAIN_S = 60.0
 
 
 async def follow(home: Home, centre: CentreClient, *, tell: Callable[[str], None]) -> None:
-    """Fetch a newer roster whenever the centre says that it has one, until cancelled."""
+    """Fetch a newer roster whenever the centre announces one, until cancelled."""
     asked = _version(home)
     while True:
         wanted = centre.channel.roster_version
@@ -34,15 +34,15 @@ async def follow(home: Home, centre: CentreClient, *, tell: Callable[[str], None
         except LostError:
             await asyncio.sleep(LOOK_EVERY_S)
         except FLError as err:
-            tell(f"the roster of version {wanted} was not taken: {err.message}")
+            tell(f"the roster of version {wanted} was rejected: {err.message}")
             await asyncio.sleep(AGAIN_S)
 
 
 def take(home: Home, reply: link_pb2.TrustReply) -> None:
-    """Store what came, if the pinned authority signed it.
+    """Store the received CAs, and the roster if it is signed with the pinned key and not older than the current one.
 
     Raises:
-        RosterError: If it did not, or the roster is older than ours.
+        RosterError: If the roster's signature is invalid.
     """
     if reply.authorities:
         write_atomic(home.authorities, reply.authorities, mode=0o600)
@@ -54,7 +54,7 @@ def take(home: Home, reply: link_pb2.TrustReply) -> None:
 
 
 def _version(home: Home) -> int:
-    """The version of the roster that is here; 0 without one."""
+    """Return the version of the stored roster, or 0 without one."""
     try:
         authority = read_public_key(str(home.secagg / AUTHORITY))
         return read_roster(home.roster.read_bytes(), authority=authority).version

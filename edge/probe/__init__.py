@@ -1,6 +1,6 @@
-"""What a site's machine is, seen from inside: cores, memory, disk, GPUs, versions. Read only, never uses the GPU.
+"""Detects a site's cores, memory, disk space, GPUs and software versions, which the link reports to the centre.
 
-Whatever cannot be found out says why, instead of being left out.
+The probe is read-only and never initialises a GPU. If it finds no GPUs, it reports why.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ GPU_S = 10.0
 
 
 def facts(home: Path) -> dict[str, Any]:
-    """What was found, as plain data.
+    """Return the machine's properties as JSON-serialisable data.
 
     Args:
-        home: The site's home, whose disk counts.
+        home: The state directory, whose file system is measured.
 
     Returns:
         ``cores``, ``memory_mib``, ``memory_limit_mib`` (of this container; ``None`` without one), ``disk_free_mib``,
@@ -48,7 +48,7 @@ def facts(home: Path) -> dict[str, Any]:
 
 
 def nvidia_gpus() -> tuple[list[dict[str, Any]], str]:
-    """NVIDIA GPUs as the driver sees them, or why there are none; ``nvidia-smi`` starts nothing on them."""
+    """Return the NVIDIA GPUs, and the reason if there are none. ``nvidia-smi`` runs nothing on them."""
     program = shutil.which("nvidia-smi")
     if program is None:
         return [], "no nvidia-smi: no NVIDIA driver, or this container was not given one"
@@ -61,7 +61,7 @@ def nvidia_gpus() -> tuple[list[dict[str, Any]], str]:
 
 
 def read_gpus(output: str) -> tuple[list[dict[str, Any]], str]:
-    """The GPUs that ``nvidia-smi`` lists.
+    """Parse the output of ``nvidia-smi`` into a list of GPUs and an error message.
 
     Example:
         >>> read_gpus("0, NVIDIA H100 80GB HBM3, 81559, 4, 0, 570.1")[0][0]["memory_mib"]

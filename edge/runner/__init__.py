@@ -1,12 +1,12 @@
-"""The runner: has a site's apps answer the messages that its SuperNode receives.
+"""The runner: executes the ClientApp for each message that the site's SuperNode receives.
 
-Flower starts a Python process for each message, which imports torch anew. The runner takes the place of Flower's
-executor at the SuperNode's Runtime API: it claims a task, writes what the task gets into a file (``parcel``), has the
-app answer in another process, and pushes the file that comes back. Where that process is, a ``TaskExecutor`` decides:
+Flower starts a new Python process for each message, which imports torch again. The runner replaces Flower's executor
+at the SuperNode's Runtime API. It claims a task (here, the execution of one message), writes its input to a file
+(``task_file``), runs the app in another process, and pushes the output file. A ``TaskExecutor`` provides that process:
 
-* ``warm``: a fork of a process on this machine that has the app's imports already;
-* ``pods``: a pod of a Kubernetes cluster, with the GPU that it asks for.
+* ``warm``: a fork of a local process that has already imported the app;
+* ``pods``: a Kubernetes pod, with the requested GPUs.
 
-A task in hand stands in a file (``record``), so that a runner that is started again answers for the one that died:
-a SuperNode gets its next message only when the last one was answered.
+The current task is recorded in a file (``record``), so that a restarted runner can send an error reply for it. The
+SuperNode receives its next message only after the previous one has been answered.
 """

@@ -1,4 +1,4 @@
-"""``python -m edge.runner``: the base process; it forks the runner and serves it. Started by the site's supervisor."""
+"""``python -m edge.runner``, started by ``fl site run``: the base process, which forks the runner and serves it."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from pathlib import Path
 
 from edge.runner.warm import threads
 
-# Before NumPy is loaded, which starts a thread for each core otherwise.
-given = threads.hold_back()
-# An app that asks at its import whether there is a GPU is answered by the driver's management library; the driver
-# itself, once asked, could not be used after a fork.
+# Must run before NumPy is imported, which would otherwise start one thread per core.
+original_threads = threads.hold_back()
+# Make torch.cuda.is_available() use NVML. An app may call it at import, and an initialised CUDA driver cannot be
+# used after a fork.
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
-# Each task's tensors are fresh memory: torch asks for huge pages for those of 2 MB and more, where the kernel has them.
+# Each task allocates its tensors in new memory, so let torch request huge pages for tensors of 2 MB or more.
 if os.path.isdir("/sys/kernel/mm/transparent_hugepage"):
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 
@@ -30,7 +30,7 @@ from fl.errors import FLError  # noqa: E402
 
 
 def main() -> int:
-    """Run until the runner ends, or somebody ends us; both are a failure, and started again."""
+    """Run until the runner exits or this process is stopped. Both count as a failure, and the site restarts it."""
     try:
         arguments = parse(sys.argv[1:])
         site = arguments.home.site()
@@ -39,12 +39,12 @@ def main() -> int:
     except FLError as err:
         console.report_error(err)
         return err.exit_status
-    serve_beside(functools.partial(_run, arguments, site), given)
+    serve_beside(functools.partial(_run, arguments, site), original_threads)
     return 1
 
 
 def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
-    """Run tasks in pods of a cluster: nothing is forked, so this process needs no torch, and tasks no access to it."""
+    """Run tasks in Kubernetes pods. Nothing is forked, so this process needs no torch and tasks cannot access it."""
     from edge.runner.pods.cluster import Cluster
     from edge.runner.pods.config import PodConfig
     from edge.runner.pods.executor import PodExecutor
@@ -61,7 +61,7 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
         work=home / "pods",
         say=console.say,
     )
-    # Asked politely to end: the pod that waits goes at once.
+    # Treat SIGTERM like Ctrl-C, so that an idle pod is deleted immediately.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         Runner(arguments.home, arguments.runtime_api, executor, console.say).run(prepare=True)
@@ -72,11 +72,15 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
 
 
 def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
-    from edge.runner.runner import Runner  # after the fork: with it comes a web framework, which no task needs
+    from edge.runner.runner import Runner  # after the fork, because it imports a web framework that tasks do not need
 
     zygotes = Zygotes(base, arguments.preload, site.warm_apps, console.say)
     executor = Executor(
-        zygotes, base, Limits.of(site), threads.wanted(given, site.threads), folders=arguments.home.path / "runs"
+        zygotes,
+        base,
+        Limits.of(site),
+        threads.wanted(original_threads, site.threads),
+        folders=arguments.home.path / "runs",
     )
     try:
         Runner(arguments.home, arguments.runtime_api, executor, console.say).run(prepare=site.preload_at == "start")

@@ -1,7 +1,7 @@
-"""An app's files unpacked, its ClientApp called: the private parts of Flower that a task's process needs.
+"""Unpacks a Flower app and calls its ClientApp, reading the message from a task file and writing the reply to another.
 
-What ``flwr-clientapp`` does between pulling a message and pushing the reply. It has neither the task's token nor any
-business with the network: a parcel comes in, a parcel goes out.
+This replaces what ``flwr-clientapp`` does between pulling a message and pushing the reply. The runner uses the file
+helpers, and ``answer`` runs in the task's process, which has neither the task's token nor a connection.
 """
 
 from __future__ import annotations
@@ -40,46 +40,45 @@ class App:
     digest: str
     directory: Path
     reference: str
-    """Where its ClientApp is, ``module:attribute``."""
+    """The ClientApp's location, ``module:attribute``."""
     bundle: bytes = dataclasses.field(default=b"", repr=False, compare=False)
-    """The files as they came."""
+    """The Flower App Bundle (FAB) as received."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ReplyParcel:
-    """What the SuperNode gets of a reply."""
+    """A serialised reply, ready to be pushed to the SuperNode."""
 
     head: bytes
     tree: bytes
     context: bytes | None
-    """What the app keeps; ``None`` if it could not answer itself."""
+    """The app's updated context; ``None`` if the runner wrote an error reply on its behalf."""
     failure: str
     """The reason of an error reply, else empty."""
     file: str
-    """The digest of the file that goes beside it; empty if there is none."""
+    """The digest of the reply's attachment; empty if there is none."""
     pieces: Iterator[tuple[str, bytes]]
-    """Read one at a time."""
+    """The reply's objects by id, read lazily."""
 
 
 class AppError(Exception):
-    """An app that cannot be unpacked, in words for the centre: about the bundle, which came from there, or the disk."""
+    """An app cannot be unpacked. The message is safe for the centre, because it describes the bundle or the disk."""
 
 
 def unpack(content: bytes, digest: str, apps: Path) -> App:
-    """An app's files, in a directory that its whole digest names.
+    """Unpack an app into a directory named after its full digest.
 
-    Flower names the directory by 32 bits of the digest, and takes one that an interrupted task left half-written
-    for whole.
+    Flower uses only 32 bits of the digest, and treats a directory left incomplete by an interruption as installed.
 
     Raises:
-        AppError: If the bundle is not the one that the digest means, or no Flower app, or the disk is full.
+        AppError: If the bundle does not match the digest or is not a Flower app, or the disk is full.
     """
-    from fl.flower.wire import bundles  # 20 MB that a task's process does without
+    from fl.flower.wire import bundles  # saves 20 MB in task processes, which do not need it
 
     directory = apps / digest
     if not directory.is_dir():
         if hashlib.sha256(content).hexdigest() != digest:
-            raise AppError(f"the app's bundle is not the one with the digest {digest}")
+            raise AppError(f"the app's bundle does not match the digest {digest}")
         part = apps / f".{digest}.part"
         shutil.rmtree(part, ignore_errors=True)
         try:
@@ -87,7 +86,7 @@ def unpack(content: bytes, digest: str, apps: Path) -> App:
         except ValueError as err:
             raise AppError(f"the app cannot be unpacked: {err}") from err
         except OSError as err:
-            raise AppError(f"the site's disk does not take the app's files: {err.strerror}") from err
+            raise AppError(f"cannot write the app's files to the site's disk: {err.strerror}") from err
         finally:
             shutil.rmtree(part, ignore_errors=True)
     try:
@@ -97,20 +96,20 @@ def unpack(content: bytes, digest: str, apps: Path) -> App:
 
 
 def write_input(writer: parcel.Writer, task: Task, context: bytes) -> None:
-    """The part of a task's parcel that is no piece of the message."""
+    """Write the task's metadata, without its token, and the context to the input file."""
     writer.add("task", json.dumps(task.as_json() | {"token": ""}).encode())
     writer.add("context", context)
 
 
 def write_whole(received: Path, whole: Path) -> None:
-    """Write a message's parcel anew with the model inside that came beside it, as tasks of release 43af465 take it.
+    """Copy an input file, embedding the attached model in the message, as pods of release 43af465 expect.
 
     Args:
-        received: Parcel of a message of ours.
-        whole: The parcel to write.
+        received: Input file with a message from a run file's ServerApp.
+        whole: The file to write.
 
     Raises:
-        StorageError: If the disk refuses.
+        StorageError: If the write fails.
     """
     pieces = dict(parcel.read(received))
     writer = parcel.Writer(whole)
@@ -124,13 +123,13 @@ def write_whole(received: Path, whole: Path) -> None:
         records.put_inside(message.content, records.pack(model.arrays(), model.release))
     parts = messages.take_apart(message)
     for object_id, piece in parts.objects.items():
-        # The reply has to name the message that SuperLink knows.
+        # Keep the original message id, because the reply must refer to the message that SuperLink has.
         writer.add(OBJECT + (message_id if object_id == parts.tree.object_id else object_id), piece.deflate())
     writer.finish()
 
 
 def load(reference: str, directory: Path) -> ClientApp:
-    """The app's ClientApp; whatever its modules raise comes as it is."""
+    """Import the app's ClientApp. Exceptions from its modules propagate unchanged."""
     app = load_object(reference, directory)
     if not isinstance(app, ClientApp):
         raise LoadError(f"{reference} is a {type(app).__name__}, not a ClientApp")
@@ -138,55 +137,55 @@ def load(reference: str, directory: Path) -> ClientApp:
 
 
 def answer(reference: str, directory: Path, received: Path, answered: Path, *, folders: Path | None = None) -> str:
-    """Answer a message as Flower's own process for it does; an exception of the app is an error reply.
+    """Run the ClientApp on one message, as ``flwr-clientapp`` does. An exception becomes an error reply.
 
     Args:
-        reference: Where the ClientApp is.
+        reference: The ClientApp's location, ``module:attribute``.
         directory: The unpacked app.
-        received: Parcel of the message.
-        answered: Parcel of the reply, to be written.
-        folders: Where the run has a folder, in which the app then works; a run file's task works where the site does.
+        received: Input file with the message.
+        answered: Output file for the reply.
+        folders: Parent of the per-run working directories of Flower apps. A run file's task does not change directory.
 
     Returns:
-        Why it failed, in words for the site alone; empty if it didn't.
+        The unredacted errors, for the site only; empty if there were none.
     """
     context, message = _open(received)
-    desk = files.Desk(parcel.file_beside(received), parcel.file_beside(answered), folders)
-    with disclosure.heard() as told, files.at(desk):
+    blob_store = files.Desk(parcel.file_beside(received), parcel.file_beside(answered), folders)
+    with disclosure.heard() as errors, files.at(blob_store):
         try:
             if folders and reference != OURS:
                 _enter(folders / str(context.run_id))
             reply = load(reference, directory)(message=message, context=context)
             if not isinstance(reply, Message):
-                raise TaskError(f"the app answered with a {type(reply).__name__}, not with a Message", public=True)
+                raise TaskError(f"the app returned a {type(reply).__name__}, not a Message", public=True)
             _write_reply(answered, reply, context)
         except (Exception, SystemExit, KeyboardInterrupt) as err:
             _write_reply(answered, Message(_error(err), reply_to=message), context)
-    return "; ".join(told)
+    return "; ".join(errors)
 
 
 def write_error(path: Path, task: Task, code: int, reason: str) -> None:
-    """An error reply in the place of an app that cannot give one."""
+    """Write an error reply on behalf of an app that cannot reply."""
     _write_reply(path, messages.error_reply(task.message, code, reason), None)
 
 
 def read_reply(path: Path) -> ReplyParcel:
-    """A reply that lies ready.
+    """Read a reply from an output file.
 
     Raises:
-        ValueError: If it is cut short.
+        ValueError: If the file is truncated.
     """
     pieces = parcel.read(path)
     head, tree, context = (data for _, data in itertools.islice(pieces, 3))
     objects = ((name.removeprefix(OBJECT), data) for name, data in pieces)
     failure = messages.failure_in(head)
-    # An error in reply to a message that had a file still names that one.
+    # An error reply inherits the request's group_id, which names the request's attachment.
     file = "" if failure else messages.file_beside(head)
     return ReplyParcel(head, tree, context or None, failure, file, objects)
 
 
 def _enter(folder: Path) -> None:
-    """Work in a run's folder, so that what one run writes never lies over another's."""
+    """Change to a run's directory, so that runs do not overwrite each other's files."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     os.chdir(folder)
 
@@ -213,13 +212,13 @@ def _write_reply(path: Path, reply: Message, context: Context | None) -> None:
 
 
 def _error(err: BaseException) -> Error:
-    """Flower's code for an exception, and as much of its text as may leave the site."""
+    """Convert an exception to a Flower ``Error``, with a reason that is redacted for the centre."""
     reason = disclosure.tell(err)
-    if isinstance(err, LoadError):  # says what the app's own pyproject.toml says
+    if isinstance(err, LoadError):  # safe to send: it only quotes the app's pyproject.toml
         return Error(messages.NOT_LOADED, f"the ClientApp cannot be loaded: {err}")
     if isinstance(err, SystemExit):
         status = f"sys.exit({err.code})" if isinstance(err.code, int | None) else reason
-        return Error(CRASHED, f"the app ended its own process: {status}")
-    if elsewhere := moved.explain(err):
-        return Error(messages.NOT_LOADED, elsewhere)
+        return Error(CRASHED, f"the app exited: {status}")
+    if relocation := moved.explain(err):
+        return Error(messages.NOT_LOADED, relocation)
     return Error(messages.RAISED, reason)

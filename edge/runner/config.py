@@ -1,4 +1,4 @@
-"""What a runner is told: the site's home and where the SuperNode listens. Everything else stands in ``site.toml``."""
+"""The runner's command-line arguments and per-task resource limits. All other settings are in ``site.toml``."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ MESSAGE_LIFE_S = 12 * 3600.0
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What one task may use, with all processes that it starts."""
+    """Resource limits of one task execution, including its child processes."""
 
     memory_mib: int | None = None
-    """Resident memory, counting what it shares with the fork server (about 300 MiB with torch); none by default."""
+    """Resident memory, including pages shared with the fork server (about 300 MiB with torch); no limit by default."""
 
     time_s: float = MESSAGE_LIFE_S
-    """Time from its start to its answer; by default as long as Flower keeps a message."""
+    """Wall-clock time from start to reply; defaults to Flower's message TTL."""
 
     cpu_s: int | None = None
-    """Processor time of each of its processes; none by default."""
+    """CPU time of each process; no limit by default."""
 
     def __post_init__(self) -> None:
         check_range("memory-mib", self.memory_mib, at_least=64)
@@ -36,7 +36,7 @@ class Limits:
 
     @classmethod
     def of(cls, site: SiteFile) -> Limits:
-        """Those of ``site.toml``."""
+        """Return the limits set in ``site.toml``."""
         return cls(memory_mib=site.memory_mib, time_s=site.time_s or MESSAGE_LIFE_S, cpu_s=site.cpu_s)
 
 
@@ -45,7 +45,7 @@ class RunnerArguments:
     """The arguments of ``python -m edge.runner``."""
 
     home: Home
-    """The site's."""
+    """The site's state directory."""
 
     runtime_api: str
     """Where the SuperNode's Runtime API listens, ``host:port`` on loopback."""
@@ -60,32 +60,32 @@ class RunnerArguments:
 
 
 def command(home: Path, runtime_api: str, preload: Sequence[str] = PRELOAD) -> list[str]:
-    """Program and arguments of a runner."""
+    """Return the command line that starts a runner."""
     argv = python("edge.runner", "--home", str(home.resolve()), "--runtime-api", runtime_api)
     return [*argv, "--preload", ",".join(preload)]
 
 
 IN_SITE_FILE = ("secret-file", "policy", "pods", "threads", "memory-mib", "time-s", "cpu-s", "warm-apps")
-"""Options of release 0.1.0, whose supervisor repeated the site's files in them. One that still runs while the package
-under it is replaced starts today's runner with them; the files say the same."""
+"""Options of release 0.1.0, which duplicated the site's files. They are accepted and ignored, because a supervisor of
+that release may start this runner after an in-place upgrade."""
 
 
 def parse(arguments: Sequence[str]) -> RunnerArguments:
-    """The arguments, checked.
+    """Parse and validate the arguments.
 
     Raises:
-        ConfigError: If a value cannot be used.
+        ConfigError: If a value is invalid.
     """
     parser = argparse.ArgumentParser(prog="edge.runner", description="Run a SuperNode's tasks in warm processes.")
-    parser.add_argument("--home", type=Path, required=True, help="the site's home, with its site.toml")
+    parser.add_argument("--home", type=Path, required=True, help="site state directory, with site.toml")
     parser.add_argument("--runtime-api", required=True, help="host:port of the SuperNode's Runtime API")
     parser.add_argument("--preload", default=",".join(PRELOAD), help="modules to import before any task")
     for name in IN_SITE_FILE:
         parser.add_argument(f"--{name}", help=argparse.SUPPRESS)
     parser.add_argument("--late", action="store_true", help=argparse.SUPPRESS)
-    given = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     return RunnerArguments(
-        home=Home(given.home.resolve()),
-        runtime_api=given.runtime_api,
-        preload=tuple(name for name in given.preload.split(",") if name),
+        home=Home(args.home.resolve()),
+        runtime_api=args.runtime_api,
+        preload=tuple(name for name in args.preload.split(",") if name),
     )

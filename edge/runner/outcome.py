@@ -1,4 +1,4 @@
-"""What comes of a task, wherever it ran."""
+"""The result of a task execution, returned to the runner by both the fork and the pod executor."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import dataclasses
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outcome:
-    """What came of a task."""
+    """The result and resource usage of a task execution."""
 
     failure: str
-    """Why no answer lies ready, in words for the centre; empty if one does."""
+    """Why there is no reply, safe to send to the centre; empty if the app replied."""
     raised: str
-    """What the app raised, if that is its answer: for the site alone."""
+    """The unredacted exception, if the app's reply is an error. For the site only."""
     passed_s: float
     peak_mib: int
     used_gpu: bool
     detail: str = ""
-    """What else the site's owner is told about a failure, such as the cluster's own words."""
+    """Details of a failure for the site's owner only, such as the message from Kubernetes."""

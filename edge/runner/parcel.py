@@ -1,4 +1,4 @@
-"""What a task gets and what it answers, as a file: named pieces one after the other, read one at a time."""
+"""The file format of a task execution's input and output: a sequence of named byte strings, read one at a time."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _HEAD = struct.Struct(">HQ")
 
 
 class Writer:
-    """Writes a parcel; it has its name only once it is whole.
+    """Writes a task file atomically: it gets its final name only when it is complete.
 
     Args:
-        path: The file, which only the owner can read.
+        path: The file, readable by its owner only.
 
     Raises:
-        StorageError: If the disk refuses, here and in every method.
+        StorageError: If a write fails, here or in any method.
     """
 
     def __init__(self, path: Path) -> None:
@@ -32,7 +32,7 @@ class Writer:
             raise storage_error(self._part, err) from err
 
     def add(self, name: str, data: bytes) -> None:
-        """Append a piece."""
+        """Append an entry."""
         encoded = name.encode()
         try:
             self._file.write(_HEAD.pack(len(encoded), len(data)) + encoded)
@@ -41,10 +41,9 @@ class Writer:
             raise storage_error(self._part, err) from err
 
     def finish(self) -> None:
-        """Give the file its name.
+        """Close the file and rename it to its final name.
 
-        It is not synced: it has to outlive the process, not the machine, whose SuperNode would have forgotten the
-        task.
+        It is not synced. It must survive a process crash, but after a reboot the SuperNode has lost the task anyway.
         """
         try:
             self._file.close()
@@ -54,22 +53,22 @@ class Writer:
 
 
 def file_beside(path: Path) -> Path:
-    """Where the file is that came beside a parcel's message, or goes beside its reply."""
+    """Return the path of the attachment (model, update or masked vector) that belongs to a task file."""
     return path.with_suffix(".file")
 
 
 def read(path: Path) -> Iterator[tuple[str, bytes]]:
-    """The pieces of a parcel, in order.
+    """Yield the entries of a task file in order.
 
     Raises:
-        ValueError: If it is cut short.
+        ValueError: If the file is truncated.
     """
     with path.open("rb") as file:
         while head := file.read(_HEAD.size):
             if len(head) < _HEAD.size:
-                raise ValueError(f"{path} is cut short")
+                raise ValueError(f"{path} is truncated")
             name_bytes, size_bytes = _HEAD.unpack(head)
             name, data = file.read(name_bytes), file.read(size_bytes)
             if len(name) < name_bytes or len(data) < size_bytes:
-                raise ValueError(f"{path} is cut short")
+                raise ValueError(f"{path} is truncated")
             yield name.decode(), data

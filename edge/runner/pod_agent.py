@@ -1,4 +1,4 @@
-"""``python -m edge.runner.pod_agent``: what runners of every release start a task's pod with; see ``pods.agent``."""
+"""``python -m edge.runner.pod_agent``: the entry point of task pods, stable across releases; see ``pods.agent``."""
 
 import sys
 

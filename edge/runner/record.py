@@ -1,7 +1,7 @@
-"""What the runner has in hand, on disk, so that its next life can answer for it.
+"""Records the runner's current task on disk, so that a restarted runner can still reply for it.
 
-A task without an answer holds up the SuperNode, and so the site: for a minute if the app had not answered, for ever
-if an answer was announced and its pieces never came.
+A task without a reply blocks the SuperNode, and thus the site: for a minute if the app had not replied, and forever if
+a reply was announced but its objects were never pushed.
 """
 
 from __future__ import annotations
@@ -21,33 +21,33 @@ class InHand:
 
     task: Task
     session: str = ""
-    """In which the pieces of its reply are pushed, once that is announced."""
+    """The session for pushing the reply's objects, once the reply is announced."""
     wanted: tuple[str, ...] = ()
-    """The pieces that the SuperNode wants."""
+    """Ids of the objects that the SuperNode has requested."""
 
 
 class Record:
-    """The file; its owner alone can read it, because it has the task's token."""
+    """The file ``task.json``, readable only by its owner because it contains the task's token."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def write(self, in_hand: InHand) -> None:
-        """Put down what is in hand.
+    def write(self, claimed: InHand) -> None:
+        """Record the current task.
 
         Raises:
-            StorageError: If the disk refuses.
+            StorageError: If the write fails.
         """
-        facts = {"task": in_hand.task.as_json(), "session": in_hand.session, "wanted": in_hand.wanted}
-        write_atomic(self._path, json.dumps(facts), mode=0o600, sync=False)
+        fields = {"task": claimed.task.as_json(), "session": claimed.session, "wanted": claimed.wanted}
+        write_atomic(self._path, json.dumps(fields), mode=0o600, sync=False)
 
     def read(self) -> InHand | None:
-        """What the former life had in hand; ``None`` if nothing, or nothing readable."""
+        """Return the recorded task, or ``None`` if the file is missing or unreadable."""
         with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError):
-            facts = json.loads(self._path.read_text(encoding="utf-8"))
-            return InHand(Task.from_json(facts["task"]), facts["session"], tuple(facts["wanted"]))
+            fields = json.loads(self._path.read_text(encoding="utf-8"))
+            return InHand(Task.from_json(fields["task"]), fields["session"], tuple(fields["wanted"]))
         return None
 
     def clear(self) -> None:
-        """Nothing is in hand."""
+        """Remove the record."""
         self._path.unlink(missing_ok=True)

@@ -1,19 +1,19 @@
-"""The runner's loop: asks the SuperNode for tasks, one at a time, and sees to it that each gets an answer.
+"""The runner's main loop: claims tasks from the SuperNode, one at a time, and ensures that each gets a reply.
 
-One thread, one task at a time. A task goes through these states, and the file ``task.json`` says which::
+The loop is single-threaded. A task (the execution of one message) has these states, recorded in ``task.json``::
 
-    asked for ──► claimed ──► in hand ──► answered ──► announced ──► finished ──► asked for the next
-                     │        (file)      (parcel)     (file)
-                     └─ its message may come a moment later; a heartbeat is due every minute from here on
+    polling ──► claimed ──► recorded ──► replied ──► announced ──► finished ──► polling
+                   │       (task.json)  (output file) (task.json)
+                   └─ its message may arrive a moment later; from here on, a heartbeat is needed every minute
 
-* *asked for*: every 5 s while the link tells of messages, at once after it told of one; four times a second without it.
-* *in hand*: the owner's policy has its say, the app's bundle is unpacked, the message's pieces are written to a parcel
-  as they come, and the executor has the app answer. Each way to fail is an answer too: an error with its reason.
-* *announced*: from here on the SuperNode waits for the reply's pieces, without a limit.
+* *polling*: immediately after a notification from the link, else every 5 s; four times a second without notifications.
+* *recorded*: the owner's policy is checked, the app is unpacked, the message's objects are written to the input file
+  as they arrive, and the executor runs the app. Every failure produces an error reply with a reason.
+* *announced*: the SuperNode now waits for the reply's objects, without a timeout.
 
-A runner that dies is started again, and looks at the file first. A task *in hand* is answered with an error, one
-*announced* gets the rest of its pieces. Never true: two tasks in hand; a claimed task that nobody answers for; a reply
-without its file; an app that was unpacked in an earlier life.
+After a crash, the restarted runner first reads ``task.json``. It sends an error reply for a *recorded* task, and pushes
+the remaining objects of an *announced* one. Invariants: at most one task at a time; every claimed task gets a reply;
+a reply is never sent without its attachment; apps unpacked before a restart are never reused.
 """
 
 from __future__ import annotations
@@ -45,53 +45,53 @@ from fl.flower.wire.runtime import AwayError, GoneError, RuntimeApi, Task
 from fl.worker import error_feedback
 
 SOON_S = 0.05
-"""Pause between two questions for a task while one is expected."""
+"""Poll interval while a task is expected."""
 ALONE_S = 0.25
-"""The same while none is, and nobody would tell us."""
+"""Poll interval without notifications from the link."""
 TOLD_S = 5.0
-"""The same when the link tells us of messages."""
+"""Poll interval while the link sends notifications."""
 AFTER_MAIL_S, AFTER_TASK_S = 60.0, 1.0
-"""For how long a task is expected: after word of a message, and after a task if nobody tells us of messages."""
+"""How long a task is expected: after a notification, and after the last task if there are no notifications."""
 ASK_LINK_S = 2.0
-"""How often the link is told which model is waited for."""
+"""Interval at which the download request for a model is repeated to the link."""
 AWAY_S = 0.5
 HEARTBEAT_S = 5.0
 MESSAGE_WITHIN_S = 30.0
 LONGEST_WORDS = 600
-"""Of what the site's owner is told about a failure; the log has all."""
+"""Maximum length of a failure in the site's status; the log has the full text."""
 NO_AGENTS = "this site runs client apps only"
-RESTARTED = "the site's runner ended while it had this message, and was started again"
+RESTARTED = "the site's runner was restarted while it was handling this message"
 
 
 class TaskExecutor(Protocol):
-    """Who has an app answer: forked processes here (``execution``), or pods of a cluster (``pod``)."""
+    """Runs the app for a task: in a forked process (``warm.executor``) or a pod (``pods.executor``)."""
 
     def prepare(self) -> None:
-        """Called once, before the first task is asked for."""
+        """Prepare for tasks. Called once, before the first poll."""
 
     def run(
         self, app: App, received: Path, answered: Path, *, beat: Callable[[], None], gpu_left_s: float | None = None
     ) -> Outcome:
-        """Have an app answer; what ``beat`` raises ends the task, and comes as it is."""
+        """Run the app on one message. An exception from ``beat`` cancels the task and propagates."""
 
     def settle(self) -> None:
-        """Called after each task, when its reply is pushed."""
+        """Clean up after a task, once its reply has been pushed."""
 
     def idle(self) -> None:
-        """Called between tasks, every few seconds and when ``fileno`` is readable."""
+        """Do housekeeping between tasks. Called every few seconds, and when ``fileno`` is readable."""
 
     def fileno(self) -> int | None:
-        """What is readable when something happened that cannot wait; ``None`` if there is no such thing."""
+        """Return a file descriptor that becomes readable on an urgent event, or ``None``."""
 
 
 class Runner:
     """One site's runner.
 
     Args:
-        home: The site's: sockets, the record of the task in hand, unpacked apps, the owner's policy.
-        runtime_api: Where the SuperNode's Runtime API listens, ``host:port``.
-        executor: Who has apps answer.
-        say: Called with a line for everything worth telling.
+        home: The state directory, with the sockets, the task record, unpacked apps and the owner's policy.
+        runtime_api: Address of the SuperNode's Runtime API, ``host:port``.
+        executor: Runs the apps.
+        say: Callback for log messages.
     """
 
     def __init__(self, home: Home, runtime_api: str, executor: TaskExecutor, say: Callable[[str], None]) -> None:
@@ -105,104 +105,104 @@ class Runner:
         self._api = RuntimeApi(runtime_api, home.executor_secret.read_bytes())
         self._mailbox = Mailbox(home.runner_socket)
         self._executor = executor
-        self._is_told = False
-        self._whole = ""
-        """The last message of which the link said that the SuperNode has all; such a link spares us asking often."""
+        self._is_notified = False
+        self._received_message_id = ""
+        """The last message that the link reported as fully received by the SuperNode; allows less frequent polling."""
         self._last_run: int | None = None
-        """Of the message that the link gave the SuperNode last."""
+        """The run of the last message that the link delivered to the SuperNode."""
         self._missing = "", ""
-        """A model that the link cannot bring, and why."""
-        self._soon_until = 0.0
+        """The digest of a model that the link failed to download, and the reason."""
+        self._fast_poll_until = 0.0
         self._beat_at = 0.0
 
     def run(self, *, prepare: bool) -> NoReturn:
-        """Run tasks for ever.
+        """Run tasks forever.
 
         Args:
-            prepare: Whether to import now what tasks need, and not with the first one.
+            prepare: Whether to preload the tasks' imports now, instead of for the first task.
 
         Raises:
-            ZygoteGoneError: If the process that forks has ended.
-            StorageError: If the home cannot be written.
+            ZygoteGoneError: If the fork server has exited.
+            StorageError: If the state directory cannot be written.
         """
-        self._answer_for_former_life()
+        self._recover_interrupted_task()
         if prepare:
             self._executor.prepare()
-        said = ""
+        last_error = ""
         while True:
             pause_s = self._pause_s()
             try:
                 task = self._api.acquire()
-                said = ""
+                last_error = ""
                 if task is not None:
                     self._handle(task)
-                    self._soon_until = 0.0 if self._is_told else time.monotonic() + AFTER_TASK_S
+                    self._fast_poll_until = 0.0 if self._is_notified else time.monotonic() + AFTER_TASK_S
                     continue
             except (AwayError, GoneError) as err:
-                if said != str(err):
-                    said = str(err)
-                    self._say(f"no tasks: {said}")
+                if last_error != str(err):
+                    last_error = str(err)
+                    self._say(f"no tasks: {last_error}")
                 pause_s = AWAY_S
             self._sleep(pause_s)
 
     def _pause_s(self) -> float:
-        if time.monotonic() < self._soon_until:
-            return ALONE_S if self._whole else SOON_S
-        return TOLD_S if self._is_told else ALONE_S
+        if time.monotonic() < self._fast_poll_until:
+            return ALONE_S if self._received_message_id else SOON_S
+        return TOLD_S if self._is_notified else ALONE_S
 
     def _sleep(self, pause_s: float) -> None:
-        """Until a task may be there; that the SuperNode waits for mail, or has only begun to pull it, is no reason."""
-        whole, until = self._whole, time.monotonic() + pause_s
+        """Sleep until a task may be available, ignoring notifications that precede a fully received message."""
+        last_received, until = self._received_message_id, time.monotonic() + pause_s
         while True:
-            wakes = self._executor.fileno()
-            files = [self._mailbox.fileno(), *([] if wakes is None else [wakes])]
+            executor_fd = self._executor.fileno()
+            files = [self._mailbox.fileno(), *([] if executor_fd is None else [executor_fd])]
             ready, _, _ = select.select(files, [], [], max(0.0, until - time.monotonic()))
             self._executor.idle()
-            self._read_notes()
-            if ready != files[:1] or not whole or self._whole != whole:
+            self._read_notifications()
+            if ready != files[:1] or not last_received or self._received_message_id != last_received:
                 return
-            if time.monotonic() < self._soon_until:
+            if time.monotonic() < self._fast_poll_until:
                 until = min(until, time.monotonic() + SOON_S)
 
-    def _read_notes(self) -> None:
-        """Take in what the link says: which message it gave to the SuperNode, in order."""
+    def _read_notifications(self) -> None:
+        """Process the link's notifications about messages and downloads, in order."""
         for note in self._mailbox.receive():
-            self._is_told = True
-            self._whole = note.get("whole", self._whole)
+            self._is_notified = True
+            self._received_message_id = note.get("whole", self._received_message_id)
             if "mail" in note:
                 self._last_run = note.get("run")
-                self._soon_until = time.monotonic() + AFTER_MAIL_S
+                self._fast_poll_until = time.monotonic() + AFTER_MAIL_S
             if "missing" in note:
                 self._missing = str(note["missing"]), str(note.get("reason"))
 
-    def _check_wanted(self, task: Task) -> None:
-        """A SuperNode asks for mail again only when it is done with the message before, in whatever way.
+    def _check_not_dropped(self, task: Task) -> None:
+        """Detect that the SuperNode has dropped this task's message, because it has moved on to another run.
 
-        When a run ends while its message comes in, the SuperNode drops the message and says nothing, and its pieces
-        never come. It may have got the message several times, and made as many tasks.
+        If a run finishes while its message is being received, the SuperNode silently drops the message, and its
+        objects never arrive. It may also have received the message several times, and created a task for each.
 
         Raises:
-            GoneError: If it has got a message of another run meanwhile.
+            GoneError: If the SuperNode has since received a message of another run.
         """
-        self._read_notes()
+        self._read_notifications()
         if self._last_run not in (None, task.run_id):
             raise GoneError("the SuperNode has dropped its message: the run has ended")
 
-    def _answer_for_former_life(self) -> None:
-        """Answer the message that the former life had in hand, and clear up after it."""
+    def _recover_interrupted_task(self) -> None:
+        """Reply for the task that a crash interrupted, and clear the work directory."""
         work = self._work
-        in_hand = self._record.read()
-        if in_hand is not None:
-            self._api.use(in_hand.task)
+        claimed = self._record.read()
+        if claimed is not None:
+            self._api.use(claimed.task)
             try:
                 if not self._answered.exists():
-                    clientapp.write_error(self._answered, in_hand.task, messages.CRASHED, RESTARTED)
-                self._reply(in_hand)
-                self._say(f"run {in_hand.task.run_id}: answered for the former life of the runner")
+                    clientapp.write_error(self._answered, claimed.task, messages.CRASHED, RESTARTED)
+                self._reply(claimed)
+                self._say(f"run {claimed.task.run_id}: replied for the task that the restart interrupted")
             except (AwayError, GoneError, ValueError) as err:
-                self._say(f"run {in_hand.task.run_id}: the former life's task is given up: {err}")
+                self._say(f"run {claimed.task.run_id}: the interrupted task was abandoned: {err}")
         self._record.clear()
-        # Unpacked apps are not taken over: a former app could have changed the files of another.
+        # Do not reuse unpacked apps, because one app may have modified the files of another.
         shutil.rmtree(work, ignore_errors=True)
         self._apps.mkdir(mode=0o700, parents=True)
         work.chmod(0o700)
@@ -215,15 +215,15 @@ class Runner:
             task, context, bundle = self._api.begin(task)
             task = self._head(task)
             self._record.write(InHand(task))
-            how = self._answer(task, context, bundle)
+            summary = self._answer(task, context, bundle)
             self._reply(InHand(task))
         except (GoneError, AwayError) as err:
-            how = f"given up: {err}"
+            summary = f"abandoned: {err}"
         except StorageError as err:
-            # Without a sign of life from us, the SuperNode answers for the task within a minute.
-            how = f"given up: {err.message}"
+            # Without heartbeats, the SuperNode sends an error reply for the task within a minute.
+            summary = f"abandoned: {err.message}"
         took_s = time.monotonic() - began
-        self._say(f"run {task.run_id}, {task.kind or 'no message'}: {how}; {took_s:.2f} s in all")
+        self._say(f"run {task.run_id}, {task.kind or 'no message'}: {summary}; {took_s:.2f} s in all")
         self._executor.settle()
         for path in (self._received, self._answered):
             path.unlink(missing_ok=True)
@@ -232,23 +232,19 @@ class Runner:
         error_feedback.sweep(self._home.path / "runs" / error_feedback.DIRECTORY)
 
     def _head(self, task: Task) -> Task:
-        """The task with its message: the SuperNode makes the task first, and stores the message a moment later."""
+        """Wait for the task's message, which the SuperNode stores a moment after it creates the task."""
         deadline = time.monotonic() + MESSAGE_WITHIN_S
         while (found := self._api.head(task)) is None:
             if time.monotonic() > deadline:
-                self._api.finish(None, "its message never came")
-                raise GoneError("its message never came")
-            self._check_wanted(task)
+                self._api.finish(None, "its message never arrived")
+                raise GoneError("its message never arrived")
+            self._check_not_dropped(task)
             time.sleep(0.02)
         return found
 
     def _answer(self, task: Task, context: bytes, bundle: bytes) -> str:
-        """See to it that a reply lies ready.
-
-        Returns:
-            How it came about, for the log.
-        """
-        gpu_left_s, refusal = self._ask_policy(task)
+        """Write the app's reply, or an error reply, to the output file, and return a summary for the log."""
+        gpu_left_s, refusal = self._check_policy(task)
         if refusal:
             return self._answer_error(task, messages.REFUSED, refusal)
         try:
@@ -257,92 +253,95 @@ class Runner:
             return self._answer_error(task, messages.INVALID, str(err))
         self._receive(task, context)
         if (digest := messages.file_beside(task.message)) and (reason := self._await_model(task, digest)):
-            return self._answer_error(task, messages.UNAVAILABLE, f"the model did not come: {reason}")
+            return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {reason}")
         outcome = self._executor.run(app, self._received, self._answered, beat=self._beat, gpu_left_s=gpu_left_s)
         if outcome.used_gpu:
             self._count_gpu(outcome.passed_s)
-        whole = ": ".join(filter(None, (outcome.failure, outcome.detail))) or outcome.raised
-        if whole:
-            note = {"failed": whole[:LONGEST_WORDS], "run": task.run_id}
+        full_error = ": ".join(filter(None, (outcome.failure, outcome.detail))) or outcome.raised
+        if full_error:
+            note = {"failed": full_error[:LONGEST_WORDS], "run": task.run_id}
             datagrams.send(self._home.link_socket, note)
         if outcome.failure:
             clientapp.write_error(self._answered, task, messages.CRASHED, outcome.failure)
-            return f"answered with an error: {whole}"
-        how = f"answered with {outcome.raised}" if outcome.raised else "answered"
-        return f"{how} by app {app.digest[:8]} after {outcome.passed_s:.2f} s with {outcome.peak_mib} MiB"
+            return f"answered with an error: {full_error}"
+        summary = f"answered with {outcome.raised}" if outcome.raised else "answered"
+        return f"{summary} by app {app.digest[:8]} after {outcome.passed_s:.2f} s with {outcome.peak_mib} MiB"
 
     def _answer_error(self, task: Task, code: int, reason: str) -> str:
         clientapp.write_error(self._answered, task, code, reason)
         return f"answered with an error: {reason}"
 
     def _receive(self, task: Task, context: bytes) -> None:
-        """Write down what the task gets, as it comes in at the SuperNode."""
+        """Write the message's objects to the input file as the SuperNode receives them."""
         writer = parcel.Writer(self._received)
         clientapp.write_input(writer, task, context)
-        if self._whole not in ("", task.message_id):  # the SuperNode gives no piece before it has all
+        if self._received_message_id not in (
+            "",
+            task.message_id,
+        ):  # the SuperNode serves no object until it has all of them
             select.select([self._mailbox.fileno()], [], [], ALONE_S)
         for object_id in self._api.pieces(task):
-            delay_s = 0.1 if self._whole else 0.01
+            delay_s = 0.1 if self._received_message_id else 0.01
             while (piece := self._api.pull(task, object_id)) is None:
                 self._beat()
                 select.select([self._mailbox.fileno()], [], [], delay_s)
-                self._check_wanted(task)
-                delay_s = min(1.2 * delay_s, 0.5)  # a fifth of the time so far
+                self._check_not_dropped(task)
+                delay_s = min(1.2 * delay_s, 0.5)  # about a fifth of the time waited so far
             writer.add(clientapp.OBJECT + object_id, piece)
             self._beat()
         writer.finish()
         self._api.confirm(task)
 
     def _await_model(self, task: Task, digest: str) -> str:
-        """Wait until the link has the model that the message names, and put it beside the parcel.
+        """Wait until the link has downloaded the message's model, and hard-link it next to the input file.
 
         Returns:
-            Why there will be none; empty if it is here.
+            Why the download failed; empty on success.
         """
         self._missing, ask_at = ("", ""), 0.0
         while True:
             with contextlib.suppress(FileNotFoundError):
                 os.link(self._home.files / digest, parcel.file_beside(self._received))
                 return ""
-            if time.monotonic() > ask_at:  # the link has begun already, unless it was started again
+            if time.monotonic() > ask_at:  # the link is already downloading, unless it was restarted
                 datagrams.send(self._home.link_socket, {"wanted": digest, "message": task.message_id})
                 ask_at = time.monotonic() + ASK_LINK_S
             select.select([self._mailbox.fileno()], [], [], ALONE_S)
             self._beat()
-            self._check_wanted(task)
+            self._check_not_dropped(task)
             if self._missing[0] == digest:
                 return self._missing[1]
 
-    def _leave_beside(self, reply: clientapp.ReplyParcel) -> None:
-        """Hand what goes beside a reply to the link, before the SuperNode hears of the reply."""
+    def _queue_attachment(self, reply: clientapp.ReplyParcel) -> None:
+        """Move a reply's attachment to the link's upload directory, before the reply is announced."""
         file = parcel.file_beside(self._answered)
-        if reply.file and file.exists():  # else the former life has handed it over
-            there = self._home.files / "up"
-            there.mkdir(mode=0o700, parents=True, exist_ok=True)
-            file.rename(there / f"{messages.id_of(reply.tree)}.{reply.file}")
+        if reply.file and file.exists():  # otherwise it was moved before a restart
+            uploads = self._home.files / "up"
+            uploads.mkdir(mode=0o700, parents=True, exist_ok=True)
+            file.rename(uploads / f"{messages.id_of(reply.tree)}.{reply.file}")
 
-    def _reply(self, in_hand: InHand) -> None:
-        """Push the reply that lies ready, and end the task.
+    def _reply(self, claimed: InHand) -> None:
+        """Push the reply from the output file, and finish the task.
 
-        Once a reply is announced, the SuperNode waits for its pieces and for nothing else, without a limit. So the
-        session is put down: a new life of ours goes on in it.
+        After the announcement, the SuperNode blocks until it has all objects. The session is therefore recorded, so
+        that a restarted runner can resume it.
         """
         reply = clientapp.read_reply(self._answered)
-        if not in_hand.session:
-            self._leave_beside(reply)
+        if not claimed.session:
+            self._queue_attachment(reply)
             session, wanted = self._api.announce(reply.head, reply.tree)
-            in_hand = dataclasses.replace(in_hand, session=session, wanted=tuple(wanted))
-            self._record.write(in_hand)
-        wanted_ids = set(in_hand.wanted)
+            claimed = dataclasses.replace(claimed, session=session, wanted=tuple(wanted))
+            self._record.write(claimed)
+        wanted_ids = set(claimed.wanted)
         for object_id, piece in reply.pieces:
             if object_id in wanted_ids:
-                self._api.push(in_hand.task, in_hand.session, object_id, piece)
+                self._api.push(claimed.task, claimed.session, object_id, piece)
                 self._beat()
-        datagrams.send(self._home.link_socket, {"answered": in_hand.task.message_id})
+        datagrams.send(self._home.link_socket, {"answered": claimed.task.message_id})
         self._api.finish(reply.context, reply.failure)
 
-    def _ask_policy(self, task: Task) -> tuple[float | None, str]:
-        """GPU seconds that the task may use, and why it may not run at all, if it may not."""
+    def _check_policy(self, task: Task) -> tuple[float | None, str]:
+        """Return the remaining GPU seconds, and the reason for refusing the task, which is empty if it may run."""
         try:
             policy = Policy.from_file(self._home.policy)
             check_app(policy, task.digest)
@@ -358,7 +357,7 @@ class Runner:
             Usage(self._home.usage, Policy.from_file(self._home.policy)).add(gpu_s=seconds)
 
     def _beat(self) -> None:
-        """Keep the task ours."""
+        """Send a heartbeat for the task if one is due."""
         if time.monotonic() > self._beat_at:
             self._api.heartbeat()
             self._beat_at = time.monotonic() + HEARTBEAT_S

@@ -1,1 +1,1 @@
-"""The border with Flower: the round engine as a ServerApp, a site's training as a ClientApp, its Grid as the port."""
+"""Flower integration: the round engine as a ServerApp, the site pipeline as a ClientApp, the Grid as the transport."""

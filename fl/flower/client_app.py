@@ -1,4 +1,4 @@
-"""The ClientApp of every run file: answers messages. See ``fl.worker.worker`` for the work itself."""
+"""The ClientApp of every run file: decodes a Flower message, passes it to ``fl.worker.worker``, encodes the reply."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ app = ClientApp()
 @app.evaluate()
 @app.query()
 def handle(message: Message, context: Context) -> Message:
-    """Answer one message; an error becomes a reply that says so."""
+    """Handle one message. An error becomes a reply with a failure."""
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
     reply = _answer(message, context)
     digest, kind = files.leave(reply) if records.takes_files(message.content) else ("", "")
@@ -39,18 +39,18 @@ def handle(message: Message, context: Context) -> Message:
 
 def _answer(message: Message, context: Context) -> Reply:
     site = site_of(context)
-    nothing = Request(phase="evaluate", round=0, attempt=0, seed=0)
+    placeholder = Request(phase="evaluate", round=0, attempt=0, seed=0)
     try:
         job, arrays, payload = records.decode_job(message.content)
         if file_named(message.metadata.group_id):
             arrays = files.model_beside()
     except records.MalformedRecordError as err:
-        return Reply(site=site.id, request=nothing, failure=Failure(code="malformed", reason=err.message))
+        return Reply(site=site.id, request=placeholder, failure=Failure(code="malformed", reason=err.message))
     try:
         task = registry.create(job.task["name"], options(job.task))
         training = load(TrainingConfig, job.training, table="training")
     except FLError as err:
-        # What a run file says came from the centre; a module of one's own may have raised anything.
+        # A ConfigError only quotes the run file, which the centre has. Any other error may contain site data.
         reason = err.message if isinstance(err, ConfigError) else disclosure.tell(err)
         return Reply(site=site.id, request=job.request, failure=Failure(code="task_failed", reason=reason))
     rounder = files.rounder(records.rounding_in(message.content))

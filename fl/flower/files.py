@@ -1,8 +1,8 @@
-"""Models, updates and masked vectors beside Flower's messages, as files: their ends at the centre and at a site.
+"""Blob stores for models, updates and masked vectors that are transferred as files, outside Flower's messages.
 
-A message that has a file names it in its ``group_id``, which Flower passes on as it is. Gateway and links carry the
-bytes; SuperLink and SuperNodes see messages of some kilobytes. A site is sent a file, and asked for one, if its link
-takes them; the others get packs (``records``) in the same round.
+The ServerApp uses ``ServerBlobStore`` and the ClientApp uses ``SiteBlobStore``. A message names its attachment by
+digest in its ``group_id``, which Flower forwards unchanged. The gateway and the links transfer the bytes, so SuperLink
+and the SuperNodes handle only a few kilobytes. Sites whose link does not support files get packs (``records``) instead.
 """
 
 from __future__ import annotations
@@ -31,38 +31,38 @@ from fl.worker.error_feedback import DIRECTORY, Rounder
 
 READ_BYTES = 4 << 20
 SETTLE_S = 5.0
-"""How long a gateway is waited for to know of all nodes that are asked."""
+"""How long to wait for the gateway to report the file support of all selected nodes."""
 
 UPDATE, VECTOR = "update", "vector"
-"""What a reply's file is."""
+"""The kinds of reply attachment."""
 
 
 class Shelf:
-    """Where a ServerApp leaves models for its sites, and finds what they bring: a directory of the gateway's.
+    """A run's directory at the gateway, in which the ServerApp publishes models and finds the sites' uploads.
 
     Args:
-        line: To the gateway.
-        run_id: The run.
+        line: Connection to the gateway.
+        run_id: Flower's run id.
     """
 
     def __init__(self, line: GatewayLine, run_id: int) -> None:
-        self._line, self._run = line, str(run_id)
+        self._gateway, self._run = line, str(run_id)
         self._directory: Path | None = None
         self._digests: dict[Path, str] = {}
 
     @property
     def place(self) -> Path | None:
-        """Where the gateway has the files of all runs, once ``takers`` has asked it."""
+        """The gateway's directory for all runs, known after the first call of ``file_capable_nodes``."""
         return self._directory.parent if self._directory else None
 
     def takers(self, nodes: Collection[int]) -> Collection[int]:
-        """Which of these nodes take files.
+        """Return those of ``nodes`` that support file transfer.
 
-        A gateway that was started again knows of a node when its link is connected again, a moment later.
+        Waits briefly, because a restarted gateway learns about a node only when its link reconnects.
         """
-        until = time.monotonic() + (SETTLE_S if self._line.has_gateway else 0.0)
+        until = time.monotonic() + (SETTLE_S if self._gateway.has_gateway else 0.0)
         while True:
-            directory, known = self._line.files()
+            directory, known = self._gateway.files()
             if known.keys() >= set(nodes) or time.monotonic() >= until:
                 break
             time.sleep(0.1)
@@ -70,64 +70,64 @@ class Shelf:
         return [node for node in nodes if known.get(node)]
 
     def offer(self, model: ArrayFile, in_use: Collection[str], digest: str = "") -> str:
-        """Let sites fetch a model, without copying it.
+        """Publish a model for download, by hard link if possible.
 
         Args:
             model: The model.
-            in_use: Digests of earlier ones that sites may still want; the others go.
-            digest: Its own, if that is known.
+            in_use: Digests of earlier models that sites may still need; all others are removed.
+            digest: The model's digest, if already known.
 
         Returns:
-            Its digest.
+            The model's digest.
 
         Raises:
-            StorageError: If the disk refuses.
+            StorageError: If the write fails.
         """
         assert self._directory is not None
         digest = digest or self._digests.get(model.path) or file_digest(model.path)
         self._digests = {model.path: digest}
-        there = self._directory / digest
+        destination = self._directory / digest
         try:
             self._directory.mkdir(mode=0o700, exist_ok=True)
             for old in self._directory.iterdir():
-                if DIGEST.fullmatch(old.name) and old.name not in in_use and old != there:
+                if DIGEST.fullmatch(old.name) and old.name not in in_use and old != destination:
                     old.unlink()
-            if not there.exists():
-                _link(model.path, there)
+            if not destination.exists():
+                _link(model.path, destination)
         except OSError as err:
-            raise storage_error(there, err) from err
+            raise storage_error(destination, err) from err
         return digest
 
     def find(self, message_id: str, digest: str) -> Path | None:
-        """What a site answered a message with, if it is here."""
+        """Return the attachment of the reply to a message, if it has been received."""
         if self._directory is None or not DIGEST.fullmatch(digest):
             return None
         path = self._directory / f"{message_id}.{digest}"
         return path if path.exists() else None
 
     def close(self) -> None:
-        """Nobody needs any of it any more."""
+        """Remove the run's files."""
         if self._directory is not None:
             shutil.rmtree(self._directory, ignore_errors=True)
 
 
-def _link(path: Path, there: Path) -> None:
-    """Give a file a second name, or copy it to another disk."""
+def _link(path: Path, destination: Path) -> None:
+    """Hard-link a file, or copy it if linking is not possible."""
     try:
-        os.link(path, there)
+        os.link(path, destination)
     except OSError as err:
         if err.errno not in (errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOTSUP):
             raise
-        part = there.with_name(f"{there.name}.part")
+        part = destination.with_name(f"{destination.name}.part")
         shutil.copyfile(path, part)
-        part.rename(there)
+        part.rename(destination)
 
 
 def update_in(path: Path, digest: str) -> Arrays:
-    """The update that a site brought.
+    """Memory-map an update that a site uploaded.
 
     Raises:
-        ValueError: If the file is none.
+        ValueError: If the file is not a valid update.
     """
     try:
         file = ArrayFile(path, dtypes=tuple(ITEM_BYTES))
@@ -137,11 +137,11 @@ def update_in(path: Path, digest: str) -> Arrays:
         return FileArrays(path, digest)
     except (JournalError, RecursionError) as err:
         path.unlink(missing_ok=True)
-        raise ValueError("its file is no update") from err
+        raise ValueError("its file is not an update") from err
 
 
 def pieces_of(path: Path) -> Iterator[bytes]:
-    """The bytes of a masked vector that a site brought, a few megabytes at a time."""
+    """Yield an uploaded masked vector in chunks of a few megabytes."""
     with path.open("rb", buffering=0) as file:
         while piece := file.read(READ_BYTES):
             yield piece
@@ -149,70 +149,70 @@ def pieces_of(path: Path) -> Iterator[bytes]:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Desk:
-    """Where a task finds the model that came beside its message, and leaves what goes beside its reply."""
+    """The paths at which a task execution reads its message's model and writes its reply's attachment."""
 
     model: Path
     reply: Path
     kept: Path | None = None
-    """A directory that outlives the task; without one, the reply's."""
+    """Directory for state that outlives the task execution; defaults to the reply's directory."""
 
 
-_desk: Desk | None = None
+_store: Desk | None = None
 
 
 @contextlib.contextmanager
-def at(desk: Desk) -> Iterator[None]:
-    """Let an app that answers a message in this block use a desk."""
-    global _desk
-    before, _desk = _desk, desk
+def at(store: Desk) -> Iterator[None]:
+    """Make ``store`` the current blob store while the ClientApp handles a message."""
+    global _store
+    before, _store = _store, store
     try:
         yield
     finally:
-        _desk = before
+        _store = before
 
 
 def model_beside() -> Arrays:
-    """The model that came beside the message, mapped.
+    """Memory-map the model attached to the current message.
 
     Raises:
-        JournalError: If it is not here.
+        JournalError: If there is no such model.
     """
-    if _desk is None:
+    if _store is None:
         raise JournalError("no model came with the message")
-    return FileArrays(_desk.model, "")
+    return FileArrays(_store.model, "")
 
 
 def rounder(rounding: Rounding | None) -> Rounder | None:
-    """What rounds an update as the centre asks, with the errors that this site has kept."""
-    if rounding is None or _desk is None:
+    """Return the rounder for the requested 16-bit format, with this site's stored error feedback."""
+    if rounding is None or _store is None:
         return None
-    return Rounder(rounding, (_desk.kept or _desk.reply.parent) / DIRECTORY)
+    return Rounder(rounding, (_store.kept or _store.reply.parent) / DIRECTORY)
 
 
 def leave(reply: Reply) -> tuple[str, str]:
-    """Write down what goes beside a reply.
+    """Write a reply's update or masked vector as its attachment.
 
     Returns:
-        Its digest, and what it is; both empty if there is nothing.
+        The attachment's digest and kind; both are empty if there is none.
 
     Raises:
-        StorageError: If the disk refuses.
+        StorageError: If the write fails.
     """
-    if _desk is None:
+    if _store is None:
         return "", ""
     if isinstance(halves := reply.arrays, HalfArrays):
-        with ArrayWriter(_desk.reply, halves.layout, durable=False, dtype=DTYPES[halves.kind]) as writer:
+        with ArrayWriter(_store.reply, halves.layout, durable=False, dtype=DTYPES[halves.kind]) as writer:
             writer.write(halves.bits_P.data)
             return writer.finish(), UPDATE
     if reply.arrays is not None:
         layout = Layout.of(reply.arrays)
-        return write_arrays(_desk.reply, layout, flat_blocks(reply.arrays), durable=False), UPDATE
+        return write_arrays(_store.reply, layout, flat_blocks(reply.arrays), durable=False), UPDATE
     if isinstance(reply.vector, np.ndarray):
         vector = np.ascontiguousarray(reply.vector, reply.vector.dtype.newbyteorder("<"))
         try:
-            with _desk.reply.open("wb", buffering=0) as file:
+            with _store.reply.open("wb", buffering=0) as file:
                 vector.tofile(file)
         except OSError as err:
-            raise storage_error(_desk.reply, err) from err
-        return file_digest(_desk.reply), VECTOR
+            raise storage_error(_store.reply, err) from err
+        return file_digest(_store.reply), VECTOR
     return "", ""

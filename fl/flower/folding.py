@@ -1,4 +1,4 @@
-"""The strategy of a run file's ``[strategy]`` table; Flower is imported only where it is Flower's."""
+"""Creates the aggregation strategy of a run file's ``[strategy]`` table. Imports Flower only for its strategies."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from fl.strategies.fold import FoldedBlock
 
 
 def folding_for(table: Mapping[str, Any], search_path: Path | None = None) -> Folding:
-    """The strategy: one of ``fl.strategies`` by its name, or one's own or any of Flower's as ``package.module:Class``.
+    """Create a built-in strategy by name, or a custom or Flower strategy from ``package.module:Class``.
 
     Args:
         table: The ``[strategy]`` table.
-        search_path: Where the module of one's own is looked for first: beside the run file, or with its journal.
+        search_path: Directory to search first for a custom module: the run file's or the journal's.
 
     Raises:
         ConfigError: If there is no such strategy, or it refuses its options.
@@ -39,12 +39,12 @@ def folding_for(table: Mapping[str, Any], search_path: Path | None = None) -> Fo
 
 
 class OwnStreaming(Streaming):
-    """A strategy of one's own: what it raises ends the run with its words, and not with a bug's traceback alone."""
+    """Wraps a custom strategy, so that its exceptions fail the run with a readable error."""
 
     def fold(
         self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
     ) -> Iterator[FoldedBlock]:
-        """See ``fl.strategies.fold``.
+        """Aggregate the updates block by block.
 
         Raises:
             RunError: If the strategy raises anything.

@@ -1,12 +1,12 @@
-"""Flower's Grid as the engine's port to the sites.
+"""Implements the round engine's transport (``fl.protocol.port``) on Flower's Grid. Used by ``server_app``.
 
-A site's id is the name under which its node was registered; a node without one is ``node-<number>``. A reply stays at
-SuperLink until the engine takes it, and is then pulled array by array while it is written to disk. A gateway says at
-once when a reply is whole (``fl.flower.mail``); without one, polling begins at short intervals that grow with silence
-(Flower's own loop sleeps three seconds).
+A site's id is its node's registered name, or ``node-<number>`` without one. A reply stays in SuperLink until the engine
+reads it, and is then pulled array by array while it is written to disk. The gateway notifies the ServerApp when a reply
+is complete (``fl.flower.gateway_client``). Without a gateway, polling starts at short intervals and backs off, whereas
+Flower's own loop sleeps for three seconds.
 
-Flower delivers at most once, so a SuperLink that dies at the wrong moment loses a message or a reply for good, and says
-so. The site is then asked again: it answers the same.
+Flower delivers at most once, so a SuperLink crash can lose a message or a reply, which Flower reports as an error. The
+request is then resent, and the site returns the same result.
 """
 
 from __future__ import annotations
@@ -47,34 +47,34 @@ MESSAGE_TYPE: Mapping[Phase, str] = {
 
 POLL_MIN_S, POLL_MAX_S = 0.1, 0.5
 TOLD_S = 2.0
-"""The same while the gateway says when a reply is whole: it does not hear of lost sites."""
+"""Poll interval while the gateway sends notifications, which do not cover lost sites."""
 
 LOST = ("message_lost", "reply_lost")
-"""Failures that are nobody's: Flower lost a message."""
+"""Failure codes for a message or reply that Flower lost, through no fault of the site."""
 MOST_ASKED = 3
-"""How often a site is asked the same, at most."""
+"""Maximum number of times that one request is sent to a site."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Asked:
-    """The newest request, with what it needs to be sent again."""
+class _SentRequest:
+    """The latest request, with everything needed to resend it."""
 
     request: Request
     model: Path | None
     payloads: Mapping[str, bytes]
     times: dict[str, int] = dataclasses.field(default_factory=dict)
-    """How often each site was asked."""
+    """Number of times that the request was sent to each site."""
 
 
 class GridSites:
     """The sites behind a Grid.
 
     Args:
-        grid: Flower's.
+        grid: Flower's Grid.
         task: The ``[task]`` table, sent with each request.
-        training: The ``[training]`` table, likewise.
-        rounding: Says of a site and a request how the update is to be rounded.
-        digest_of: Gives the SHA-256 of a model's file, or nothing if it has to be computed.
+        training: The ``[training]`` table, sent with each request.
+        rounding: Returns how a site should round its update for a request.
+        digest_of: Returns the SHA-256 of a model file, or an empty string if it must be computed.
     """
 
     def __init__(
@@ -90,18 +90,18 @@ class GridSites:
         self.grid, self._task, self._training = grid, task, training
         self._table, self._split = task, "hash"
         self._nodes: dict[str, int] = {}
-        self._asked: _Asked | None = None
+        self._sent: _SentRequest | None = None
         self._outstanding: dict[str, tuple[str, Request]] = {}
         self._unreachable: list[tuple[str, Request]] = []
         self._models: dict[str, str] = {}
-        """Digests of the models that lie beside outstanding messages."""
-        self._landed: list[wire.Landed] = []
-        self._look_at = 0.0
-        self._doubt_at = 0.0
-        """When SuperLink is next asked about replies of which the gateway has said nothing."""
+        """Digest of the model attached to each outstanding message."""
+        self._received: list[wire.Landed] = []
+        self._poll_at = 0.0
+        self._verify_at = 0.0
+        """When to next ask SuperLink about replies that the gateway has not reported as complete."""
         run_id = grid.run.run_id if wire.can_stream(grid) else 0
-        self._line = GatewayLine.from_environment(run_id)
-        self._shelf = Shelf(self._line, run_id)
+        self._gateway = GatewayLine.from_environment(run_id)
+        self._shelf = Shelf(self._gateway, run_id)
 
     def amend(self, agreed: Mapping[str, Any]) -> None:
         """See ``fl.protocol.port.Amendable``."""
@@ -112,19 +112,19 @@ class GridSites:
         self._split = method
 
     def online(self) -> Sequence[str]:
-        """Ids of the nodes that SuperLink believes to be online, sorted."""
+        """Return the sorted ids of the sites that SuperLink considers online."""
         self._nodes = {site_id(node.name, node.node_id): node.node_id for node in self.grid.get_nodes()}
         return sorted(self._nodes)
 
     def hours(self) -> Mapping[str, Spans | None]:
-        """When owners allow work, as their sites last said."""
-        return self._line.hours()
+        """Return the training windows that the sites last reported."""
+        return self._gateway.hours()
 
     def allowing(self, sites: Collection[str], now_s: float) -> Collection[str]:
-        """Those whose hours, as their sites last said, have begun."""
-        if not self._line.has_gateway:
+        """Return those of ``sites`` whose reported training window is open."""
+        if not self._gateway.has_gateway:
             return ()
-        known = self._line.hours()
+        known = self._gateway.hours()
         return [site for site in sites if next_s(known.get(site), least_s=0.0, now_s=now_s) <= now_s]
 
     def ask(
@@ -137,22 +137,24 @@ class GridSites:
         """Push a message to each site; the model is uploaded once for all of them.
 
         Raises:
-            RunError: If the centre could not take their updates; nobody was asked then.
+            RunError: If the centre could not accept their updates. Nothing is sent in that case.
         """
-        self._asked = _Asked(request, model.path if model else None, payloads or {})
-        self._send(sites, self._asked, model)
+        self._sent = _SentRequest(request, model.path if model else None, payloads or {})
+        self._send(sites, self._sent, model)
 
     def close(self) -> None:
-        """The run is over: nobody fetches its models any more."""
+        """Remove the run's files from the gateway."""
         self._shelf.close()
 
-    def _send(self, sites: Sequence[str], asked: _Asked, model: ArrayFile | None) -> None:
+    def _send(self, sites: Sequence[str], sent: _SentRequest, model: ArrayFile | None) -> None:
         self.online()
-        request = asked.request
+        request = sent.request
         for site in sites:
-            asked.times[site] = asked.times.get(site, 0) + 1
+            sent.times[site] = sent.times.get(site, 0) + 1
         reachable = [site for site in sites if site in self._nodes]
-        takers = self._shelf.takers([self._nodes[site] for site in reachable]) if wire.can_stream(self.grid) else ()
+        takers = (
+            self._shelf.takers([self._nodes[site] for site in reachable]) if wire.can_stream(self.grid) else ()
+        )
         by_file = {site for site in reachable if self._nodes[site] in takers}
         packed, digest = None, ""
         group = str(request.round)
@@ -162,17 +164,17 @@ class GridSites:
             down_bytes, up_bytes = self._sizes(request, model, reachable[0])
             group = with_file(with_sizes(group, down_bytes, up_bytes), digest)
             if up_bytes:
-                room.check_bound(request.round, up_bytes, self._line.most_bytes)
+                room.check_bound(request.round, up_bytes, self._gateway.most_bytes)
                 room.check_disk(request.round, model, len(reachable), self._shelf.place)
         if model is not None and len(by_file) < len(reachable):
-            # Its mapped pages are given back pack by pack, so that one copy is in memory.
+            # Release the mapped pages after each pack, so that only one copy is in memory.
             packed = records.pack(model.arrays(), model.release)
         messages = [
             Message(
                 records.encode_job(
                     records.Job(request=as_sent(request, site), task=self._task, training=self._training),
                     None if site in by_file else packed,
-                    asked.payloads.get(site, b""),
+                    sent.payloads.get(site, b""),
                     files=site in by_file,
                     rounding=self._rounding(site, request) if site in by_file else None,
                     split=self._split,
@@ -192,35 +194,35 @@ class GridSites:
                         self._models[message_id] = digest
                 else:
                     self._unreachable.append((site, request))
-            self._line.mail(self._nodes[site] for site in reachable)
+            self._gateway.mail(self._nodes[site] for site in reachable)
         self._unreachable += [(site, request) for site in sites if site not in reachable]
 
     def _sizes(self, request: Request, model: ArrayFile, site: str) -> tuple[int, int]:
-        """Bytes of the model's file, and of the update that comes back."""
+        """Return the sizes in bytes of the model file and of the expected update."""
         size = model.path.stat().st_size
         if not asks_for_update(request):
             return size, 0
         return size, size - (2 * model.layout.size if self._rounding(site, request) else 0)
 
     def replies(self, timeout_s: float) -> Iterator[Reply]:
-        """Replies as they are found, one pulled at a time; returns after a pass that found some, or the time-out."""
+        """Yield replies, pulling one at a time, until a poll has found some or the timeout has expired."""
         end = time.monotonic() + timeout_s
         pause_s, found = 0.0, False
         while True:
-            if self._unreachable or not self._line.is_open or time.monotonic() >= self._look_at:
-                for reply in self._pass():
+            if self._unreachable or not self._gateway.is_open or time.monotonic() >= self._poll_at:
+                for reply in self._poll_once():
                     found = True
                     yield reply
-                self._look_at = time.monotonic() + TOLD_S
+                self._poll_at = time.monotonic() + TOLD_S
             left_s = end - time.monotonic()
             if found or left_s <= 0:
                 return
             pause_s = min(POLL_MAX_S, max(POLL_MIN_S, pause_s * 1.5))
-            if self._line.wait(min(pause_s, left_s)):
-                pause_s = self._look_at = 0.0
+            if self._gateway.wait(min(pause_s, left_s)):
+                pause_s = self._poll_at = 0.0
 
-    def _pass(self) -> Iterator[Reply]:
-        """One look at everything that is outstanding."""
+    def _poll_once(self) -> Iterator[Reply]:
+        """Poll all outstanding messages once."""
         while self._unreachable:
             site, request = self._unreachable.pop()
             failure = Failure(code="site_lost", reason="the site could not be asked: it is not online")
@@ -230,47 +232,47 @@ class GridSites:
         if not wire.can_stream(self.grid):
             yield from self._pull_one_by_one()
             return
-        if unseen := self._outstanding.keys() - {it.reply_to for it in self._landed}:
-            self._landed += wire.landed(self.grid, list(unseen))
-        self._line.whole.intersection_update(self._outstanding)
-        if is_unsure := not self._line.whole or time.monotonic() >= self._doubt_at:
-            self._doubt_at = time.monotonic() + TOLD_S
-        for landed in list(self._landed):
-            if landed.error or landed.reply_to in self._line.whole or (is_unsure and landed.is_whole()):
-                self._landed.remove(landed)
+        if unseen := self._outstanding.keys() - {it.reply_to for it in self._received}:
+            self._received += wire.landed(self.grid, list(unseen))
+        self._gateway.whole.intersection_update(self._outstanding)
+        if must_verify := not self._gateway.whole or time.monotonic() >= self._verify_at:
+            self._verify_at = time.monotonic() + TOLD_S
+        for landed in list(self._received):
+            if landed.error or landed.reply_to in self._gateway.whole or (must_verify and landed.is_whole()):
+                self._received.remove(landed)
                 self._models.pop(landed.reply_to, None)
                 file = None if landed.error else self._shelf.find(landed.reply_to, landed.file)
                 reply = self._read(landed, file, *self._outstanding.pop(landed.reply_to))
                 try:
-                    if not self._asks_again(reply):
+                    if not self._resend_if_lost(reply):
                         yield reply
                         if not landed.error:
                             landed.confirm()
                 finally:
                     if file is not None:
-                        file.unlink(missing_ok=True)  # unless the journal has it now
+                        file.unlink(missing_ok=True)  # the journal may already have moved it
 
-    def _asks_again(self, reply: Reply) -> bool:
-        """Whether the site is asked again, because Flower lost what it was asked or what it answered."""
-        asked = self._asked
-        if reply.failure is None or reply.failure.code not in LOST or asked is None or asked.request != reply.request:
+    def _resend_if_lost(self, reply: Reply) -> bool:
+        """Resend the request if Flower lost it or its reply, and return whether it was resent."""
+        sent = self._sent
+        if reply.failure is None or reply.failure.code not in LOST or sent is None or sent.request != reply.request:
             return False
-        if asked.times.get(reply.site, 1) >= MOST_ASKED:  # others may have been asked the same since
+        if sent.times.get(reply.site, 1) >= MOST_ASKED:  # the record may cover only a later batch of sites
             return False
-        log.warning("%s is asked again: %s", reply.site, reply.failure.reason)
-        with ArrayFile(asked.model) if asked.model else contextlib.nullcontext() as model:
-            self._send([reply.site], asked, model)
+        log.warning("resending the request to %s: %s", reply.site, reply.failure.reason)
+        with ArrayFile(sent.model) if sent.model else contextlib.nullcontext() as model:
+            self._send([reply.site], sent, model)
         return True
 
     def _read(self, landed: wire.Landed, file: Path | None, site: str, request: Request) -> Reply:
-        """A reply whose arrays are mapped, or pulled from SuperLink when they are looked at, one at a time."""
+        """Decode a reply. Its arrays are memory-mapped, or pulled lazily from SuperLink one at a time."""
         if landed.error:
             return _failed(site, request, *landed.error)
         try:
             content, arrays = landed.content(only="reply")
             if kind := content.config_records["reply"].get(records.FILE):
                 if file is None:
-                    raise wire.ReplyLostError("its file is not here")
+                    raise wire.ReplyLostError("its file was not received")
                 return records.decode_reply(
                     site,
                     request,
@@ -292,7 +294,7 @@ class GridSites:
             return records.malformed(site, request, err)
 
     def _pull_one_by_one(self) -> Iterator[Reply]:
-        """Replies through a Grid's public face, for Grids that are not Flower's deployed one."""
+        """Pull replies through the public Grid API, for Grids other than Flower's deployment Grid."""
         for message_id, (site, request) in list(self._outstanding.items()):
             for message in self.grid.pull_messages([message_id]):
                 del self._outstanding[message_id]
@@ -303,7 +305,7 @@ class GridSites:
 
 
 def site_id(name: str, node_id: int) -> str:
-    """The id of a node's site: its registered name if that can name a file, else its number."""
+    """Return a node's site id: its registered name if that is a valid site name, else ``node-<id>``."""
     return name if SITE_NAME.fullmatch(name) else f"node-{node_id}"
 
 
@@ -312,7 +314,7 @@ def _push(grid: Grid, messages: Sequence[Message]) -> Iterable[str | None]:
 
 
 def _lazy(arrays: wire.LandedArrays, layout: Layout | None) -> LazyArrays:
-    """Arrays that are pulled when they are looked at: pack by pack, the last one kept."""
+    """Return arrays that are pulled on access, one pack at a time, caching the last pack."""
 
     def fetch(name: str) -> F32:
         try:
@@ -332,7 +334,7 @@ def _lazy(arrays: wire.LandedArrays, layout: Layout | None) -> LazyArrays:
         nonlocal last
         number = where[name]
         if last[0] != number:
-            last = -1, {}  # let go before the next one comes
+            last = -1, {}  # free the previous pack first
             try:
                 last = number, records.unpack(layout, packs[number], fetch(str(number)))
             except records.MalformedRecordError as err:
@@ -343,7 +345,7 @@ def _lazy(arrays: wire.LandedArrays, layout: Layout | None) -> LazyArrays:
 
 
 def _pieces(arrays: wire.LandedArrays) -> Iterator[bytes]:
-    """The bytes of a masked vector, a few megabytes at a time."""
+    """Yield a masked vector in chunks of a few megabytes."""
     try:
         yield from records.without_header(arrays.pieces("vector"))
     except wire.ReplyLostError as err:
@@ -353,8 +355,8 @@ def _pieces(arrays: wire.LandedArrays) -> Iterator[bytes]:
 
 
 def _failed(site: str, request: Request, code: int, reason: str | None) -> Reply:
-    word = FAILURES.get(code, "flower_error")
-    text, until_s = " ".join(str(reason or word).split()), None
+    failure_code = FAILURES.get(code, "flower_error")
+    text, until_s = " ".join(str(reason or failure_code).split()), None
     if code == REFUSED:
         text, until_s = until(text)
-    return Reply(site=site, request=request, failure=Failure(code=word, reason=text[:256], until_s=until_s))
+    return Reply(site=site, request=request, failure=Failure(code=failure_code, reason=text[:256], until_s=until_s))

@@ -1,7 +1,8 @@
-"""A line to the gateway beside SuperLink: whom a ServerApp has written to, and which replies are whole.
+"""The ServerApp's client for the gateway's Unix socket.
 
-It only saves time: without a gateway, or when it is away, sites are asked for mail a little later, and replies are
-looked for a little later.
+The ServerApp reports which nodes have pending messages, and is notified when replies are complete. Both only reduce
+latency: without the gateway, messages and replies are found by polling. It also queries training windows and file
+support.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from fl.system.files import socket_name
 log = logging.getLogger(__name__)
 
 VARIABLE = "FEDFLEET_GATEWAY_SOCKET"
-"""Where the gateway's unix socket is; SuperLink's executor passes it on to ServerApps."""
+"""Environment variable with the socket's path; SuperLink's executor passes it to ServerApps."""
 
 AGAIN_S = 2.0
 SEND_S = 2.0
@@ -30,7 +31,7 @@ NODES_A_LINE = 10_000
 
 
 class GatewayLine:
-    """Talks to the gateway while it is there; nothing here raises or waits long.
+    """A best-effort connection to the gateway. No method raises or blocks for long.
 
     Args:
         path: The gateway's socket; ``None`` if there is no gateway.
@@ -43,83 +44,79 @@ class GatewayLine:
         self._again_at = float("-inf")
         self._unread = b""
         self.whole: set[str] = set()
-        """Messages whose replies are whole, as ``wait`` has heard; whoever takes a reply removes it."""
+        """Messages whose replies the gateway has reported as complete; the consumer removes entries."""
         self.most_bytes: int | None = None
-        """The largest file that the gateway takes, as it last said with ``files``."""
+        """The gateway's maximum file size, from the last call of ``files``."""
 
     @classmethod
     def from_environment(cls, run_id: int) -> GatewayLine:
-        """The line that ``FEDFLEET_GATEWAY_SOCKET`` names, if it is set."""
+        """Return a client for the socket in ``FEDFLEET_GATEWAY_SOCKET``, which may be unset."""
         path = os.environ.get(VARIABLE)
         return cls(Path(path) if path else None, run_id)
 
     @property
     def has_gateway(self) -> bool:
-        """Whether there is a gateway at all, even if it is away."""
+        """Whether a gateway is configured, even if it is unreachable."""
         return self._path is not None
 
     @property
     def is_open(self) -> bool:
-        """Whether the gateway is there, as far as the last word with it says."""
+        """Whether the gateway was reachable at the last call."""
         return self._socket is not None
 
     def mail(self, node_ids: Iterable[int]) -> None:
-        """Tell the gateway which nodes have mail."""
+        """Notify the gateway that these nodes have pending messages."""
         nodes = list(node_ids)
         for start in range(0, len(nodes), NODES_A_LINE):
             self._send({"mail": nodes[start : start + NODES_A_LINE]})
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait for word of a reply.
-
-        Returns:
-            Whether one is whole that was not a moment ago; otherwise the time is over.
-        """
+        """Wait for a notification that a reply is complete; return ``False`` on timeout."""
         connection = self._connection()
         if connection is None:
             time.sleep(timeout_s)
             return False
         try:
             connection.settimeout(max(timeout_s, 0.001))
-            if came := connection.recv(CHUNK_BYTES):
-                *lines, self._unread = (self._unread + came).split(b"\n")
+            if data := connection.recv(CHUNK_BYTES):
+                *lines, self._unread = (self._unread + data).split(b"\n")
                 self.whole.update(json.loads(line)["landed"] for line in lines)
                 return True
         except TimeoutError:
             return False
         except (OSError, ValueError, LookupError):
             pass
-        self._lose()
+        self._disconnect()
         return False
 
     def hours(self) -> Mapping[str, Spans]:
-        """When owners allow work, of the sites that said so; nothing without a gateway."""
-        found = self._ask("hours")
+        """Return the training windows of the sites that reported any; empty without a gateway."""
+        found = self._query("hours")
         return {site: tuple((begins_s, ends_s) for begins_s, ends_s in spans) for site, spans in found.items()}
 
     def files(self) -> tuple[Path | None, Mapping[int, bool]]:
-        """Where the gateway has files, and of each node that has called whether it takes them."""
-        found = self._ask("files")
+        """Return the gateway's file directory and, for each node that has connected, whether it supports files."""
+        found = self._query("files")
         if not found:
             return None, {}
         self.most_bytes = found.get("most_bytes")
         return Path(found["directory"]), {int(node): takes for node, takes in found["nodes"].items()}
 
-    def _ask(self, what: str) -> dict[str, Any]:
+    def _query(self, topic: str) -> dict[str, Any]:
         if self._path is None:
             return {}
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as asking, socket_name(self._path) as name:
-                asking.settimeout(SEND_S)
-                asking.connect(name)
-                asking.sendall(json.dumps({what: True}).encode() + b"\n")
-                return dict(json.loads(asking.makefile("rb").readline())[what])
+            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as query_socket, socket_name(self._path) as name:
+                query_socket.settimeout(SEND_S)
+                query_socket.connect(name)
+                query_socket.sendall(json.dumps({topic: True}).encode() + b"\n")
+                return dict(json.loads(query_socket.makefile("rb").readline())[topic])
         except (OSError, ValueError, LookupError) as err:
-            log.info("the gateway doesn't say its %s: %s", what, err)
+            log.info("cannot query the gateway's %s: %s", topic, err)
             return {}
 
     def close(self) -> None:
-        """End the line."""
+        """Close the connection."""
         if self._socket is not None:
             self._socket.close()
             self._socket, self._unread = None, b""
@@ -132,10 +129,10 @@ class GatewayLine:
             connection.settimeout(SEND_S)
             connection.sendall(json.dumps(note).encode() + b"\n")
         except OSError:
-            self._lose()
+            self._disconnect()
 
     def _connection(self) -> socket.socket | None:
-        """The open socket; a gateway that went away is tried again every two seconds."""
+        """Return the open socket, reconnecting at most every two seconds."""
         if self._path is None or self._socket is not None or time.monotonic() < self._again_at:
             return self._socket
         self._again_at = time.monotonic() + AGAIN_S
@@ -151,6 +148,6 @@ class GatewayLine:
         self._socket = opened
         return opened
 
-    def _lose(self) -> None:
-        log.info("the gateway is away; replies are looked for without it")
+    def _disconnect(self) -> None:
+        log.info("the gateway is unreachable; polling for replies instead")
         self.close()

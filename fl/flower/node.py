@@ -1,9 +1,8 @@
-"""What a site's node tells an app about the site, and what it keeps for the app from one message to the next.
+"""Reads a site's identity and settings from Flower's ``Context``, for the ClientApp and the mods.
 
-A site tells its apps about itself through Flower's node config: ``site`` (its id), ``data-dir`` (its data), and
-``partition-id`` and ``num-partitions``, which simulated sites have instead of data of their own, and ``secagg-dir``,
-where its keys for secure aggregation are (``fl.worker.secagg``), and ``task-rename``, what it calls columns
-(``fl.data.column_mapping``).
+The keys of ``node_config`` are ``site`` (its id), ``data-dir`` (its data), ``partition-id`` and ``num-partitions`` (for
+simulated sites without their own data), ``secagg-dir`` (its secure aggregation keys, see ``fl.worker.secagg``) and
+``task-rename`` (its column names, see ``fl.data.column_mapping``).
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ RECORD = "secagg"
 
 
 def site_of(context: Context) -> Site:
-    """What this node is told about its site."""
+    """Return the site that the node's ``node_config`` describes."""
     config = context.node_config
     data_dir = config.get("data-dir")
     return Site(
@@ -36,9 +35,9 @@ def site_of(context: Context) -> Site:
 
 
 def secure_site_of(context: Context) -> SecureSite | None:
-    """The site's part in secure aggregation, if its node was told where its keys are."""
+    """Return the site's secure aggregation state, or ``None`` if ``secagg-dir`` is not set."""
     directory = context.node_config.get("secagg-dir")
-    return SecureSite(Path(str(directory)), _Memory(context)) if directory else None
+    return SecureSite(Path(str(directory)), _ContextState(context)) if directory else None
 
 
 def fingerprint_key(context: Context) -> bytes:
@@ -49,8 +48,8 @@ def fingerprint_key(context: Context) -> bytes:
     return hmac.digest(key.read_bytes(), b"fedfleet data fingerprint", "sha256")
 
 
-class _Memory(MutableMapping[str, bytes]):
-    """What the SuperNode keeps in memory from one message of a run to the next: the context's state."""
+class _ContextState(MutableMapping[str, bytes]):
+    """A view of ``context.state``, which the SuperNode keeps in memory between the messages of a run."""
 
     def __init__(self, context: Context) -> None:
         if RECORD not in context.state:

@@ -1,4 +1,4 @@
-"""Differential privacy for any Flower app, inside the masks of secure aggregation.
+"""Differential privacy for any Flower app, with the noise added before secure aggregation masks the update.
 
 At the sites, in place of ``secagg_mod``::
 
@@ -8,8 +8,9 @@ At the server::
 
     grid = SecureGrid(grid, credentials, privacy=PrivacySection(epsilon=4.0), rounds=60, learning_rate=0.5)
 
-With ``protects="site"`` the train function stays as it is. To hide records or patients it answers with what
-``clipped_sum`` gives. Rounding, noise, the ledger and the owner's policy are the mod's; no metric of the app leaves.
+With ``protects="site"``, the train function needs no change. To protect records or patients, it must return the result
+of ``clipped_sum``. The mod quantises, adds noise, charges the privacy ledger and enforces the owner's policy. None of
+the app's metrics leave the site.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
 __all__ = ["PrivacySection", "clipped_sum", "privacy_mod"]
 
 BOUNDED = "fedfleet.bounded"
-"""Name of the record by which ``clipped_sum`` tells the mod whom its sum bounds, and how many."""
+"""Name of the record in which ``clipped_sum`` passes the privacy unit and the count to the mod."""
 
 
 def clipped_sum(
@@ -57,21 +58,23 @@ def clipped_sum(
     clip: float = 0.5,
     patients: npt.ArrayLike | None = None,
 ) -> RecordDict:
-    """The gradient of each record, cut to length 1, and added: what a train function answers ``privacy_mod``.
+    """Sum the clipped per-example gradients, as the reply of a train function under ``privacy_mod``.
+
+    Each record's gradient is clipped to the L2 norm ``clip`` and scaled, so that it contributes a norm of at most 1.
 
     Args:
-        model: A module of torch, with the parameters that came.
-        loss_of_one: Of the model's outputs and the targets, for a batch of one: ``functional.cross_entropy``.
-        inputs: All of the site's records, each once, on the model's device; none may hang on the others.
-        targets: Theirs.
-        clip: The length from which on a gradient counts as one.
-        patients: Whose each record is, if patients are to be hidden.
+        model: A torch module with the received parameters.
+        loss_of_one: Loss of the outputs and targets for a batch of one, such as ``functional.cross_entropy``.
+        inputs: All of the site's records, each once, on the model's device. No record may depend on the others.
+        targets: The records' targets.
+        clip: The clipping norm.
+        patients: The patient of each record, for patient-level privacy.
 
     Returns:
-        The content of the reply. It has no noise yet, and must not leave a site but through the mod.
+        The reply's content. It has no noise yet, and must leave the site only through the mod.
 
     Raises:
-        TaskError: If the model lets records meet, or there are none, or not one target and patient for each.
+        TaskError: If the model mixes records in a batch, there are no records, or the lengths do not match.
     """
     from fl.tasks.trainer.per_example import sum_of_tensors
 
@@ -83,42 +86,42 @@ def clipped_sum(
 
 
 def privacy_mod(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Answer the stages of a private round around an app's train function, and nothing else.
+    """Run the stages of a private round around an app's train function, and refuse all other requests.
 
     Raises:
-        SecAggError: If the server asks for anything without noise, an evaluation too.
+        SecAggError: If the server requests anything without noise, including an evaluation.
         ConfigError: If the site has no keys.
     """
-    asked = message.content.config_records.get(RECORD)
-    if not is_training(message.metadata.message_type) or asked is None or TERMS not in asked:
+    stage_record = message.content.config_records.get(RECORD)
+    if not is_training(message.metadata.message_type) or stage_record is None or TERMS not in stage_record:
         raise SecAggError(
             "the server asks for an answer without noise",
             hint="its app needs SecureGrid(…, privacy=…) and fraction_evaluate=0.0",
         )
     site, (secure, request, payload, arrays) = site_of(context).id, mod.stage_of(message, context)
     try:
-        terms, run, ledger = privacy.accept(json.loads(str(asked[TERMS])), secure.directory)
+        terms, run, ledger = privacy.accept(json.loads(str(stage_record[TERMS])), secure.directory)
         if terms.turns or terms.limits:
-            raise ConfigError("an app's records take no turns, and it tells no metrics", public=True)
-        due = privacy.payment(terms, run, request, os.urandom(16))
+            raise ConfigError("a Flower app supports neither taking records in turns nor private metrics", public=True)
+        charge = privacy.payment(terms, run, request, os.urandom(16))
         if request.stage == "advertise":
-            ledger.check(due)
+            ledger.check(charge)
 
-        def paid(arrays: Arrays) -> LocalUpdate:
-            bounded = _of_site if terms.protects == "site" else _of_records
-            summed = bounded(terms, arrays, lambda: _replied(call_next(message, context)))
-            ledger.pay(due)
+        def compute_and_charge(arrays: Arrays) -> LocalUpdate:
+            bounded = _site_level_update if terms.protects == "site" else _record_level_sum
+            summed = bounded(terms, arrays, lambda: _unpack_reply(call_next(message, context)))
+            ledger.pay(charge)
             return summed
 
-        reply = answer_securely(site, secure, request, payload, arrays, paid, terms=terms)
-    except Exception as err:  # an app may raise anything, and Flower would send its words
+        reply = answer_securely(site, secure, request, payload, arrays, compute_and_charge, terms=terms)
+    except Exception as err:  # an app may raise anything, and Flower would send the unredacted message
         failure = privacy.failure_of(err, Failure(code="task_failed", reason=disclosure.tell(err)), site)
         reply = Reply(site=site, request=request, failure=failure)
     return Message(mod.content_of(reply), reply_to=message)
 
 
-def _replied(reply: Message) -> tuple[dict[str, npt.NDArray[Any]], dict[str, Any]]:
-    """The arrays of the app's reply, and what ``clipped_sum`` says of them."""
+def _unpack_reply(reply: Message) -> tuple[dict[str, npt.NDArray[Any]], dict[str, Any]]:
+    """Return the arrays of the app's reply, and the metadata from ``clipped_sum``."""
     if reply.has_error():
         raise TaskError(f"the app failed: {reply.error.reason}")
     found = model_of(reply.content, "the app's reply")[1]
@@ -128,29 +131,31 @@ def _replied(reply: Message) -> tuple[dict[str, npt.NDArray[Any]], dict[str, Any
 _App = Callable[[], tuple[dict[str, npt.NDArray[Any]], dict[str, Any]]]
 
 
-def _of_records(terms: Terms, arrays: Arrays, app: _App) -> LocalUpdate:
-    """The app's sum, if it bounds whom the terms name: the noise would hide nothing of any other reply."""
+def _record_level_sum(terms: Terms, arrays: Arrays, app: _App) -> LocalUpdate:
+    """Return the app's sum if it is clipped for the run's privacy unit; otherwise the noise would protect nothing."""
     sums, facts = app()
     if facts.get("protects") != terms.protects:
         call = "clipped_sum(…, patients=…)" if terms.protects == "patient" else "clipped_sum(…), without patients"
         raise TaskError(
-            f"the run hides a {terms.protects}, and the app's reply does not bound one",
-            hint=f'answer with {call}; or protects="site"',
+            f"the run protects a {terms.protects}, but the app's reply is not clipped per {terms.protects}",
+            hint=f'return {call}; or protects="site"',
             public=True,
         )
     if other := next((name for name in sums if name not in arrays or sums[name].size != arrays[name].size), None):
-        raise TaskError(f"the app trains {other}, which the model that came does not have", public=True)
+        raise TaskError(f"the app trains {other}, which the received model does not have", public=True)
     names = [name for name in arrays if name in sums]
     return privacy.laid_out(arrays, names, np.concatenate([sums[name] for name in names]), int(facts["count"]))
 
 
-def _of_site(terms: Terms, arrays: Arrays, app: _App) -> LocalUpdate:
-    """The app's whole update, clipped; zeros if training fails, as in ``per_example.cut_update``."""
+def _site_level_update(terms: Terms, arrays: Arrays, app: _App) -> LocalUpdate:
+    """Return the app's whole update, clipped, or zeros if training fails, as ``per_example`` does."""
     try:
         after, facts = app()
         if facts:
             raise TaskError('the app answers with clipped_sum, and the run has protects="site"')
-        parts = [(after[name].reshape(it.shape) - it.astype(np.float64)).ravel() for name, it in arrays.items()]
+        parts = [
+            (after[name].reshape(before.shape) - before.astype(np.float64)).ravel() for name, before in arrays.items()
+        ]
         vector = cut(np.concatenate(parts), terms.clip)
     except Exception as err:  # an app may raise anything
         disclosure.tell(err)

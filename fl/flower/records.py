@@ -1,13 +1,12 @@
-"""Requests and replies as Flower's records, without copying arrays more often than the wire needs.
+"""Encodes and decodes requests and replies as Flower records, with as few array copies as possible.
 
-A request travels as ``{"model": ArrayRecord, "request": ConfigRecord}``, a reply as ``{"update": ArrayRecord,
-"metrics": MetricRecord, "reply": ConfigRecord}``. The metric record carries ``num-examples``, as Flower's own
-strategies expect it.
+A request is ``{"model": ArrayRecord, "request": ConfigRecord}``, and a reply is ``{"update": ArrayRecord, "metrics":
+MetricRecord, "reply": ConfigRecord}``. The metric record contains ``num-examples``, as Flower's strategies expect.
 
-SuperLink takes some milliseconds for each object of a message, whatever its size, and Flower makes two of each array.
-So a model travels in *packs*, flat arrays of shape ``(n,)`` that each hold whole arrays one after the other, up to
-``PACK_BYTES`` or a single larger one; the layout of the model, names and shapes in order, travels in the request or
-reply. A reply whose arrays come under their own names, as from another app, is read, too.
+SuperLink needs a few milliseconds per object of a message, regardless of its size, and Flower creates two objects per
+array. A model is therefore sent in *packs*: flat arrays of shape ``(n,)`` that each concatenate whole arrays up to
+``PACK_BYTES``, or hold one larger array. The model's layout (ordered names and shapes) is sent in the request or reply.
+Replies with individually named arrays, as other apps send them, are also accepted.
 """
 
 from __future__ import annotations
@@ -32,24 +31,24 @@ from fl.protocol.rounding import Rounding
 NUM_EXAMPLES = "num-examples"
 LAYOUT, ROUNDING = "layout", "rounding"
 FILES, FILE = "files", "file"
-"""In a request: arrays travel as files. In a reply: what its file is."""
+"""In a request: arrays are sent as files. In a reply: the kind of its attachment."""
 BRIEF = "brief"
-"""In a request: the reply may be one record, ``reply``. Each record costs four calls on its way, however small."""
+"""In a request: the reply may be the single record ``reply``. Each record costs four calls, however small."""
 SPLIT, DATA = "split", "data"
 """In a request: the train/evaluation split method. In a reply: the site's capabilities, the fingerprint of its data,
 and its warnings. Earlier releases ignore both, and split by position."""
 MAX_WARNING_LENGTH = 500
 PACK_BYTES = 4 << 20
-"""Most that a pack of several arrays holds: one chunk of Flower's."""
+"""Maximum size of a pack of several arrays, which is Flower's chunk size."""
 
 
 class MalformedRecordError(FLError):
-    """A message that is not one of ours."""
+    """A message is not in fedfleet's format."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """What a site gets: the request, and the tables of the run file that it needs to answer."""
+    """A request, with the tables of the run file that the site needs to handle it."""
 
     request: Request
     task: dict[str, Any]
@@ -58,7 +57,7 @@ class Job:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Packed:
-    """A model as it travels, made once for all sites."""
+    """A model in packs, encoded once for all sites."""
 
     layout: str
     """Names and shapes in order, as JSON."""
@@ -74,14 +73,14 @@ def encode_job(
     rounding: Rounding | None = None,
     split: str = "hash",
 ) -> RecordDict:
-    """A job as the content of a message, with the site's message of secure aggregation beside it.
+    """Encode a job as the content of a message.
 
     Args:
-        job: What is asked.
-        model: The model, where it travels in the message.
-        payload: The site's message of secure aggregation.
-        files: Whether arrays travel beside messages instead (``fl.flower.files``), there and back.
-        rounding: Of the update. It stands beside the job, so that a site that knows nothing of it answers in 32 bits.
+        job: The request and its configuration.
+        model: The model, if it is sent inside the message.
+        payload: The secure aggregation message for this site.
+        files: Whether arrays are sent as files (``fl.flower.files``), in both directions.
+        rounding: How to round the update. It is stored outside the job, so that older sites reply in float32.
         split: The train/evaluation split method.
     """
     request = ConfigRecord({"job": json.dumps(dataclasses.asdict(job)), SPLIT: split})
@@ -98,10 +97,10 @@ def encode_job(
 
 
 def decode_job(content: RecordDict) -> tuple[Job, Arrays | None, bytes]:
-    """The job in a message, the model if there is one, and the payload of secure aggregation.
+    """Return a message's job, its model if any, and its secure aggregation payload.
 
     Raises:
-        MalformedRecordError: If it is not a job of ours.
+        MalformedRecordError: If it is not a fedfleet request.
     """
     try:
         fields = json.loads(str(content.config_records["request"]["job"]))
@@ -119,7 +118,7 @@ def split_in(content: RecordDict) -> Literal["hash", "position"]:
 
 
 def rounding_in(content: RecordDict) -> Rounding | None:
-    """How a request wants its update rounded; ``None`` also if in a way that is not known here."""
+    """Return the requested rounding of the update, or ``None`` if it is absent or unsupported."""
     try:
         return load(Rounding, json.loads(str(content.config_records["request"][ROUNDING])))
     except (KeyError, ValueError, ConfigError):
@@ -127,41 +126,41 @@ def rounding_in(content: RecordDict) -> Rounding | None:
 
 
 def put_inside(content: RecordDict, model: Packed) -> None:
-    """Put the model that came beside a request into it, for a task that takes no files."""
+    """Embed the attached model in a request, for a task process that does not support files."""
     request = content.config_records["request"]
     request.pop(FILES, None)
     request[LAYOUT], content["model"] = model.layout, model.packs
 
 
 def takes_files(content: RecordDict) -> bool:
-    """Whether a request came from a centre that takes arrays as files."""
+    """Return whether the centre that sent a request accepts arrays as files."""
     request = content.config_records.get("request")
     return bool(request is not None and request.get(FILES))
 
 
 def wants_brief(content: RecordDict) -> bool:
-    """Whether a request came from a centre that reads a reply of one record."""
+    """Return whether the centre that sent a request accepts a single-record reply."""
     return takes_files(content) and BRIEF in content.config_records["request"]
 
 
 def encode_reply(reply: Reply, file: str = "", *, brief: bool = False) -> RecordDict:
-    """A site's reply as the content of a message.
+    """Encode a site's reply as the content of a message.
 
     Args:
         reply: The reply.
-        file: What lies beside it, if its arrays or its vector do.
-        brief: Put all but arrays into one record.
+        file: The kind of attachment, if the update or masked vector is sent as a file.
+        brief: Whether to put everything except arrays into one record.
     """
-    facts: dict[str, str] = {"report": json.dumps(dict(reply.report))}
-    facts[DATA] = json.dumps([sorted(reply.capabilities), reply.fingerprint, reply.warnings])
+    fields: dict[str, str] = {"report": json.dumps(dict(reply.report))}
+    fields[DATA] = json.dumps([sorted(reply.capabilities), reply.fingerprint, reply.warnings])
     if reply.failure:
-        facts |= {"failure_code": reply.failure.code, "failure_reason": reply.failure.reason}
+        fields |= {"failure_code": reply.failure.code, "failure_reason": reply.failure.reason}
     if file:
-        facts[FILE] = file
+        fields[FILE] = file
     packed = None if reply.arrays is None or file else pack(reply.arrays)
     if packed is not None:
-        facts[LAYOUT] = packed.layout
-    content = RecordDict({"reply": ConfigRecord(dict(facts))})
+        fields[LAYOUT] = packed.layout
+    content = RecordDict({"reply": ConfigRecord(dict(fields))})
     metrics = {**reply.metrics, NUM_EXAMPLES: reply.num_examples}
     if brief:
         content.config_records["reply"].update(
@@ -188,31 +187,35 @@ def decode_reply(
     update: Arrays | None = None,
     vector: Iterable[bytes] | None = None,
 ) -> Reply:
-    """The reply in a message; what is not one of ours becomes a failure.
+    """Decode a reply. A malformed message becomes a reply with a failure.
 
     Args:
-        site: Who answered.
-        request: What was asked.
+        site: The replying site.
+        request: The request that it answers.
         content: The message's records.
-        update: The arrays, if they come apart from the other records.
-        vector: The masked vector, likewise.
+        update: The update, if it was received separately.
+        vector: The masked vector, if it was received separately.
     """
     try:
-        facts = content.config_records["reply"]
+        fields = content.config_records["reply"]
         tables = content.metric_records
-        said = json.loads(str(facts[BRIEF])) if BRIEF in facts else (tables["metrics"], tables.get("sums", {}))
-        metrics, sums = ({str(name): float(np.asarray(value)) for name, value in dict(it).items()} for it in said)
+        metric_tables = (
+            json.loads(str(fields[BRIEF])) if BRIEF in fields else (tables["metrics"], tables.get("sums", {}))
+        )
+        metrics, sums = (
+            {str(name): float(np.asarray(value)) for name, value in dict(table).items()} for table in metric_tables
+        )
         num_examples = int(metrics.pop(NUM_EXAMPLES))
-        report: Mapping[str, Any] = json.loads(str(facts["report"]))
-        advertised, fingerprint, warned = json.loads(str(facts[DATA])) if DATA in facts else ([], "", [])
+        report: Mapping[str, Any] = json.loads(str(fields["report"]))
+        advertised, fingerprint, warned = json.loads(str(fields[DATA])) if DATA in fields else ([], "", [])
         capabilities, warnings = CAPABILITIES & set(advertised), tuple(map(_one_line, warned))
         if update is None and (record := content.array_records.get("update")) is not None:
             update = _arrays(record, layout_in(content, "reply"))
         if vector is None and (record := content.array_records.get("vector")) is not None:
             vector = without_header([record["vector"].data])
         failure = None
-        if "failure_code" in facts:
-            failure = Failure(code=str(facts["failure_code"]), reason=str(facts["failure_reason"]))
+        if "failure_code" in fields:
+            failure = Failure(code=str(fields["failure_code"]), reason=str(fields["failure_reason"]))
     except (KeyError, TypeError, ValueError, OverflowError, RecursionError, MalformedRecordError) as err:
         return malformed(site, request, err)
     return Reply(
@@ -238,16 +241,16 @@ def _one_line(text: object) -> str:
 
 
 def malformed(site: str, request: Request, err: Exception) -> Reply:
-    """What stands for a reply that cannot be read."""
+    """Return the failure that replaces an undecodable reply."""
     failure = Failure(code="malformed", reason=f"not a reply of fedfleet: {err!r}"[:256])
     return Reply(site=site, request=request, failure=failure)
 
 
 def without_header(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """The bytes of one array, without the header that NumPy's format begins with.
+    """Yield the chunks of a serialised array, without the ``.npy`` header.
 
     Raises:
-        ValueError: If they do not begin with one.
+        ValueError: If there is no valid header.
     """
     pieces = iter(pieces)
     first = next(pieces, b"")
@@ -265,11 +268,11 @@ def _payload(content: RecordDict) -> bytes:
 
 
 def pack(arrays: Arrays, release: Callable[[], None] = lambda: None) -> Packed:
-    """A model in packs, each array copied once.
+    """Encode a model in packs, copying each array once.
 
     Args:
         arrays: The model.
-        release: Called after each pack, to give back the memory of what was copied.
+        release: Called after each pack, to free the memory of the copied arrays.
     """
     layout, packs = Layout.of(arrays), ArrayRecord()
     for number, names in enumerate(pack_names(layout)):
@@ -281,7 +284,7 @@ def pack(arrays: Arrays, release: Callable[[], None] = lambda: None) -> Packed:
 
 
 def pack_names(layout: Layout) -> list[list[str]]:
-    """Which arrays lie in each pack, in order."""
+    """Return the names of the arrays in each pack, in order."""
     packs: list[list[str]] = []
     room = 0
     for name, shape in layout.entries:
@@ -295,10 +298,10 @@ def pack_names(layout: Layout) -> list[list[str]]:
 
 
 def unpack(layout: Layout, names: Sequence[str], flat_n: F32) -> dict[str, F32]:
-    """One pack's arrays, which share its memory.
+    """Split a pack into its arrays, as views.
 
     Raises:
-        MalformedRecordError: If it has not their size.
+        MalformedRecordError: If the pack's size does not match the layout.
     """
     shapes = dict(layout.entries)
     part = Layout(tuple((name, shapes[name]) for name in names))
@@ -308,17 +311,17 @@ def unpack(layout: Layout, names: Sequence[str], flat_n: F32) -> dict[str, F32]:
 
 
 def layout_in(content: RecordDict, record: str) -> Layout | None:
-    """The layout in a request or reply; ``None`` if it names none.
+    """Return the layout in a request or reply, or ``None`` if it has none.
 
     Raises:
-        ValueError: If it is none.
+        ValueError: If the layout is invalid.
     """
     written = content.config_records[record].get(LAYOUT)
     if written is None:
         return None
     entries = [(str(name), tuple(int(size) for size in shape)) for name, shape in json.loads(str(written))]
     if len(dict(entries)) != len(entries) or any(size < 0 for _, shape in entries for size in shape):
-        raise ValueError("a layout with a name twice, or a negative size")
+        raise ValueError("the layout has a duplicate name or a negative size")
     return Layout(tuple(entries))
 
 
@@ -334,12 +337,12 @@ def _arrays(record: ArrayRecord, layout: Layout | None) -> dict[str, F32]:
 
 
 def encode_arrays(arrays: Arrays) -> ArrayRecord:
-    """Named arrays as a record, each copied once."""
+    """Encode named arrays as a record, copying each once."""
     return ArrayRecord({name: encode_array(array) for name, array in arrays.items()})
 
 
 def decode_arrays(record: ArrayRecord) -> dict[str, F32]:
-    """A record as named read-only arrays that share its memory.
+    """Decode a record into named read-only arrays that share its memory.
 
     Raises:
         MalformedRecordError: If an array is not float32 in NumPy's format.
@@ -348,7 +351,7 @@ def decode_arrays(record: ArrayRecord) -> dict[str, F32]:
 
 
 def encode_array(array: npt.NDArray[Any]) -> Array:
-    """One array in Flower's form, little-endian, copied once."""
+    """Encode one array as a little-endian Flower ``Array``, copying it once."""
     array = np.asarray(array, dtype=array.dtype.newbyteorder("<"), order="C")
     return _encode(array.dtype, array.shape, [array])
 
@@ -363,7 +366,7 @@ def _encode(dtype: np.dtype[Any], shape: tuple[int, ...], parts: Sequence[npt.ND
 
 
 def decode_array(name: str, array: Array) -> F32:
-    """One array of a record, read-only and sharing its memory.
+    """Decode one array as a read-only view of the record's memory.
 
     Raises:
         MalformedRecordError: If it is not float32 in NumPy's format.
@@ -374,7 +377,7 @@ def decode_array(name: str, array: Array) -> F32:
             raise ValueError("unknown version")
         shape, fortran, dtype = np.lib.format.read_array_header_1_0(head)
         if fortran and len(shape) > 1:
-            raise ValueError("columns first")
+            raise ValueError("Fortran order")
         if dtype != np.dtype("<f4"):
             raise ValueError(f"{dtype}, expected float32")
         return np.frombuffer(array.data, dtype, offset=head.tell()).reshape(shape)

@@ -1,4 +1,4 @@
-"""Whether the centre can take what it is about to ask for: found out before any site has worked for it."""
+"""Checks, before ``grid`` sends a round's requests, that the centre has the capacity to receive the updates."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ MIB = 1 << 20
 
 
 def check_bound(number: int, reply_bytes: int, most_bytes: int | None) -> None:
-    """Refuse a round whose updates the gateway would.
+    """Fail a round whose updates would exceed the gateway's size limit.
 
     Raises:
-        RunError: Naming the key and the value that would do.
+        RunError: With the configuration key and the required value.
     """
     if most_bytes is not None and reply_bytes > most_bytes:
         raise RunError(
             f"round {number}: an update has {human_bytes(reply_bytes)}, and gateway.reply_mib is {most_bytes // MIB}",
-            hint=f"set it to {math.ceil(reply_bytes / MIB)} in server.toml, start the centre again, then fl run resume",
+            hint=f"set it to {math.ceil(reply_bytes / MIB)} in server.toml, restart the centre, then fl run resume",
         )
 
 
 def check_disk(number: int, model: ArrayFile, sites: int, gateway: Path | None) -> None:
-    """Refuse a round for which a disk has no room: an update of each site, the next model and the strategy's state.
+    """Fail a round if a disk lacks space for one update per site, the next model and the strategy's state.
 
     Args:
-        number: The round's.
-        model: Its model, in the journal.
-        sites: How many are asked.
-        gateway: Where updates arrive, which may be another disk.
+        number: The round number.
+        model: The round's model, in the journal.
+        sites: The cohort size.
+        gateway: The gateway's upload directory, which may be on another disk.
 
     Raises:
         RunError: Naming the directory, what is free, and what is needed.
@@ -45,5 +45,5 @@ def check_disk(number: int, model: ArrayFile, sites: int, gateway: Path | None) 
             raise RunError(
                 f"round {number} needs {human_bytes(files * size)} for {files} files of the model's size, "
                 f"and the disk of {directory} has {human_bytes(free)} free",
-                hint="make room, then fl run resume; or lower round.cohort or journal.keep_models for the next run",
+                hint="free space, then fl run resume; or lower round.cohort or journal.keep_models for the next run",
             )

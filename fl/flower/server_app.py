@@ -1,8 +1,7 @@
-"""The ServerApp of every run file: opens the journal that the submitter made, and runs the engine on Flower's Grid.
+"""The ServerApp of every run file: opens the run's journal and runs the round engine on Flower's Grid.
 
-The run config has the key ``journal``, the journal's directory, where everything about the run stands; and
-``secagg``, the directory with the server's part in secure aggregation (``fl.aggregation.secure.Credentials``), or
-nothing.
+SuperLink's executor starts it. Its run config has two keys: ``journal``, the directory with the run's whole state, and
+the optional ``secagg``, the directory with the server's credentials for secure aggregation (``Credentials``).
 """
 
 from __future__ import annotations
@@ -38,8 +37,8 @@ def main(grid: Grid, context: Context) -> None:
     """Run or resume the journal named in the run config."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(levelname)s %(message)s")
     directory = Path(str(context.run_config["journal"]))
-    kept = directory / KEPT
-    with Journal(directory) as journal, _record_failure(journal), _with_its_last_model():
+    plugin_directory = directory / KEPT
+    with Journal(directory) as journal, _record_failure(journal), _complete_if_budget_spent():
         config = RunConfig.from_dict(load_config(directory))
         tables = config.to_dict()
         sites = GridSites(
@@ -53,7 +52,7 @@ def main(grid: Grid, context: Context) -> None:
             journal,
             config,
             sites,
-            folding_for(config.strategy, kept if kept.is_dir() else None),
+            folding_for(config.strategy, plugin_directory if plugin_directory.is_dir() else None),
             evaluate_centre=centre_evaluation(config, private_log=directory / PRIVATE_LOG),
             credentials=_credentials(config, str(context.run_config.get("secagg", ""))),
         ).run()
@@ -61,7 +60,7 @@ def main(grid: Grid, context: Context) -> None:
 
 
 def _digest(journal: Journal, model: Path) -> str:
-    """What the journal knows of its newest model, which was checked when the engine began."""
+    """Return the journal's digest if ``model`` is the newest model, which the engine verified at start-up."""
     is_newest = model == checkpoint.model_path(journal.directory, journal.state.committed_rounds)
     return (is_newest and journal.state.model_digest) or ""
 
@@ -84,8 +83,8 @@ def _record_failure(journal: Journal) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _with_its_last_model() -> Iterator[None]:
-    """A run whose privacy budget is spent is complete: its journal says so."""
+def _complete_if_budget_spent() -> Iterator[None]:
+    """Exit normally when the privacy budget is spent, because the journal records such a run as completed."""
     try:
         yield
     except BudgetError as err:

@@ -1,8 +1,8 @@
-"""The process of a Flower app's ServerApp: Flower's own, in a directory of the run.
+"""Wraps Flower's ServerApp process to give each run of a Flower app its own working directory.
 
-Flower starts every ServerApp where its executor was started, so that ``final_model.pt`` of one run replaces that of the
-run before. And it counts a run as completed in which no site could do what it was asked. So SuperLink's executor finds
-a ``flwr-serverapp`` that calls ``main`` (``server.processes.superlink``).
+Flower starts every ServerApp in its executor's working directory, so one run's ``final_model.pt`` would overwrite the
+previous run's. It also reports a run as completed even if every site failed; this wrapper fails such a run. SuperLink's
+executor starts it through a replacement ``flwr-serverapp`` that calls ``main`` (``server.processes.superlink``).
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from fl.flower.wire import moved
 from fl.flower.wire.serverapp import Run, run_process
 
 VARIABLE = "FEDFLEET_RUN_FOLDERS"
-"""Names the directory in which each run of Flower's has its folder, by its number."""
+"""Environment variable with the parent of the run directories, which are named by Flower's run id."""
 
 OURS = "fl.flower.server_app:app"
 """The ServerApp of every run file, which has a journal."""
 
 LINK_WITHIN_S = 10.0
-"""The scheduler makes the folder when SuperLink has told it the run's number, long before the app is loaded."""
+"""How long to wait for the run directory, which the scheduler creates once SuperLink has returned the run id."""
 
 
 def main() -> None:
     """Run the ServerApp that the command line asks for."""
-    # Flower uploads what is logged, and httpx would log that upload: five requests a second, for ever.
+    # Flower uploads log output, and httpx would log each upload: an endless loop of five requests a second.
     logging.getLogger("httpx").setLevel(logging.WARNING)
     run_process(_run)
 
@@ -42,20 +42,20 @@ def _run(inner: Run, grid: Grid, context: Context, reference: str) -> Context:
     if reference == OURS:
         return inner(grid, context, reference)
     os.chdir(_folder(context.run_id))
-    replies = _Replies(grid)
+    replies = _ReplyCounter(grid)
     try:
         context = inner(grid, context, reference)
     except Exception as err:
-        replies.check()  # an app that has nothing to go on with may stumble over that
-        if elsewhere := moved.explain(err):
-            raise RunError(elsewhere) from err
+        replies.check()  # if every site failed, that is the real cause of the app's exception
+        if relocation := moved.explain(err):
+            raise RunError(relocation) from err
         raise
     replies.check()
     return context
 
 
 def _folder(run_id: int) -> Path:
-    """Where this run's files go."""
+    """Return the run's directory, creating it if the scheduler has not."""
     folder = Path(os.environ[VARIABLE]) / str(run_id)
     deadline = time.monotonic() + LINK_WITHIN_S
     while not folder.exists() and time.monotonic() < deadline:
@@ -64,11 +64,11 @@ def _folder(run_id: int) -> Path:
     return folder
 
 
-class _Replies:
-    """Keeps count of the sites that do nothing but fail.
+class _ReplyCounter:
+    """Tracks which sites have sent only error replies.
 
     Args:
-        grid: The app's, whose replies are looked at as they are pulled.
+        grid: The app's Grid, whose ``pull_messages`` is wrapped.
     """
 
     def __init__(self, grid: Grid) -> None:
@@ -76,9 +76,9 @@ class _Replies:
         self._answered: set[int] = set()
         self._failed: dict[int, str] = {}
         """The first reason of each node."""
-        grid.pull_messages = self._look  # type: ignore[method-assign]
+        grid.pull_messages = self._pull_and_count  # type: ignore[method-assign]
 
-    def _look(self, message_ids: Iterable[str]) -> Iterable[Message]:
+    def _pull_and_count(self, message_ids: Iterable[str]) -> Iterable[Message]:
         replies = list(self._pull(message_ids))
         for reply in replies:
             node = reply.metadata.src_node_id
@@ -89,10 +89,10 @@ class _Replies:
         return replies
 
     def check(self) -> None:
-        """Name the sites whose every reply was an error; Flower's log has numbers for them.
+        """Log the names of the sites that sent only errors, because Flower's log shows only node ids.
 
         Raises:
-            RunError: If there were no other replies, with the first site's reason.
+            RunError: If every reply was an error, with the first site's reason.
         """
         failed = [node for node in self._failed if node not in self._answered]
         if not failed:
@@ -103,4 +103,4 @@ class _Replies:
             site, reason = next(iter(sites.items()))
             raise RunError(f"every site failed; {site}: {reason}")
         for site, reason in sites.items():
-            console.say(f"{site} failed each time it was asked: {reason}")
+            console.say(f"{site} failed on every request: {reason}")

@@ -1,12 +1,11 @@
-"""Any strategy of ``flwr.serverapp.strategy`` for the round engine.
+"""Adapts any strategy of ``flwr.serverapp.strategy`` to the round engine.
 
-In a run file: ``name = "flwr.serverapp.strategy:FedTrimmedAvg"`` and the strategy's own arguments. It is given what
-it knows from Flower's own loop, local parameters and ``num-examples`` of each survivor, so it holds all replies in
-memory at once: about one model a site, on top of what it makes itself. The strategies of ``fl.strategies`` don't.
+A run file selects one with ``name = "flwr.serverapp.strategy:FedTrimmedAvg"`` and the strategy's own arguments. As in
+Flower's loop, the strategy receives each surviving site's parameters and ``num-examples``. It therefore holds about one
+model per site in memory, in addition to its own arrays, unlike the strategies of ``fl.strategies``.
 
-What such a strategy carries from round to round stands in its attributes. Arrays among them (and dicts and lists of
-arrays, as in FedOpt's moments) are kept in the journal, so that a resumed run continues with them; a strategy that
-keeps something else between rounds starts with it anew after a resume.
+A Flower strategy keeps its state in attributes. Dicts and lists of arrays of the model's size, such as FedOpt's
+moments, are saved in the journal and restored when a run resumes. Any other state is reset on resume.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ from fl.strategies.fold import FoldedBlock
 from fl.strategies.statistics import averaged, statistics
 
 OPTIMISERS = (FedAdagrad, FedAdam, FedAvgM, FedYogi)
-"""Those whose server takes a step, which the statistics of a normalisation are kept out of."""
+"""Strategies with a server optimiser. Batch normalisation statistics are averaged instead of optimised."""
 
 
 class FlowerFolding:
-    """A strategy of Flower's as the engine uses one; holds all updates of a round in memory.
+    """A Flower strategy behind the engine's interface. Holds all updates of a round in memory.
 
     Args:
         strategy: Any ``flwr.serverapp.strategy.Strategy``.
@@ -50,12 +49,12 @@ class FlowerFolding:
         self.strategy = strategy
 
     def minimum_updates(self) -> int:
-        """As many as the strategy waits for; with fewer, Flower's would wait for ever."""
+        """Return the number of nodes that the strategy requires; with fewer, it would wait forever."""
         names = ("min_train_nodes", "min_available_nodes")
         return max([1, *(int(getattr(self.strategy, name, 1)) for name in names)])
 
     def site_options(self) -> Mapping[str, float]:
-        """FedProx is the one strategy of Flower's that sites must know of."""
+        """Return the options for sites. Among Flower's strategies, only FedProx has one."""
         mu = getattr(self.strategy, "proximal_mu", None)
         return {} if mu is None else {"proximal_mu": float(mu)}
 
@@ -65,7 +64,7 @@ class FlowerFolding:
         """Let the strategy aggregate the round's replies.
 
         Raises:
-            RunError: If it makes no model of them, or one of another shape.
+            RunError: If the strategy returns no model, or one with a different layout.
         """
         for key, vector in state.items():
             _restore(self.strategy, key, layout, vector)
@@ -76,7 +75,9 @@ class FlowerFolding:
         except Exception as err:  # a strategy may raise anything
             raise RunError(f"round {round}: {type(self.strategy).__name__}: {err}") from err
         if arrays is None:
-            raise RunError(f"round {round}: {type(self.strategy).__name__} made no model of {len(replies)} replies")
+            raise RunError(
+                f"round {round}: {type(self.strategy).__name__} returned no model for {len(replies)} replies"
+            )
         model = {name: np.asarray(array.numpy(), np.float32) for name, array in arrays.items()}
         if difference := layout.difference(Layout.of(model)):
             raise RunError(f"round {round}: the model of {type(self.strategy).__name__}: {difference}")
@@ -84,16 +85,16 @@ class FlowerFolding:
         if isinstance(self.strategy, OPTIMISERS) and (found := statistics(layout)):
             mean_P = np.zeros_like(model_P)
             for update, share in zip(updates, example_shares(updates), strict=True):
-                for it in found:
-                    mean_P[it.where] += np.float32(share) * update.vector_P[it.where]
+                for statistic in found:
+                    mean_P[statistic.where] += np.float32(share) * update.vector_P[statistic.where]
             for where, values in averaged(found, slice(0, len(model_P)), model_P, mean_P):
                 next_P[where] = values
-        yield FoldedBlock(0, next_P, _captured(self.strategy, layout))
+        yield FoldedBlock(0, next_P, _capture_state(self.strategy, layout))
 
     def _configure(self, layout: Layout, model_P: F32, nodes: int, round: int) -> None:
-        """Let the strategy see the round's model, as Flower's loop does before it sends it; nothing is sent."""
+        """Call ``configure_train`` with the round's model, as Flower's loop does, and discard the messages."""
         record = records.encode_arrays(layout.split(model_P))
-        list(self.strategy.configure_train(round, record, ConfigRecord(), cast(Grid, _Counted(nodes))))
+        list(self.strategy.configure_train(round, record, ConfigRecord(), cast(Grid, _StubGrid(nodes))))
 
     @staticmethod
     def _reply(number: int, layout: Layout, model_P: F32, update: Update) -> Message:
@@ -112,29 +113,29 @@ class FlowerFolding:
         return Message(content, reply_to=Message(RecordDict(), number, "train"))
 
 
-class _Counted:
-    """As much of a Grid as a strategy needs to sample nodes: their numbers."""
+class _StubGrid:
+    """The minimal Grid that a strategy needs to sample nodes."""
 
     def __init__(self, nodes: int) -> None:
         self._nodes = nodes
 
     def get_node_ids(self) -> list[int]:
-        """1 to the number of nodes."""
+        """Return the ids 1 to n."""
         return list(range(1, self._nodes + 1))
 
 
 def create(module: ModuleType, class_name: str, arguments: Mapping[str, Any]) -> FlowerStrategy:
-    """A strategy of a module, made with the given arguments.
+    """Instantiate a Flower strategy from a module.
 
     Raises:
-        ConfigError: If there is none of this name, or it refuses them.
+        ConfigError: If the class does not exist, or rejects the arguments.
     """
     cls = getattr(module, class_name, None)
     if not (isinstance(cls, type) and issubclass(cls, FlowerStrategy)):
         known = [name for name, value in vars(module).items() if _is_strategy(value)]
         if not known:
             hint = "derive a class from fl.strategies.Strategy"
-            raise ConfigError(f"{module.__name__}:{class_name} is no strategy, and there is none beside it", hint=hint)
+            raise ConfigError(f"{module.__name__}:{class_name} is not a strategy, and the module has none", hint=hint)
         raise unknown(f"strategy in {module.__name__}:", class_name, known)
     try:
         return cls(**arguments)
@@ -146,8 +147,8 @@ def _is_strategy(value: Any) -> bool:
     return isinstance(value, type) and issubclass(value, FlowerStrategy | Strategy) and not inspect.isabstract(value)
 
 
-def _captured(strategy: FlowerStrategy, layout: Layout) -> dict[str, F32]:
-    """The arrays that a strategy keeps in its attributes, by ``<attribute>.<dict or list>``."""
+def _capture_state(strategy: FlowerStrategy, layout: Layout) -> dict[str, F32]:
+    """Return the model-sized array state in a strategy's attributes, keyed by ``<attribute>.<dict or list>``."""
     found: dict[str, F32] = {}
     for name, value in vars(strategy).items():
         parts = list(value.values()) if isinstance(value, dict) else value

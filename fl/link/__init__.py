@@ -1,1 +1,1 @@
-"""What both ends of the link share: the protocol (``link.proto``), join tokens, the shape of a site's report."""
+"""Code shared by a site's link and the gateway: the gRPC protocol, certificates, join tokens and site reports."""

@@ -1,4 +1,4 @@
-"""What a site is given is checked to hold nothing secret of anybody, at the centre before it leaves and at the site."""
+"""Validates the certificates and roster issued to a site. Called by the centre before sending, and by the site."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ def check_no_secrets(parts: Mapping[str, bytes]) -> None:
 
 
 def check_certificates(chain: bytes, authorities: bytes, *, site: str, public: bytes) -> None:
-    """Check that certificates are a site's own and come from an authority that came with them.
+    """Check that a certificate belongs to this site and key, and is signed by one of the accompanying CAs.
 
     Args:
-        chain: The site's certificate first, PEM.
-        authorities: Those that are trusted from now on, PEM.
+        chain: The certificate chain as PEM, starting with the site's certificate.
+        authorities: The CA certificates to trust from now on, as PEM.
         site: The site's id.
-        public: Its transport key, SubjectPublicKeyInfo, DER.
+        public: The site's mTLS public key, as DER SubjectPublicKeyInfo.
 
     Raises:
-        RefusedError: If there is anything else in them, or they do not fit.
+        RefusedError: If the data contains anything but certificates, or a check fails.
     """
     check_no_secrets({"certificate": chain, "authorities": authorities})
     leaves, roots = _certificates("certificate", chain), _certificates("authorities", authorities)
@@ -50,22 +50,22 @@ def check_certificates(chain: bytes, authorities: bytes, *, site: str, public: b
         raise RefusedError(f"the certificate is for {named.name!r}, this site is {site!r}")
     key = leaf.public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey) or spki(key) != public:
-        raise RefusedError("the certificate is for another key than this site's")
+        raise RefusedError("the certificate is not for this site's key")
     for root in roots:
         if not _is_authority(root):
-            raise RefusedError("among the authorities is a certificate that is none")
+            raise RefusedError("one of the CA certificates is not a CA")
     for root in roots:
         try:
             leaf.verify_directly_issued_by(root)
         except Exception:  # noqa: S112  # the library's errors for another name, key or signature are many
             continue
         return
-    raise RefusedError("the certificate is not signed by an authority that came with it")
+    raise RefusedError("the certificate is not signed by any of the accompanying CAs")
 
 
 def _certificates(name: str, pem: bytes) -> list[x509.Certificate]:
     if not pem or CERTIFICATE.sub(b"", pem).strip():
-        raise RefusedError(f"the bundle's {name} holds something that is no certificate")
+        raise RefusedError(f"the bundle's {name} holds something that is not a certificate")
     try:
         return x509.load_pem_x509_certificates(pem)
     except ValueError as err:

@@ -1,4 +1,4 @@
-"""How certificates are built: an authority, and what it signs for one end of TLS; and a throwaway pair for loopback."""
+"""Builds X.509 certificates: CAs, TLS server and client certificates, and throwaway ones for loopback servers."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-# A server on loopback that lives longer than this wants real certificates.
+# A loopback server that runs for longer than this should use real certificates.
 VALID_FOR = datetime.timedelta(days=30)
 # Clocks of containers on one machine may differ a little.
 VALID_SINCE = datetime.timedelta(minutes=5)
 
 
-def for_loopback(words: str, valid_for: datetime.timedelta = VALID_FOR) -> tuple[bytes, bytes, bytes]:
-    """A throwaway authority's certificate, that of a server on this machine's loopback, and the server's key; all PEM.
+def for_loopback(name: str, valid_for: datetime.timedelta = VALID_FOR) -> tuple[bytes, bytes, bytes]:
+    """Return a throwaway CA certificate, a server certificate for loopback, and the server's key, all as PEM.
 
     Args:
-        words: What the authority is called.
-        valid_for: How long they live.
+        name: The CA's name.
+        valid_for: The certificates' lifetime.
 
     Guarantees:
-        The authority's private key is forgotten here: it never signs a second certificate.
+        The CA's private key is discarded, so it never signs a second certificate.
     """
     ca_key, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
     now = datetime.datetime.now(datetime.UTC)
     since, until = now - VALID_SINCE, now + valid_for
-    ca = authority(ca_key, words, since=since, until=until)
+    ca = authority(ca_key, name, since=since, until=until)
     names = server_names(("localhost", "127.0.0.1", "::1"))
     server = issue(key.public_key(), names, ca, ca_key, is_server=True, since=since, until=until)
     return pem(ca), pem(server), private_pem(key)
 
 
 def private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """A private key as unencrypted PKCS 8 text."""
+    """Serialise a private key as unencrypted PKCS #8 PEM."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -47,13 +47,13 @@ def private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 def authority(
     key: ec.EllipticCurvePrivateKey, name: str, *, since: datetime.datetime, until: datetime.datetime
 ) -> x509.Certificate:
-    """A root that signs certificates of its own kind of end, and no further authorities.
+    """Create a self-signed root CA that can sign only leaf certificates.
 
     Args:
-        key: Its key.
-        name: Its common name; a random part keeps clients from mixing up two authorities with the same words.
-        since: Beginning of its life.
-        until: End of its life.
+        key: The CA's private key.
+        name: The common name. A random suffix keeps clients from confusing two CAs with the same name.
+        since: Start of validity.
+        until: End of validity.
     """
     subject = _name(f"{name} {secrets.token_hex(4)}")
     return (
@@ -75,16 +75,16 @@ def issue(
     since: datetime.datetime,
     until: datetime.datetime,
 ) -> x509.Certificate:
-    """A certificate of an authority for one end of TLS.
+    """Issue a TLS server or client certificate.
 
     Args:
-        public: Its key.
-        names: Whom it names; the first is its common name too.
-        ca: The authority's certificate.
-        ca_key: The authority's key.
-        is_server: Whether it is good for a server, or else for a client; never for both.
-        since: Beginning of its life.
-        until: End of its life.
+        public: The subject's public key.
+        names: The subject alternative names; the first is also the common name.
+        ca: The CA's certificate.
+        ca_key: The CA's private key.
+        is_server: Whether it is for a server or for a client; it is never valid for both.
+        since: Start of validity.
+        until: End of validity.
     """
     usage = ExtendedKeyUsageOID.SERVER_AUTH if is_server else ExtendedKeyUsageOID.CLIENT_AUTH
     return (
@@ -100,7 +100,7 @@ def issue(
 
 
 def server_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
-    """Hosts as names of a certificate: addresses as addresses, all else as DNS names."""
+    """Convert hosts to subject alternative names: IP addresses or DNS names."""
     names: list[x509.GeneralName] = []
     for host in dict.fromkeys(hosts):
         try:
@@ -111,7 +111,7 @@ def server_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
 
 
 def pem(certificate: x509.Certificate) -> bytes:
-    """A certificate as text."""
+    """Serialise a certificate as PEM."""
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
@@ -134,7 +134,7 @@ def _builder(
 
 
 def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
-    # Strict verifiers (Python 3.13, BoringSSL) refuse an authority that does not name certificate signing.
+    # Strict verifiers (Python 3.13, BoringSSL) refuse a CA without the keyCertSign usage.
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,

@@ -1,7 +1,7 @@
-"""A file on its way between a site and the centre: it grows as its pieces come, and has its name once it is whole.
+"""Resumable, verified file reception, used by the link for downloads and by the gateway for uploads.
 
-Whoever receives it may be killed at any byte. What is there then, as ``<name>.part``, is hashed again and goes on where
-it ended. So a file that has its name is whole and is what its digest says, and no byte travels twice.
+Chunks are appended to ``<name>.part``. After a crash at any byte, the partial file is hashed again and the transfer
+resumes at its end. A file gets its final name only when it is complete and matches its digest. No byte is sent twice.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from fl.errors import RefusedError
 from fl.system.files import storage_error, sync_directory
 
 PIECE_BYTES = 1 << 20
-"""Largest piece in which a file travels."""
+"""Maximum chunk size of a transfer."""
 READ_BYTES = 1 << 20
 BEHIND_BYTES = 8 << 20
 
@@ -28,26 +28,26 @@ DIGEST = re.compile(r"[0-9a-f]{64}")
 
 
 FORBIDDEN, UNAVAILABLE = 403, 503
-"""Statuses of what is never taken, and of what is not taken now."""
+"""Status codes for a permanent and for a temporary refusal."""
 DAMAGED = 409
-"""Status of a file that came whole and is not what its digest says: it is sent again from its first byte."""
+"""Status code for a complete file that does not match its digest, and must be sent again from the start."""
 
 
 class OvertakenError(Exception):
-    """Somebody else goes on with this file."""
+    """A newer transfer has taken over this file."""
 
 
 class DamagedError(RefusedError):
-    """A file that is not what its digest says; nothing is left of it."""
+    """A file does not match its digest, and has been deleted."""
 
 
 def part_of(path: Path) -> Path:
-    """Where a file grows that is to have this name."""
+    """Return the path of the partial file for ``path``."""
     return path.with_name(f"{path.name}.part")
 
 
 def size_of(path: Path) -> tuple[int, bool]:
-    """How many bytes of a file are here, and whether it is whole."""
+    """Return the number of bytes received for a file, and whether it is complete."""
     for place, is_whole in ((path, True), (part_of(path), False)):
         with contextlib.suppress(FileNotFoundError):
             return place.stat().st_size, is_whole
@@ -55,15 +55,15 @@ def size_of(path: Path) -> tuple[int, bool]:
 
 
 class GrowingFile:
-    """Takes the pieces of one file. Its methods wait for the disk, so an event loop calls them in threads.
+    """A file that is being received. Its methods block on disk I/O, so an event loop must call them in threads.
 
     Args:
-        path: Its name once it is whole; the directory must exist.
-        digest: SHA-256 of the whole, in hexadecimal.
-        writes_behind: Have the disk work while the file grows, so that a durable ``finish`` hardly waits.
+        path: The final path; the directory must exist.
+        digest: SHA-256 of the complete file, in hexadecimal.
+        writes_behind: Whether to start writeback during the transfer, so that a durable ``finish`` is fast.
 
     Raises:
-        StorageError: If the disk refuses, here and in every method.
+        StorageError: If disk I/O fails, here or in any method.
     """
 
     def __init__(self, path: Path, digest: str, *, writes_behind: bool = False) -> None:
@@ -72,7 +72,7 @@ class GrowingFile:
         self._part, self._hash = part_of(path), hashlib.sha256()
         self._lock = threading.Lock()
         self.size_bytes = 0
-        """How much of it is here."""
+        """Number of bytes received."""
         try:
             self._file: int | None = os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
             while piece := os.pread(self._file, READ_BYTES, self.size_bytes):
@@ -82,7 +82,7 @@ class GrowingFile:
             raise storage_error(path, err) from err
 
     def write(self, piece: bytes) -> None:
-        """Append a piece.
+        """Append a chunk.
 
         Raises:
             OvertakenError: If it was closed.
@@ -96,7 +96,7 @@ class GrowingFile:
                     self.size_bytes += written
                     view = view[written:]
                 if self._writes_behind and self.size_bytes - self._behind_bytes >= BEHIND_BYTES:
-                    # Linux begins to write these pages, and keeps them because they are not written yet.
+                    # This makes Linux start writeback. The pages stay cached, because they are still dirty.
                     os.posix_fadvise(self._descriptor(), self._behind_bytes, 0, os.POSIX_FADV_DONTNEED)
                     self._behind_bytes = self.size_bytes
             except OSError as err:
@@ -106,10 +106,10 @@ class GrowingFile:
     async def appending(
         self, count: Callable[[int], None] = lambda size_bytes: None
     ) -> AsyncIterator[Callable[[bytes], Awaitable[None]]]:
-        """``write`` for an event loop: a piece is written and hashed while the next comes, the last before the end.
+        """Yield an asynchronous ``write`` that overlaps each write with receiving the next chunk.
 
         Args:
-            count: Told the size of each piece once it is written.
+            count: Called with the size of each chunk after it is written.
         """
         writing: asyncio.Future[None] | None = None
 
@@ -130,10 +130,10 @@ class GrowingFile:
                 await asyncio.shield(writing)
 
     def finish(self, *, durable: bool = True) -> None:
-        """Give it its name; if ``durable``, once the disk has it.
+        """Verify the file and rename it to its final name, syncing it first if ``durable``.
 
         Raises:
-            DamagedError: If it is not what its digest says.
+            DamagedError: If it does not match its digest.
             OvertakenError: If it was closed.
         """
         with self._lock:
@@ -142,7 +142,7 @@ class GrowingFile:
                 if self._hash.hexdigest() != self.digest:
                     self._part.unlink(missing_ok=True)
                     raise DamagedError(
-                        f"the file that came is {self._hash.hexdigest()[:16]}…, its name is {self.digest[:16]}…"
+                        f"the received file has the digest {self._hash.hexdigest()[:16]}…, expected {self.digest[:16]}…"
                     )
                 if durable:
                     os.fsync(descriptor)
@@ -153,7 +153,7 @@ class GrowingFile:
                 raise storage_error(self.path, err) from err
 
     def close(self) -> None:
-        """Take no more; what is here stays."""
+        """Close the file, keeping the data received so far."""
         with self._lock:
             if self._file is not None:
                 os.close(self._file)

@@ -1,7 +1,7 @@
-"""Who is who on the link: names in certificates, fingerprints that people compare, proofs that a site has its keys.
+"""Site identity for the link and the gateway: certificate names, key fingerprints, and proofs of key possession.
 
-A site's certificate names it by a URI, ``urn:fedfleet:site:<id>``; the certificate inside a join token names the token,
-``urn:fedfleet:enrol:<token id>``. Both are made by the transport authority and live for days.
+A site's certificate identifies it by the URI ``urn:fedfleet:site:<id>``, and a join token's certificate by
+``urn:fedfleet:enrol:<token id>``. Both are issued by the centre's CA and are valid for days.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from fl.errors import ConfigError, RefusedError
 SITE, ENROL = "urn:fedfleet:site:", "urn:fedfleet:enrol:"
 
 GATEWAY_NAME = "gateway.fedfleet"
-"""The name in the gateway's certificate, whatever its address is: the authority vouches for no other server."""
+"""The name in the gateway's certificate, regardless of its address. The CA certifies no other server."""
 
 BACKDATED_S = 86_400
-"""Certificates are valid from so long before they are made: a clock that is off is told in words, not by TLS."""
+"""How far certificates are backdated, so that clock skew gives a readable error instead of a TLS failure."""
 
 RENEW_AT = 2 / 3
-"""Part of a certificate's life after which it is renewed."""
+"""Fraction of a certificate's lifetime after which it is renewed."""
 
 CLOCK_TOLERANCE_S = 300.0
-"""Flower refuses what a site signed by a clock that is further off."""
+"""The maximum clock skew at which Flower accepts a site's signature."""
 
 CSR_BYTES, NODE_KEY_BYTES = 4096, 1024
-"""A request or public key that is longer is not looked at."""
+"""Maximum sizes of a certificate signing request and of a node's public key."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Who:
-    """Whom a certificate names."""
+    """The subject of a certificate: a site or a join token."""
 
     kind: str
     """``site`` or ``enrol``."""
@@ -59,18 +59,18 @@ class PublicKeys:
 
     @property
     def fingerprint(self) -> str:
-        """All three for people: 80 bits in groups of four, which the operator and the site's owner compare."""
+        """An 80-bit fingerprint of all three keys, which the operator and the site's owner compare."""
         return short_fingerprint(b"".join(map(_digest, (self.transport, self.node, self.identity))))
 
     def statement(self, token_id: str) -> bytes:
-        """What the node's and the identity key sign when a site joins; it fits this token and these keys only."""
-        # Digests have one length, so nothing can be moved from one field to the next.
+        """Return the bytes that the node and identity keys sign at enrolment, bound to this token and these keys."""
+        # Digests have a fixed length, so the field boundaries are unambiguous.
         parts = (token_id.encode(), self.transport, self.node, self.identity)
         return b"fedfleet join v1\0" + b"".join(map(_digest, parts))
 
 
 def who(certificate: bytes) -> Who:
-    """Whom a certificate (DER) names. Only its name is read: TLS has checked where it comes from.
+    """Return the subject of a DER certificate. The signature is not checked, because TLS has verified it.
 
     Raises:
         RefusedError: If it names no site and no token, or more than one.
@@ -91,7 +91,7 @@ def who(certificate: bytes) -> Who:
 
 
 def sign_request(key: ec.EllipticCurvePrivateKey, site: str) -> bytes:
-    """A request for a site's certificate (PKCS 10, DER), signed with the key that it is for."""
+    """Create a certificate signing request (PKCS #10, DER) for a site."""
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, site)])
     uri = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(SITE + site)])
     request = x509.CertificateSigningRequestBuilder().subject_name(name).add_extension(uri, critical=False)
@@ -99,14 +99,14 @@ def sign_request(key: ec.EllipticCurvePrivateKey, site: str) -> bytes:
 
 
 def read_request(csr: bytes, site: str) -> bytes:
-    """The public key (SubjectPublicKeyInfo, DER) of a request for a site's certificate.
+    """Validate a site's certificate signing request, and return its public key as DER SubjectPublicKeyInfo.
 
     Args:
-        csr: The request, PKCS 10, DER.
-        site: Who asks.
+        csr: The request, PKCS #10 in DER.
+        site: The requesting site.
 
     Raises:
-        RefusedError: If it is none, its signature does not fit, its key is not EC P-256, or it is for another site.
+        RefusedError: If the request is malformed, wrongly signed, not for an EC P-256 key, or for another site.
     """
     if len(csr) > CSR_BYTES:
         raise RefusedError(f"the certificate request has {len(csr)} bytes, at most {CSR_BYTES} are read")
@@ -116,32 +116,32 @@ def read_request(csr: bytes, site: str) -> bytes:
         uris = request.extensions.get_extension_for_class(x509.SubjectAlternativeName).value.get_values_for_type(
             x509.UniformResourceIdentifier
         )
-        fits = request.is_signature_valid
+        is_signed = request.is_signature_valid
     except (ValueError, x509.ExtensionNotFound, TypeError) as err:
         raise RefusedError("the certificate request cannot be read") from err
-    if not fits:
+    if not is_signed:
         raise RefusedError("the certificate request is not signed with the key that it is for")
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise RefusedError("the certificate request's key is not EC P-256")
     if uris != [SITE + site]:
-        asked = ", ".join(uri.removeprefix(SITE)[:80] for uri in uris) or "nobody"
-        raise RefusedError(f"the certificate request is for {asked!r}, but {site!r} asks")
+        subjects = ", ".join(uri.removeprefix(SITE)[:80] for uri in uris) or "nobody"
+        raise RefusedError(f"the certificate request is for {subjects!r}, but {site!r} asks")
     return spki(key)
 
 
 def sign_statement(
     keys: PublicKeys, token_id: str, node: ec.EllipticCurvePrivateKey, identity: Ed25519PrivateKey
 ) -> tuple[bytes, bytes]:
-    """The proofs of a site that joins: signatures of its node's and of its identity key."""
+    """Sign the enrolment statement with the node key and the identity key, as proof of possession."""
     statement = keys.statement(token_id)
     return node.sign(statement, ec.ECDSA(hashes.SHA256())), identity.sign(statement)
 
 
 def check_statement(keys: PublicKeys, token_id: str, node_proof: bytes, identity_proof: bytes) -> None:
-    """Check that who joins has the private keys.
+    """Verify that an enrolling site holds the private keys.
 
     Raises:
-        RefusedError: If a key cannot be used, or its proof does not fit.
+        RefusedError: If a key or its proof is invalid.
     """
     statement = keys.statement(token_id)
     node = read_node_key(keys.node)
@@ -156,10 +156,10 @@ def check_statement(keys: PublicKeys, token_id: str, node_proof: bytes, identity
 
 
 def read_node_key(pem: bytes) -> ec.EllipticCurvePublicKey:
-    """A node's public key, as Flower takes it.
+    """Parse a node's public key.
 
     Raises:
-        RefusedError: If it is not an EC key on a NIST curve, or not in the one form that Flower keeps.
+        RefusedError: If it is not an EC key on a NIST curve, or not in the canonical PEM form that Flower stores.
     """
     try:
         key = serialization.load_pem_public_key(pem[:NODE_KEY_BYTES])
@@ -167,20 +167,20 @@ def read_node_key(pem: bytes) -> ec.EllipticCurvePublicKey:
         raise RefusedError("the node's public key cannot be read") from err
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP384R1 | ec.SECP256R1):
         raise RefusedError("the node's public key is not an EC key on P-256 or P-384")
-    if public_pem(key) != pem:  # one key, one text: else a site could bring another's key in other clothes
-        raise RefusedError("the node's public key is not in its usual form")
+    if public_pem(key) != pem:  # otherwise a site could submit another site's key in a different encoding
+        raise RefusedError("the node's public key is not in canonical PEM form")
     return key
 
 
 def renew_at_s(certificate: bytes) -> float:
-    """When a certificate (PEM, the first of a chain) is to be renewed, seconds since 1970."""
+    """Return the Unix time at which the first certificate of a PEM chain is due for renewal."""
     loaded = x509.load_pem_x509_certificate(certificate)
     made_s = loaded.not_valid_before_utc.timestamp() + BACKDATED_S
     return made_s + RENEW_AT * (loaded.not_valid_after_utc.timestamp() - made_s)
 
 
 def short_fingerprint(data: bytes) -> str:
-    """80 bits of a SHA-256, in groups of four.
+    """Return the first 80 bits of the SHA-256, in groups of four hexadecimal digits.
 
     Example:
         >>> short_fingerprint(b"")
@@ -191,22 +191,22 @@ def short_fingerprint(data: bytes) -> str:
 
 
 def certificate_fingerprint(certificate: bytes) -> str:
-    """SHA-256 of a certificate (DER), as ``openssl x509 -fingerprint -sha256`` writes it."""
+    """Return the SHA-256 of a DER certificate, in the format of ``openssl x509 -fingerprint -sha256``."""
     return _digest(certificate).hex(":").upper()
 
 
 def spki(key: ec.EllipticCurvePublicKey) -> bytes:
-    """A public key as SubjectPublicKeyInfo, DER."""
+    """Serialise a public key as DER SubjectPublicKeyInfo."""
     return key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
 def public_pem(key: ec.EllipticCurvePublicKey) -> bytes:
-    """A public key as SubjectPublicKeyInfo, PEM: the form in which Flower keeps a node's."""
+    """Serialise a public key as PEM SubjectPublicKeyInfo, the form in which Flower stores node keys."""
     return key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
 def clock_words(difference_s: float) -> str:
-    """How far a site's clock is off, in words; empty when that does no harm.
+    """Describe a site's clock skew, or return an empty string if it is within the tolerance.
 
     Args:
         difference_s: The site's clock minus the centre's.

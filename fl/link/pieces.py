@@ -1,6 +1,6 @@
-"""``FilePiece`` on the wire without protobuf's copies of its bytes, a quarter of what gRPC costs for a file.
+"""Serialises ``FilePiece`` for the link and the gateway without protobuf's copies, a quarter of gRPC's cost per file.
 
-The bytes on the wire are the same, so the other end may use the generated code.
+The wire format is unchanged, so the peer can use the generated code.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from fl.link.link_pb2 import FileAsk, FilePiece, FileState
 
 GET_FILE, PUT_FILE = "/fedfleet.link.v1.Link/GetFile", "/fedfleet.link.v1.Link/PutFile"
 SIZES, HEAD_BYTES = range(1 << 14, 1 << 21), 4
-"""Pieces whose length takes three bytes; protobuf sees to all others."""
+"""Chunk sizes whose varint length has three bytes. All other sizes go through protobuf."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class DataPiece:
     data: bytes | memoryview
 
     def HasField(self, name: str) -> bool:  # noqa: N802, protobuf's
-        """It has neither ``ask`` nor ``state``."""
+        """Return ``False``, because there is neither ``ask`` nor ``state``."""
         return False
 
 
@@ -35,7 +35,7 @@ Piece = FilePiece | DataPiece
 
 
 def encode(piece: Piece) -> bytes:
-    """What ``FilePiece.SerializeToString`` gives."""
+    """Serialise a chunk, like ``FilePiece.SerializeToString``."""
     if isinstance(piece, FilePiece):
         return piece.SerializeToString()
     if len(piece.data) in SIZES:
@@ -44,14 +44,14 @@ def encode(piece: Piece) -> bytes:
 
 
 def decode(raw: bytes) -> Piece:
-    """What ``FilePiece.FromString`` gives."""
+    """Parse a chunk, like ``FilePiece.FromString``."""
     if (size := len(raw) - HEAD_BYTES) in SIZES and raw.startswith(field_header(FilePiece.DATA_FIELD_NUMBER, size)):
         return DataPiece(memoryview(raw)[HEAD_BYTES:])
     return FilePiece.FromString(raw)
 
 
 def stub_of(channel: grpc.aio.Channel) -> link_pb2_grpc.LinkAsyncStub:
-    """The generated stub, with these pieces."""
+    """Return the generated stub, with this module's serialisers for file transfers."""
     stub: Any = link_pb2_grpc.LinkStub(channel)
     stub.GetFile = channel.unary_stream(GET_FILE, FileAsk.SerializeToString, decode)
     stub.PutFile = channel.stream_unary(PUT_FILE, encode, FileState.FromString)
@@ -59,10 +59,10 @@ def stub_of(channel: grpc.aio.Channel) -> link_pb2_grpc.LinkAsyncStub:
 
 
 class PieceInterceptor(grpc.aio.ServerInterceptor):
-    """Has a server's generated handlers use these pieces."""
+    """Makes a server's generated file handlers use this module's serialisers."""
 
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
-        """The handler of a call."""
+        """Return the handler for a call."""
         found = await continuation(handler_call_details)
         if handler_call_details.method == GET_FILE:
             return grpc.unary_stream_rpc_method_handler(found.unary_stream, FileAsk.FromString, encode)

@@ -1,6 +1,6 @@
-"""What a site tells the centre about itself: one JSON document, with a version of its own.
+"""The status report that a site's link sends to the gateway: a versioned JSON document.
 
-Whoever reads one takes what it knows and leaves out the rest, so that a newer site can talk to an older centre.
+Readers ignore unknown keys, so that a newer site can report to an older centre.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Any
 VERSION = 1
 LONGEST_BYTES = 64 * 1024
 FAR_S = 1e11
-"""Seconds since 1970 that no clock will say."""
+"""Upper bound for plausible Unix times."""
 RUN_OVER = "the run is over"
-"""Why a reply is given up that nobody waits for any more: no fault of the site's."""
+"""The reason for abandoning a reply whose run has finished, which is not the site's fault."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,46 +23,46 @@ class Refused:
     """Work that the site's policy refused, counted by reason."""
 
     reason: str
-    """In words, as the run was told."""
+    """The reason, as sent to the run."""
     count: int
-    """How often since the link started."""
+    """Number of refusals since the link started."""
     last_s: float
-    """When last, seconds since 1970, by the site's clock."""
+    """Unix time of the last refusal, on the site's clock."""
     run_id: int
-    """Which run asked last; 0 if none did."""
+    """The run that was refused last; 0 if none."""
     until_s: float | None = None
-    """From when on it is allowed, seconds since 1970 by the centre's clock; ``None`` if hours are not the reason."""
+    """Unix time on the centre's clock from which work is allowed; ``None`` if the refusal is not temporary."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SiteReport:
-    """How a site is."""
+    """A site's status."""
 
     version: int = VERSION
     waits_for: str = ""
-    """What the site waits for, in words; empty while it works or is ready to."""
+    """What the site is waiting for; empty while it is working or ready."""
     run_id: int = 0
-    """The run of the message that it works on; 0 without one."""
+    """The run of the current message; 0 without one."""
     outbox_bytes: int = 0
-    """Replies that are still to be sent."""
+    """Size of the replies that are waiting to be uploaded."""
     refused: tuple[Refused, ...] = ()
     """What its policy refused."""
     given_up: tuple[str, ...] = ()
     """Replies that could not be delivered, with the reason."""
     bytes_left: int | None = None
-    """What may travel today; ``None`` without a budget."""
+    """Today's remaining traffic budget; ``None`` without a budget."""
     gpu_left_s: float | None = None
     """Seconds for which tasks may hold the GPU today; ``None`` without a budget."""
     certificate_ends_s: float | None = None
-    """When its certificate runs out, seconds since 1970."""
+    """Unix time at which the site's certificate expires."""
     hours: tuple[tuple[float, float], ...] | None = None
-    """When its owner allows work in the next days: from and to, seconds since 1970 by the centre's clock; ``None`` at
-    any hour, or if the site doesn't say."""
+    """The training windows of the next days, as start and end in Unix time on the centre's clock; ``None`` if work is
+    always allowed or the site does not report windows."""
     facts: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """What its probe found: ``edge.probe``."""
+    """The machine's properties, from ``edge.probe``."""
 
     def to_json(self) -> str:
-        """The document."""
+        """Serialise the report."""
         return json.dumps(dataclasses.asdict(self), ensure_ascii=False, separators=(",", ":"))
 
 
@@ -71,10 +71,10 @@ _KNOWN_OF_REFUSED = frozenset(field.name for field in dataclasses.fields(Refused
 
 
 def from_json(text: str) -> SiteReport:
-    """The report of a document; keys that this version does not know are left out.
+    """Parse a report, ignoring unknown keys.
 
     Raises:
-        ValueError: If it is none, or too long.
+        ValueError: If the text is not a valid report, or is too long.
     """
     if len(text) > LONGEST_BYTES:
         raise ValueError(f"a report of {len(text)} characters is too long")
@@ -91,7 +91,7 @@ def from_json(text: str) -> SiteReport:
         if values.get("hours") is not None:
             values["hours"] = tuple((float(begins_s), float(ends_s)) for begins_s, ends_s in values["hours"])
             if not all(0 <= moment_s < FAR_S for span in values["hours"] for moment_s in span):
-                raise ValueError("hours of no calendar")
+                raise ValueError("hours are out of range")
         return SiteReport(**values)
     except (TypeError, AttributeError, ValueError, OverflowError) as err:
-        raise ValueError(f"a report with values that do not fit: {err}") from err
+        raise ValueError(f"a report has invalid values: {err}") from err

@@ -1,9 +1,9 @@
-"""The join token: one printable line with everything that a site needs to ask to take part, once.
+"""The single-use join token: one printable line with everything that a site needs to request enrolment.
 
-``fl1.`` and base64url of a ``JoinToken`` message behind the first four bytes of its SHA-256, which find a line that was
-cut or mistyped. It holds a short-lived certificate and its private key, good for the gateway's Enrolment service only:
-whoever has the line before the site has used it can ask in the site's name, so it travels like a password. What the
-site believes (the authorities) comes from this line; what the centre believes comes from its own record of the token.
+The format is ``fl1.`` followed by the base64url encoding of a checksum (the first four bytes of the SHA-256), which
+detects truncation and typos, and a ``JoinToken`` message. The token contains a short-lived certificate and its private
+key, valid only for the gateway's Enrolment service. Anyone who has an unused token can enrol as the site, so treat it
+like a password. The site takes its trust anchors from the token; the centre relies only on its own record of the token.
 """
 
 from __future__ import annotations
@@ -36,23 +36,22 @@ LONGEST = 16_384
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class JoinToken:
-    """What a token's line holds."""
+    """The contents of a join token."""
 
     id: str
-    """Names the token in the centre's store; no secret."""
+    """The token's id in the centre's database; not secret."""
 
     site: str
-    """Whom it lets ask."""
+    """The site that the token enrols."""
 
     expires_s: int
-    """Seconds since 1970; the site has to ask for the first time before that."""
+    """Unix time by which the site must send its first join request."""
 
     gateways: tuple[str, ...]
     """Where the gateway listens, ``host:port``; tried in this order."""
 
     authorities: tuple[bytes, ...]
-    """The transport authorities' certificates, DER: first the one that vouches for the gateway now, then its successor
-    while one is about to take over."""
+    """The CA certificates, as DER: the gateway's current CA first, then its successor during a rotation."""
 
     certificate: bytes
     """The enrolment certificate, DER."""
@@ -61,14 +60,14 @@ class JoinToken:
     """Its private key: P-256, 32 bytes."""
 
     roster_authority: bytes
-    """Public key that signs rosters, Ed25519, 32 bytes; the site pins it."""
+    """The public roster signing key, Ed25519, 32 bytes; the site pins it."""
 
     new_keys: bool = False
     """Whether all keys of the site must be new: it is renamed, or was revoked."""
 
     @property
     def roots(self) -> bytes:
-        """The authorities, PEM."""
+        """The CA certificates, as PEM."""
         return b"".join(map(_pem, self.authorities))
 
     @property
@@ -83,11 +82,11 @@ class JoinToken:
 
     @property
     def fingerprint(self) -> str:
-        """SHA-256 of the transport authority's certificate, to be compared with the operator's."""
+        """SHA-256 of the CA certificate, to be compared with the operator's."""
         return certificate_fingerprint(self.authorities[0])
 
     def encode(self) -> str:
-        """The line."""
+        """Return the token as one line of text."""
         message = Message(
             id=self.id,
             site=self.site,
@@ -99,41 +98,37 @@ class JoinToken:
             roster_authority=self.roster_authority,
             new_keys=self.new_keys,
         ).SerializeToString(deterministic=True)
-        return PREFIX + base64.urlsafe_b64encode(_check(message) + message).decode().rstrip("=")
+        return PREFIX + base64.urlsafe_b64encode(_checksum(message) + message).decode().rstrip("=")
 
     def check_time(self, now_s: float | None = None) -> None:
-        """Refuse a token that is past its date by this machine's clock.
-
-        Raises:
-            ConfigError: If it is.
-        """
+        """Raise ``ConfigError`` if the token has expired according to this machine's clock."""
         now_s = time.time() if now_s is None else now_s
         if now_s > self.expires_s:
             raise ConfigError(
-                f"the join token for {self.site} expired at {_when(self.expires_s)}, "
-                f"and this machine's clock says {_when(now_s)}",
+                f"the join token for {self.site} expired at {_format_time(self.expires_s)}, "
+                f"and this machine's clock says {_format_time(now_s)}",
                 hint=f"ask the operator for another: fl site rejoin {self.site}",
             )
 
 
 def decode(line: str) -> JoinToken:
-    """What a line holds, once its parts have been found to fit each other.
+    """Parse a token, and verify that its parts are consistent.
 
     Raises:
-        ConfigError: If it is no token, or damaged.
+        ConfigError: If the text is not a token, or is damaged.
     """
     text = "".join(line.split())
     if not text.startswith(PREFIX):
         newer = re.match(r"fl\d+\.", text)
-        what = "from a newer fedfleet" if newer else "no join token: it does not begin with fl1."
+        what = "from a newer fedfleet" if newer else "not a join token: it does not begin with fl1."
         raise ConfigError(f"this is {what}", hint="copy the whole line that fl site add printed")
     try:
         if len(text) > LONGEST:
             raise ValueError("too long")
-        # Its own check comes first, so that what follows reads only what a centre has written, or an attacker.
+        # The checksum rules out accidental damage only; an attacker can still forge what is parsed below.
         data = base64.b64decode(text[len(PREFIX) :] + "=" * (-(len(text) - len(PREFIX)) % 4), b"-_", validate=True)
-        if _check(data[CHECK_BYTES:]) != data[:CHECK_BYTES]:
-            raise ValueError("the check does not fit")
+        if _checksum(data[CHECK_BYTES:]) != data[:CHECK_BYTES]:
+            raise ValueError("checksum mismatch")
         message = Message.FromString(data[CHECK_BYTES:])
         token = JoinToken(
             id=check_site_name(message.id),
@@ -154,10 +149,10 @@ def decode(line: str) -> JoinToken:
 
 
 def _check_parts(token: JoinToken) -> None:
-    """Refuse a token whose certificate is of another token, key or authority."""
+    """Reject a token whose certificate belongs to another token, key or CA."""
     authorities = [x509.load_der_x509_certificate(der) for der in token.authorities]
     certificate = x509.load_der_x509_certificate(token.certificate)
-    (authority,) = [one for one in authorities if one.subject == certificate.issuer]
+    (authority,) = [candidate for candidate in authorities if candidate.subject == certificate.issuer]
     certificate.verify_directly_issued_by(authority)
     public = certificate.public_key()
     if not isinstance(public, ec.EllipticCurvePublicKey) or spki(public) != spki(token.private_key.public_key()):
@@ -172,9 +167,9 @@ def _pem(der: bytes) -> bytes:
     return x509.load_der_x509_certificate(der).public_bytes(serialization.Encoding.PEM)
 
 
-def _check(data: bytes) -> bytes:
+def _checksum(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()[:CHECK_BYTES]
 
 
-def _when(seconds: float) -> str:
+def _format_time(seconds: float) -> str:
     return datetime.datetime.fromtimestamp(seconds, datetime.UTC).strftime("%Y-%m-%d %H:%M UTC")

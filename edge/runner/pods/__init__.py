@@ -1,7 +1,7 @@
-"""Tasks in pods of a Kubernetes cluster, one at a time, each with the GPU that it asks for.
+"""Executes tasks in Kubernetes pods, one at a time, each with the requested GPUs.
 
-``executor`` makes a pod (``spec``, after ``config``), offers it a task and looks after it: what Kubernetes says of it
-becomes words in ``failures``. The pod's ``agent`` fetches the task from the runner's ``endpoint`` and brings the answer
-there; ``secagg_files`` and ``paid_answers`` go with the task and come back changed.
-Only ``cluster`` talks to the API server.
+``executor`` creates a pod (built by ``spec`` from ``config``), assigns it a task and monitors it; ``failures``
+interprets the pod's status. The pod's ``agent`` downloads the task from the runner's ``endpoint`` and uploads the
+reply. ``secagg_files`` and ``cached_answers`` copy the site's secure aggregation and privacy state to the pod and back.
+Only ``cluster`` calls the Kubernetes API server.
 """

@@ -1,8 +1,8 @@
-"""A task pod's processes: they ask the runner for tasks and bring the answers.
+"""The agent inside a task pod: polls the runner for tasks, executes them and uploads the replies.
 
-As at a runner without pods there are a base that has torch, a zygote with the app imported, and a process a task
-(``edge.runner.warm``); only that tasks come over HTTPS and not from a SuperNode. A pod has one token, for the runner.
-It is started as ``python -m edge.runner.pod_agent``.
+It is started as ``python -m edge.runner.pod_agent``. It uses the same processes as a runner without pods
+(``edge.runner.warm``): a base process with torch, a zygote with the app imported, and one process per task. Tasks
+arrive over HTTPS instead of from a SuperNode. The pod's only token is for the runner's endpoint.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 
 from edge.runner.warm import threads
 
-# Before NumPy is loaded: see ``edge.runner.__main__``.
+# Must run before NumPy is imported: see ``edge.runner.__main__``.
 given = threads.hold_back()
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
@@ -39,12 +39,12 @@ ALIVE_S = 2.0
 
 
 class Agent:
-    """Answers one task after the other.
+    """Executes tasks one after another.
 
     Args:
-        runner: Who has them.
-        base: Channel of the process that forks.
-        work: Directory to write to.
+        runner: Client for the runner's endpoint.
+        base: Channel to the base process, which forks.
+        work: Scratch directory.
     """
 
     def __init__(self, runner: RunnerClient, base: Channel, work: Path) -> None:
@@ -56,7 +56,7 @@ class Agent:
         self._beat_at = 0.0
 
     def serve(self) -> None:
-        """Until the runner sends us away, or is away itself."""
+        """Execute tasks until the runner dismisses this pod or becomes unreachable."""
         self._zygotes.preload()
         while True:
             order = self._runner.ask()
@@ -65,24 +65,26 @@ class Agent:
             try:
                 self._handle(order)
             except GivenUpError:
-                console.say(f"task {order['number']}: given up")
+                console.say(f"task {order['number']}: cancelled")
 
     def _handle(self, order: dict[str, Any]) -> None:
         number = int(order["number"])
         received, answered = self._work / "received.parcel", self._work / "answered.parcel"
-        borrowed, back = self._work / "secagg.out", self._work / "secagg.in"
+        secagg_input, secagg_output = self._work / "secagg.out", self._work / "secagg.in"
         model, file = parcel.file_beside(received), parcel.file_beside(answered)
         bundle = self._work / "bundle.fab"
         secagg = Path(order["secagg"])
         limits_ = Limits(**order["limits"])
-        executor = Executor(self._zygotes, self._base, limits_, order["threads"] or threads.wanted(given, None))
+        executor = Executor(
+            self._zygotes, self._base, limits_, order["threads"] or threads.wanted(given, None)
+        )
         try:
-            if order.get("model"):  # before the message, with which the task's time begins
+            if order.get("model"):  # first, because fetching the message starts the task's clock
                 self._runner.fetch(number, "model", model)
-            for name, path in (("bundle", bundle), ("secagg", borrowed), ("received", received)):
+            for name, path in (("bundle", bundle), ("secagg", secagg_input), ("received", received)):
                 self._runner.fetch(number, name, path)
-            before = secagg_files.unpack(borrowed, secagg)
-            self._borrow_paid(number, order.get("paid"), secagg)
+            before = secagg_files.unpack(secagg_input, secagg)
+            self._fetch_cached_answer(number, order.get("paid"), secagg)
             try:
                 app = clientapp.unpack(bundle.read_bytes(), order["digest"], self._work / "apps")
             except AppError as err:
@@ -91,25 +93,25 @@ class Agent:
                 outcome = executor.run(
                     app, received, answered, beat=lambda: self._beat(number), gpu_left_s=order["gpu_left_s"]
                 )
-            paid = paid_answers.newest(secagg) if "paid" in order else None  # an older runner takes none
+            cached = paid_answers.newest(secagg) if "paid" in order else None  # older runners do not accept it
             if not outcome.failure:
-                if paid:
-                    self._runner.bring(number, "paid", paid)
-                if secagg_files.changed(secagg, before, back):
-                    self._runner.bring(number, "secagg", back)
+                if cached:
+                    self._runner.bring(number, "paid", cached)
+                if secagg_files.changed(secagg, before, secagg_output):
+                    self._runner.bring(number, "secagg", secagg_output)
                 if file.exists():
                     self._runner.bring(number, "file", file)
                 self._runner.bring(number, "answered", answered)
-            said = {"failure": outcome.failure, "raised": outcome.raised, "passed_s": outcome.passed_s}
-            said |= {"peak_mib": outcome.peak_mib, "used_gpu": outcome.used_gpu, "paid": paid.name if paid else ""}
-            self._runner.tell(number, "outcome", said)
+            report = {"failure": outcome.failure, "raised": outcome.raised, "passed_s": outcome.passed_s}
+            report |= {"peak_mib": outcome.peak_mib, "used_gpu": outcome.used_gpu, "paid": cached.name if cached else ""}
+            self._runner.tell(number, "outcome", report)
             console.say(f"task {number}: {outcome.failure or outcome.raised or 'answered'}; {outcome.passed_s:.2f} s")
         except OSError as err:
-            said = {"failure": f"the task's pod could not write or send: {err.strerror or err}"}
-            self._runner.tell(number, "outcome", said)
+            report = {"failure": f"the task's pod could not write or send: {err.strerror or err}"}
+            self._runner.tell(number, "outcome", report)
         finally:
             executor.settle()
-            for path in (received, answered, model, file, borrowed, back, bundle):
+            for path in (received, answered, model, file, secagg_input, secagg_output, bundle):
                 path.unlink(missing_ok=True)
             (secagg / ANSWERS).unlink(missing_ok=True)
             shutil.rmtree(self._work / ANSWERS, ignore_errors=True)
@@ -117,14 +119,14 @@ class Agent:
                 if file.is_file():
                     file.unlink()
 
-    def _borrow_paid(self, number: int, name: str | None, secagg: Path) -> None:
-        """Have the ledger keep its answers on the pod's disk, beginning with the one that the runner has."""
+    def _fetch_cached_answer(self, number: int, name: str | None, secagg: Path) -> None:
+        """Redirect the ledger's answer cache to the pod's disk, and download the runner's cached answer into it."""
         answers = self._work / ANSWERS
         answers.mkdir(mode=0o700, exist_ok=True)
         (secagg / ANSWERS).symlink_to(answers.absolute())
         if name:
             self._runner.fetch(number, "paid", answers / name)
-            os.utime(answers / name, (0, 0))  # too old to be brought back
+            os.utime(answers / name, (0, 0))  # mark it as old, so that it is not uploaded again
 
     def _beat(self, number: int) -> None:
         if time.monotonic() > self._beat_at:
@@ -133,13 +135,13 @@ class Agent:
 
 
 def main() -> int:
-    """Fork the agent, and serve it as its base."""
+    """Fork the agent, and serve it as its base process."""
     parser = argparse.ArgumentParser(prog="edge.runner.pod_agent", description="Run the tasks of one pod.")
     parser.add_argument("--address", required=True)
     parser.add_argument("--secrets", type=Path, required=True)
     parser.add_argument("--work", type=Path, required=True)
     options = parser.parse_args()
-    # The first process of a container ignores what it has no handler for: it would be killed after a wait.
+    # PID 1 of a container ignores signals without a handler, and would be killed only after the grace period.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     serve_beside(functools.partial(_serve, options), given)
@@ -150,4 +152,4 @@ def _serve(options: argparse.Namespace, base: Channel) -> None:
     try:
         Agent(RunnerClient(options.address, options.secrets), base, options.work).serve()
     except (GivenUpError, OrphanedError, ZygoteGoneError) as err:
-        console.say(f"the pod ends: {err}")
+        console.say(f"the pod is exiting: {err}")

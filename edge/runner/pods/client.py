@@ -1,4 +1,4 @@
-"""The runner's endpoint, as a task's pod calls it: see ``endpoint`` for what can be asked."""
+"""The HTTPS client with which a task pod's agent calls the runner. ``endpoint`` documents the API."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from pathlib import Path
 from typing import Any
 
 ORPHANED_S = 60.0
-"""Without the runner for so long, the pod ends."""
+"""The pod exits if it cannot reach the runner for this long."""
 CALL_S = 40.0
 SERVER_NAME = "localhost"
-"""What the endpoint's certificate names, whatever its address is; who it is, its authority alone vouches for."""
+"""The name in the endpoint's certificate, regardless of its address. The pinned CA alone authenticates it."""
 
 _Body = Path | dict[str, Any] | None
 
 
 class GivenUpError(Exception):
-    """The runner does not want this task any more, or this pod."""
+    """The runner has cancelled this task or dismissed this pod."""
 
 
 class OrphanedError(Exception):
-    """Nobody answers where the runner should be."""
+    """The runner is unreachable."""
 
 
 class RunnerClient:
-    """The runner's endpoint, seen from a pod.
+    """A pod's client for the runner's endpoint.
 
     Args:
         address: ``host:port``.
@@ -47,55 +47,55 @@ class RunnerClient:
         self._connection: http.client.HTTPConnection | None = None
 
     def ask(self) -> dict[str, Any] | None:
-        """The next order; ``None`` if there is none yet.
+        """Long-poll for the next task; return ``None`` if there is none yet.
 
         Raises:
-            GivenUpError: If this pod is not wanted any more.
-            OrphanedError: If nobody answers.
+            GivenUpError: If the pod has been dismissed.
+            OrphanedError: If the runner is unreachable.
         """
-        with self._call("GET", "/v1/task") as answer:
-            return dict(json.loads(answer.read())) if answer.status == 200 else None
+        with self._call("GET", "/v1/task") as response:
+            return dict(json.loads(response.read())) if response.status == 200 else None
 
     def fetch(self, number: int, name: str, path: Path) -> None:
-        """Write a file of a task."""
-        with self._call("GET", f"/v1/task/{number}/{name}") as answer, path.open("wb") as file:
-            shutil.copyfileobj(answer, file, 1 << 20)
-            if file.tell() != int(answer.headers["Content-Length"]):
-                raise OSError(f"{name} was cut short")
+        """Download one of a task's input files to ``path``."""
+        with self._call("GET", f"/v1/task/{number}/{name}") as response, path.open("wb") as file:
+            shutil.copyfileobj(response, file, 1 << 20)
+            if file.tell() != int(response.headers["Content-Length"]):
+                raise OSError(f"{name} was truncated")
 
     def bring(self, number: int, name: str, path: Path) -> None:
-        """Hand a file of a task over."""
-        with self._call("PUT", f"/v1/task/{number}/{name}", path) as answer:
-            if answer.status != 200:
-                raise OSError(f"the runner has no room for the {name} of the task")
+        """Upload one of a task's output files."""
+        with self._call("PUT", f"/v1/task/{number}/{name}", path) as response:
+            if response.status != 200:
+                raise OSError(f"the runner has no disk space for the {name} of the task")
 
-    def tell(self, number: int, what: str, said: dict[str, Any] | None = None) -> None:
-        """Say that a task is alive, or how it went."""
-        with self._call("POST", f"/v1/task/{number}/{what}", said or {}) as answer:
-            answer.read()
+    def tell(self, number: int, name: str, body: dict[str, Any] | None = None) -> None:
+        """Send a task's heartbeat (``alive``) or its ``outcome``."""
+        with self._call("POST", f"/v1/task/{number}/{name}", body or {}) as response:
+            response.read()
 
     @contextlib.contextmanager
     def _call(self, method: str, path: str, body: _Body = None) -> Iterator[http.client.HTTPResponse]:
         deadline = time.monotonic() + ORPHANED_S
         while True:
             try:
-                answer = self._once(method, path, body)
+                response = self._once(method, path, body)
                 break
             except (OSError, http.client.HTTPException) as err:
                 self._close()
                 if time.monotonic() > deadline:
                     raise OrphanedError(f"the runner does not answer: {err}") from err
                 time.sleep(0.5)
-        if answer.status == 410:
+        if response.status == 410:
             self._close()
-            raise GivenUpError("the runner does not want it any more")
+            raise GivenUpError("cancelled by the runner")
         try:
-            yield answer
+            yield response
         except BaseException:
             self._close()
             raise
-        answer.read()
-        if answer.will_close:
+        response.read()
+        if response.will_close:
             self._close()
 
     def _once(self, method: str, path: str, body: _Body) -> http.client.HTTPResponse:
@@ -111,7 +111,7 @@ class RunnerClient:
 
     def _connect(self) -> http.client.HTTPConnection:
         if self._connection is None:
-            connection = _Pinned(self._host, self._port, self._tls)
+            connection = _PinnedConnection(self._host, self._port, self._tls)
             connection.connect()
             self._connection = connection
         return self._connection
@@ -122,14 +122,14 @@ class RunnerClient:
             self._connection = None
 
 
-class _Pinned(http.client.HTTPSConnection):
-    """TLS to an address that the certificate does not name: it is checked against the authority that came with us."""
+class _PinnedConnection(http.client.HTTPSConnection):
+    """A TLS connection that is verified against the pinned CA, because the certificate does not name the address."""
 
     def __init__(self, host: str, port: int, context: ssl.SSLContext) -> None:
         super().__init__(host.strip("[]"), port, timeout=CALL_S, context=context)
         self._pinned = context
 
     def connect(self) -> None:
-        """Connect, and check who answers."""
+        """Connect and verify the server's certificate."""
         http.client.HTTPConnection.connect(self)
         self.sock = self._pinned.wrap_socket(self.sock, server_hostname=SERVER_NAME)

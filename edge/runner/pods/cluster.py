@@ -1,6 +1,6 @@
-"""The API of the cluster in which task pods run: the only module of the runner that talks to it.
+"""The runner's Kubernetes client, used by the pod executor. No other runner module calls the API server.
 
-Pods go in and come out as Kubernetes writes them, because clusters from 1.20 to this year's have other fields.
+Objects are plain dictionaries in Kubernetes' JSON format, because fields differ between 1.20 and current versions.
 """
 
 from __future__ import annotations
@@ -26,79 +26,79 @@ _TRANSIENT = (429, 500, 502, 503, 504)
 
 
 class Cluster:
-    """One namespace of a cluster, with the rights of our service account (or of ``KUBECONFIG``, where there is none).
+    """One namespace of a cluster, accessed with the pod's service account or, outside a pod, ``KUBECONFIG``.
 
-    Every method tries again for ``PATIENCE_S`` what the API server could not do just now.
+    Methods retry transient errors for ``RETRY_FOR_S``.
 
     Args:
-        namespace: Where the pods are.
-        tick: Called while a call is tried again; what it raises ends that.
+        namespace: The namespace of the task pods.
+        tick: Called between retries; an exception from it aborts the call.
 
     Raises:
-        UnreachableError: Here, if nothing says where the API server is; in every method, if it does not answer.
-        RefusedError: In every method, if it says no.
+        UnreachableError: If no API server is configured; from any method, if it does not respond.
+        RefusedError: From any method, if the API server rejects the request.
     """
 
     def __init__(self, namespace: str, tick: Callable[[], None] = lambda: None) -> None:
         self.namespace = namespace
         self.tick = tick
         settings = client.Configuration()
-        known: Any = config
+        loader: Any = config
         try:
-            known.load_incluster_config(settings)
+            loader.load_incluster_config(settings)
         except config.ConfigException:
             try:
-                known.load_kube_config(os.environ.get("KUBECONFIG"), client_configuration=settings)
+                loader.load_kube_config(os.environ.get("KUBECONFIG"), client_configuration=settings)
             except (config.ConfigException, OSError) as err:
                 hint = "run in a pod with a service account, or set KUBECONFIG"
                 raise UnreachableError(f"no cluster to run pods in: {err}", hint=hint) from err
         settings.retries = False
-        # Its types want every pod as one of its classes, which drop the fields that they don't know.
+        # Typed as Any, because the client's model classes drop fields that they do not define.
         self._api: Any = client.ApiClient(settings)
         self._core: Any = client.CoreV1Api(self._api)
-        self._rights: Any = client.AuthorizationV1Api(self._api)
+        self._authorization: Any = client.AuthorizationV1Api(self._api)
 
     def create_pod(self, pod: Mapping[str, Any]) -> dict[str, Any]:
-        """Make a pod.
+        """Create a pod.
 
         Raises:
-            BusyError: If the namespace's quota has no room for it now.
+            BusyError: If the namespace's quota is exhausted.
         """
         return self._object(lambda: self._core.create_namespaced_pod(self.namespace, dict(pod), **_RAW))
 
     def create_secret(self, secret: Mapping[str, Any]) -> None:
-        """Make a Secret.
+        """Create a Secret.
 
         Raises:
-            BusyError: If the namespace's quota has no room for it now.
+            BusyError: If the namespace's quota is exhausted.
         """
         self._object(lambda: self._core.create_namespaced_secret(self.namespace, dict(secret), **_RAW))
 
     def pod(self, name: str) -> dict[str, Any] | None:
-        """A pod; ``None`` if there is none of that name."""
+        """Return a pod, or ``None`` if it does not exist."""
         try:
             return self._object(lambda: self._core.read_namespaced_pod(name, self.namespace, **_RAW))
         except _MissingError:
             return None
 
     def pods(self, selector: str) -> list[dict[str, Any]]:
-        """The pods with these labels."""
+        """List the pods that match a label selector."""
         answer = self._object(lambda: self._core.list_namespaced_pod(self.namespace, label_selector=selector, **_RAW))
         return list(answer.get("items") or ())
 
     def delete_pod(self, name: str, *, grace_s: int | None = None) -> None:
-        """Delete a pod; one that is gone already is no error."""
+        """Delete a pod, if it exists."""
         options = {} if grace_s is None else {"grace_period_seconds": grace_s}
         with contextlib.suppress(_MissingError):
             self._object(lambda: self._core.delete_namespaced_pod(name, self.namespace, **options, **_RAW))
 
     def owner(self, account: str) -> Owner:
-        """A ServiceAccount, as the owner of pods."""
+        """Return a ServiceAccount as an owner for pods."""
         found = self._object(lambda: self._core.read_namespaced_service_account(account, self.namespace, **_RAW))
         return Owner("ServiceAccount", account, found["metadata"]["uid"])
 
     def warnings(self, pod: str) -> list[str]:
-        """What the cluster warns about a pod, oldest first; nothing if we may not read it."""
+        """Return a pod's warning events, oldest first, or an empty list if they cannot be read."""
         selector = f"involvedObject.name={pod},type=Warning"
         try:
             answer = self._object(
@@ -106,24 +106,26 @@ class Cluster:
             )
         except FLError:
             return []
-        return [" ".join(str(event.get("message", "")).split())[:LONGEST] for event in answer.get("items") or ()]
+        return [
+            " ".join(str(event.get("message", "")).split())[:LONGEST] for event in answer.get("items") or ()
+        ]
 
     def allocatable(self, selector: Mapping[str, str]) -> list[dict[str, str]] | None:
-        """What each node with these labels has for pods, by resource; ``None`` if we may not see nodes."""
+        """Return the allocatable resources of each matching node, or ``None`` without permission to list nodes."""
         labels = ",".join(f"{name}={value}" for name, value in selector.items())
         try:
-            answer = self._object(lambda: self._core.list_node(label_selector=labels, **_RAW), patience_s=0)
+            answer = self._object(lambda: self._core.list_node(label_selector=labels, **_RAW), retry_for_s=0)
         except RefusedError:
             return None
         return [dict(node["status"].get("allocatable") or {}) for node in answer.get("items") or ()]
 
     def may(self, verb: str, resource: str, *, namespace: str | None = None) -> bool:
-        """Whether we may do something, by what the cluster itself says.
+        """Return whether an action is permitted, using a SelfSubjectAccessReview.
 
         Args:
             verb: ``create``, ``get`` and so on.
-            resource: In the plural.
-            namespace: Where; ours if not given.
+            resource: The resource type, in the plural.
+            namespace: Defaults to the namespace of the task pods.
         """
         where = self.namespace if namespace is None else namespace
         attributes = {"namespace": where, "verb": verb, "resource": resource}
@@ -132,19 +134,19 @@ class Cluster:
             "kind": "SelfSubjectAccessReview",
             "spec": {"resourceAttributes": attributes},
         }
-        answer = self._object(lambda: self._rights.create_self_subject_access_review(review, **_RAW))
+        answer = self._object(lambda: self._authorization.create_self_subject_access_review(review, **_RAW))
         return bool(answer.get("status", {}).get("allowed"))
 
     def close(self) -> None:
         """Close the connections."""
         self._api.close()
 
-    def _object(self, call: Callable[[], Any], *, patience_s: float = PATIENCE_S) -> dict[str, Any]:
-        deadline = time.monotonic() + patience_s
+    def _object(self, call: Callable[[], Any], *, retry_for_s: float = PATIENCE_S) -> dict[str, Any]:
+        deadline = time.monotonic() + retry_for_s
         delay_s = 0.1
         while True:
             try:
-                with _in_words():
+                with _translate_errors():
                     return dict(json.loads(call().data))
             except _TransientError as err:
                 if time.monotonic() > deadline:
@@ -158,37 +160,37 @@ _RAW: dict[str, Any] = {"_preload_content": False, "_request_timeout": CALL_S}
 
 
 class _TransientError(Exception):
-    """The API server could not do it just now."""
+    """A temporary failure of the API server."""
 
 
 class _MissingError(RefusedError):
-    """There is no such thing in the cluster."""
+    """The object does not exist."""
 
 
 @contextlib.contextmanager
-def _in_words() -> Iterator[None]:
-    """Turn the client's errors into ours; what the API server said is cut short."""
+def _translate_errors() -> Iterator[None]:
+    """Translate the Kubernetes client's errors into fedfleet errors, with truncated messages."""
     try:
         yield
     except urllib3.exceptions.HTTPError as err:
         raise _TransientError(str(err)[:LONGEST]) from err
     except ApiException as err:
-        said = _message(err)
+        message = _message(err)
         if err.status in _TRANSIENT:
-            raise _TransientError(said) from err
+            raise _TransientError(message) from err
         if err.status == 404:
-            raise _MissingError(f"the cluster has it not: {said}") from err
-        if err.status == 403 and "exceeded quota" in said:
-            raise BusyError(f"the namespace's quota is exhausted: {said}") from err
+            raise _MissingError(f"not found in the cluster: {message}") from err
+        if err.status == 403 and "exceeded quota" in message:
+            raise BusyError(f"the namespace's quota is exhausted: {message}") from err
         if err.status == 401:
-            raise RefusedError(f"the cluster does not know our service account: {said}") from err
-        hint = "helm upgrade the site's chart: it makes the Role that the runner needs" if err.status == 403 else None
-        raise RefusedError(f"the cluster refuses: {said}", hint=hint) from err
+            raise RefusedError(f"the cluster does not recognise the runner's service account: {message}") from err
+        hint = "helm upgrade the site's chart: it creates the Role that the runner needs" if err.status == 403 else None
+        raise RefusedError(f"the cluster refuses: {message}", hint=hint) from err
 
 
 def _message(err: ApiException) -> str:
     try:
-        said = json.loads(err.body or "")["message"]
+        message = json.loads(err.body or "")["message"]
     except (TypeError, ValueError, KeyError):
-        said = f"{err.status} {err.reason}"
-    return " ".join(str(said).split())[:LONGEST]
+        message = f"{err.status} {err.reason}"
+    return " ".join(str(message).split())[:LONGEST]

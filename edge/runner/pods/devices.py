@@ -1,4 +1,4 @@
-"""Looks whether the cluster offers the devices that tasks ask for, so that this is known before a round waits."""
+"""Checks for the pod executor that the cluster has the requested devices, before a round has to wait for them."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from fl.errors import FLError
 
 EVERY_S: Final = 300.0
 WRONG_EVERY_S: Final = 15.0
-"""While something is missing: a device plugin that has just started is seen soon."""
+"""Shorter interval while a device is missing, so that a newly started device plugin is detected quickly."""
 
 
 class DeviceWatch:
-    """Looks now and then, and keeps what it saw in the site's home.
+    """Periodically lists the cluster's devices and writes them to ``devices.json``.
 
     Args:
-        cluster: Whose nodes.
-        config: What tasks ask for, and on which nodes.
-        home: The site's.
-        say: Called with a line when something is missing, and when it is there.
+        cluster: The Kubernetes client.
+        config: The requested devices and the node selector.
+        home: The state directory.
+        say: Callback for log messages, called when a device goes missing or appears.
     """
 
     def __init__(self, cluster: Cluster, config: PodConfig, home: Home, say: Callable[[str], None]) -> None:
@@ -36,36 +36,36 @@ class DeviceWatch:
         self._next = 0.0
 
     def look(self) -> None:
-        """Look, if it is time to."""
+        """Check the devices if a check is due."""
         if time.monotonic() < self._next:
             return
         if not self._wanted:
             devices.write(self._home, None)
             self._next = float("inf")
             return
-        # A cluster or a disk that is away stops no task.
+        # An unreachable API server or a failed write must not stop tasks.
         with contextlib.suppress(FLError):
             found = self.found()
             devices.write(self._home, found)
             if found.problem != self._problem:
                 self._say(
-                    f"the cluster lacks {found.problem}" if found.problem else "the cluster has what tasks ask for"
+                    f"the cluster lacks {found.problem}" if found.problem else "the cluster has the requested devices"
                 )
             self._problem = found.problem
         self._next = time.monotonic() + (WRONG_EVERY_S if self._problem else EVERY_S)
 
-    def _is_meant(self, name: str) -> bool:
+    def _is_relevant(self, name: str) -> bool:
         return name in self._wanted or is_gpu(name)
 
     def found(self) -> Devices:
-        """What there is now."""
+        """Query the cluster's current devices."""
         nodes = self._cluster.allocatable(self._config.node_selector)
         if nodes is None:
             return Devices(wanted=self._wanted)
-        here = [{name: count_of(count) for name, count in node.items() if is_device(name)} for node in nodes]
-        names = sorted({name for node in here for name, count in node.items() if count and self._is_meant(name)})
+        per_node = [{name: count_of(count) for name, count in node.items() if is_device(name)} for node in nodes]
+        names = sorted({name for node in per_node for name, count in node.items() if count and self._is_relevant(name)})
         return Devices(
             wanted=self._wanted,
-            offered={name: sum(node.get(name, 0) for node in here) for name in names},
-            on_one_node={name: max(node.get(name, 0) for node in here) for name in names},
+            offered={name: sum(node.get(name, 0) for node in per_node) for name in names},
+            on_one_node={name: max(node.get(name, 0) for node in per_node) for name in names},
         )

@@ -1,19 +1,19 @@
-"""Where task pods get their work from the runner and bring their answers: HTTPS, a token a pod.
+"""The runner's HTTPS endpoint, from which task pods download input and to which they upload output.
 
 ::
 
-    GET  /v1/task                       waits up to 20 s; 200 an order, 204 nothing yet, 410 go away
-    GET  /v1/task/N/{bundle,received,secagg}     the app, the message, the site's part in secure aggregation
-    GET  /v1/task/N/model               the model that came beside the message, if the order says so
-    GET  /v1/task/N/paid                the last answer that privacy was paid for, if the order names one
-    POST /v1/task/N/alive               200 go on, 410 give it up; every 2 s while a task runs
-    PUT  /v1/task/N/{answered,secagg}   the reply; what secure aggregation has to remember
-    PUT  /v1/task/N/file                the update or masked vector that goes beside the reply
-    PUT  /v1/task/N/paid                the answer that this task paid for; the outcome names it
-    POST /v1/task/N/outcome             how it went: the last word about a task
+    GET  /v1/task                       long poll of up to 20 s; 200 a task, 204 none yet, 410 exit
+    GET  /v1/task/N/{bundle,received,secagg}     the app, the message, the secure aggregation state
+    GET  /v1/task/N/model               the model attached to the message, if the task has one
+    GET  /v1/task/N/paid                the cached last private answer, if the task names one
+    POST /v1/task/N/alive               heartbeat, every 2 s while a task runs; 200 continue, 410 cancel
+    PUT  /v1/task/N/{answered,secagg}   the reply; the changed secure aggregation state
+    PUT  /v1/task/N/file                the update or masked vector attached to the reply
+    PUT  /v1/task/N/paid                the private answer that this task charged to the ledger
+    POST /v1/task/N/outcome             the result, which ends the task
 
-A pod sees its own tasks and nothing else: another's number is unknown to it. The certificate is made anew in each life
-of the runner, and pods get its authority with their token.
+Each pod has its own bearer token and can access only its own current task. The runner generates a new certificate at
+each start, and pods receive its CA with their token.
 """
 
 from __future__ import annotations
@@ -45,17 +45,17 @@ ASK, AGAIN, GO = 200, 204, 410
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class Job:
-    """One task, offered to a pod."""
+    """A task execution assigned to a pod."""
 
     number: int
     order: dict[str, Any]
-    """What the pod is told: the app's digest, limits, threads."""
+    """The task's parameters: the app's digest, limits and threads."""
     inputs: dict[str, Path]
     """Files that the pod may fetch, by name."""
     outputs: dict[str, Path]
-    """Where files go that the pod brings."""
+    """Destinations of the files that the pod may upload, by name."""
     has_model: bool = False
-    """Whether the pod fetched the model that lies beside its message."""
+    """Whether the pod has downloaded the attached model."""
     taken_at: float | None = None
     """Monotonic time at which the pod fetched its message, which is when the task starts."""
     outcome: dict[str, Any] | None = None
@@ -63,10 +63,10 @@ class Job:
 
 
 class Seat:
-    """What the endpoint knows of one pod: its token, its task, when it was heard last.
+    """The endpoint's state for one pod: its token, its current task and its last request.
 
     Args:
-        endpoint: Whose seat it is.
+        endpoint: The endpoint that the pod calls.
     """
 
     def __init__(self, endpoint: Endpoint) -> None:
@@ -79,17 +79,17 @@ class Seat:
 
     @property
     def job(self) -> Job | None:
-        """Its present task."""
+        """The pod's current task."""
         return self._job
 
     def offer(self, job: Job) -> None:
-        """Give it a task; it fetches it as soon as it asks."""
+        """Assign a task, which the pod's long poll returns."""
         with self._changed:
             self._job = job
             self._changed.notify_all()
 
     def withdraw(self) -> None:
-        """Take its task back: it is told to give it up."""
+        """Cancel the pod's current task."""
         with self._changed:
             if self._job is not None:
                 self._job.is_withdrawn = True
@@ -97,18 +97,18 @@ class Seat:
             self._changed.notify_all()
 
     def dismiss(self) -> None:
-        """Have it end when it asks next."""
+        """Make the pod exit at its next request."""
         with self._changed:
             self._job, self._is_dismissed = None, True
             self._changed.notify_all()
 
     def wait(self, job: Job, timeout_s: float) -> None:
-        """Wait until the pod has given its last word about a task, or for a while."""
+        """Wait until the pod has reported a task's outcome, or until the timeout."""
         with self._changed:
             self._changed.wait_for(lambda: job.outcome is not None, timeout_s)
 
     def next_job(self) -> tuple[int, Job | None]:
-        """What to tell the pod that asks for a task, which may take up to ``POLL_S``."""
+        """Wait up to ``POLL_S`` for a task, and return the HTTP status and the task."""
         with self._changed:
             self._changed.wait_for(lambda: self._job is not None or self._is_dismissed, POLL_S)
             if self._is_dismissed:
@@ -118,18 +118,18 @@ class Seat:
             return ASK, self._job
 
     def close_job(self, job: Job, outcome: dict[str, Any]) -> None:
-        """The pod's last word."""
+        """Record the outcome that the pod reported."""
         with self._changed:
             job.outcome = outcome
             self._changed.notify_all()
 
 
 class Endpoint:
-    """The server, in threads of this process.
+    """The HTTPS server, which runs in threads of the runner.
 
     Args:
-        work: Directory for the certificate's key, which only the owner can read.
-        port: Where to listen, on all addresses; 0 takes a free one.
+        work: Directory for the certificate and its key, which only the owner can read.
+        port: The port, on all interfaces; 0 picks a free one.
 
     Raises:
         BusyError: If the port is taken.
@@ -137,7 +137,7 @@ class Endpoint:
 
     def __init__(self, work: Path, port: int) -> None:
         self.changed = threading.Condition()
-        self._seats: dict[bytes, Seat] = {}
+        self._sessions: dict[bytes, Seat] = {}
         self.authority, certificate, key = for_loopback("fedfleet runner")
         write_atomic(work / "endpoint.pem", certificate)
         write_atomic(work / "endpoint.key", key, mode=0o600)
@@ -152,22 +152,22 @@ class Endpoint:
         threading.Thread(target=self._server.serve_forever, name="pods", daemon=True).start()
 
     def seat(self) -> Seat:
-        """A place for one more pod."""
+        """Register a new pod and generate its token."""
         seat = Seat(self)
         with self.changed:
-            self._seats[_digest(seat.token)] = seat
+            self._sessions[_digest(seat.token)] = seat
         return seat
 
     def leave(self, seat: Seat) -> None:
-        """Forget a pod: its token is worth nothing any more."""
+        """Dismiss a pod and revoke its token."""
         seat.dismiss()
         with self.changed:
-            self._seats.pop(_digest(seat.token), None)
+            self._sessions.pop(_digest(seat.token), None)
 
     def who(self, token: str) -> Seat | None:
-        """Whose token this is; looked up by its digest, so that the time it takes says nothing about a token."""
+        """Return the session of a token. The lookup uses its digest, so that timing reveals nothing about tokens."""
         with self.changed:
-            return self._seats.get(_digest(token))
+            return self._sessions.get(_digest(token))
 
     def close(self) -> None:
         """Stop listening."""
@@ -187,19 +187,19 @@ class _Server(http.server.ThreadingHTTPServer):
     def get_request(self) -> tuple[socket.socket, Any]:
         connection, address = super().get_request()
         connection.settimeout(STALLED_S)
-        # The handshake happens in the handler's thread: who stalls it keeps nobody else waiting.
+        # Do the handshake in the handler's thread, so that a stalled client blocks no other pod.
         return self._context.wrap_socket(connection, server_side=True, do_handshake_on_connect=False), address
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A pod that hangs up is no event; it calls again, or Kubernetes tells what became of it."""
+        """Ignore disconnects: the pod retries, or its Kubernetes status shows the failure."""
 
 
 def _content(job: Job, name: str) -> BinaryIO:
-    """A file of a task, to be read."""
+    """Open one of a task's input files."""
     if name == "model":
         job.has_model = True
     elif name == "received" and "model" in job.inputs and not job.has_model:
-        # A pod whose image is of an earlier release asks for its message alone.
+        # A pod with an image of an earlier release fetches only the message, so embed the model in it.
         whole = job.inputs[name].with_suffix(".whole")
         clientapp.write_whole(job.inputs[name], whole)
         file = whole.open("rb")
@@ -213,8 +213,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     server: _Server
 
     def do_GET(self) -> None:
-        """Hand out an order or a file."""
-        if (seat := self._seat()) is None:
+        """Serve the next task or an input file."""
+        if (seat := self._authenticate()) is None:
             return
         if self.path == "/v1/task":
             status, job = seat.next_job()
@@ -236,8 +236,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             job.taken_at = time.monotonic()
 
     def do_PUT(self) -> None:
-        """Take a file."""
-        if (seat := self._seat()) is None or (found := self._job(seat)) is None:
+        """Store an output file."""
+        if (seat := self._authenticate()) is None or (found := self._job(seat)) is None:
             return
         job, name = found
         if name not in job.outputs:
@@ -252,13 +252,13 @@ class _Handler(http.server.BaseHTTPRequestHandler):
                     file.write(data)
                     left -= len(data)
             if left:
-                self.close_connection = True  # it hung up in the middle
+                self.close_connection = True  # the pod disconnected during the upload
                 return
             if job.is_withdrawn:
                 self._json(GO)
                 return
             part.rename(path)
-        except OSError:  # no room: the pod is told so, and says so in its outcome
+        except OSError:  # disk full: the pod reports this in its outcome
             self.close_connection = True
             self._json(507)
             return
@@ -267,30 +267,30 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self._json(200)
 
     def do_POST(self) -> None:
-        """Hear that a task is alive, or how it ended."""
-        if (seat := self._seat()) is None:
+        """Receive a task's heartbeat or outcome."""
+        if (seat := self._authenticate()) is None:
             return
-        said = self._read_json()
-        if (found := self._job(seat)) is None or said is None:
+        payload = self._read_json()
+        if (found := self._job(seat)) is None or payload is None:
             return
         job, name = found
         if name == "outcome":
-            seat.close_job(job, said)
+            seat.close_job(job, payload)
         self._json(200 if name in ("outcome", "alive") else 404)
 
-    def _seat(self) -> Seat | None:
+    def _authenticate(self) -> Seat | None:
         kind, _, token = self.headers.get("Authorization", "").partition(" ")
         seat = self.server.endpoint.who(token) if kind == "Bearer" else None
         if seat is None:
             self.close_connection = True
-            # A pod whose place is gone is not wanted any more; whoever else this is learns the same.
+            # A dismissed pod and an unknown client get the same response.
             self._json(GO)
             return None
         seat.heard_at = time.monotonic()
         return seat
 
     def _job(self, seat: Seat) -> tuple[Job, str] | None:
-        """The seat's task and what is wanted of it, if the path names it."""
+        """Return the pod's task and the requested name, if the path refers to that task."""
         parts = self.path.split("/")
         job = seat.job
         if len(parts) == 5 and parts[:3] == ["", "v1", "task"] and job is not None and parts[3] == str(job.number):
@@ -309,13 +309,13 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self._json(413)
             return None
         try:
-            said = json.loads(self.rfile.read(self._length()) or b"{}")
+            payload = json.loads(self.rfile.read(self._length()) or b"{}")
         except ValueError:
-            said = None
-        if not isinstance(said, dict):
+            payload = None
+        if not isinstance(payload, dict):
             self._json(400)
             return None
-        return said
+        return payload
 
     def _json(self, status: int, body: dict[str, Any] | None = None) -> None:
         content = b"" if body is None else json.dumps(body).encode()
@@ -326,7 +326,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.wfile.write(content)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Pods ask every few seconds; the runner's log tells what matters."""
+        """Disable the access log, because pods poll every few seconds."""
 
 
 def _digest(token: str) -> bytes:

@@ -1,8 +1,8 @@
-"""Runs a task in a Kubernetes pod of its own, or in the one that its app's last task left warm.
+"""The runner's executor for Kubernetes: runs each task in a new pod, or in the warm pod of the same app.
 
-A pod's life: made with its Secret, called in, given one task after the other of one app while it is wanted, dismissed.
-Whoever dies, nothing stays: the pod ends when it hears nothing of the runner for a minute, Kubernetes ends it after its
-deadline, its Secret goes with it, it goes with its owner, and the next life of the runner deletes what it finds.
+A pod is created with its Secret, connects to the runner's endpoint, executes tasks of one app in sequence, and is
+dismissed. No crash leaves resources behind: a pod exits after a minute without the runner, Kubernetes stops it at its
+deadline, it is deleted with its owner and its Secret with it, and a restarted runner deletes leftover pods.
 """
 
 from __future__ import annotations
@@ -36,37 +36,37 @@ TICK_S = 0.2
 LOOK_STARTING_S, LOOK_RUNNING_S = 1.0, 2.0
 QUOTA_AGAIN_S = 2.0
 SILENT_S = 60.0
-"""Without a word from a pod for so long, it is given up: its node, or the way to it, is lost."""
+"""A pod without a heartbeat for this long counts as lost, because its node or the network has failed."""
 GRACE_S = 300.0
-"""Of a pod's life beyond the tasks that it is made for: its start, its end."""
-NOT_HELD = "the cluster lets this site's runner do everything: its RBAC is off, and rights hold nobody back"
+"""Allowance for start-up and shutdown in a pod's lifetime."""
+NOT_HELD = "the cluster lets this site's runner do everything: its RBAC is off, so permissions are not enforced"
 
 
 class _PodError(Exception):
-    """What went wrong with a pod: words for the centre, and what the site's owner is told besides."""
+    """A pod failure, with a message for the centre and details for the site's owner."""
 
-    def __init__(self, words: str, detail: str = "") -> None:
-        super().__init__(words)
+    def __init__(self, message: str, detail: str = "") -> None:
+        super().__init__(message)
         self.detail = detail
 
 
 class _LostError(_PodError):
-    """The pod was taken away from under its task."""
+    """The pod was lost, so the task can be retried."""
 
 
 class _FailedError(_PodError):
-    """The task got no answer, and would not get one from another pod."""
+    """The task failed, and a retry in another pod would fail too."""
 
 
 @dataclasses.dataclass(slots=True)
 class _Pod:
-    """A pod that we have made."""
+    """A task pod created by this runner."""
 
     name: str
     digest: str
     seat: Seat
     dies_at: float
-    """Monotonic time after which Kubernetes ends it."""
+    """Monotonic time at which Kubernetes stops the pod."""
     free_at: float | None = None
     """Monotonic time at which its last task was done."""
 
@@ -75,17 +75,17 @@ class PodExecutor:
     """Runs one task at a time, each in a pod.
 
     Args:
-        cluster: Where pods are made.
-        config: What they are like.
-        limits: What a task may use.
-        threads: Compute threads of a task; as many as the pod's cores if not given.
+        cluster: The Kubernetes client.
+        config: The pod configuration.
+        limits: Resource limits of each task.
+        threads: Compute threads per task; defaults to the pod's cores.
         site: The site's id.
-        home: The site's home, whose path tasks know.
-        work: Directory of what the runner writes.
-        say: Called with a line for everything worth telling.
+        home: The state directory, whose path is also used inside pods.
+        work: The runner's scratch directory.
+        say: Callback for log messages.
 
     Raises:
-        FLError: If the cluster cannot be used like this.
+        FLError: If permissions are missing, or the configuration does not work with this cluster.
     """
 
     def __init__(
@@ -122,30 +122,30 @@ class PodExecutor:
         self._devices.look()
 
     def prepare(self) -> None:
-        """Nothing: a pod is made for a task, when its app is known."""
+        """Do nothing, because a pod is created only when a task's app is known."""
 
     def fileno(self) -> None:
-        """Nothing happens to a pod that cannot wait a few seconds."""
+        """Return ``None``, because no pod event needs an immediate reaction."""
 
     def sweep(self) -> None:
-        """Delete the task pods that are there and not ours: a former life's, or ended ones."""
+        """Delete all of the site's task pods except the current one."""
         for pod in self._cluster.pods(spec.selector(self._site)):
             name = pod["metadata"]["name"]
             if self._pod is None or name != self._pod.name:
-                self._say(f"deleting the pod {name} that a former life has left")
+                self._say(f"deleting the leftover pod {name}")
                 self._cluster.delete_pod(name, grace_s=0)
 
     def run(
         self, app: App, received: Path, answered: Path, *, beat: Callable[[], None], gpu_left_s: float | None = None
     ) -> Outcome:
-        """Have an app answer in a pod; return as soon as the answer lies ready, or there will be none.
+        """Execute a task in a pod, and return when the reply is ready or the task has failed.
 
         Args:
             app: The app.
-            received: Parcel of the message.
-            answered: Parcel of the reply, to be written.
-            beat: Called again and again; what it raises ends the task, and comes as it is.
-            gpu_left_s: For how long the task may hold a GPU.
+            received: Input file with the message.
+            answered: Output file for the reply.
+            beat: Called periodically; an exception from it cancels the task and propagates.
+            gpu_left_s: How long the task may hold a GPU.
         """
         began = time.monotonic()
         self._cluster.tick = beat
@@ -156,36 +156,36 @@ class PodExecutor:
                 except _LostError as err:
                     left_s = began + self._limits.time_s - time.monotonic()
                     if attempt >= self._config.retries or left_s <= 0:
-                        how = f"its pod was taken away {attempt + 1} times; the last time, {err}"
+                        how = f"its pod was lost {attempt + 1} times; the last time, {err}"
                         return _without_answer(how if attempt else f"the task was lost: {err}", err.detail, began)
-                    self._say(f"the task's pod was taken away ({err}: {err.detail}); the task is started anew")
+                    self._say(f"the task's pod was lost ({err}: {err.detail}); retrying the task")
         except _FailedError as err:
-            self._drop()
+            self._delete_pod()
             return _without_answer(str(err), err.detail, began)
         except FLError as err:
-            self._drop()
+            self._delete_pod()
             return _without_answer(disclosure.public(err), disclosure.private(err), began)
         finally:
             self._cluster.tick = _nothing
         raise AssertionError
 
     def settle(self) -> None:
-        """After a task: let its pod wait for the next one, or end it, which frees its GPU."""
+        """After a task, keep the pod warm, or delete it to free its GPU."""
         if self._pod is not None and not self._config.keeps_s:
-            self._drop()
+            self._delete_pod()
 
     def idle(self) -> None:
-        """Between tasks, every few seconds: end the pod that has waited long enough, forget the one that has ended."""
+        """Between tasks, check the devices, and delete a pod that is idle for too long or near its deadline."""
         self._devices.look()
         if self._pod is None or self._pod.free_at is None:
             return
         now = time.monotonic()
         if now - self._pod.free_at > self._config.keeps_s or now > self._pod.dies_at - GRACE_S:
-            self._drop()
+            self._delete_pod()
 
     def close(self) -> None:
-        """End what there is; the runner ends."""
-        self._drop()
+        """Delete the current pod and stop the endpoint."""
+        self._delete_pod()
         self._endpoint.close()
 
     def _attempt(
@@ -198,24 +198,24 @@ class PodExecutor:
         began: float,
     ) -> Outcome:
         job = self._job(app, received, answered, gpu_left_s, began)
-        pod = self._warm(app)
+        pod = self._warm_pod(app)
         is_warm = pod is not None
         if pod is None:
-            self._drop()
-            pod = self._make(app, beat, began)
+            self._delete_pod()
+            pod = self._create_pod(app, beat, began)
         pod.free_at = None
         pod.seat.offer(job)
         try:
-            outcome = self._attend(pod, job, beat, began)
+            outcome = self._wait_for_outcome(pod, job, beat, began)
             if job.outputs["secagg"].exists():
                 secagg_files.keep(job.outputs["secagg"], self._home / "secagg")
                 paid_answers.keep(job.outputs["paid"], (job.outcome or {}).get("paid"), self._home / "secagg")
         except BaseException as err:
             pod.seat.withdraw()
             if is_warm and isinstance(err, _LostError) and job.taken_at is None:
-                self._drop()  # it ended while it waited: nothing was lost but a little time
+                self._delete_pod()  # the warm pod exited while idle, which does not count as a retry
                 return self._attempt(app, received, answered, beat, gpu_left_s, began)
-            self._drop()
+            self._delete_pod()
             raise
         finally:
             for path in (job.outputs["secagg"], job.outputs["paid"], job.inputs["secagg"]):
@@ -230,38 +230,38 @@ class PodExecutor:
     def _job(self, app: App, received: Path, answered: Path, gpu_left_s: float | None, began: float) -> Job:
         bundle = self._work / "bundle.fab"
         bundle.write_bytes(app.bundle)
-        borrowed = self._work / "secagg.out"
-        secagg_files.pack(self._home / "secagg", borrowed)
+        secagg_input = self._work / "secagg.out"
+        secagg_files.pack(self._home / "secagg", secagg_input)
         left_s = max(1.0, began + self._limits.time_s - time.monotonic())
         limits = dataclasses.replace(self._limits, time_s=left_s)
         order: dict[str, Any] = {"digest": app.digest, "limits": dataclasses.asdict(limits), "threads": self._threads}
         order |= {"gpu_left_s": gpu_left_s, "secagg": str(self._home / "secagg")}
-        inputs = {"bundle": bundle, "received": received, "secagg": borrowed}
+        inputs = {"bundle": bundle, "received": received, "secagg": secagg_input}
         if (model := parcel.file_beside(received)).exists():
             inputs["model"] = model
-        if paid := paid_answers.newest(self._home / "secagg"):
-            inputs["paid"] = paid
+        if cached := paid_answers.newest(self._home / "secagg"):
+            inputs["paid"] = cached
         return Job(
             number=next(self._numbers),
-            order=order | {"model": "model" in inputs, "paid": paid.name if paid else ""},
+            order=order | {"model": "model" in inputs, "paid": cached.name if cached else ""},
             inputs=inputs,
             outputs={
                 "answered": answered,
                 "file": parcel.file_beside(answered),
                 "secagg": self._work / "secagg.in",
-                "paid": self._work / "paid.in",
+                "paid": self._work / "cached.in",
             },
         )
 
-    def _warm(self, app: App) -> _Pod | None:
-        """The pod that waits, if it is this app's and lives long enough for one more task."""
+    def _warm_pod(self, app: App) -> _Pod | None:
+        """Return the idle pod if it belongs to this app and has enough lifetime left for a task."""
         pod = self._pod
         if pod is None or pod.digest != app.digest:
             return None
         return pod if time.monotonic() + self._limits.time_s < pod.dies_at else None
 
-    def _make(self, app: App, beat: Callable[[], None], began: float) -> _Pod:
-        """Make a pod, as soon as the namespace's quota has room for it."""
+    def _create_pod(self, app: App, beat: Callable[[], None], began: float) -> _Pod:
+        """Create a pod and its Secret, waiting for quota if necessary."""
         life_s = self._limits.time_s * (2 if self._config.keeps_s else 1) + GRACE_S + self._config.start_within_s
         short = re.sub("[^a-z0-9]+", "-", self._site.lower())[:40].strip("-")
         wanted = Wanted(
@@ -274,17 +274,17 @@ class PodExecutor:
         )
         seat = self._endpoint.seat()
         pod = self._pod = _Pod(wanted.name, app.digest, seat, time.monotonic() + life_s)
-        made = self._when_there_is_room(
+        created = self._wait_for_quota(
             lambda: self._cluster.create_pod(spec.pod(self._config, wanted, self._owner)), beat, began
         )
-        # Its Secret comes second, because it belongs to the pod; the pod waits for it.
-        owner = Owner("Pod", wanted.name, made["metadata"]["uid"])
+        # The Secret is owned by the pod, so it is created second; the pod waits for it.
+        owner = Owner("Pod", wanted.name, created["metadata"]["uid"])
         files = {"token": seat.token.encode(), "authority.pem": self._endpoint.authority}
         secret = spec.secret(self._config, wanted, owner, files)
-        self._when_there_is_room(lambda: self._cluster.create_secret(secret), beat, began)
+        self._wait_for_quota(lambda: self._cluster.create_secret(secret), beat, began)
         return pod
 
-    def _when_there_is_room(self, make: Callable[[], Any], beat: Callable[[], None], began: float) -> Any:
+    def _wait_for_quota(self, make: Callable[[], Any], beat: Callable[[], None], began: float) -> Any:
         while True:
             try:
                 return make()
@@ -297,52 +297,52 @@ class PodExecutor:
                     beat()
                     time.sleep(TICK_S)
 
-    def _attend(self, pod: _Pod, job: Job, beat: Callable[[], None], began: float) -> Outcome:
-        """Wait for a pod's last word about its task, and look at it meanwhile."""
+    def _wait_for_outcome(self, pod: _Pod, job: Job, beat: Callable[[], None], began: float) -> Outcome:
+        """Wait for the pod to report the task's outcome, checking its Kubernetes status meanwhile."""
         offered = time.monotonic()
-        look_at = offered + LOOK_STARTING_S
+        poll_at = offered + LOOK_STARTING_S
         image_bad_since: float | None = None
         while job.outcome is None:
             pod.seat.wait(job, TICK_S)
             beat()
             now = time.monotonic()
-            if job.outcome is not None or now < look_at:
+            if job.outcome is not None or now < poll_at:
                 continue
-            look_at = now + (LOOK_STARTING_S if job.taken_at is None else LOOK_RUNNING_S)
-            found = self._look(pod)
-            trouble = failures.look(found)
-            if trouble is not None and not trouble.is_waiting:
-                raise (_LostError if trouble.is_lost else _FailedError)(trouble.words, trouble.detail)
+            poll_at = now + (LOOK_STARTING_S if job.taken_at is None else LOOK_RUNNING_S)
+            found = self._read_pod(pod)
+            problem = failures.look(found)
+            if problem is not None and not problem.is_waiting:
+                raise (_LostError if problem.is_lost else _FailedError)(problem.words, problem.detail)
             if now - began > self._limits.time_s + GRACE_S:
                 raise _FailedError(f"the app ran longer than the {self._limits.time_s:g} s that the site allows")
             if job.taken_at is not None:
-                self._check_heard(pod, now)
+                self._check_heartbeat(pod, now)
                 continue
-            image_bad_since = (image_bad_since or now) if trouble is not None and trouble.is_image else None
+            image_bad_since = (image_bad_since or now) if problem is not None and problem.is_image else None
             within_s = min(self._config.start_within_s, self._limits.time_s)
             is_over = now - offered > within_s
-            if trouble is not None and image_bad_since and now - image_bad_since > self._config.pull_within_s:
-                raise _FailedError(trouble.words, trouble.detail)
+            if problem is not None and image_bad_since and now - image_bad_since > self._config.pull_within_s:
+                raise _FailedError(problem.words, problem.detail)
             if is_over:
                 wait = failures.describe_wait(found)
-                said = dict.fromkeys(filter(None, [wait.detail, *self._cluster.warnings(pod.name)[-1:]]))
-                raise _FailedError(f"no pod for the task within {within_s:g} s: {wait.words}", "; ".join(said))
+                details = dict.fromkeys(filter(None, [wait.detail, *self._cluster.warnings(pod.name)[-1:]]))
+                raise _FailedError(f"no pod for the task within {within_s:g} s: {wait.words}", "; ".join(details))
         return _outcome(job)
 
-    def _look(self, pod: _Pod) -> dict[str, Any] | None:
+    def _read_pod(self, pod: _Pod) -> dict[str, Any] | None:
         try:
             return self._cluster.pod(pod.name)
         except UnreachableError:
-            # An API server that is away ends no task: the pod talks to us, not to it.
+            # An unreachable API server must not fail the task, because the pod talks only to the runner.
             return {"status": {"phase": "Unknown"}}
 
-    def _check_heard(self, pod: _Pod, now: float) -> None:
+    def _check_heartbeat(self, pod: _Pod, now: float) -> None:
         heard_at = pod.seat.heard_at
         if heard_at is not None and now - heard_at > SILENT_S:
-            raise _LostError(f"its pod said nothing for {SILENT_S:g} s: its node, or the way to it, is lost")
+            raise _LostError(f"its pod sent no heartbeat for {SILENT_S:g} s: its node or the network has failed")
 
-    def _drop(self) -> None:
-        """End our pod, if there is one, and forget its token."""
+    def _delete_pod(self) -> None:
+        """Delete the current pod, if any, and revoke its token."""
         pod, self._pod = self._pod, None
         if pod is None:
             return
@@ -350,7 +350,7 @@ class PodExecutor:
         try:
             self._cluster.delete_pod(pod.name, grace_s=spec.STOP_WITHIN_S)
         except FLError as err:
-            # It ends by itself when it asks next; the object goes with the next sweep, or with its owner.
+            # The pod exits at its next request, and its object is deleted by the next sweep or with its owner.
             self._say(f"the pod {pod.name} cannot be deleted: {err.message}")
 
     def _find_owner(self) -> Owner:
@@ -359,12 +359,12 @@ class PodExecutor:
         name, uid = os.environ.get("FEDFLEET_POD_NAME", ""), os.environ.get("FEDFLEET_POD_UID", "")
         if not name or not uid:
             hint = "name a ServiceAccount of the namespace as owner in pods.toml"
-            raise RefusedError("task pods would have no owner, and stay if this runner goes", hint=hint)
+            raise RefusedError("task pods would have no owner, and would outlive this runner", hint=hint)
         return Owner("Pod", name, uid)
 
 
 def check_rights(cluster: Cluster, config: PodConfig) -> None:
-    """Refuse to start without the rights that are needed, or in a cluster that holds nobody back.
+    """Check that the runner has the required RBAC permissions, and that the cluster enforces RBAC.
 
     Raises:
         RefusedError: Naming what is missing, or that RBAC is off.
@@ -375,25 +375,25 @@ def check_rights(cluster: Cluster, config: PodConfig) -> None:
     if missing:
         raise RefusedError(
             f"the cluster does not let this site's runner {', '.join(missing)} in namespace {cluster.namespace}",
-            hint="helm upgrade the site's chart: it makes the Role that the runner needs",
+            hint="helm upgrade the site's chart: it creates the Role that the runner needs",
         )
     if not config.allow_without_rbac and cluster.may("create", "pods", namespace="kube-system"):
         raise RefusedError(NOT_HELD, hint="microk8s enable rbac, or allow_without_rbac = true in pods.toml")
 
 
 def _outcome(job: Job) -> Outcome:
-    """What the pod said, taken for what it is: words of another process."""
-    said = job.outcome or {}
+    """Convert the pod's report to an ``Outcome``, treating it as untrusted input."""
+    report = job.outcome or {}
 
     def number(key: str) -> float:
-        value = said.get(key)
+        value = report.get(key)
         is_number = isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
         return float(value) if is_number and value is not None and value >= 0 else 0.0
 
-    failure, raised = (str(said.get(key) or "")[:4000] for key in ("failure", "raised"))
+    failure, raised = (str(report.get(key) or "")[:4000] for key in ("failure", "raised"))
     if not failure and not job.outputs["answered"].exists():
-        failure = "the task's pod brought no answer"
-    return Outcome(failure, raised, number("passed_s"), int(number("peak_mib")), bool(said.get("used_gpu")))
+        failure = "the task's pod uploaded no reply"
+    return Outcome(failure, raised, number("passed_s"), int(number("peak_mib")), bool(report.get("used_gpu")))
 
 
 def _without_answer(failure: str, detail: str, began: float) -> Outcome:
@@ -401,4 +401,4 @@ def _without_answer(failure: str, detail: str, began: float) -> Outcome:
 
 
 def _nothing() -> None:
-    """Between tasks there is nothing to keep alive."""
+    """Do nothing, because no heartbeat is needed between tasks."""

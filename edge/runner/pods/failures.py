@@ -1,10 +1,10 @@
-"""What became of a task's pod, read from what Kubernetes says about it.
+"""Interprets a task pod's Kubernetes status for the pod executor: why the pod is not running, and whether to retry.
 
-The words are ours, and the centre may read them. The cluster's own are kept apart, for the site's owner: they may name
-volumes, paths and images.
+The summaries written here are safe to send to the centre. Kubernetes' own messages are kept separate, for the site's
+owner only, because they may name volumes, paths and images.
 
-A pod that was taken away (evicted, preempted, drained, its node lost or reclaimed) is *lost*: its task may run anew. A
-pod that fails for what it is (its image, its memory, its deadline) would fail again.
+A pod that was evicted, preempted or drained, or whose node failed or was reclaimed, is *lost*, and its task can be
+retried. A pod that fails because of its image, memory or deadline would fail again.
 """
 
 from __future__ import annotations
@@ -16,87 +16,101 @@ from typing import Any
 from edge.runner.pods.spec import TASK
 
 LONGEST = 400
-_TAKEN = {
+_LOST_REASONS = {
     "Evicted": "the node evicted it",
-    "Preempting": "it had to give way to a pod of higher priority",
-    "Preempted": "it had to give way to a pod of higher priority",
+    "Preempting": "it was preempted by a pod of higher priority",
+    "Preempted": "it was preempted by a pod of higher priority",
     "Shutdown": "its node was shut down",
     "NodeShutdown": "its node was shut down",
     "Terminated": "its node was shut down",
     "NodeLost": "its node was lost",
-    "NodeAffinity": "its node is none that it may run on any more",
-    "UnexpectedAdmissionError": "its node could not give it its devices",
+    "NodeAffinity": "its node no longer matches its node affinity",
+    "UnexpectedAdmissionError": "its node could not allocate its devices",
 }
-_OVERFILLED = ("exceeds the limit", "exceeds the total limit", "exceeded its local ephemeral storage limit")
-"""In what the kubelet says (pkg/kubelet/eviction) when it evicts a pod for what that pod itself has written."""
-_TAKEN_BY = {
-    "PreemptionByScheduler": "it had to give way to a pod of higher priority",
+_STORAGE_EXCEEDED = ("exceeds the limit", "exceeds the total limit", "exceeded its local ephemeral storage limit")
+"""Phrases in the kubelet's message (pkg/kubelet/eviction) when it evicts a pod for exceeding its storage limit."""
+_DISRUPTION_REASONS = {
+    "PreemptionByScheduler": "it was preempted by a pod of higher priority",
     "DeletionByTaintManager": "its node was tainted or lost",
     "EvictionByEvictionAPI": "its node was drained",
     "DeletionByPodGC": "its node is gone",
-    "TerminationByKubelet": "its node ended it",
+    "TerminationByKubelet": "the kubelet terminated it",
 }
-_HOPELESS_IMAGE = ("ErrImageNeverPull", "InvalidImageName")
-_NO_IMAGE = ("ErrImagePull", "ImagePullBackOff", "ImageInspectError", "RegistryUnavailable", *_HOPELESS_IMAGE)
-_NO_START = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
+_PERMANENT_IMAGE_ERRORS = ("ErrImageNeverPull", "InvalidImageName")
+_IMAGE_ERRORS = (
+    "ErrImagePull",
+    "ImagePullBackOff",
+    "ImageInspectError",
+    "RegistryUnavailable",
+    *_PERMANENT_IMAGE_ERRORS,
+)
+_START_ERRORS = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Trouble:
-    """Why a pod runs no task."""
+    """Why a pod is not running its task."""
 
     words: str
     detail: str = ""
-    """What the cluster says about it."""
+    """Kubernetes' own message."""
     is_lost: bool = False
-    """Whether the pod was taken away, so that the task may run anew."""
+    """Whether the pod was lost, so that the task can be retried."""
     is_waiting: bool = False
-    """Whether it may still become better; counts once the time for it is over."""
+    """Whether the problem may resolve itself, and so counts only after a timeout."""
     is_image: bool = False
-    """Whether it is about the image, for which there is less time."""
+    """Whether the shorter timeout for image pulls applies."""
 
 
 def look(pod: Mapping[str, Any] | None) -> Trouble | None:
-    """What is wrong with a pod; ``None`` if nothing is.
+    """Return a pod's problem, or ``None`` if it has none.
 
     Args:
-        pod: As the API gives it; ``None`` if it has none of the name.
+        pod: The pod from the API server; ``None`` if it does not exist.
     """
     if pod is None:
         return Trouble("its pod was deleted", is_lost=True)
     status = pod.get("status", {})
-    said = status.get("message") or ""
-    if status.get("reason") == "Evicted" and any(words in said for words in _OVERFILLED):
-        limit = "shared_memory_mib" if 'volume "shm"' in said else "scratch_mib"
-        return Trouble(f"its pod wrote more than the site allows ({limit})", _line(said))
-    if taken := _taken_by(status):
-        return taken
+    eviction_message = status.get("message") or ""
+    if status.get("reason") == "Evicted" and any(words in eviction_message for words in _STORAGE_EXCEEDED):
+        limit = "shared_memory_mib" if 'volume "shm"' in eviction_message else "scratch_mib"
+        return Trouble(f"its pod wrote more than the site allows ({limit})", _one_line(eviction_message))
+    if disruption := _disruption(status):
+        return disruption
     if pod.get("metadata", {}).get("deletionTimestamp"):
         return Trouble("its pod was deleted", is_lost=True)
     if status.get("phase") == "Failed":
         return _failed(status)
     if status.get("phase") == "Succeeded":
-        return Trouble("its pod ended by itself", is_lost=True)
+        return Trouble("its pod exited unexpectedly", is_lost=True)
     return _waiting(status)
 
 
 def describe_wait(pod: Mapping[str, Any] | None) -> Trouble:
-    """What a pod waits for that is not running yet, for a message about a wait that was too long."""
-    trouble = look(pod)
-    if trouble is not None:
-        return trouble
-    names = {state: one for one in _container(pod or {}) for state in one.get("state", {})}
-    return Trouble("it was still being made" if "waiting" in names or not names else "it did not call the runner")
+    """Return what a pending pod is waiting for, for the start timeout's error message."""
+    problem = look(pod)
+    if problem is not None:
+        return problem
+    names = {
+        state: container_status
+        for container_status in _container(pod or {})
+        for state in container_status.get("state", {})
+    }
+    return Trouble("it was still being created" if "waiting" in names or not names else "it did not call the runner")
 
 
-def _taken_by(status: Mapping[str, Any]) -> Trouble | None:
-    """By what a pod was taken away; ``None`` if it wasn't."""
+def _disruption(status: Mapping[str, Any]) -> Trouble | None:
+    """Return the disruption that terminated a pod, or ``None``."""
     for condition in status.get("conditions") or ():
         if condition.get("type") == "DisruptionTarget" and condition.get("status") == "True":
-            words = _TAKEN_BY.get(condition.get("reason", ""), "the cluster took it away")
-            return Trouble(words, _line(condition.get("message")), is_lost=True)
+            words = _DISRUPTION_REASONS.get(condition.get("reason", ""), "the cluster disrupted it")
+            return Trouble(words, _one_line(condition.get("message")), is_lost=True)
     reason = status.get("reason", "")
-    return Trouble(_TAKEN[reason], _line(status.get("message")), is_lost=True) if reason in _TAKEN else None
+    return (
+        Trouble(_LOST_REASONS[reason], _one_line(status.get("message")), is_lost=True)
+        if reason in _LOST_REASONS
+        else None
+    )
 
 
 def _failed(status: Mapping[str, Any]) -> Trouble:
@@ -104,17 +118,17 @@ def _failed(status: Mapping[str, Any]) -> Trouble:
     if reason == "DeadlineExceeded":
         return Trouble("its pod ran longer than the site allows")
     if reason.startswith("OutOf"):
-        # A pod that the kubelet did not admit: another took what was free when it was scheduled.
-        return Trouble("its node had no room for it any more", _line(status.get("message")), is_lost=True)
+        # The kubelet rejected the pod, because another pod used the resources after scheduling.
+        return Trouble("its node no longer had enough resources", _one_line(status.get("message")), is_lost=True)
     for container in _container({"status": status}):
         ended = container.get("state", {}).get("terminated")
         if not ended:
             continue
         if ended.get("reason") == "OOMKilled":
-            return Trouble("its pod's memory ran out: the site allows it no more")
-        words = f"its pod's process ended with status {ended.get('exitCode')}"
-        return Trouble(words, _line(ended.get("message") or ended.get("reason")))
-    return Trouble(f"its pod failed ({reason or 'no reason given'})", _line(status.get("message")))
+            return Trouble("its pod exceeded the site's memory limit (OOMKilled)")
+        words = f"its pod's process exited with status {ended.get('exitCode')}"
+        return Trouble(words, _one_line(ended.get("message") or ended.get("reason")))
+    return Trouble(f"its pod failed ({reason or 'no reason given'})", _one_line(status.get("message")))
 
 
 def _waiting(status: Mapping[str, Any]) -> Trouble | None:
@@ -122,25 +136,25 @@ def _waiting(status: Mapping[str, Any]) -> Trouble | None:
         if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
             if condition.get("reason") == "SchedulingGated":
                 return Trouble("its pod waits in a queue of the cluster", is_waiting=True)
-            return Trouble("no node can take its pod", _line(condition.get("message")), is_waiting=True)
+            return Trouble("no node can take its pod", _one_line(condition.get("message")), is_waiting=True)
     for container in _container({"status": status}):
         state = container.get("state", {}).get("waiting") or {}
         reason, message = state.get("reason", ""), state.get("message")
-        if reason in _NO_IMAGE:
-            words = f"the image cannot be had ({reason})"
-            return Trouble(words, _line(message), is_waiting=reason not in _HOPELESS_IMAGE, is_image=True)
-        if reason in _NO_START:
-            # Also while its Secret is on its way, so it gets its time.
-            words = f"its container cannot be made ({reason})"
-            return Trouble(words, _line(message), is_waiting=True, is_image=True)
+        if reason in _IMAGE_ERRORS:
+            words = f"the image cannot be pulled ({reason})"
+            return Trouble(words, _one_line(message), is_waiting=reason not in _PERMANENT_IMAGE_ERRORS, is_image=True)
+        if reason in _START_ERRORS:
+            # This also occurs until the pod's Secret exists, so wait for the timeout.
+            words = f"its container cannot be created ({reason})"
+            return Trouble(words, _one_line(message), is_waiting=True, is_image=True)
     return None
 
 
 def _container(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
-    """What is said about the task's own container."""
+    """Return the status of the task container."""
     statuses = pod.get("status", {}).get("containerStatuses") or ()
     return [container for container in statuses if container.get("name") == TASK]
 
 
-def _line(message: str | None) -> str:
+def _one_line(message: str | None) -> str:
     return " ".join((message or "").split())[:LONGEST]

@@ -1,7 +1,7 @@
-"""The last answer that a site paid privacy for, to a pod and back: the same question then gets it again, free.
+"""Copies the cached last private answer to a task pod and back, so that a repeated request spends no privacy budget.
 
-It is as large as the model, so it travels as a file of its own and lies on the pod's disk, not in the little memory
-that holds the keys. It has its noise already. The ledger has its digest: one that is lost or damaged is paid anew.
+The answer is as large as the model, so it is a separate file on the pod's disk, not in the small in-memory volume that
+holds the keys. It already contains its noise. The ledger records its digest; a lost or damaged answer is charged again.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ from pathlib import Path
 from fl.privacy.ledger import ANSWERS
 
 LENT_S = 86_400
-"""For how long each task gets it: the runner does not know which of them is private."""
+"""How long the cached answer is sent to every task, because the runner cannot identify private tasks."""
 
 _NAME = re.compile("[0-9a-f]{32}")
 
 
 def newest(secagg: Path) -> Path | None:
-    """The last answer of the ledger in a directory, unless it is old."""
+    """Return the newest cached answer in the secure aggregation directory, unless it has expired."""
     written_s = {path: path.stat().st_mtime for path in (secagg / ANSWERS).glob("*") if _NAME.fullmatch(path.name)}
     last = max(written_s, key=written_s.__getitem__, default=None)
     return last if last and written_s[last] > time.time() - LENT_S else None
 
 
-def keep(brought: Path, name: object, secagg: Path) -> None:
-    """Store what a pod brought in place of the answers before, if it has an answer's name and the disk has room."""
+def keep(uploaded: Path, name: object, secagg: Path) -> None:
+    """Replace the cached answers with the one that a pod uploaded, if its name is valid and the disk has space."""
     if isinstance(name, str) and _NAME.fullmatch(name):
         shutil.rmtree(secagg / ANSWERS, ignore_errors=True)
-        with contextlib.suppress(OSError):  # it is paid, and may leave all the same
+        with contextlib.suppress(OSError):  # the budget is already charged, so the reply may be sent anyway
             (secagg / ANSWERS).mkdir(mode=0o700)
-            shutil.move(brought, secagg / ANSWERS / name)
+            shutil.move(uploaded, secagg / ANSWERS / name)

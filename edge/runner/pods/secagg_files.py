@@ -1,9 +1,9 @@
-"""What a task needs of the site's part in secure aggregation, to a pod and back: the runner keeps it, pods borrow it.
+"""Copies the site's secure aggregation state to a task pod and back. Used by the pod executor and the pod's agent.
 
-A task finds keys, the owner's policy and the ledgers in a directory (``fl.worker.secagg``). In a pod that is
-memory: it gets the files with its message, and what it changed comes back with its answer, before that leaves the site.
-So the ledgers are durable when the centre hears of it, as they are without pods; a pod that is lost has taught nobody
-anything. Of the privacy ledger a pod can only bring more: what was paid stays paid.
+A task reads the keys, the owner's policy and the ledgers from a directory (``fl.worker.secagg``), which in a pod is an
+in-memory volume. The pod receives the files with its message, and the runner stores the changed files before the reply
+leaves the site. As without pods, the ledgers are thus durable before the centre sees a reply, and a lost pod has
+revealed nothing. A pod can only append to the privacy ledger, so spent budget stays spent.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ from pathlib import Path
 
 from edge.runner import parcel
 from fl.errors import StorageError
-from fl.privacy.ledger import FILE as PAID
-from fl.privacy.ledger import HEAD as PAID_HEAD
+from fl.privacy.ledger import FILE as PRIVACY_LEDGER
+from fl.privacy.ledger import HEAD as PRIVACY_HEAD
 from fl.system.files import write_atomic
 
 LEDGER = "ledger.json"
-LEDGERS = (LEDGER, PAID, PAID_HEAD)
+LEDGERS = (LEDGER, PRIVACY_LEDGER, PRIVACY_HEAD)
 _RECEIPT = re.compile(r"receipts/[0-9]{1,20}-round-[0-9]{1,9}\.json")
 RECEIPTS_KEPT = 100
 MOST_BYTES = 16 * 1024 * 1024
 
 
 def pack(directory: Path, path: Path) -> None:
-    """Put the files of a directory into a parcel; receipts stay, a pod has no use for old ones.
+    """Write a directory's files to a task file, except the receipts, which a pod does not need.
 
     Raises:
-        StorageError: If the disk refuses.
+        StorageError: If the write fails.
     """
     writer = parcel.Writer(path)
     for file in sorted(directory.iterdir()) if directory.is_dir() else ():
@@ -40,7 +40,7 @@ def pack(directory: Path, path: Path) -> None:
 
 
 def unpack(path: Path, directory: Path) -> dict[str, bytes]:
-    """Put a parcel's files into a directory, readable by the owner only, in place of what is there.
+    """Replace a directory's files with those from a task file, readable by the owner only.
 
     Returns:
         Their digests, for ``changed``.
@@ -57,10 +57,10 @@ def unpack(path: Path, directory: Path) -> dict[str, bytes]:
 
 
 def changed(directory: Path, before: Mapping[str, bytes], path: Path) -> bool:
-    """Put into a parcel what a task has left in the directory that the runner has to keep: ledgers, receipts.
+    """Write the ledgers and receipts that a task has changed to a task file, for the runner to store.
 
     Returns:
-        Whether there is anything.
+        Whether any file has changed.
     """
     found = {}
     for file in sorted(directory.rglob("*")) if directory.is_dir() else ():
@@ -79,21 +79,23 @@ def changed(directory: Path, before: Mapping[str, bytes], path: Path) -> bool:
 
 
 def keep(path: Path, directory: Path) -> None:
-    """Store durably what a pod brought back; names other than the ledgers' and receipts' are refused.
+    """Durably store the ledgers and receipts that a pod uploaded.
 
     Raises:
-        StorageError: If the disk refuses, or the pod brought what it may not, such as a privacy ledger with less in it.
+        StorageError: If the write fails, or the upload is too large, has other files, or drops privacy ledger entries.
     """
     if path.stat().st_size > MOST_BYTES:
-        raise StorageError(
-            f"a pod brought {path.stat().st_size} bytes of secure aggregation's files, which is too much"
-        )
-    # Payments before the head that counts them: a crash in between must not look as if some were missing.
-    for name, content in sorted(parcel.read(path), key=lambda file: file[0] == PAID_HEAD):
+        raise StorageError(f"a pod uploaded {path.stat().st_size} bytes of secure aggregation state, which is too much")
+    # Write the ledger before the head that counts its entries, so that a crash does not look like truncation.
+    for name, content in sorted(parcel.read(path), key=lambda file: file[0] == PRIVACY_HEAD):
         if name not in LEDGERS and not _RECEIPT.fullmatch(name):
-            raise StorageError(f"a pod brought a file {name[:80]!r} that is none of its own")
-        if name == PAID and (directory / PAID).exists() and not content.startswith((directory / PAID).read_bytes()):
-            raise StorageError("a pod brought a privacy ledger in which payments are missing")
+            raise StorageError(f"a pod uploaded the file {name[:80]!r}, which it may not change")
+        if (
+            name == PRIVACY_LEDGER
+            and (directory / PRIVACY_LEDGER).exists()
+            and not content.startswith((directory / PRIVACY_LEDGER).read_bytes())
+        ):
+            raise StorageError("a pod uploaded a privacy ledger in which entries are missing")
         (directory / name).parent.mkdir(mode=0o700, exist_ok=True)
         write_atomic(directory / name, content, mode=0o600)
     for old in sorted((directory / "receipts").glob("*.json"))[:-RECEIPTS_KEPT]:

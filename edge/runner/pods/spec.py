@@ -1,7 +1,7 @@
-"""The pod of a task and its Secret, as Kubernetes takes them: pure functions of the configuration.
+"""Builds the Kubernetes manifests of a task pod and its Secret for the pod executor, as pure functions.
 
-The pod holds to Pod Security's *restricted*. It has no token of any service account; its only secret is its own token
-for the runner's endpoint, in a file of a Secret that the pod owns, so that the one goes with the other.
+The pod meets the *restricted* Pod Security Standard and has no service account token. Its Secret holds only the token
+and the CA for the runner's endpoint, and is owned by the pod, so that both are deleted together.
 """
 
 from __future__ import annotations
@@ -25,44 +25,44 @@ STOP_WITHIN_S = 5
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Owner:
-    """What the pods go with."""
+    """A Kubernetes object whose deletion also deletes the objects that it owns."""
 
     kind: str
     name: str
     uid: str
 
     def reference(self) -> dict[str, Any]:
-        """As Kubernetes writes it."""
+        """Return the ``ownerReferences`` entry."""
         return {"apiVersion": "v1", "kind": self.kind, "name": self.name, "uid": self.uid}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Wanted:
-    """What one pod is for."""
+    """The parameters of one task pod."""
 
     name: str
     site: str
     digest: str
-    """Of the app whose tasks it runs."""
+    """Digest of the app that the pod runs."""
     address: str
     """Where the runner's endpoint is, ``host:port``."""
     home: str
-    """The site's home, whose path tasks know."""
+    """Path of the state directory, which is the same inside the pod."""
     life_s: float
-    """After this long Kubernetes ends it, whatever it does."""
+    """The pod's ``activeDeadlineSeconds``."""
 
 
 def selector(site: str) -> str:
-    """Which pods are a site's task pods, as a query for the API."""
+    """Return the label selector for a site's task pods."""
     return f"app.kubernetes.io/managed-by={MANAGED_BY},{SITE}={site}"
 
 
 def pod(config: PodConfig, wanted: Wanted, owner: Owner) -> dict[str, Any]:
-    """The pod.
+    """Return the pod's manifest.
 
     Guarantees:
-        It meets Pod Security's *restricted*: no root, no privilege, no capability, the runtime's seccomp profile, a
-        read-only root; it mounts no service-account token; it ends by itself after ``life_s``.
+        The pod meets the *restricted* Pod Security Standard: non-root, unprivileged, no capabilities, default seccomp
+        profile, read-only root file system. It mounts no service account token, and is stopped after ``life_s``.
     """
     spec: dict[str, Any] = {
         "restartPolicy": "Never",
@@ -108,7 +108,7 @@ def pod(config: PodConfig, wanted: Wanted, owner: Owner) -> dict[str, Any]:
 
 
 def secret(config: PodConfig, wanted: Wanted, owner: Owner, files: Mapping[str, bytes]) -> dict[str, Any]:
-    """The Secret with what the pod needs to reach the runner; its owner is the pod."""
+    """Return the manifest of the Secret with the pod's credentials for the runner, owned by the pod."""
     return {
         "apiVersion": "v1",
         "kind": "Secret",
@@ -160,7 +160,7 @@ def _container(config: PodConfig, wanted: Wanted) -> dict[str, Any]:
             {"name": "work", "mountPath": WORK_DIRECTORY},
             {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108
             {"name": "shm", "mountPath": "/dev/shm"},  # noqa: S108
-            # Where tasks look for the site's part in secure aggregation: memory, so that keys leave no trace on a disk.
+            # The secure aggregation state goes here. It is an in-memory volume, so that keys never reach a disk.
             {"name": "home", "mountPath": wanted.home},
             *({"name": name, "mountPath": path, "readOnly": True} for name, path in config.mounts.items()),
         ],
@@ -170,7 +170,7 @@ def _container(config: PodConfig, wanted: Wanted) -> dict[str, Any]:
 def _volumes(config: PodConfig, wanted: Wanted) -> list[dict[str, Any]]:
     disk = f"{config.scratch_mib}Mi"
     return [
-        # What the pod's user may read, and nobody else in the pod.
+        # Readable only by the pod's user and group.
         {"name": "secrets", "secret": {"secretName": wanted.name, "defaultMode": 0o440}},
         {"name": "work", "emptyDir": {"sizeLimit": disk}},
         {"name": "tmp", "emptyDir": {"sizeLimit": disk}},

@@ -1,16 +1,16 @@
-"""Tasks in warm processes: a fork of one that has the app's imports already.
+"""Executes each task in a fork of a warm process, a *zygote*, that has already imported the app.
 
 ::
 
-    base ──forks──► runner      asks the SuperNode for tasks, pulls what a task gets, pushes what it answers
-      │                         (one event at a time, one task at a time; the only one with secrets)
-      └──forks──► app zygote    one for each app's digest: torch, then the app's modules, imported; nothing runs
-                    └──forks──► task    answers one message, within limits, and ends; a file in, a file out
+    base ──forks──► runner      claims tasks from the SuperNode, pulls their input and pushes their replies
+      │                         (single-threaded, one task at a time; the only process with secrets)
+      └──forks──► app zygote    one per app digest; has imported torch and the app's modules, and only forks
+                    └──forks──► task    handles one message within limits, from file to file, and exits
 
-The base has Flower's modules and torch, one thread, no secret and no GPU. It forks the runner before it imports
-torch, so an idle site's memory is shared between them. Runner and base live and die together: whoever of them is
-killed, both are started again by the site's supervisor.
+The base process has imported Flower and torch, and has one thread, no secrets and no GPU context. It forks the runner
+before it imports torch, so the two share their memory at an idle site. If either is killed, the other exits too, and
+``fl site run`` restarts both.
 
-``zygote`` is a process that forks, ``zygotes`` the runner's side of all of them, ``executor`` one task from its fork
-to its end, ``limits`` what a task may use, ``channel`` how they talk.
+``zygote`` implements the forking processes, ``zygotes`` manages them for the runner, ``executor`` supervises one task,
+``limits`` enforces resource limits, and ``channel`` carries their messages.
 """

@@ -1,4 +1,4 @@
-"""Messages between the runner, its zygotes and a task: one JSON object each, with open files if need be."""
+"""IPC between the runner, its zygotes and task processes: JSON messages, optionally with file descriptors."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ LONGEST_BYTES = 512 * 1024
 
 
 class Channel:
-    """One end of a pair."""
+    """One end of a socket pair."""
 
     def __init__(self, end: socket.socket) -> None:
         self._socket = end
 
     @classmethod
     def pair(cls) -> tuple[Channel, Channel]:
-        """Two ends; a message to one comes out of the other, whole or not at all."""
+        """Return two connected ends. Each message is delivered atomically."""
         ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in ends:
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * LONGEST_BYTES)
@@ -27,33 +27,33 @@ class Channel:
 
     @classmethod
     def of(cls, fd: int) -> Channel:
-        """An end that came as an open file."""
+        """Wrap a file descriptor received from another process."""
         return cls(socket.socket(fileno=fd))
 
     def fileno(self) -> int:
-        """The open file, to wait for or to send along."""
+        """Return the file descriptor, for polling or for passing to another process."""
         return self._socket.fileno()
 
     def send(self, message: Mapping[str, Any], files: Sequence[Channel] = ()) -> None:
-        """Send a message, with other channels' ends, which stay open here.
+        """Send a message, optionally with other channel ends, which also stay open in this process.
 
         Raises:
-            OSError: If nobody has the other end any more.
+            OSError: If the other end is closed.
         """
         socket.send_fds(self._socket, [json.dumps(message).encode()], [file.fileno() for file in files])
 
     def receive(self) -> tuple[dict[str, Any], list[int]] | None:
-        """Wait for a message and the files that came with it; ``None`` when the other end is closed."""
+        """Wait for a message and its file descriptors; return ``None`` if the other end is closed."""
         try:
-            said, files, _, _ = socket.recv_fds(self._socket, LONGEST_BYTES, 4)
+            data, files, _, _ = socket.recv_fds(self._socket, LONGEST_BYTES, 4)
         except ConnectionResetError:
             return None
-        if not said:
+        if not data:
             for file in files:
                 os.close(file)
             return None
-        return json.loads(said), files
+        return json.loads(data), files
 
     def close(self) -> None:
-        """Close our end."""
+        """Close this end."""
         self._socket.close()

@@ -1,4 +1,4 @@
-"""One task's process: forked from its app's zygote, watched while it runs, told in words how it ended."""
+"""The runner's default executor: forks each task from its app's zygote, enforces limits and reports how it ended."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MOST_STARTS = 3
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Ending:
-    """A task that has answered and is about to end."""
+    """A task process that has replied and is about to exit."""
 
     app: App
     zygote: Channel
@@ -32,19 +32,19 @@ class _Ending:
     modules: list[str]
 
 
-class _OverError(Exception):
-    """A task is over a limit."""
+class _LimitExceededError(Exception):
+    """A task has exceeded a resource limit."""
 
 
 class Executor:
     """Runs one task at a time.
 
     Args:
-        zygotes: Who forks.
-        base: The base's channel, among them.
-        limits: What a task may use.
-        threads: Its compute threads.
-        folders: Where each run has a folder for what apps write; without it they write where the site was started.
+        zygotes: The processes that fork tasks.
+        base: Channel to the base process.
+        limits: Resource limits of each task.
+        threads: Compute threads per task.
+        folders: Parent of the per-run working directories; if not given, apps use the site's working directory.
     """
 
     def __init__(
@@ -58,44 +58,40 @@ class Executor:
         self._ending: _Ending | None = None
 
     def prepare(self) -> None:
-        """Import now what tasks need; it goes on while we do."""
+        """Start preloading the tasks' imports in the background."""
         self._zygotes.preload()
 
     def fileno(self) -> int:
-        """What is readable when something happened to the base."""
+        """Return the base channel's file descriptor, which becomes readable if the base process exits."""
         return self._base.fileno()
 
     def idle(self) -> None:
-        """Between tasks: see whether the base is still there.
-
-        Raises:
-            ZygoteGoneError: If it is not.
-        """
+        """Raise ``ZygoteGoneError`` if the base process has exited."""
         if select.select([self._base], [], [], 0)[0] and self._base.receive() is None:
             raise ZygoteGoneError("the fork server ended")
 
     def run(
         self, app: App, received: Path, answered: Path, *, beat: Callable[[], None], gpu_left_s: float | None = None
     ) -> Outcome:
-        """Have an app answer; return as soon as the answer lies ready, or there will be none.
+        """Execute a task, and return when the reply is ready or the task has failed.
 
         Args:
             app: The app.
-            received: Parcel of the message.
-            answered: Parcel of the reply, to be written.
-            beat: Called again and again; what it raises ends the task, and comes as it is.
-            gpu_left_s: For how long the task may hold a GPU.
+            received: Input file with the message.
+            answered: Output file for the reply.
+            beat: Called periodically; an exception from it cancels the task and propagates.
+            gpu_left_s: How long the task may hold a GPU.
 
         Raises:
-            ZygoteGoneError: If the base has ended.
+            ZygoteGoneError: If the base process has exited.
         """
         began = time.monotonic()
         watch = Watch(self._limits, gpu_left_s)
 
         def tick(pid: int) -> None:
             beat()
-            if over := watch.look(pid, time.monotonic() - began):
-                raise _OverError(over)
+            if exceeded := watch.look(pid, time.monotonic() - began):
+                raise _LimitExceededError(exceeded)
 
         ours, theirs = Channel.pair()
         try:
@@ -115,7 +111,7 @@ class Executor:
         tick: Callable[[int], None],
         watch: Watch,
     ) -> tuple[str, str]:
-        """Why there is no answer, and what the app raised; each empty if it isn't so."""
+        """Return why there is no reply, and what the app raised. Either may be empty."""
         order: dict[str, Any] = {"do": "task", "directory": str(app.directory), "reference": app.reference}
         order |= {"received": str(received), "answered": str(answered)}
         order |= {"folders": str(self._folders.resolve()) if self._folders else ""}
@@ -125,60 +121,60 @@ class Executor:
         try:
             zygote, pid = self._start(app, order, theirs, tick)
             theirs.close()
-            said = self._attend(ours, zygote, pid, tick)
-        except _OverError as err:
+            message = self._wait_for_result(ours, zygote, pid, tick)
+        except _LimitExceededError as err:
             self._kill(zygote, pid)
             return str(err), ""
         except (ZygoteGoneError, OSError) as err:
             self._zygotes.drop(zygote)
             if zygote is self._base:
                 raise ZygoteGoneError("the fork server ended") from err
-            return "the app's process and the one that forked it were ended by somebody at the site", ""
+            return "the app's process and its parent process were killed at the site", ""
         except BaseException:
             self._kill(zygote, pid)
             raise
-        if "ended" in said:
-            return watch.describe(said["status"]), ""
-        watch.used_gpu = watch.used_gpu or bool(said["gpu"])
-        self._ending = _Ending(app, zygote, pid, said["modules"])
-        return "", str(said["failure"])
+        if "ended" in message:
+            return watch.describe(message["status"]), ""
+        watch.used_gpu = watch.used_gpu or bool(message["gpu"])
+        self._ending = _Ending(app, zygote, pid, message["modules"])
+        return "", str(message["failure"])
 
     def _start(
         self, app: App, order: dict[str, Any], result: Channel, tick: Callable[[int], None]
     ) -> tuple[Channel, int]:
-        """Fork a task; who forked it, and its number."""
+        """Fork a task, and return its zygote and its process id."""
         for attempt in itertools.count(1):
             zygote = self._zygotes.zygote(app, tick)
             try:
                 zygote.send(order, [result])
                 return zygote, int(expect(zygote, "started", lambda: None)["started"])
             except (ZygoteGoneError, OSError):
-                # It has ended since its last task; the app, whose task had not begun, gets a new one.
+                # The zygote has exited since its last task. This task has not started, so retry with a new zygote.
                 self._zygotes.drop(zygote)
                 if zygote is self._base or attempt == MOST_STARTS:
                     raise
         raise AssertionError
 
-    def _attend(self, ours: Channel, zygote: Channel, pid: int, tick: Callable[[int], None]) -> dict[str, Any]:
-        """Wait until a task says that it has answered, or its zygote that it has ended."""
+    def _wait_for_result(self, ours: Channel, zygote: Channel, pid: int, tick: Callable[[int], None]) -> dict[str, Any]:
+        """Wait until the task reports its reply, or its zygote reports that the task has exited."""
         waiting = [ours, zygote]
         while True:
             tick(pid)
             ready, _, _ = select.select(waiting, [], [], LOOK_S)
             for channel in ready:
-                said = channel.receive()
-                if said is None and channel is zygote:
+                message = channel.receive()
+                if message is None and channel is zygote:
                     raise ZygoteGoneError("a zygote ended")
-                if said is None:
-                    waiting = [zygote]  # it ends without an answer: how, is to come
-                elif channel is ours or said[0].get("ended") == pid:
-                    return said[0]
+                if message is None:
+                    waiting = [zygote]  # the task is exiting without a reply; wait for its status
+                elif channel is ours or message[0].get("ended") == pid:
+                    return message[0]
 
     def settle(self) -> None:
-        """Wait until the last task's process is gone, and so its memory, also the GPU's; keep what it has taught us.
+        """Wait for the last task to exit and free its GPU memory, then preload the modules that it imported.
 
         Raises:
-            ZygoteGoneError: If the base has ended.
+            ZygoteGoneError: If the base process has exited.
         """
         if self._ending is None:
             return

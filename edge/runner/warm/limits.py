@@ -1,4 +1,4 @@
-"""What a task may use: set by the kernel where it can, watched from outside where it cannot, and told in words."""
+"""Resource limits of task processes: kernel limits where possible, otherwise monitoring by the executor."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from edge.runner.config import Limits
 from fl.system.processes import describe_status
 
 MIB = 1024 * 1024
-# One large allocation above the limit fails in the app at once, with its own traceback. It is counted in mapped
-# memory, of which stacks of threads and the driver of a GPU take more than they use.
+# RLIMIT_DATA makes one huge allocation fail immediately in the app, with a traceback. It counts mapped memory, so it
+# needs slack for thread stacks and the GPU driver, which map more than they use.
 SLACK_MIB = 4096
 GPU_DEVICES = ("/dev/nvidia-uvm", "/dev/kfd", "/dev/dri/render")
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
@@ -22,33 +22,33 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def die_with_parent() -> None:
-    """Have the kernel kill this process when the one that forked it ends, in whatever way."""
+    """Have the kernel kill this process when its parent exits for any reason."""
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def adopt_orphans() -> None:
-    """Become the parent of what our children leave behind, so that it can be found and ended."""
+    """Become a subreaper, so that orphaned descendants can be found and killed."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 def apply(limits: Limits) -> None:
-    """Limit this process and those that it will start, as far as the kernel does it."""
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # the memory of an app is the site's data
+    """Set the kernel's resource limits for this process and its future children."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would contain the site's data
     if limits.cpu_s is not None:
         resource.setrlimit(resource.RLIMIT_CPU, (limits.cpu_s, limits.cpu_s + 5))
     if limits.memory_mib is not None:
         mapped = _status(os.getpid()).get("VmData", 0) + (limits.memory_mib + SLACK_MIB) * MIB
         resource.setrlimit(resource.RLIMIT_DATA, (mapped, mapped))
-    # When the machine's memory runs out, a task is a better victim than the SuperNode.
+    # Make the OOM killer prefer a task to the SuperNode.
     Path("/proc/self/oom_score_adj").write_text("700")
 
 
 class Watch:
-    """Looks at a task from outside.
+    """Monitors a task's processes from the runner.
 
     Args:
-        limits: What it may use.
-        gpu_left_s: What is left of the site's GPU time today; ``None`` without a budget.
+        limits: The task's resource limits.
+        gpu_left_s: The remaining GPU time for today; ``None`` without a budget.
     """
 
     def __init__(self, limits: Limits, gpu_left_s: float | None = None) -> None:
@@ -59,7 +59,7 @@ class Watch:
         self.peak_mib = 0
 
     def look(self, pid: int, passed_s: float) -> str:
-        """Which limit the task is over, in words; empty if none."""
+        """Measure the task's usage, and return a description of the limit that it exceeds, or an empty string."""
         family = [pid, *descendants(pid)]
         self.used_gpu = self.used_gpu or any(holds_gpu(member) for member in family)
         used_mib = sum(_resident(member) for member in family) // MIB
@@ -74,10 +74,10 @@ class Watch:
         return ""
 
     def describe(self, status: int) -> str:
-        """How a task ended that gave no answer.
+        """Describe why a task exited without a reply.
 
         Args:
-            status: As ``os.waitpid`` gives it.
+            status: The wait status from ``os.waitpid``.
         """
         code = os.waitstatus_to_exitcode(status)
         how = f"the app's process {describe_status(code)}"
@@ -86,14 +86,14 @@ class Watch:
         if code == -signal.SIGKILL and _oom_kills() > self._kills:
             return f"{how}: the machine's memory ran out"
         if code == -signal.SIGKILL:
-            return f"{how}, by somebody at the site or for want of memory"
+            return f"{how}, by a user at the site or for lack of memory"
         if code < 0:
             return f"{how}, in native code; the site's log has the traceback"
         return f"{how} before it answered"
 
 
 def descendants(pid: int) -> Iterator[int]:
-    """Processes that a process has started, and theirs."""
+    """Yield the ids of a process's descendants."""
     try:
         threads = os.listdir(f"/proc/{pid}/task")
     except OSError:
@@ -109,7 +109,7 @@ def descendants(pid: int) -> Iterator[int]:
 
 
 def holds_gpu(pid: int) -> bool:
-    """Whether a process has a context on a GPU: it has a device open that only computing needs."""
+    """Return whether a process has a GPU context, judging by whether it has a compute device open."""
     try:
         for name in os.listdir(f"/proc/{pid}/fd"):
             try:
@@ -123,13 +123,13 @@ def holds_gpu(pid: int) -> bool:
 
 
 def _resident(pid: int) -> int:
-    """Bytes of anonymous and shared memory that are in RAM; files of programs are not counted."""
+    """Return the resident anonymous and shared memory in bytes, excluding file-backed pages."""
     status = _status(pid)
     return status.get("RssAnon", 0) + status.get("RssShmem", 0)
 
 
 def _status(pid: int) -> dict[str, int]:
-    """The sizes in ``/proc/PID/status``, in bytes; nothing if it is gone."""
+    """Return the sizes in ``/proc/PID/status`` in bytes; empty if the process has exited."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     except OSError:
@@ -139,7 +139,7 @@ def _status(pid: int) -> dict[str, int]:
 
 
 def _oom_kills() -> int:
-    """How many processes of our control group the kernel has killed for want of memory."""
+    """Return the number of OOM kills in this cgroup."""
     try:
         (group,) = (line[3:] for line in Path("/proc/self/cgroup").read_text().splitlines() if line.startswith("0::"))
         for place in (f"/sys/fs/cgroup{group}/memory.events", "/sys/fs/cgroup/memory.events"):

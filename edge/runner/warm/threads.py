@@ -1,4 +1,4 @@
-"""How many threads compute: one before a fork, because threads don't survive it; as many as asked after it."""
+"""Limits compute libraries to one thread before a fork, which threads do not survive, and restores them after it."""
 
 from __future__ import annotations
 
@@ -8,40 +8,36 @@ from collections.abc import Mapping
 
 try:
     import threadpoolctl
-except ImportError:  # it comes with scikit-learn; without it NumPy keeps to one thread
+except ImportError:  # installed with scikit-learn; without it, NumPy stays at one thread
     threadpoolctl = None
 
 HELD = {
     **dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS"), "1"),
-    # pyarrow's allocator, and so that of pandas, else has a thread that gives memory back; without it allocations do.
+    # Otherwise pyarrow's allocator, which pandas uses too, starts a background thread to release memory.
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
 }
-"""What libraries read when they are loaded, and what keeps them to one thread."""
+"""Environment variables that keep libraries single-threaded when they are loaded."""
 
 
 def hold_back() -> dict[str, str]:
-    """Have libraries that are loaded from now on start no threads.
-
-    Returns:
-        What the environment said before.
-    """
-    given = {name: os.environ[name] for name in HELD if name in os.environ}
+    """Keep libraries loaded from now on single-threaded, and return the variables' original values."""
+    original = {name: os.environ[name] for name in HELD if name in os.environ}
     os.environ.update(HELD)
-    return given
+    return original
 
 
-def wanted(given: Mapping[str, str], threads: int | None) -> int:
-    """The number of compute threads: as asked, else as the environment says, else one for each core we may use."""
-    said = given.get("OMP_NUM_THREADS", "").partition(",")[0]
-    return threads or (int(said) if said.isdigit() and int(said) else len(os.sched_getaffinity(0)))
+def wanted(original: Mapping[str, str], threads: int | None) -> int:
+    """Return the number of compute threads: ``threads``, else ``OMP_NUM_THREADS``, else the available cores."""
+    configured = original.get("OMP_NUM_THREADS", "").partition(",")[0]
+    return threads or (int(configured) if configured.isdigit() and int(configured) else len(os.sched_getaffinity(0)))
 
 
-def let_go(given: Mapping[str, str], number: int) -> None:
-    """Right after a fork: let the libraries that are loaded, and those to come, compute with this many threads."""
+def let_go(original: Mapping[str, str], number: int) -> None:
+    """After a fork, set the number of threads for loaded libraries and for those loaded later."""
     for name in HELD:
         os.environ.pop(name, None)
-    os.environ.update({"OMP_NUM_THREADS": str(number)} | dict(given))
+    os.environ.update({"OMP_NUM_THREADS": str(number)} | dict(original))
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(number)
-    if threadpoolctl is not None and number > 1:  # it searches all loaded libraries, which have one thread already
+    if threadpoolctl is not None and number > 1:  # skip the slow library scan for one thread
         threadpoolctl.threadpool_limits(number)

@@ -1,9 +1,9 @@
-"""A process that has imported what its children need, runs nothing, and forks when it is told to.
+"""A zygote: a process that preloads imports and then only forks children, on the runner's orders.
 
-The base has Flower and torch; an app's zygote, forked from it, has the app's modules too; a task is forked from that.
-A zygote has one thread and no context on a GPU, because neither survives a fork: the runner is told about both, and
-gives up a zygote that has one, whose app is then imported in each task, as Flower would do it. It ends, and so do its
-children, when the runner's end of its channel closes.
+The base zygote has imported Flower and torch. An app's zygote is forked from it and imports the app, and each task is
+forked from the app's zygote. Threads and GPU contexts do not survive a fork, so a zygote reports both. If it has any,
+the runner discards it and imports the app in each task, as Flower does. A zygote and its children exit when the
+runner closes its channel.
 """
 
 from __future__ import annotations
@@ -35,30 +35,30 @@ MOST_MODULES = 6000
 
 
 class Zygote:
-    """Serves the runner until that closes the channel.
+    """Serves the runner's orders until the runner closes the channel.
 
     Args:
-        control: What orders come through, and what happened goes back.
-        given: What the environment said about threads before they were held back.
-        directory: The app's files, if this is an app's zygote.
+        control: Channel for orders and results.
+        original_threads: The original values of the thread environment variables.
+        directory: The unpacked app, if this is an app's zygote.
         seeded: States of the global generators that the app seeded at import; each task starts from them.
     """
 
     def __init__(
         self,
         control: Channel,
-        given: Mapping[str, str],
+        original_threads: Mapping[str, str],
         directory: Path | None = None,
         seeded: random_state.States | None = None,
     ) -> None:
         self._directory, self._seeded = directory, seeded
         self._control = control
-        self._given = given
+        self._original_threads = original_threads
         self._children: dict[int, int] = {}
-        """Process numbers and what is readable when they end."""
+        """The pidfd of each child, by process id."""
 
     def serve(self) -> None:
-        """Do what is ordered, one thing after the other."""
+        """Execute orders one at a time, and reap children."""
         limits.adopt_orphans()
         spare_exit()
         gc.freeze()  # a collection would write to, and so copy, every page that is shared
@@ -72,7 +72,7 @@ class Zygote:
             while True:
                 ready, _, _ = select.select([self._control.fileno(), *self._children.values()], [], [])
                 for pid in [pid for pid, ended in self._children.items() if ended in ready]:
-                    self._bury(pid)
+                    self._reap(pid)
                 if self._control.fileno() in ready:
                     order = self._control.receive()
                     if order is None:
@@ -83,10 +83,10 @@ class Zygote:
         finally:
             for pid in self._children:
                 os.kill(pid, signal.SIGKILL)
-            self._end_strays()
+            self._kill_orphans()
 
     def watch(self, pid: int) -> None:
-        """Count a process among our children."""
+        """Register a child process."""
         self._children[pid] = os.pidfd_open(pid)
 
     def _import(self, order: dict[str, Any], _: list[int]) -> None:
@@ -99,53 +99,53 @@ class Zygote:
         self._control.send({"imported": True, "seeding": seeding} | facts(self._directory))
 
     def _fork_app(self, order: dict[str, Any], files: list[int]) -> None:
-        self._fork(functools.partial(_live_as_app, order, files[0], self._given), files)
+        self._fork(functools.partial(_app_main, order, files[0], self._original_threads), files)
 
     def _fork_task(self, order: dict[str, Any], files: list[int]) -> None:
-        pid = self._fork(functools.partial(_live_as_task, order, files[0], self._given, self._seeded), files)
+        pid = self._fork(functools.partial(_task_main, order, files[0], self._original_threads, self._seeded), files)
         self._control.send({"started": pid})
 
     def _kill(self, order: dict[str, Any], _: list[int]) -> None:
         if order["pid"] in self._children:
             os.kill(order["pid"], signal.SIGKILL)
 
-    def _fork(self, life: Callable[[], None], files: Iterable[int]) -> int:
-        flush()  # or each process would print it again
+    def _fork(self, target: Callable[[], None], files: Iterable[int]) -> int:
+        flush()  # otherwise both processes would write the buffered output
         pid = os.fork()
         if pid == 0:
             limits.die_with_parent()
             self._control.close()
             for ended in self._children.values():
                 os.close(ended)
-            live(life)
+            live(target)
         for file in files:
             os.close(file)
         self.watch(pid)
         return pid
 
-    def _bury(self, pid: int) -> None:
+    def _reap(self, pid: int) -> None:
         os.close(self._children.pop(pid))
         _, status, usage = os.wait4(pid, 0)
-        self._end_strays()
+        self._kill_orphans()
         cpu_s = usage.ru_utime + usage.ru_stime
         self._control.send({"ended": pid, "status": status, "cpu_s": cpu_s, "peak_mib": usage.ru_maxrss // 1024})
 
-    def _end_strays(self) -> None:
-        """End what a child has left behind; processes of ours that are no children of a child any more."""
-        while strays := set(_children_of_ours()) - set(self._children):
-            for pid in strays:
+    def _kill_orphans(self) -> None:
+        """Kill the orphaned descendants that this process has adopted."""
+        while orphans := set(_child_pids()) - set(self._children):
+            for pid in orphans:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
                 with contextlib.suppress(ChildProcessError):
                     os.waitpid(pid, 0)
 
 
-def serve_beside(life: Callable[[Channel], None], given: Mapping[str, str]) -> None:
-    """Fork a process that gives orders, and serve it as its base until it ends.
+def serve_beside(target: Callable[[Channel], None], original_threads: Mapping[str, str]) -> None:
+    """Fork a controlling process, and serve it as the base zygote until it exits.
 
     Args:
-        life: What the forked process does, with its end of the channel.
-        given: What the environment said about threads before they were held back.
+        target: The forked process's main function, which receives its end of the channel.
+        original_threads: The original values of the thread environment variables.
     """
     ours, theirs = Channel.pair()
     flush()
@@ -153,18 +153,18 @@ def serve_beside(life: Callable[[Channel], None], given: Mapping[str, str]) -> N
     if pid == 0:
         limits.die_with_parent()
         ours.close()
-        live(functools.partial(life, theirs))
+        live(functools.partial(target, theirs))
     theirs.close()
-    zygote = Zygote(ours, given)
+    zygote = Zygote(ours, original_threads)
     zygote.watch(pid)
     zygote.serve()
 
 
-def live(life: Callable[[], None]) -> NoReturn:
-    """Run a forked process to its end, without what the process it was forked from would do at exit."""
+def live(target: Callable[[], None]) -> NoReturn:
+    """Run a forked process's main function and exit, skipping the exit handlers inherited from the parent."""
     status = 1
     try:
-        life()
+        target()
         status = 0
     except SystemExit as err:
         status = err.code if isinstance(err.code, int) else 1
@@ -176,14 +176,14 @@ def live(life: Callable[[], None]) -> NoReturn:
 
 
 def flush() -> None:
-    """Write out what was printed."""
+    """Flush stdout and stderr."""
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
 
 
 def import_all(modules: Iterable[str]) -> list[str]:
-    """Import modules, as far as they are there; one that fails will fail again where it is needed.
+    """Import modules, ignoring failures, which recur in the task that needs the module.
 
     Returns:
         The modules whose import seeded a global random generator.
@@ -199,7 +199,7 @@ def import_all(modules: Iterable[str]) -> list[str]:
 
 
 def facts(directory: Path | None) -> dict[str, Any]:
-    """What decides whether this process may be forked; ``directory`` has the app that it imported."""
+    """Return the properties that decide whether this process is safe to fork. ``directory`` is the imported app."""
     return {
         "threads": len(os.listdir("/proc/self/task")),
         "gpu": limits.holds_gpu(os.getpid()),
@@ -207,33 +207,33 @@ def facts(directory: Path | None) -> dict[str, Any]:
     }
 
 
-def _live_as_app(order: dict[str, Any], control: int, given: Mapping[str, str]) -> None:
+def _app_main(order: dict[str, Any], control: int, original_threads: Mapping[str, str]) -> None:
     channel = Channel.of(control)
     directory = Path(order["directory"])
     channel.send({"alive": os.getpid()})
     try:
         seeded = seeds.import_app(functools.partial(clientapp.load, order["reference"], directory))
         if order["reference"] != clientapp.OURS and _uses_torch(directory):
-            import_all(["torch._dynamo"])  # as each of torch's optimisers does when it is made, which takes seconds
+            import_all(["torch._dynamo"])  # every torch optimiser imports this when it is created, which takes seconds
         import_all(order["modules"])
         channel.send({"ready": True} | facts(directory))
     except BaseException as err:
         channel.send({"ready": False, "reason": f"{type(err).__name__}: {err}"[:1000]})
         return
-    Zygote(channel, given, directory, seeded).serve()
+    Zygote(channel, original_threads, directory, seeded).serve()
 
 
 def _uses_torch(directory: Path) -> bool:
     return "torch" in sys.modules and any(b"torch" in path.read_bytes() for path in directory.rglob("*.py"))
 
 
-def _live_as_task(
-    order: dict[str, Any], result: int, given: Mapping[str, str], seeded: random_state.States | None
+def _task_main(
+    order: dict[str, Any], result: int, original_threads: Mapping[str, str], seeded: random_state.States | None
 ) -> None:
     channel = Channel.of(result)
     faulthandler.enable()
     limits.apply(Limits(**order["limits"]))
-    threads.let_go(given, order["threads"])
+    threads.let_go(original_threads, order["threads"])
     random_state.reseed(keep=seeded)
     known = set(sys.modules)
     failure = clientapp.answer(
@@ -245,10 +245,10 @@ def _live_as_task(
     )
     new = [name for name in list(sys.modules) if name not in known][:MOST_MODULES]
     channel.send({"failure": failure, "modules": new, "gpu": limits.holds_gpu(os.getpid())})
-    # What the app has asked to be done at its exit; what it has left running after that is killed.
+    # Run the app's exit handlers. Any process that is still running afterwards is killed.
     atexit._run_exitfuncs()
 
 
-def _children_of_ours() -> list[int]:
+def _child_pids() -> list[int]:
     own = os.getpid()
     return [int(pid) for pid in Path(f"/proc/{own}/task/{own}/children").read_text().split()]

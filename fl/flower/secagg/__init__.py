@@ -1,17 +1,17 @@
 """Secure aggregation for any Flower app, with one changed line at each end.
 
-At the sites, where the train function stays as it is::
+At the sites, with no change to the train function::
 
     app = ClientApp(mods=[secagg_mod])
 
-At the server, in front of a strategy that needs no more than the mean of the sites' models (FedAvg, FedAdam, …)::
+At the server, with a strategy that needs only the mean of the sites' models (FedAvg, FedAdam, …)::
 
     grid = SecureGrid(grid, Credentials.from_directory(Path(context.run_config["secagg"])))
 
-Such a strategy then gets one reply that stands for all sites: the mean of their models, the number of all their
-examples, and the means of their metrics. What one site trained, on how much, and how well, stays hidden as in a run
-file with ``[secagg]``; ``SecAggSection`` has the settings. The train function answers as Flower's own strategies
-expect: one ArrayRecord with the names that came, and a MetricRecord with ``num-examples``.
+The strategy then receives a single reply for all sites: the mean of their models, their total number of examples, and
+the means of their metrics. Each site's update, example count and metrics stay hidden, as in a run file with
+``[secagg]``; ``SecAggSection`` has the settings. The train function replies as Flower's strategies expect: one
+ArrayRecord with the received names, and a MetricRecord with ``num-examples``.
 """
 
 from fl.aggregation.secure import Credentials

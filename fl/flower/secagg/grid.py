@@ -1,4 +1,4 @@
-"""The server's end: rounds of secure aggregation over a Grid, and a Grid that plays them for a strategy."""
+"""Secure aggregation in a Flower app's ServerApp: ``SecAggWorkflow`` runs it, and ``SecureGrid`` wraps it as a Grid."""
 
 from __future__ import annotations
 
@@ -38,20 +38,20 @@ log = logging.getLogger(__name__)
 
 
 class SecAggWorkflow:
-    """Plays rounds of secure aggregation over a Grid.
+    """Runs rounds of secure aggregation over a Grid.
 
     Args:
-        grid: Flower's.
+        grid: Flower's Grid.
         credentials: The server's key and roster.
         section: The settings, as in a run file's ``[secagg]``.
-        attempts: How often a round is tried; sites that refused are left out of the next attempt.
-        receipts: Where each round's receipt goes, ``round-<number>.json``; nowhere if it is not given.
-        privacy: Differential privacy, for sites with ``fl.flower.privacy.privacy_mod``.
-        rounds: How many there will be at most: the noise is made for them.
-        learning_rate: What the mean of the records' gradients is multiplied with; not for whole sites.
+        attempts: Maximum number of attempts per round. Sites that refused are excluded from the next attempt.
+        receipts: Directory for each round's receipt, ``round-<number>.json``; by default, none is written.
+        privacy: Differential privacy settings, for sites with ``fl.flower.privacy.privacy_mod``.
+        rounds: Maximum number of private rounds, for which the noise is calibrated.
+        learning_rate: Step size for the mean per-example gradient; unused with site-level privacy.
 
     Attributes:
-        results: What each round revealed, in order.
+        results: The unmasked sum of each round, in order.
     """
 
     def __init__(
@@ -83,26 +83,26 @@ class SecAggWorkflow:
         return self._masking.credentials
 
     def sites(self) -> dict[int, str]:
-        """The nodes that can take part, by node id: those whose registered name is on the roster."""
+        """Return the site names by node id of the nodes whose registered name is on the roster."""
         known = self._masking.roster()
         names = {node.node_id: site_id(node.name, node.node_id) for node in self.grid.get_nodes()}
         for stranger in sorted(set(names.values()) - known):
-            log.warning("%s takes no part: %s", stranger, STRANGER)
+            log.warning("%s is excluded: %s", stranger, STRANGER)
         return {node_id: name for node_id, name in names.items() if name in known}
 
     def train(self, messages: Sequence[Message], *, timeout_s: float) -> RecordDict:
-        """Have sites train, and learn the mean of what they made.
+        """Run one round of training, and return the securely aggregated mean of the sites' models.
 
         Args:
-            messages: The train messages that would be sent in clear, one a site, all with the same model.
-            timeout_s: How long sites have for training.
+            messages: The train messages that would otherwise be sent directly: one per site, all with the same model.
+            timeout_s: Time limit for training at the sites.
 
         Returns:
-            The mean of the sites' models, under the name of the model that was sent, and ``metrics``.
+            The mean of the sites' models, under the same record name as the model that was sent, and ``metrics``.
 
         Raises:
-            RunError: If no attempt comes to its end, with the reason of the last one.
-            BudgetError: If that is because the privacy budget is spent.
+            RunError: If every attempt fails, with the reason for the last one.
+            BudgetError: If the attempts fail because the privacy budget is spent.
         """
         sites = self.sites()
         self._messages = {name: m for m in messages if (name := sites.get(m.metadata.dst_node_id)) is not None}
@@ -124,10 +124,10 @@ class SecAggWorkflow:
             self.receipts.mkdir(parents=True, exist_ok=True)
             self._masking.save_receipt(result, self.receipts / f"round-{self._round}.json")
         update_P, metrics = self._read(model, result)
-        return RecordDict({name: _plus(model, update_P), "metrics": metrics})
+        return RecordDict({name: _apply_update(model, update_P), "metrics": metrics})
 
     def _read(self, model: ArrayRecord, result: RoundSum) -> tuple[F32, MetricRecord]:
-        """The update in a sum, and its metrics."""
+        """Return the mean update and the metrics from an unmasked sum."""
         if self.terms is None:
             return result.mean_P, _metrics(result)
         side, layout = result.side, Layout.of(float32(model))
@@ -138,7 +138,7 @@ class SecAggWorkflow:
         return update_P, MetricRecord({"epsilon": epsilon, records.NUM_EXAMPLES: side.num_examples})
 
     def _begin(self, attempt: int, sites: Sequence[str]) -> tuple[AggregatorSession, SecAggWorkflow]:
-        """The session of an attempt; this object is its ``Transport``."""
+        """Create the session for one attempt, with this object as its ``Transport``."""
         self._attempt = attempt
         arrays = float32(model_of(self._messages[sites[0]].content, "the message to a site")[1])
         session = self.credentials.session(
@@ -162,14 +162,14 @@ class SecAggWorkflow:
             self._round += 1
 
     def exchange(self, stage: str, payloads: Mapping[str, bytes]) -> Iterator[tuple[str, bytes, Pieces | None]]:
-        """One stage: replies as they land, one at a time in memory; a site that fails is named and left out."""
+        """Run one stage, yielding replies as they arrive. A site that fails is logged and skipped."""
         self._stage, timeout_s = stage, self._timeout_s
         self._answers += stage == "mask"
         waiting = self._push(stage, payloads)
         ends = time.monotonic() + (timeout_s if stage == "mask" else min(timeout_s, self.section.stage_deadline_s))
-        over = False
-        while waiting and not over:
-            over = time.monotonic() >= ends  # one look follows: what is there by now counts
+        timed_out = False
+        while waiting and not timed_out:
+            timed_out = time.monotonic() >= ends  # poll once more, so that replies received by now count
             found = False
             for message_id, site in list(waiting.items()):
                 for reply in self.grid.pull_messages([message_id]):
@@ -179,20 +179,26 @@ class SecAggWorkflow:
                         yield (site, *answer)
                     else:
                         self._spent = _spent(reply) or self._spent
-            if waiting and not found and not over:
+            if waiting and not found and not timed_out:
                 time.sleep(min(POLL_MAX_S, max(0.0, ends - time.monotonic())))
         if waiting:
-            log.warning("stage %s: silent: %s", stage, ", ".join(sorted(waiting.values())))
+            log.warning("stage %s: no reply from: %s", stage, ", ".join(sorted(waiting.values())))
 
     def _push(self, stage: str, payloads: Mapping[str, bytes]) -> dict[str, str]:
-        """Send a stage's messages; the app's own records travel with ``mask`` alone. Returns sites by message id."""
+        """Send a stage's messages, and return the sites by message id. Only ``mask`` includes the app's records."""
         messages, names = [], []
         for site, payload in payloads.items():
             message = self._messages[site]
-            facts = ConfigRecord({"round": self._round, "attempt": self._attempt, "stage": stage, "payload": payload})
+            stage_record = ConfigRecord(
+                {"round": self._round, "attempt": self._attempt, "stage": stage, "payload": payload}
+            )
             if self.terms:
-                facts[TERMS] = json.dumps(private.option(self.terms, self._run))
-            content = RecordDict({**message.content, RECORD: facts}) if stage == "mask" else RecordDict({RECORD: facts})
+                stage_record[TERMS] = json.dumps(private.option(self.terms, self._run))
+            content = (
+                RecordDict({**message.content, RECORD: stage_record})
+                if stage == "mask"
+                else RecordDict({RECORD: stage_record})
+            )
             metadata = message.metadata
             messages.append(
                 Message(content, metadata.dst_node_id, metadata.message_type, group_id=metadata.group_id or "")
@@ -205,18 +211,18 @@ class SecAggWorkflow:
 class SecureGrid(Grid):
     """A Grid whose train messages are aggregated securely, so that a strategy sees their mean as one reply.
 
-    Only for strategies that need the mean; one that compares sites (median, Krum) would see one site. Replies to
-    other messages would show each site's metrics, so they are refused unless ``evaluate_in_clear`` is set.
+    Use it only with strategies that need just the mean; one that compares sites (median, Krum) would see a single site.
+    Other messages are refused unless ``evaluate_in_clear`` is set, because their replies reveal each site's metrics.
 
     Args:
-        grid: Flower's.
+        grid: Flower's Grid.
         credentials: The server's key and roster.
         section: The settings, as in a run file's ``[secagg]``.
-        evaluate_in_clear: Whether evaluation goes on as it does without secure aggregation.
-        receipts: Where each round's receipt goes.
-        privacy: See ``SecAggWorkflow``.
-        rounds: Likewise.
-        learning_rate: Likewise.
+        evaluate_in_clear: Whether to allow evaluate and query messages, whose replies are unmasked.
+        receipts: Directory for each round's receipt.
+        privacy: Differential privacy settings; see ``SecAggWorkflow``.
+        rounds: Maximum number of private rounds.
+        learning_rate: Step size for the mean per-example gradient.
     """
 
     def __init__(
@@ -242,9 +248,9 @@ class SecureGrid(Grid):
         """Train with secure aggregation, and return one reply for all sites.
 
         Raises:
-            RunError: If no attempt comes to its end. Once a privacy budget is spent in mid-run there is no reply
-                instead, so that the strategy ends with its last model.
-            ConfigError: If another message is to be sent, and evaluation in clear was not asked for.
+            RunError: If every attempt fails. If the privacy budget runs out after the first round, no reply is
+                returned instead, so that the strategy finishes with its last model.
+            ConfigError: If a message is not a train message, and ``evaluate_in_clear`` is not set.
         """
         messages = list(messages)
         training = {is_training(message.metadata.message_type) for message in messages}
@@ -256,22 +262,22 @@ class SecureGrid(Grid):
                 )
             return self.grid.send_and_receive(messages, timeout=timeout)
         if False in training:
-            raise ConfigError("train messages and others go out together, which secure aggregation cannot tell apart")
+            raise ConfigError("secure aggregation cannot send train messages and other messages in one call")
         try:
             content = self.workflow.train(messages, timeout_s=float("inf") if timeout is None else timeout)
         except BudgetError as err:
             if not self.workflow.results:
                 raise
-            log.warning("%s; the last model stands: %s", err.message, err.hint)
+            log.warning("%s; keeping the last model: %s", err.message, err.hint)
             return []
         return [Message(content, reply_to=messages[0])]
 
     def get_node_ids(self) -> Iterable[int]:
-        """Nodes whose names are on the roster."""
+        """Return the ids of the nodes that are on the roster."""
         return list(self.workflow.sites())
 
     def get_nodes(self) -> Iterable[Any]:
-        """As ``get_node_ids``, with names."""
+        """Return the nodes that are on the roster."""
         known = self.workflow.sites()
         return [node for node in self.grid.get_nodes() if node.node_id in known]
 
@@ -301,7 +307,7 @@ def _terms(privacy: PrivacySection | None, rounds: int | None) -> Terms | None:
     if privacy is None:
         return None
     if rounds is None:
-        raise ConfigError("privacy needs to know for how many rounds the noise is", hint="rounds=60, as num_rounds")
+        raise ConfigError("privacy needs the number of rounds to calibrate the noise", hint="rounds=60, as num_rounds")
     check_range("rounds", rounds, at_least=1)
     if privacy.mode == "central" or privacy.rounds_each:
         raise ConfigError('privacy.rounds_each and the mode "central" are for run files', hint="leave them out")
@@ -309,14 +315,18 @@ def _terms(privacy: PrivacySection | None, rounds: int | None) -> Terms | None:
 
 
 def _spent(reply: Message) -> str:
-    """What a site says whose privacy budget has no room."""
-    said = None if reply.has_error() else reply.content.config_records.get(RECORD)
-    return str(said.get("failure"))[:256] if said and said.get("code") == private_sum.BUDGET_SPENT else ""
+    """Return a site's error message if its privacy budget is spent, else an empty string."""
+    secagg_record = None if reply.has_error() else reply.content.config_records.get(RECORD)
+    return (
+        str(secagg_record.get("failure"))[:256]
+        if secagg_record and secagg_record.get("code") == private_sum.BUDGET_SPENT
+        else ""
+    )
 
 
 def _answer(reply: Message, site: str) -> tuple[bytes, Pieces | None] | None:
-    """The protocol's message in a reply and the vector beside it; ``None`` if the site has none, and why in the log."""
-    reason = "its reply is not one of secagg_mod"
+    """Return a reply's protocol message and masked vector. If the site failed, log why and return ``None``."""
+    reason = "its reply is not from secagg_mod"
     if reply.has_error():
         reason = " ".join(str(reply.error.reason).split())[:256]
     elif (record := reply.content.config_records.get(RECORD)) is not None:
@@ -324,12 +334,12 @@ def _answer(reply: Message, site: str) -> tuple[bytes, Pieces | None] | None:
         if isinstance(payload, bytes):
             return payload, records.without_header([vector["vector"].data]) if vector else None
         reason = str(record.get("failure", reason))[:256]
-    log.warning("%s is out: %s", site, reason)
+    log.warning("%s dropped out: %s", site, reason)
     return None
 
 
-def _plus(model: ArrayRecord, mean_P: F32) -> ArrayRecord:
-    """A model with the mean update added, in the types that it has."""
+def _apply_update(model: ArrayRecord, mean_P: F32) -> ArrayRecord:
+    """Add the mean update to a model, preserving its dtypes."""
     result, start = ArrayRecord(), 0
     for name, array in model.items():
         before: npt.NDArray[Any] = array.numpy()

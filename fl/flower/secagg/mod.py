@@ -1,4 +1,4 @@
-"""A site's end: a mod around any app's train function."""
+"""Secure aggregation in a Flower app's ClientApp: a mod that masks the result of the app's train function."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ log = logging.getLogger(__name__)
 
 
 def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Answer the stages of secure aggregation around an app's train function.
+    """Run the stages of secure aggregation around an app's train function.
 
-    A request to train in clear is refused, whatever the server says; other messages go to the app.
+    A request to train without masking is always refused. Other message types are passed to the app.
 
     Raises:
-        SecAggError: If the server asks for an update in clear, or for something else that the site's policy forbids.
+        SecAggError: If the server requests an unmasked update, or anything else that the site's policy forbids.
         ConfigError: If the site has no keys.
     """
     site, secure = site_of(context).id, secure_site_of(context)
@@ -43,7 +43,7 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
         return call_next(message, context)
     if TERMS in message.content.config_records.get(RECORD, {}):
         raise SecAggError(
-            "the server asks for noise, which secagg_mod does not add", hint="mods=[privacy_mod] in its place"
+            "the server asks for noise, which secagg_mod does not add", hint="use mods=[privacy_mod] instead"
         )
     secure, request, payload, arrays = stage_of(message, context)
     try:
@@ -55,21 +55,25 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
 
 
 def stage_of(message: Message, context: Context) -> tuple[SecureSite, Request, bytes, Arrays | None]:
-    """Take the protocol's part out of a message: who answers, what is asked, the server's message, and the model.
+    """Remove the protocol's record from a message, and return the site's state, the request, payload and model.
 
     Raises:
         SecAggError, ConfigError: As ``secagg_mod`` does.
     """
     secure = secure_site_of(context)
-    asked = message.content.config_records.get(RECORD)
-    if asked is None:
-        raise SecAggError("the server asks for an update in clear", hint="its app has no SecureGrid")
+    stage_record = message.content.config_records.get(RECORD)
+    if stage_record is None:
+        raise SecAggError("the server asks for an unmasked update", hint="its app has no SecureGrid")
     if secure is None:
-        raise ConfigError(NO_KEYS, hint="fl site join makes them", public=True)
+        raise ConfigError(NO_KEYS, hint="fl site join creates them", public=True)
     request = Request(
-        phase="secagg", round=_int(asked, "round"), attempt=_int(asked, "attempt"), seed=0, stage=str(asked["stage"])
+        phase="secagg",
+        round=_int(stage_record, "round"),
+        attempt=_int(stage_record, "attempt"),
+        seed=0,
+        stage=str(stage_record["stage"]),
     )
-    payload = asked["payload"]
+    payload = stage_record["payload"]
     del message.content[RECORD]
     arrays = float32(model_of(message.content, "the request")[1]) if request.stage == "mask" else None
     assert isinstance(payload, bytes)
@@ -77,12 +81,12 @@ def stage_of(message: Message, context: Context) -> tuple[SecureSite, Request, b
 
 
 def _train(message: Message, context: Context, call_next: ClientAppCallable, arrays: Arrays) -> LocalUpdate:
-    """What the app's train function made of the model that came."""
+    """Call the app's train function, and return its update to the received model."""
     before = {name: array.numpy() for name, array in model_of(message.content, "the request")[1].items()}
     reply = call_next(message, context)
     if reply.has_error():
         log.error("the app failed: %s", reply.error.reason)
-        raise UpdateError("the app failed: the site's log says why")
+        raise UpdateError("the app failed: see the site's log")
     after = {name: array.numpy() for name, array in model_of(reply.content, "the app's reply")[1].items()}
     if difference := Layout.of(before).difference(Layout.of(after)):
         raise UpdateError(f"the app's reply: {difference}")
@@ -91,7 +95,7 @@ def _train(message: Message, context: Context, call_next: ClientAppCallable, arr
         metrics |= record
     if records.NUM_EXAMPLES not in metrics:
         raise UpdateError(f"the app's reply has no metric {records.NUM_EXAMPLES}")
-    # In float64, and only then rounded: both models have more digits than their difference needs.
+    # Subtract in float64 and round afterwards, to keep the precision of the small difference.
     parts = [np.ravel(after[name].astype(np.float64) - before[name]) for name in before]
     return LocalUpdate(
         vector_P=np.concatenate(parts).astype(np.float32),
@@ -101,7 +105,7 @@ def _train(message: Message, context: Context, call_next: ClientAppCallable, arr
 
 
 def content_of(reply: Reply) -> RecordDict:
-    """A site's reply: the protocol's message and the masked vector, and nothing else of the app's."""
+    """Encode a site's reply, which contains only the protocol message and the masked vector."""
     if reply.failure:
         return RecordDict({RECORD: ConfigRecord({"failure": reply.failure.reason, "code": reply.failure.code})})
     content = RecordDict({RECORD: ConfigRecord({"payload": reply.payload})})

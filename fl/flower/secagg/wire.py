@@ -1,4 +1,4 @@
-"""What both ends say of a message between ``SecAggWorkflow`` and ``secagg_mod``."""
+"""The message format shared by ``SecAggWorkflow`` and ``secagg_mod``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fl.arrays import F32
 from fl.secagg.errors import UpdateError
 
 RECORD = "fedfleet.secagg"
-"""Name of the record with the protocol's messages, beside those of the app."""
+"""Name of the record that carries the protocol messages, next to the app's own records."""
 
 VECTOR = "fedfleet.vector"
 """Name of the record with the masked vector."""
@@ -18,16 +18,16 @@ TERMS = "privacy"
 """Key in ``RECORD`` of a private round: the run and its terms, as JSON."""
 
 TRAIN = "train"
-"""What the type of a message that asks for training begins with."""
+"""Prefix of the message types for training."""
 
 
 def is_training(message_type: str) -> bool:
-    """Whether a message of this type (``train``, ``train.<action>``) asks for training."""
+    """Return whether a message type is ``train`` or ``train.<action>``."""
     return message_type.partition(".")[0] == TRAIN
 
 
 def model_of(content: RecordDict, what: str) -> tuple[str, ArrayRecord]:
-    """The one model in a message, and its name.
+    """Return the name and the record of the only ArrayRecord in a message.
 
     Raises:
         UpdateError: If there is none, or more than one.
@@ -39,5 +39,5 @@ def model_of(content: RecordDict, what: str) -> tuple[str, ArrayRecord]:
 
 
 def float32(model: ArrayRecord) -> dict[str, F32]:
-    """A model as what both ends hash and count, whatever its own types are."""
+    """Convert a model to float32, the form that both the server and the sites hash."""
     return {name: np.asarray(array.numpy(), np.float32) for name, array in model.items()}

@@ -1,28 +1,27 @@
-"""The border with Flower's private parts: the only package that imports more of flwr than it promises to keep.
+"""Adapters for Flower's private APIs. No other package imports private names from flwr.
 
-An app needs ``flwr.app``, ``flwr.serverapp`` and ``flwr.clientapp``, which are public. A gateway, a link, a runner, a
-control room and a simulator need what Flower's own programs are made of: protobuf messages, HTTP clients, the way an
-app is packed and loaded. For these Flower has no library. They change without notice, so all of them are here, behind
-functions that say what they do in words that stay.
+An app needs only the public ``flwr.app``, ``flwr.serverapp`` and ``flwr.clientapp``. The gateway, the link, the runner,
+the control plane and the simulator also need Flower's internals: protobuf messages, HTTP clients, and app packaging and
+loading. These change without notice, so they are all wrapped here behind stable functions.
 
 =============== ======================================================== =======================================
-module          what it speaks                                          who uses it
+module          wraps                                                    used by
 =============== ======================================================== =======================================
-``fleet``       the Fleet API, SuperNode to SuperLink                   the site's link, the gateway
-``runtime``     the Runtime API of a SuperNode                          the site's runner
-``grid``        the Runtime API of a SuperLink, behind a Grid           the ServerApp of run files
-``control``     the Control API of a SuperLink                          the control room
-``database``    the database of a SuperLink                             the gateway, who starts the SuperLink
-``lease``       heartbeats of a ServerApp whose process still starts     the ServerApp's process
-``superlink``   SuperLink's program, with two performance patches       the centre's supervisor
-``serverapp``   the ServerApp's program, with two patches               the ServerApp's process
-``apps``        an app in its directory: its settings, its objects      the runner, simulations
-``bundles``     an app as it travels                                    the control room, the runner
-``messages``    who sends a message, its id, its pieces, its errors     all of them
-``simulation``  Flower's runs, nodes and simulation                     simulations
+``fleet``       the Fleet API, SuperNode to SuperLink                    the site's link, the gateway
+``runtime``     the SuperNode's Runtime API                              the site's runner
+``grid``        SuperLink's Runtime API, behind a Grid                   the ServerApp of run files
+``control``     SuperLink's Control API                                  the control plane
+``database``    SuperLink's database                                     the gateway, SuperLink's launcher
+``lease``       heartbeats for a ServerApp that is still starting        the ServerApp's process
+``superlink``   SuperLink's program, with two performance patches        the centre's supervisor
+``serverapp``   the ServerApp's program, with two patches                the ServerApp's process
+``apps``        an app directory: its settings and components            the runner, simulations
+``bundles``     Flower App Bundles (FABs)                                the control plane, the runner
+``messages``    message identity, ids, serialisation and error codes     all of them
+``simulation``  Flower's runs, nodes and simulation engine               simulations
 =============== ======================================================== =======================================
 
-``names.PRIVATE`` lists every private name with what we pass to it, ``names.TABLES`` what is used of SuperLink's
-database. Tests compare both with the installed flwr, and the names with what is imported here. ``make flower
-VERSION=1.43.0`` runs them, and all that rests on them, on a new version.
+``names.PRIVATE`` lists every private name with the arguments that fedfleet passes, and ``names.TABLES`` the database
+columns that it uses. Contract tests compare both with the installed flwr, and the names with this package's imports.
+``make flower VERSION=1.43.0`` runs these and all dependent tests against a new version.
 """

@@ -1,4 +1,4 @@
-"""A Flower app in a directory: what its ``pyproject.toml`` says, and its ServerApp and ClientApp as objects."""
+"""Reads a Flower app's ``pyproject.toml`` and loads its ServerApp and ClientApp, for the runner and simulations."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from flwr.supercore.object_ref import load_app
 
 
 class LoadError(Exception):
-    """A component that a ``pyproject.toml`` names, and that isn't there."""
+    """A component that ``pyproject.toml`` names does not exist."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Project:
-    """What the ``pyproject.toml`` of an app says.
+    """The settings in an app's ``pyproject.toml``.
 
     Attributes:
         name: ``publisher/name``.
-        version: The app's.
-        serverapp: Where its ServerApp is: ``module:attribute``.
-        clientapp: Likewise.
+        version: The app's version.
+        serverapp: The ServerApp's location, ``module:attribute``.
+        clientapp: The ClientApp's location, ``module:attribute``.
     """
 
     name: str
@@ -57,38 +57,38 @@ def read_project(directory: Path) -> Project:
 
 
 def reasons(err: ValueError) -> str:
-    """Flower's list of what a ``pyproject.toml`` lacks, on one line."""
+    """Return Flower's list of ``pyproject.toml`` validation errors as one line."""
     lines = [line.removeprefix("- ").strip().rstrip(".") for line in str(err).splitlines()]
     return "; ".join(filter(None, lines[1:] if len(lines) > 1 else lines))
 
 
 def clientapp_of(directory: Path) -> str:
-    """Where the app's ClientApp is, ``module:attribute``; a site needs to know no more of its ``pyproject.toml``.
+    """Return the location of the app's ClientApp, ``module:attribute``, which is all that a site needs.
 
     Raises:
-        OSError, ValueError, KeyError: If it does not say so.
+        OSError, ValueError, KeyError: If ``pyproject.toml`` is unreadable or names no ClientApp.
     """
     return str(get_project_config(directory)["tool"]["flwr"]["app"]["components"]["clientapp"])
 
 
 def run_config(directory: Path, overrides: Mapping[str, Any]) -> UserConfig:
-    """The app's flat run config with other values for some of its keys.
+    """Return the app's flat run config, with overrides applied.
 
     Raises:
-        ValueError: If it has no such key.
+        ValueError: If an override names an unknown key.
     """
     return get_fused_config_from_dir(directory, dict(overrides))
 
 
 def load_object(reference: str, directory: Path) -> Any:
-    """The object that ``module:attribute`` means, with the app's directory on the path.
+    """Import ``module:attribute``, with the app's directory on the path.
 
     Raises:
-        LoadError: If the module has no such attribute. What the module itself raises comes as it is.
+        LoadError: If the module has no such attribute. The module's own exceptions propagate.
     """
     return load_app(reference, LoadError, directory)
 
 
 def is_legacy(server_app: ServerApp, client_app: ClientApp) -> bool:
-    """Whether one of them was made with ``server_fn``, ``client_fn`` or a strategy of the deprecated API."""
+    """Return whether either app uses ``server_fn``, ``client_fn`` or a strategy of the deprecated API."""
     return vars(server_app)["_main"] is None or vars(client_app)["_call"] is not None

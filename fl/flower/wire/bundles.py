@@ -1,6 +1,6 @@
-"""Flower apps as the bundles (FAB) in which they travel.
+"""Builds and unpacks Flower App Bundles (FABs), for the control plane and the runner.
 
-Apart from ``apps``, because what ``flwr build`` is made of takes long to import.
+This is separate from ``apps``, because the modules behind ``flwr build`` are slow to import.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from fl.flower.wire.apps import reasons
 
 
 def pack(files: Mapping[str, bytes] | Mapping[str, Path]) -> bytes:
-    """The bundle of an app whose files are given by their path in it, as content or where it is.
+    """Build a bundle from a mapping of paths within the app to file contents or source paths.
 
     Raises:
         ValueError: If Flower finds no app in them.
@@ -35,7 +35,7 @@ def pack(files: Mapping[str, bytes] | Mapping[str, Path]) -> bytes:
 
 
 def pack_directory(directory: Path) -> bytes:
-    """The bundle of the app in a directory, as ``flwr build`` makes it.
+    """Build a bundle from an app directory, as ``flwr build`` does.
 
     Raises:
         ValueError: If Flower finds no app in it, with its reasons.
@@ -51,11 +51,11 @@ def unpack(content: bytes, into: Path) -> Path:
     """Unpack a bundle.
 
     Returns:
-        The directory that Flower made for the app.
+        The directory that Flower created for the app.
 
     Raises:
-        ValueError: If it is none.
-        OSError: If the disk refuses.
+        ValueError: If the content is not a valid bundle.
+        OSError: If a write fails.
     """
     try:
         with contextlib.redirect_stdout(io.StringIO()):
@@ -63,7 +63,7 @@ def unpack(content: bytes, into: Path) -> Path:
     except (click.ClickException, zipfile.BadZipFile, KeyError) as err:
         raise ValueError(str(getattr(err, "message", err))) from err
     except shutil.Error as err:
-        # Of each file what the disk said, as a text with the number in it; the first will do.
+        # shutil.Error contains each file's error as text; use the first errno.
         found = re.search(r"\[Errno (\d+)\]", str(err))
         number = int(found[1]) if found else errno.EIO
         raise OSError(number, os.strerror(number)) from err

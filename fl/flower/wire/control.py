@@ -1,4 +1,4 @@
-"""The Control API of a SuperLink, which ``flwr run`` and ``flwr list`` call: register nodes, start and follow runs."""
+"""The control plane's client for SuperLink's Control API, as used by ``flwr run``: manages nodes and runs."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ TIMEOUT_S = 30.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Node:
-    """A SuperNode, as the SuperLink knows it."""
+    """A SuperNode registered at SuperLink."""
 
     node_id: int
     name: str
     status: str
     location: str
     public_key: bytes
-    """PEM text; what tells a node of this life from one of an earlier life."""
+    """PEM text; distinguishes a site's current node from an earlier one with the same name."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FlowerRun:
-    """A run, as the SuperLink knows it."""
+    """A run in SuperLink."""
 
     run_id: int
     app: str
@@ -58,17 +58,17 @@ class FlowerRun:
     sub_status: str
     """How it finished: ``completed``, ``failed`` or ``stopped``; empty before."""
     details: str
-    """Why it failed, if Flower says so."""
+    """Why it failed, if Flower gives a reason."""
     pending_at: str
     """When it was submitted, ISO 8601, UTC."""
     running_at: str
     finished_at: str
     config: Mapping[str, object] = dataclasses.field(default_factory=dict)
-    """What was changed in the app's run config when it was submitted."""
+    """The run config overrides with which it was submitted."""
 
     @property
     def is_finished(self) -> bool:
-        """Whether it ended, in whatever way."""
+        """Whether the run has ended, successfully or not."""
         return self.status == "finished"
 
     @property
@@ -82,11 +82,11 @@ class Control:
 
     Args:
         address: ``host:port``.
-        ca: The certificate authority that its certificate must come from.
+        ca: The CA certificate with which SuperLink's certificate is verified.
 
     Raises (every method):
         UnreachableError: If the SuperLink does not answer.
-        InputError: If it refuses what it was asked, in its words.
+        InputError: If it rejects the request, with its reason.
         FLError: If it fails.
     """
 
@@ -98,18 +98,18 @@ class Control:
             context = ssl.create_default_context(cafile=str(ca))
         except OSError as err:
             raise UnreachableError(f"cannot read {ca}: {err.strerror or err}", hint="fl up") from err
-        self._silence = _Silence()
+        self._stream_timeout = _StreamTimeout()
         self._client = ControlHttpClient(
-            f"https://{address}", interceptors=[self._silence], verify=context, timeout=TIMEOUT_S
+            f"https://{address}", interceptors=[self._stream_timeout], verify=context, timeout=TIMEOUT_S
         )
 
     def register_node(self, public_key: bytes, *, name: str, location: str | None = None) -> int:
-        """Let a node with this public key (PEM) take part.
+        """Register a node with a public key (PEM).
 
         Args:
             public_key: EC key on a NIST curve.
             name: The site's name, which runs see.
-            location: ``latitude,longitude``, if it shall be known.
+            location: Optional ``latitude,longitude``.
 
         Returns:
             Its node id.
@@ -119,12 +119,12 @@ class Control:
             return int(self._client.RegisterNode(request).node_id)
 
     def unregister_node(self, node_id: int) -> None:
-        """Let this node take part no longer."""
+        """Unregister a node."""
         with self._errors(f"cannot unregister node {node_id}"):
             self._client.UnregisterNode(UnregisterNodeRequest(node_id=node_id))
 
     def nodes(self) -> list[Node]:
-        """All nodes that are registered, by name."""
+        """List the registered nodes, sorted by name."""
         with self._errors("cannot list nodes"):
             found = self._client.ListNodes(ListNodesRequest()).nodes_info
         nodes = [
@@ -139,7 +139,7 @@ class Control:
 
         Args:
             bundle: The FAB.
-            config: Values for keys that the app's own run config has.
+            config: Overrides for keys of the app's run config.
 
         Returns:
             The run's id.
@@ -147,37 +147,36 @@ class Control:
         fab = Fab(hashlib.sha256(bundle).hexdigest(), bundle, {})
         request = StartRunRequest(fab=fab_to_proto(fab), override_config=user_config_to_proto(dict(config)))
         with self._errors("cannot start the run"):
-            answer = self._client.StartRun(request)
-        if not answer.HasField("run_id"):
+            response = self._client.StartRun(request)
+        if not response.HasField("run_id"):
             raise InputError(f"the SuperLink at {self.address} refused the app", hint="see its log")
-        return int(answer.run_id)
+        return int(response.run_id)
 
     def runs(self, *, at_most: int = 100) -> list[FlowerRun]:
-        """The latest runs, newest first."""
+        """List the latest runs, newest first."""
         with self._errors("cannot list runs"):
             found = self._client.ListRuns(ListRunsRequest(limit=at_most)).run_dict
         return sorted((_run(run) for run in found.values()), key=lambda run: run.pending_at, reverse=True)
 
     def run(self, run_id: int) -> FlowerRun:
-        """One run."""
+        """Return one run."""
         with self._errors(f"cannot read run {run_id}"):
             found = self._client.ListRuns(ListRunsRequest(run_id=run_id)).run_dict
         return _run(found[run_id])
 
     def log(self, run_id: int, *, after: float = 0.0, silence_s: float | None = None) -> Iterator[tuple[str, float]]:
-        """What a run's ServerApp prints, from a time on and until the run ends.
+        """Stream the log of a run's ServerApp until the run ends.
 
         Args:
             run_id: The run.
-            after: Only what came after this time (seconds since 1970); the time given with an earlier piece
-                continues after that piece.
-            silence_s: End, too, when nothing came for so long. To close the connection from another thread instead
-                would have this one go on with whatever file or socket gets its number next.
+            after: Unix time after which to start. Pass the time of an earlier chunk to resume after that chunk.
+            silence_s: Also stop after this long without output. Use this instead of closing the connection from
+                another thread, which would leave this thread reading a reused file descriptor.
 
         Yields:
-            Pieces of text, each with the time of its last line.
+            Chunks of text, each with the time of its last line.
         """
-        self._silence.most_s = silence_s
+        self._stream_timeout.limit_s = silence_s
         with self._errors(f"cannot follow run {run_id}"):
             try:
                 for piece in self._client.StreamLogs(StreamLogsRequest(run_id=run_id, after_timestamp=after)):
@@ -187,7 +186,7 @@ class Control:
                     raise
 
     def stop(self, run_id: int) -> None:
-        """End a run; its ServerApp is ended too."""
+        """Stop a run and its ServerApp."""
         with self._errors(f"cannot stop run {run_id}"):
             self._client.StopRun(StopRunRequest(run_id=run_id))
 
@@ -204,33 +203,33 @@ class Control:
         self.close()
 
     @contextmanager
-    def _errors(self, doing: str) -> Iterator[None]:
+    def _errors(self, action: str) -> Iterator[None]:
         try:
             yield
         except httpx.HTTPStatusError as err:
-            answer = err.response
-            known = FlowerError.from_json(answer.text)
+            response = err.response
+            known = FlowerError.from_json(response.text)
             if known is None:
-                raise FLError(f"{doing}: the SuperLink failed with status {answer.status_code}") from err
-            words = " ".join(filter(None, [known.message, known.public_details])).strip().rstrip(".")
-            kind = InputError if answer.status_code < 500 else FLError
-            raise kind(f"{doing}: {words[:1].lower()}{words[1:]}") from err
+                raise FLError(f"{action}: the SuperLink failed with status {response.status_code}") from err
+            reason = " ".join(filter(None, [known.message, known.public_details])).strip().rstrip(".")
+            kind = InputError if response.status_code < 500 else FLError
+            raise kind(f"{action}: {reason[:1].lower()}{reason[1:]}") from err
         except (httpx.RequestError, ValueError) as err:
-            hint = "start it with fl up, or see its log in the federation's home"
-            raise UnreachableError(f"{doing}: no SuperLink answers at {self.address}", hint=hint) from err
+            hint = "start it with fl up, or see its log in the centre's state directory"
+            raise UnreachableError(f"{action}: no SuperLink answers at {self.address}", hint=hint) from err
 
 
-class _Silence:
-    """Sets for how long a stream may say nothing, for which Flower has no limit."""
+class _StreamTimeout:
+    """An interceptor that sets a read timeout on log streams, for which Flower has none."""
 
-    most_s: float | None = None
+    limit_s: float | None = None
 
     def intercept(self, context: ProtobufRequestContext, call_next: ProtobufCall) -> httpx.Response:
-        """Have the call made, and what comes of it read with our limit."""
-        answer = call_next(context)
+        """Make the call, and apply the timeout to reading its response."""
+        response = call_next(context)
         if context.rpc_method.endswith("/StreamLogs"):
-            context.request.extensions["timeout"]["read"] = self.most_s
-        return answer
+            context.request.extensions["timeout"]["read"] = self.limit_s
+        return response
 
 
 def _run(run: Any) -> FlowerRun:

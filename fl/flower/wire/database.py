@@ -1,9 +1,9 @@
-"""SuperLink's database, an SQLite file: what its API does not say, and what it cannot take back.
+"""Direct access to SuperLink's SQLite database, for two operations that its API lacks.
 
-``Undelivered`` only reads, beside a SuperLink that works: one look says which nodes have mail. SuperLink's API can be
-asked for one node's mail at a time, which costs it some 10 ms of a core.
+``Undelivered`` is read-only and runs in the gateway while SuperLink is running. One query lists all nodes with pending
+messages, whereas the API polls one node at a time, at about 10 ms of CPU time each.
 
-``release`` changes two columns, and only while nobody asks (see ``server.flower.requeue``).
+``release`` requeues lost messages by updating two columns, only while no polls are served (``server.flower.requeue``).
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ from pathlib import Path
 from fl.errors import StorageError
 
 BUSY_S, LOOK_S = 10.0, 0.05
-"""How long to wait for a database that is locked, to change it and to look into it."""
+"""SQLite busy timeouts for writing and for reading."""
 
 WAITING = "SELECT DISTINCT dst_node_id FROM message_ins WHERE delivered_at = '' AND created_at + ttl > ?"
-"""As SuperLink chooses what it gives to a node."""
+"""The same condition that SuperLink uses to select a node's messages."""
 
 MARKED = """
 SELECT message_id FROM message_ins WHERE delivered_at <> ''
 AND EXISTS (SELECT 1 FROM objects WHERE objects.object_id = message_ins.message_id)
 AND NOT EXISTS (SELECT 1 FROM message_res WHERE message_res.reply_to_message_id = message_ins.message_id)
 """
-"""Marked, not answered, and not confirmed by its node: with a confirmation Flower deletes the message's object."""
+"""Messages marked as delivered but neither answered nor confirmed; a confirmation deletes the message's object."""
 
 
 class Undelivered:
-    """Says which nodes have mail.
+    """Finds the nodes that have pending messages.
 
     Args:
-        database: SuperLink's; it may be made, or replaced by another one, later.
+        database: SuperLink's database file, which may be created or replaced later.
     """
 
     def __init__(self, database: Path) -> None:
@@ -44,7 +44,7 @@ class Undelivered:
         self._file: tuple[int, int] | None = None
 
     def nodes(self) -> set[int]:
-        """Ids of all nodes that have mail now.
+        """Return the ids of all nodes with pending messages.
 
         Raises:
             StorageError: If it cannot be read.
@@ -58,7 +58,7 @@ class Undelivered:
             rows = self._db.execute(WAITING, (time.time(),)).fetchall()
         except (OSError, sqlite3.Error) as err:
             raise StorageError(f"cannot read {self._path}: {err}") from err
-        return {node_id % 2**64 for (node_id,) in rows}  # Flower keeps them as signed numbers
+        return {node_id % 2**64 for (node_id,) in rows}  # Flower stores them as signed integers
 
     def close(self) -> None:
         """Close the file."""
@@ -69,19 +69,19 @@ class Undelivered:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Released:
-    """How much was given back."""
+    """The numbers of requeued messages and replies."""
 
     messages: int = 0
     replies: int = 0
 
 
 def release(database: Path, known: Collection[str], *, replies: bool) -> Released:
-    """Give back what was marked as delivered and is with nobody.
+    """Requeue the messages that are marked as delivered but were never received.
 
     Args:
-        database: SuperLink's; if it isn't there yet, there is nothing to do.
-        known: Ids of the messages that nodes have, as the gateway's ledger says.
-        replies: Whether to look at replies too; only while no SuperLink runs.
+        database: SuperLink's database file; nothing happens if it does not exist yet.
+        known: Ids of the messages that nodes have received, according to the gateway's ledger.
+        replies: Whether to requeue replies too, which is safe only while SuperLink is stopped.
 
     Raises:
         StorageError: If the database cannot be used.
@@ -101,7 +101,7 @@ def release(database: Path, known: Collection[str], *, replies: bool) -> Release
 
 @contextlib.contextmanager
 def opened(path: Path, table: str) -> Iterator[sqlite3.Connection | None]:
-    """An SQLite file; ``None`` if it, or its table, isn't there yet.
+    """Open an SQLite file, yielding ``None`` if the file or the table does not exist yet.
 
     Raises:
         StorageError: If it cannot be used.

@@ -1,8 +1,8 @@
-"""The Fleet API: what a SuperNode and a SuperLink say to each other, as the link and the gateway between them read it.
+"""Encodes and decodes the Fleet API's requests and responses, for the link and the gateway.
 
-A site's link is a SuperLink to its SuperNode, and the gateway is a SuperNode to its SuperLink; so each side writes what
-the other reads. Bodies of small calls are parsed and checked; those of objects are passed on piece by piece, behind a
-head that the gateway writes itself.
+The link acts as SuperLink towards its SuperNode, and the gateway acts as a SuperNode towards SuperLink, so both
+directions are needed. Small bodies are parsed and validated. Object contents are streamed in chunks, after a header
+that the gateway writes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from fl.flower.wire import messages
 from fl.link.framing import field_header
 
 PREFIX = "/v1/fleet/"
-"""What the path of every call begins with."""
+"""Path prefix of all calls."""
 
 PROTOBUF = "application/protobuf"
 
@@ -32,7 +32,7 @@ MIB = 1024 * KIB
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Method:
-    """A call that may pass: what its body is, how large at most, and whether it can be repeated."""
+    """An allowed call: its request type, its maximum size, and whether it is safe to retry."""
 
     request: type[Any]
     longest_bytes: int
@@ -48,26 +48,26 @@ METHODS: Mapping[str, Method] = {
     "get-run": Method(run_pb2.GetRunRequest, KIB),
     "confirm-message-received": Method(message_pb2.ConfirmMessageReceivedRequest, KIB),
 }
-"""Those whose body and answer are small; ``register-node`` and ``unregister-node`` are the operator's."""
+"""Calls with small requests and responses. Sites may not call ``register-node`` or ``unregister-node``."""
 
 STREAMED: Mapping[str, Method] = {
     "pull-object": Method(message_pb2.PullObjectRequest, KIB),
     "get-fab": Method(fab_pb2.GetFabRequest, KIB),
 }
-"""Those whose answer is passed on as it comes."""
+"""Calls whose response is streamed."""
 
 
 def parse(method: str, body: bytes, methods: Mapping[str, Method]) -> Any:
-    """The request of a call.
+    """Parse the request of a call.
 
     Raises:
-        RefusedError: If the call is none of ``methods``, or its body is too large or not what it should be.
+        RefusedError: If the call is not in ``methods``, or its body is too large or malformed.
     """
     known = methods.get(method)
     if known is None:
         raise RefusedError(f"no site may call {method[:64]!r}")
     if len(body) > known.longest_bytes:
-        raise RefusedError(f"{method}: {len(body)} bytes, at most {known.longest_bytes} are taken")
+        raise RefusedError(f"{method}: {len(body)} bytes, at most {known.longest_bytes} are accepted")
     return _read(method, known.request, body)
 
 
@@ -76,12 +76,12 @@ def _read(method: str, kind: type[Any], body: bytes) -> Any:
     try:
         request.ParseFromString(body)
     except DecodeError as err:
-        raise RefusedError(f"{method}: the body is no {kind.DESCRIPTOR.name}") from err
+        raise RefusedError(f"{method}: the body is not a {kind.DESCRIPTOR.name}") from err
     return request
 
 
 def node_of(request: Any) -> int | None:
-    """The node that a request names; ``None`` for an activation, which names a key."""
+    """Return the node id in a request, or ``None`` for an activation, which has a public key instead."""
     if isinstance(request, fleet_pb2.ActivateNodeRequest):
         return None
     if isinstance(request, fleet_pb2.DeactivateNodeRequest):
@@ -89,73 +89,73 @@ def node_of(request: Any) -> int | None:
     return int(request.node.node_id)
 
 
-# ---- a node comes, stays and goes ----
+# ---- activation, heartbeat and deactivation ----
 
 
 def activate(public_key: bytes, interval_s: float) -> bytes:
-    """Body of an activation."""
+    """Encode an ``activate-node`` request."""
     return _bytes(fleet_pb2.ActivateNodeRequest(public_key=public_key, heartbeat_interval=interval_s))
 
 
 def activated(node_id: int) -> bytes:
-    """Answer to an activation."""
+    """Encode an ``activate-node`` response."""
     return _bytes(fleet_pb2.ActivateNodeResponse(node_id=node_id))
 
 
 def deactivate(node_id: int) -> bytes:
-    """Body of a deactivation."""
+    """Encode a ``deactivate-node`` request."""
     return _bytes(fleet_pb2.DeactivateNodeRequest(node_id=node_id))
 
 
 def heartbeat(node_id: int, interval_s: float) -> bytes:
-    """Body of a heartbeat that keeps a node online for twice the interval."""
+    """Encode a heartbeat, which keeps a node online for twice the interval."""
     return _bytes(heartbeat_pb2.SendNodeHeartbeatRequest(node=_node(node_id), heartbeat_interval=interval_s))
 
 
 def heard() -> bytes:
-    """Answer to a heartbeat."""
+    """Encode a successful heartbeat response."""
     return _bytes(heartbeat_pb2.SendNodeHeartbeatResponse(success=True))
 
 
-# ---- a message comes ----
+# ---- pulling a message ----
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Mail:
-    """A message on its way to a node, as SuperLink gave it."""
+    """A message for a node, as pulled from SuperLink."""
 
     message_id: str
     run_id: int
     node_id: int
     expires_s: float
-    """Seconds since 1970 after which nobody waits for the reply."""
+    """Unix time at which the message's TTL ends."""
     head: bytes
     """The message without its content."""
 
 
 NO_MAIL = b""
-"""The answer to a question for mail when there is none."""
+"""The empty ``pull-messages`` response."""
 
 
 def pull_messages(node_id: int) -> bytes:
-    """Body of a question for mail."""
+    """Encode a ``pull-messages`` request."""
     return _bytes(fleet_pb2.PullMessagesRequest(node=_node(node_id)))
 
 
 def mail(body: bytes) -> Mail | None:
-    """The message in SuperLink's answer to a question for mail, if there is one."""
+    """Return the message in a ``pull-messages`` response, if there is one."""
     answer = fleet_pb2.PullMessagesResponse.FromString(body)
     if not answer.messages_list:
         return None
     metadata = answer.messages_list[0].metadata
-    # Without content Flower takes it for no message at all.
+    # Flower rejects a message without content, so add an empty RecordDict.
     head = _bytes(message_pb2.Message(metadata=metadata, content=recorddict_pb2.RecordDict()))
     expires_s = metadata.created_at + metadata.ttl
     return Mail(metadata.message_id, metadata.run_id, metadata.dst_node_id, expires_s, head)
 
 
 def objects_of(body: bytes) -> tuple[Set[str], ...]:
-    """Ids of the objects of the mail in SuperLink's answer; those of one model are shared by all its messages."""
+    """Return the object ids in a ``pull-messages`` response. Messages with the same model share one set."""
     (tree,) = fleet_pb2.PullMessagesResponse.FromString(body).message_object_trees
     own, shared = {tree.object_id}, []
     for content in tree.children:
@@ -168,13 +168,13 @@ def objects_of(body: bytes) -> tuple[Set[str], ...]:
     return (own, *shared)
 
 
-# An id is the hash of what it names, ids of its children included: equal ids mean equal trees. An entry goes with the
-# last message that needs it.
+# An id hashes the object, including its children's ids, so equal ids mean equal trees. An entry is dropped with the
+# last message that refers to it.
 _records: weakref.WeakValueDictionary[str, frozenset[str]] = weakref.WeakValueDictionary()
 
 
 def object_ids(tree: Any) -> list[str]:
-    """All ids of an object tree, each once, in Flower's order of upload: children first."""
+    """Return the unique ids in an object tree in Flower's upload order, children first."""
     seen: dict[str, None] = {}
     stack = [(tree, iter(tree.children))]
     while stack:
@@ -189,56 +189,56 @@ def object_ids(tree: Any) -> list[str]:
 
 
 def pull_object(node_id: int, run_id: int, object_id: str) -> bytes:
-    """Body of a question for an object."""
+    """Encode a ``pull-object`` request."""
     return _bytes(message_pb2.PullObjectRequest(node=_node(node_id), run_id=run_id, object_id=object_id))
 
 
 NO_CONTENT_BYTES = 8
-"""An answer to ``pull-object`` that is longer has content."""
+"""A ``pull-object`` response that is longer than this has content."""
 
 
 def is_awaited(body: bytes) -> bool:
-    """Whether SuperLink, which has no content of an object, knows of it and waits for it."""
+    """Return whether a ``pull-object`` response means that the object is registered but not uploaded yet."""
     answer = message_pb2.PullObjectResponse.FromString(body)
     return bool(answer.object_found and not answer.object_available)
 
 
 def confirmed(body: bytes) -> str:
-    """The message that a ``confirm-message-received`` is about."""
+    """Return the message id in a ``confirm-message-received`` request."""
     request = _read("confirm-message-received", message_pb2.ConfirmMessageReceivedRequest, body)
     return str(request.message_object_id)
 
 
-# ---- the app that answers it ----
+# ---- fetching the app ----
 
 
 def get_run(mail: Mail) -> bytes:
-    """Body of the question which app a message's run has."""
+    """Encode a ``get-run`` request for a message's run."""
     return _bytes(run_pb2.GetRunRequest(node=_node(mail.node_id), run_id=mail.run_id))
 
 
 def app_of(body: bytes) -> str:
-    """The digest of the app, from the answer to ``get-run``."""
+    """Return the app's digest from a ``get-run`` response."""
     return str(run_pb2.GetRunResponse.FromString(body).run.fab_hash)
 
 
 def fab_asked(body: bytes) -> tuple[int, str]:
-    """Run and digest of the app that a ``get-fab`` asks for."""
+    """Return the run id and the app's digest from a ``get-fab`` request."""
     request = _read("get-fab", fab_pb2.GetFabRequest, body)
     return request.run_id, request.hash_str
 
 
 def fab_digest(body: bytes) -> str:
-    """SHA-256 of the app that the answer to ``get-fab`` brings."""
+    """Compute the SHA-256 of the bundle in a ``get-fab`` response."""
     return hashlib.sha256(fab_pb2.GetFabResponse.FromString(body).fab.content).hexdigest()
 
 
-# ---- the reply goes: its head first, then the objects that the other side lacks ----
+# ---- pushing a reply: its metadata first, then the missing objects ----
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ReplyHead:
-    """The head of a reply, as a node announces it."""
+    """The metadata of a reply, as announced in ``push-messages``."""
 
     message_id: str
     reply_to: str
@@ -249,19 +249,19 @@ class ReplyHead:
 
 
 def reply(request: Any) -> ReplyHead:
-    """The one reply that a ``push-messages`` announces.
+    """Return the single reply that a ``push-messages`` request announces.
 
     Raises:
         RefusedError: If it announces none, several, or objects under another id than the message's.
     """
     if len(request.messages_list) != 1 or len(request.message_object_trees) != 1:
-        raise RefusedError("push-messages: exactly one reply with its objects is taken")
+        raise RefusedError("push-messages: exactly one reply with its objects is accepted")
     metadata = request.messages_list[0].metadata
     if request.message_object_trees[0].object_id != metadata.message_id:
         raise RefusedError("push-messages: the objects are those of another message")
     objects = tuple(object_ids(request.message_object_trees[0]))
     if not all(len(object_id) == 64 and HEX.issuperset(object_id) for object_id in objects):
-        raise RefusedError("push-messages: an object's id is no SHA-256")
+        raise RefusedError("push-messages: an object's id is not a SHA-256")
     return ReplyHead(metadata.message_id, metadata.reply_to_message_id, metadata.run_id, metadata.src_node_id, objects)
 
 
@@ -269,10 +269,10 @@ HEX = frozenset("0123456789abcdef")
 
 
 def error_reply(head: bytes, code: int, reason: str) -> tuple[bytes, str, bytes]:
-    """An error in a site's name, in reply to a message whose head is given.
+    """Create an error reply on a site's behalf, from the header of the original message.
 
     Returns:
-        The body that announces it, its id, and its one object.
+        The ``push-messages`` request, the reply's id, and its only object.
     """
     with messages.once_hashed():
         message = messages.error_reply(head, code, reason)
@@ -286,20 +286,20 @@ def error_reply(head: bytes, code: int, reason: str) -> tuple[bytes, str, bytes]
 
 
 def announced(body: bytes) -> tuple[str, list[str]]:
-    """The answer to a reply's head: the session, and the ids of the objects that are wanted."""
+    """Return the session id and the requested object ids from a ``push-messages`` response."""
     answer = fleet_pb2.PushMessagesResponse.FromString(body)
     return str(answer.session_id), list(answer.objects_to_push)
 
 
 def wanting(message_id: str, session_id: str, objects: Sequence[str]) -> bytes:
-    """Answer to a reply's head that asks for objects, in a session that may have begun before."""
+    """Encode a ``push-messages`` response that requests objects, possibly in an existing session."""
     return _bytes(
         fleet_pb2.PushMessagesResponse(results={message_id: 0}, objects_to_push=objects, session_id=session_id)
     )
 
 
 ANY_SESSION = "any"
-"""What a site is told of a session whose name died with SuperLink's answer; SuperLink itself finds it by the object."""
+"""Placeholder for a session id that was lost with SuperLink's response. SuperLink finds the session by object id."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -313,34 +313,34 @@ class Object:
 
 
 def push_head(node_id: int, head: Object) -> bytes:
-    """What stands before an object's content in the body of a ``push-object``."""
+    """Encode the part of a ``push-object`` request that precedes the object's content."""
     request = message_pb2.PushObjectRequest(
         node=_node(node_id), run_id=head.run_id, session_id=head.session_id, object_id=head.object_id
     )
-    # Fields of a protobuf message may stand in any order, so the content goes last, as it comes.
+    # Protobuf fields may be in any order, so the content goes last and can be streamed.
     return _bytes(request) + field_header(request.OBJECT_CONTENT_FIELD_NUMBER, head.size_bytes)
 
 
 def pushed(body: bytes) -> tuple[str, str, bytes]:
-    """What a ``push-object`` brings: the session, the object's id and its content.
+    """Return the session id, the object id and the content from a ``push-object`` request.
 
     Raises:
-        RefusedError: If it cannot be read, or the content is not what the id says.
+        RefusedError: If the request is malformed, or the content does not match the id.
     """
     request = _read("push-object", message_pb2.PushObjectRequest, body)
     content = request.object_content
     if hashlib.sha256(content).hexdigest() != request.object_id:
-        raise RefusedError("push-object: the content is not what the object's id says")
+        raise RefusedError("push-object: the content does not match the object's id")
     return request.session_id, request.object_id, content
 
 
 def stored(is_stored: bool = True) -> bytes:
-    """Answer to an object: whether it was wanted and is kept."""
+    """Encode a ``push-object`` response."""
     return _bytes(message_pb2.PushObjectResponse(stored=is_stored))
 
 
 def was_stored(body: bytes) -> bool:
-    """Whether SuperLink took an object."""
+    """Return whether a ``push-object`` response reports the object as stored."""
     return bool(message_pb2.PushObjectResponse.FromString(body).stored)
 
 
@@ -353,4 +353,4 @@ def _bytes(message: Proto) -> bytes:
 
 
 Reply = ReplyHead
-"""Its former name."""
+"""Deprecated alias."""

@@ -1,8 +1,8 @@
-"""Messages to and from SuperLink through a Grid, a few megabytes at a time.
+"""Streams messages to and from SuperLink through a Grid, a few megabytes at a time. Used by ``fl.flower.grid``.
 
-Flower's public Grid copies a whole model for the wire before it sends it, holds a reply three times over while it
-unpacks it, and waits inside until a slow site has uploaded all of it. ``push`` and ``landed`` do the same work a few
-megabytes at a time, and say at once what has arrived whole.
+Flower's public Grid copies a whole model before sending it, holds three copies of a reply while deserialising it, and
+blocks until a slow site has finished uploading. ``push`` and ``pull_replies`` do the same work in chunks, and show
+without blocking which replies are complete.
 """
 
 from __future__ import annotations
@@ -40,31 +40,31 @@ from flwr.superlink.grid.http_grid import HttpGrid
 from fl.flower.wire.messages import file_named, once_hashed, take_apart
 
 PUSHES = 5
-"""How often a SuperLink that stored a piece and did not say so is asked what it lacks."""
+"""Maximum push attempts, for a SuperLink that stored an object but crashed before acknowledging it."""
 
 WAIT_S = 60.0
-"""How long to wait for the last pieces of a reply whose message is there."""
+"""How long to wait for the remaining objects of a reply whose message has arrived."""
 
 
 class ReplyLostError(Exception):
-    """The pieces of a reply are not to be had any more."""
+    """A reply's objects are no longer available."""
 
 
 def can_stream(grid: Grid) -> bool:
-    """Whether ``landed`` works on this Grid: it is the one that Flower gives a deployed ServerApp."""
+    """Return whether this is the Grid of a deployed ServerApp, which the functions in this module require."""
     return isinstance(grid, HttpGrid)
 
 
 def push(grid: Grid, messages: Sequence[Message]) -> list[str | None]:
-    """Send messages as ``Grid.push_messages`` does, but with one piece of the model at a time copied for the wire.
+    """Send messages as ``Grid.push_messages`` does, but serialise only one chunk of the model at a time.
 
-    A SuperLink that died after it stored a piece, and before it said so, is asked again what it lacks.
+    If SuperLink crashes before it acknowledges an object, the push is repeated with the objects that are missing.
 
     Returns:
-        Their ids, in order; ``None`` for one that SuperLink refused.
+        The message ids in order, with ``None`` for a message that SuperLink refused.
 
     Raises:
-        ObjectPushError: If it will not take a piece.
+        ObjectPushError: If SuperLink keeps refusing an object.
     """
     assert isinstance(grid, HttpGrid)
     with once_hashed():
@@ -94,7 +94,7 @@ def _push_objects(grid: HttpGrid, run_id: int, answer: Any, objects: Mapping[str
 
 
 def landed(grid: Grid, message_ids: Collection[str]) -> list[Landed]:
-    """Replies to the given messages that are at SuperLink, each listed once: the caller keeps what it gets."""
+    """Pull the metadata of the available replies. SuperLink returns each only once, so the caller must keep it."""
     assert isinstance(grid, HttpGrid)
     answer = grid._runtime_client.PullMessages(PullAppMessagesRequest(message_ids=message_ids))
     return [
@@ -104,7 +104,7 @@ def landed(grid: Grid, message_ids: Collection[str]) -> list[Landed]:
 
 @dataclasses.dataclass(frozen=True)
 class Landed:
-    """A reply at SuperLink, of which nothing but the head has been pulled yet."""
+    """A reply in SuperLink, of which only the metadata has been pulled."""
 
     grid: HttpGrid
     proto: Any
@@ -117,7 +117,7 @@ class Landed:
 
     @property
     def file(self) -> str:
-        """Digest of the file beside it; empty if there is none."""
+        """Digest of the reply's attachment; empty if there is none."""
         return file_named(str(self.proto.metadata.group_id))
 
     @property
@@ -128,29 +128,29 @@ class Landed:
         return self.proto.error.code, self.proto.error.reason
 
     def is_whole(self) -> bool:
-        """Whether the site has uploaded it; a site uploads the message itself last."""
+        """Return whether the upload is complete, which is when the message object, sent last, exists."""
         try:
             self._pull_object(self.tree.object_id)
         except ObjectUnavailableError:
             return False
         except ObjectPullError:
-            return True  # it is gone: ``content`` will say so
+            return True  # the reply is lost, which ``content`` reports
         return True
 
     def content(self, only: str = "") -> tuple[RecordDict, dict[str, LandedArrays]]:
-        """Its records without arrays, and its array records by name, to be pulled piece by piece.
+        """Pull the records without arrays, and return them with lazy handles to the array records.
 
         Args:
-            only: What to call the record of a reply that has no other, which saves asking for its name.
+            only: The name to assume if the reply has a single record, which saves one request.
 
         Raises:
-            ReplyLostError: If pieces are missing.
-            ValueError: If it is not laid out as Flower does.
+            ReplyLostError: If objects are missing.
+            ValueError: If the object tree does not have Flower's structure.
         """
         (content_tree,) = self.tree.children
         if only and len(content_tree.children) == 1 and not content_tree.children[0].children:
-            one = content_tree.children[0].object_id
-            record: Any = inflate_object_from_contents(one, {one: self.pull(one)})
+            record_id = content_tree.children[0].object_id
+            record: Any = inflate_object_from_contents(record_id, {record_id: self.pull(record_id)})
             return RecordDict({only: record}), {}
         names = json.loads(get_object_body(self.pull(content_tree.object_id), RecordDict))
         records, arrays = RecordDict(), {}
@@ -164,7 +164,7 @@ class Landed:
         return records, arrays
 
     def confirm(self) -> None:
-        """Let SuperLink forget it."""
+        """Confirm receipt, so that SuperLink deletes the reply."""
         self.grid._runtime_client.ConfirmMessageReceived(
             ConfirmMessageReceivedRequest(
                 node=self.grid.node, run_id=self.proto.metadata.run_id, message_object_id=self.tree.object_id
@@ -172,7 +172,7 @@ class Landed:
         )
 
     def pull(self, *object_ids: str) -> bytes:
-        """Pieces of it, one after the other."""
+        """Pull objects of the reply, and return their concatenated contents."""
         try:
             pieces = pull_objects(list(object_ids), self._pull_object, max_time=WAIT_S)
         except ObjectPullError as err:
@@ -187,7 +187,7 @@ class Landed:
 
 
 class LandedArrays:
-    """An array record at SuperLink: names in order, and each array when it is asked for."""
+    """An array record in SuperLink, whose arrays are pulled on demand."""
 
     def __init__(self, reply: Landed, tree: ObjectTree, piece: bytes) -> None:
         self._reply = reply
@@ -195,17 +195,17 @@ class LandedArrays:
         self._heads = {name: reply.pull(object_id) for name, object_id in self._ids.items()}
 
     def shapes(self) -> Iterator[tuple[str, tuple[int, ...]]]:
-        """Names and shapes, as the site declares them."""
+        """Yield the names and shapes that the site declared."""
         for name, head in self._heads.items():
             yield name, tuple(json.loads(get_object_body(head, Array))["shape"])
 
     def array(self, name: str) -> Array:
-        """One array, pulled now and not kept."""
+        """Pull one array, without caching it."""
         facts = json.loads(get_object_body(self._heads[name], Array))
         return Array(facts["dtype"], tuple(facts["shape"]), facts["stype"], b"".join(self.pieces(name)))
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """One array's bytes as Flower stores them, each piece pulled when it is asked for."""
+        """Yield one array's serialised bytes, pulling one chunk at a time."""
         head = self._heads[name]
         unique = get_object_children_ids_from_object_content(head)
         for i in json.loads(get_object_body(head, Array))["arraychunk_ids"]:

@@ -1,8 +1,8 @@
-"""Keeps a ServerApp's task at SuperLink while its process still imports what it needs.
+"""Sends heartbeats for a ServerApp's SuperLink task while the ServerApp's process is still importing Flower.
 
-SuperLink hands a task out again if it hears nothing of the process that took it for 30 s (flwr 1.41). Importing Flower
-takes some seconds of a processor; where many processes share it, Flower's own heartbeat would come too late, and each
-process that starts in vain keeps the next one from starting in time. So this module imports nothing of Flower.
+SuperLink reassigns a task after 30 s without a heartbeat (flwr 1.41). Importing Flower takes seconds of CPU time, so on
+a busy machine Flower's own first heartbeat can be too late, and each failed start then delays the next. This module
+therefore imports nothing from Flower.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ EVERY_S = 10.0
 
 @contextlib.contextmanager
 def held(argv: Sequence[str] = ()) -> Iterator[None]:
-    """Send heartbeats for the task of a command line of ``flwr-serverapp``; Flower sends its own afterwards.
+    """Send heartbeats for the task on a ``flwr-serverapp`` command line, until Flower sends its own.
 
-    What goes wrong is left to Flower to tell: it meets the same SuperLink a moment later.
+    Errors are ignored, because Flower calls the same SuperLink a moment later and reports them.
     """
     ended = threading.Event()
     threading.Thread(target=_beat, args=(list(argv) or sys.argv[1:], ended), daemon=True).start()
@@ -42,18 +42,18 @@ def _beat(argv: list[str], ended: threading.Event) -> None:
         parser.add_argument(name)
     parser.add_argument("--insecure", action="store_true")
     with contextlib.suppress(OSError, ValueError, http.client.HTTPException, argparse.ArgumentError):
-        asked, _ = parser.parse_known_args(argv)
-        token = asked.token or Path(asked.token_file or "").read_text(encoding="utf-8")
-        address, headers = asked.runtime_api_address, {**HEADERS, TOKEN: token.strip()}
+        args, _ = parser.parse_known_args(argv)
+        token = args.token or Path(args.token_file or "").read_text(encoding="utf-8")
+        address, headers = args.runtime_api_address, {**HEADERS, TOKEN: token.strip()}
         connection = (
             http.client.HTTPConnection(address, timeout=EVERY_S)
-            if asked.insecure
+            if args.insecure
             else http.client.HTTPSConnection(
-                address, timeout=EVERY_S, context=ssl.create_default_context(cafile=asked.root_certificates)
+                address, timeout=EVERY_S, context=ssl.create_default_context(cafile=args.root_certificates)
             )
         )
         while not ended.is_set():
-            with contextlib.closing(connection):  # it connects anew for each
+            with contextlib.closing(connection):  # reconnect for each heartbeat
                 connection.request("POST", HEARTBEAT, b"", headers)
                 connection.getresponse()
             ended.wait(EVERY_S)

@@ -1,4 +1,4 @@
-"""Flower's messages: who sends them, how they are numbered, in which pieces they travel, what their errors mean."""
+"""Helpers for Flower messages: sender identity, serialisation into objects, attachments and error codes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ FAILURES: Mapping[int, str] = {
     ErrorCode.INVALID_FAB: "app_invalid",
     ErrorCode.CLIENT_APP_CRASHED: "task_crashed",
 }
-"""Flower's codes of error replies, and the word for each in the journal."""
+"""Maps Flower's error codes to the failure codes in the journal."""
 
 NOT_LOADED, RAISED = ErrorCode.LOAD_CLIENT_APP_EXCEPTION, ErrorCode.CLIENT_APP_RAISED_EXCEPTION
 REFUSED, INVALID, CRASHED = ErrorCode.MOD_FAILED_PRECONDITION, ErrorCode.INVALID_FAB, ErrorCode.CLIENT_APP_CRASHED
@@ -44,16 +44,16 @@ UNAVAILABLE, REPLY_UNAVAILABLE = ErrorCode.MESSAGE_UNAVAILABLE, ErrorCode.REPLY_
 _PARTS = ("run_id", "task_id", "node_id")
 
 _FILE = re.compile(r"(?s)(.*) file ([0-9a-f]{64})")
-"""A group's name with that of a file: Flower passes it on as it is, and it stands in a message's head."""
+"""A ``group_id`` with an attachment's digest. Flower forwards it unchanged, in the message's metadata."""
 
 _SIZES = re.compile(r" bytes (\d{1,18}) (\d{1,18})\b")
 
 _AGAIN = re.compile(r" \[again from (\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ)\]$")
-"""What ends the reason of a refusal that is for now: Flower's errors have a code and a text, and nothing else."""
+"""The retry time at the end of a temporary refusal's reason, because a Flower error has only a code and a text."""
 
 
 def for_now(reason: str, until_s: float | None) -> str:
-    """The reason of a refusal, with the moment from which on it no longer holds, in seconds since 1970."""
+    """Append to a refusal's reason the Unix time from which a retry is allowed."""
     if until_s is None:
         return reason
     return (
@@ -62,22 +62,22 @@ def for_now(reason: str, until_s: float | None) -> str:
 
 
 def until(reason: str) -> tuple[str, float | None]:
-    """The reason of a refusal without that moment, and the moment."""
+    """Split a refusal's reason into its text and its retry time."""
     found = _AGAIN.search(reason)
     if found is None:
         return reason, None
-    with contextlib.suppress(ValueError):  # a 31st of February
+    with contextlib.suppress(ValueError):  # an invalid date
         return reason[: found.start()], datetime.datetime.fromisoformat(found[1]).timestamp()
     return reason, None
 
 
 def identify(run_id: int, task_id: int, node_id: int) -> None:
-    """Say for whom this process makes messages; ``Message(…)`` looks it up."""
+    """Set the identity with which ``Message(…)`` creates messages in this process."""
     TaskIdentity.run_id, TaskIdentity.task_id, TaskIdentity.node_id = run_id, task_id, node_id
 
 
 def ensure_identity() -> None:
-    """Let this process make messages, as every process that Flower starts can: set what is not set yet."""
+    """Set any unset parts of the identity to 0, so that a process that Flower did not start can create messages."""
     for part in _PARTS:
         try:
             getattr(TaskIdentity, part)
@@ -87,7 +87,7 @@ def ensure_identity() -> None:
 
 @contextlib.contextmanager
 def identity(run_id: int, node_id: int) -> Iterator[None]:
-    """Who makes messages in this process, for as long as the context lasts."""
+    """Set the message identity for the duration of the context."""
     kept = [getattr(TaskIdentity, f"_{part}") for part in _PARTS]
     identify(run_id, 1, node_id)
     try:
@@ -104,7 +104,7 @@ def set_id(message: Message, message_id: str) -> None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Parts:
-    """A message as it travels: its head first, then one object after the other, each under the hash of its content."""
+    """A message in wire format: a header and content-addressed objects."""
 
     head: MessageProto
     """The message without its content."""
@@ -117,7 +117,7 @@ class Parts:
 
 
 def take_apart(message: Message) -> Parts:
-    """Number a message and take it apart; inside ``once_hashed``, each object is hashed once."""
+    """Assign a message its id and split it into objects. Use ``once_hashed`` to hash each object only once."""
     set_id(message, message.object_id)
     return Parts(
         message_to_proto(remove_content_from_message(message)),
@@ -127,67 +127,67 @@ def take_apart(message: Message) -> Parts:
 
 
 once_hashed = no_object_id_recompute
-"""A context in which messages do not change, so that their objects are hashed once and not at every look."""
+"""A context in which messages must not change, so that object ids are cached instead of recomputed."""
 
 
 def put_together(message_id: str, contents: dict[str, bytes]) -> Message:
-    """The message whose objects these are, by their ids."""
+    """Reassemble a message from its objects, which are keyed by id."""
     message = inflate_object_from_contents(message_id, contents)
     assert isinstance(message, Message)
-    set_id(message, message_id)  # which is left out of the objects, because it is their hash
+    set_id(message, message_id)  # the id is the objects' hash, so it is not stored in them
     return message
 
 
 def with_file(group: str, digest: str) -> str:
-    """The ``group_id`` of a message with a file beside it, which is named by its SHA-256; empty if there is none."""
+    """Set the attachment's SHA-256 in a ``group_id``, or remove it if ``digest`` is empty."""
     found = _FILE.fullmatch(group)
     group = found[1] if found else group
     return f"{group} file {digest}" if digest else group
 
 
 def with_sizes(group: str, down_bytes: int, up_bytes: int) -> str:
-    """A ``group_id`` that says how large the message's file is, and that of its reply; before ``with_file``."""
+    """Add the sizes of the message's and the reply's attachments to a ``group_id``. Call before ``with_file``."""
     return f"{group} bytes {down_bytes} {up_bytes}"
 
 
 def sizes_beside(head: bytes) -> tuple[int, int]:
-    """Those two sizes from the message's head; 0 where it doesn't say."""
+    """Return the attachment sizes of the message and its reply from a header; 0 if they are not given."""
     found = _SIZES.search(str(MessageProto.FromString(head).metadata.group_id))
     return (int(found[1]), int(found[2])) if found else (0, 0)
 
 
 def file_named(group: str) -> str:
-    """The digest of the file beside a message, from its ``group_id``; empty if there is none."""
+    """Return the attachment's digest from a ``group_id``; empty if there is none."""
     found = _FILE.fullmatch(group)
     return found[2] if found else ""
 
 
 def file_beside(head: bytes) -> str:
-    """The same from the message's head."""
+    """Return the attachment's digest from a message's header; empty if there is none."""
     return file_named(str(MessageProto.FromString(head).metadata.group_id))
 
 
 def id_of(tree: bytes) -> str:
-    """A message's id, from the ids of its objects."""
+    """Return a message's id from its serialised object tree."""
     return str(ObjectTree.FromString(tree).object_id)
 
 
 def error_reply(head: bytes, code: int, reason: str) -> Message:
-    """An error in reply to a message of which only the head is known."""
+    """Create an error reply from the header of the original message."""
     return Message(Error(code=code, reason=reason), reply_to=message_from_proto(MessageProto.FromString(head)))
 
 
 def context_to_bytes(context: Context) -> bytes:
-    """What an app keeps from one message to the next, as Flower writes it."""
+    """Serialise a ``Context`` in Flower's format."""
     return bytes(context_to_proto(context).SerializeToString())
 
 
 def context_from_bytes(content: bytes) -> Context:
-    """The reverse."""
+    """Deserialise a ``Context``."""
     return context_from_proto(ContextProto.FromString(content))
 
 
 def failure_in(head: bytes) -> str:
-    """The reason of an error reply, from its head; empty if it is none."""
+    """Return the reason from the header of an error reply; empty for any other message."""
     message = MessageProto.FromString(head)
     return str(message.error.reason) if message.HasField("error") else ""

@@ -1,4 +1,4 @@
-"""Names that Flower has moved: which one an app looks for in vain, and where the installed Flower has it."""
+"""Explains an app's failed import of a name that Flower has moved. Used in the runner's and ServerApp's errors."""
 
 from __future__ import annotations
 
@@ -17,21 +17,23 @@ _OLDER = ("flwr.common", "flwr.client", "flwr.client.mod", "flwr.server", "flwr.
 
 
 def explain(err: BaseException) -> str:
-    """What an app wants of Flower that isn't there, and where it is.
+    """Describe which Flower names an app could not import, and where the installed Flower has them.
 
     Returns:
-        Words about Flower and the app's code only; empty if the error is about something else.
+        Text about only Flower and the app's code, and so safe to send; empty for any other error.
     """
     module, names = _wanted(err)
-    said = []
+    explanations = []
     for name in names:
         place = _place_of(name)
-        said.append(f"{module} has no {name}: Flower {version('flwr')} has it {f'in {place}' if place else 'nowhere'}")
-    return "; ".join(said)
+        explanations.append(
+            f"{module} has no {name}: Flower {version('flwr')} has it {f'in {place}' if place else 'nowhere'}"
+        )
+    return "; ".join(explanations)
 
 
 def _wanted(err: BaseException) -> tuple[str, list[str]]:
-    """The module that was asked, and the names that it lacks."""
+    """Return the Flower module that the app accessed, and the missing names."""
     if isinstance(err, AttributeError) and isinstance(err.obj, ModuleType) and _is_flowers(err.obj.__name__):
         return err.obj.__name__, [str(err.name)]
     if isinstance(err, ImportError) and _is_flowers(err.name or ""):
@@ -45,7 +47,7 @@ def _is_flowers(module: str) -> bool:
 
 
 def _imported(err: ImportError) -> list[str]:
-    """The names in the statement that imports from a module which isn't there."""
+    """Return the names in the import statement that failed because its module does not exist."""
     frames = traceback.extract_tb(err.__traceback__)
     with contextlib.suppress(OSError, SyntaxError, ValueError, IndexError):
         for node in ast.walk(ast.parse(Path(frames[-1].filename).read_bytes())):
@@ -55,7 +57,7 @@ def _imported(err: ImportError) -> list[str]:
 
 
 def _place_of(name: str) -> str:
-    """The package or module that has a name: the message API's if it can be, any other if it must."""
+    """Return the package or module that defines a name, preferring the message API."""
     for package in (*CURRENT, *_OLDER):
         if name in importlib.import_module(package).__all__:
             return package

@@ -1,7 +1,7 @@
-"""Every private name of Flower that this project uses, and how.
+"""The inventory of Flower's private names that fedfleet uses, which the contract test compares with the installed flwr.
 
-``(a, b)`` are parameters that we pass to a function, which may have others only if they have defaults; words are fields
-of a message, or attributes. What a name does is tested beside its use.
+``(a, b)`` lists the parameters that fedfleet passes to a function; any others must have defaults. Plain words are
+message fields or attributes. The behaviour of each name is tested with the code that uses it.
 """
 
 from collections.abc import Mapping
@@ -141,7 +141,7 @@ PRIVATE: Mapping[str, str] = {
     "flwr.superlink.runtime.run_serverapp:install_from_fab": "(fab_file, skip_prompt)",
     "flwr.superlink.runtime.run_serverapp:run_": "(grid, context, server_app_dir, server_app_attr)",
 }
-"""``module:name`` and what of it is used."""
+"""Maps ``module:name`` to the parameters or attributes that are used."""
 
 PROGRAMS: Mapping[str, str] = {
     "flwr.superlink.cli.flower_superlink": (

@@ -1,11 +1,11 @@
-"""The Runtime API of a SuperNode: the tasks that its apps have to answer, and what these get and give.
+"""The runner's client for the SuperNode's Runtime API.
 
-Flower's ``flwr-clientapp`` claims a task, pulls what it gets, has the app answer, and pushes the answer. Here is all of
-that but the app. A task's life at the SuperNode::
+Flower's ``flwr-clientapp`` claims a task, pulls its input, runs the app and pushes the reply. This client makes the
+same calls, without running the app::
 
     acquire ──► begin ──► head ──► pull, pull, … ──► confirm ──► announce ──► push, push, … ──► finish
-       │                   └─ a moment later than the task                     └─ nothing else is waited for any more
-       └─ from here on a heartbeat is due every minute
+       │                   └─ available shortly after the task                 └─ the SuperNode now blocks on these
+       └─ from here on, a heartbeat is needed every minute
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ LOST_FOR_GOOD_S = 20.0
 
 
 class GoneError(Exception):
-    """The SuperNode doesn't know the task any more, or refuses to go on with it."""
+    """The SuperNode no longer has the task, or refuses to continue it."""
 
 
 class AwayError(Exception):
-    """Nobody answers where the SuperNode should be."""
+    """The SuperNode is unreachable."""
 
 
 class RuntimeApi:
@@ -53,7 +53,7 @@ class RuntimeApi:
 
     Args:
         address: ``host:port``.
-        secret: What the SuperNode wants from who asks for tasks.
+        secret: The shared secret that the SuperNode requires for claiming tasks.
     """
 
     def __init__(self, address: str, secret: bytes) -> None:
@@ -72,83 +72,83 @@ class RuntimeApi:
         )
 
     def acquire(self) -> Task | None:
-        """Claim the oldest task that waits, if one does.
+        """Claim the oldest pending task, if any.
 
         Raises:
             AwayError: If the SuperNode doesn't answer.
-            GoneError: If it refuses us.
+            GoneError: If it refuses the request.
         """
         self._token.value = ""
         request = AcquireTaskRequest(supported_task_types=[TaskType.CLIENT_APP, TaskType.AGENT_APP])
-        answer = self._call(self._client.AcquireTask, request, patience_s=0)
-        if not answer.HasField("task") or not answer.token:
+        response = self._call(self._client.AcquireTask, request, retry_for_s=0)
+        if not response.HasField("task") or not response.token:
             return None
-        found = answer.task
-        return Task(answer.token, found.task_id, found.run_id, 0, found.type == TaskType.CLIENT_APP, found.fab_hash)
+        found = response.task
+        return Task(response.token, found.task_id, found.run_id, 0, found.type == TaskType.CLIENT_APP, found.fab_hash)
 
     def use(self, task: Task) -> None:
-        """Speak for this task from now on."""
+        """Use this task's token and identity for all further calls."""
         self._token.value = task.token
         identify(task.run_id, task.task_id, task.node_id)
 
     def begin(self, task: Task) -> tuple[Task, bytes, bytes]:
-        """Tell the SuperNode that the task starts.
+        """Start the task and pull its input.
 
         Returns:
-            The task with its node; its context, as Flower writes it; the app's bundle.
+            The task with its node id, the serialised context, and the app's bundle.
         """
         self.use(task)
-        answer = self._call(self._client.PullTaskInput, PullTaskInputRequest())
-        task = dataclasses.replace(task, node_id=answer.context.node_id, digest=answer.run.fab_hash)
+        response = self._call(self._client.PullTaskInput, PullTaskInputRequest())
+        task = dataclasses.replace(task, node_id=response.context.node_id, digest=response.run.fab_hash)
         self.use(task)
-        return task, answer.context.SerializeToString(), answer.fab.content
+        return task, response.context.SerializeToString(), response.fab.content
 
     def head(self, task: Task) -> Task | None:
-        """The task with its message's head; ``None`` while the SuperNode has not stored that yet."""
-        answer = self._call(self._client.PullMessages, PullAppMessagesRequest())
-        if not answer.messages_list:
+        """Return the task with its message's header, or ``None`` if the SuperNode has not stored it yet."""
+        response = self._call(self._client.PullMessages, PullAppMessagesRequest())
+        if not response.messages_list:
             return None
-        (message, *_), (tree, *_) = answer.messages_list, answer.message_object_trees
+        (message, *_), (tree, *_) = response.messages_list, response.message_object_trees
         message.metadata.message_id = tree.object_id
         return dataclasses.replace(task, message=message.SerializeToString(), tree=tree.SerializeToString())
 
     def pieces(self, task: Task) -> list[str]:
-        """Ids of the message's pieces, each once."""
+        """Return the unique ids of the message's objects."""
         return object_ids(ObjectTree.FromString(task.tree))
 
     def pull(self, task: Task, object_id: str) -> bytes | None:
-        """One piece; ``None`` while the SuperNode has not received it yet."""
+        """Pull one object; return ``None`` if the SuperNode has not received it yet."""
         request = PullObjectRequest(node=Node(node_id=task.node_id), run_id=task.run_id, object_id=object_id)
-        answer = self._call(self._client.PullObject, request)
-        if not answer.object_found:
-            raise GoneError("the SuperNode has no such piece of the message")
-        return answer.object_content if answer.object_available else None
+        response = self._call(self._client.PullObject, request)
+        if not response.object_found:
+            raise GoneError("the SuperNode has no such object of the message")
+        return response.object_content if response.object_available else None
 
     def confirm(self, task: Task) -> None:
-        """Let the SuperNode forget the message's pieces."""
+        """Confirm receipt, so that the SuperNode deletes the message's objects."""
         node = Node(node_id=task.node_id)
         request = ConfirmMessageReceivedRequest(node=node, run_id=task.run_id, message_object_id=task.message_id)
         self._call(self._client.ConfirmMessageReceived, request)
 
     def heartbeat(self) -> None:
-        """Keep the task ours for another minute."""
+        """Extend the claim on the task by a minute."""
         if not self._call(self._client.SendTaskHeartbeat, SendTaskHeartbeatRequest()).success:
-            raise GoneError("the SuperNode has given the task up")
+            raise GoneError("the SuperNode has abandoned the task")
 
     def announce(self, message: bytes, tree: bytes) -> tuple[str, list[str]]:
-        """Give the SuperNode the head of a reply.
+        """Push the header of a reply.
 
         Returns:
-            The session in which its pieces are to be pushed, and which ones.
+            The session id, and the ids of the objects to push.
         """
         request = PushAppMessagesRequest(
             messages_list=[MessageProto.FromString(message)], message_object_trees=[ObjectTree.FromString(tree)]
         )
-        answer = self._call(self._client.PushMessages, request)
-        return answer.session_id, list(answer.objects_to_push)
+        response = self._call(self._client.PushMessages, request)
+        return response.session_id, list(response.objects_to_push)
 
     def push(self, task: Task, session: str, object_id: str, content: bytes) -> bool:
-        """Give the SuperNode a piece of the reply; false if it wants none in this session any more."""
+        """Push one object of the reply; return ``False`` if the session no longer accepts it."""
         request = PushObjectRequest(
             node=Node(node_id=task.node_id),
             run_id=task.run_id,
@@ -159,7 +159,7 @@ class RuntimeApi:
         return bool(self._call(self._client.PushObject, request).stored)
 
     def finish(self, context: bytes | None, failure: str) -> None:
-        """End the task: what the app keeps for its next one, and why it failed, if it did."""
+        """Finish the task, with the app's updated context and the reason for a failure, if any."""
         request = PushTaskOutputRequest(
             context=ContextProto.FromString(context) if context else None,
             sub_status=SubStatus.FAILED if failure else SubStatus.COMPLETED,
@@ -171,21 +171,21 @@ class RuntimeApi:
         """Close the connection."""
         self._client.close()
 
-    def _call(self, method: Callable[[Any], Any], request: object, patience_s: float = LOST_FOR_GOOD_S) -> Any:
-        deadline = time.monotonic() + patience_s
+    def _call(self, method: Callable[[Any], Any], request: object, retry_for_s: float = LOST_FOR_GOOD_S) -> Any:
+        deadline = time.monotonic() + retry_for_s
         delay_s = 0.0
         while True:
             try:
                 return method(request)
             except httpx.HTTPStatusError as err:
                 if err.response.status_code not in (502, 503, 504):
-                    words = err.response.text[:256] or err.response.reason_phrase
-                    raise GoneError(f"the SuperNode refuses: {err.response.status_code} {words}") from err
+                    detail = err.response.text[:256] or err.response.reason_phrase
+                    raise GoneError(f"the SuperNode refuses: {err.response.status_code} {detail}") from err
                 problem: Exception = err
             except httpx.ConnectError as err:
-                raise AwayError("the SuperNode doesn't answer") from err  # its memory, and so the task, is gone
+                raise AwayError("the SuperNode doesn't answer") from err  # it has exited, and lost the task
             except httpx.TransportError as err:
-                problem = err  # a kept connection that it closed just now, for example
+                problem = err  # for example, a keep-alive connection that was just closed
             if time.monotonic() >= deadline and delay_s:
                 raise AwayError(f"the SuperNode doesn't answer: {problem}") from problem
             time.sleep(delay_s)
@@ -193,7 +193,7 @@ class RuntimeApi:
 
 
 class _Token:
-    """Names the task in each request."""
+    """An interceptor that adds the task's token to each request."""
 
     value = ""
 

@@ -1,4 +1,4 @@
-"""Flower's process for a ServerApp, with something done around the app, whose files are there as a whole or not."""
+"""Runs Flower's ServerApp process with two patches: a wrapper around the app, and atomic app installation."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ Run = Callable[[Grid, Context, str], Context]
 
 
 def run_process(around: Callable[[Run, Grid, Context, str], Context]) -> None:
-    """Be ``flwr-serverapp``, with the arguments of this process.
+    """Run ``flwr-serverapp`` with the arguments of this process.
 
     Args:
-        around: Called in place of the app, with what runs it and what that takes.
+        around: Called instead of the app, with a function that runs the app and that function's arguments.
     """
     module: Any = importlib.import_module("flwr.superlink.runtime.run_serverapp")
-    flowers = module.run_
+    original_run = module.run_
 
     def run(grid: Grid, context: Context, server_app_dir: str, server_app_attr: str) -> Context:
         def inner(grid: Grid, context: Context, reference: str) -> Context:
-            found: Context = flowers(
+            found: Context = original_run(
                 grid=grid, context=context, server_app_dir=server_app_dir, server_app_attr=reference
             )
             return found
@@ -46,14 +46,14 @@ def run_process(around: Callable[[Run, Grid, Context, str], Context]) -> None:
 
 
 def _install(content: bytes, *, skip_prompt: bool) -> None:
-    """Put an app's files where Flower looks for them.
+    """Install an app atomically where Flower looks for it.
 
-    Flower takes a directory that a full disk or a kill has left half-written for whole, so it gets its name last.
+    Flower treats a directory left incomplete by a full disk or a kill as installed, so the directory is renamed last.
 
     Raises:
-        StorageError: If the disk refuses.
+        StorageError: If a write fails.
     """
-    del skip_prompt  # nobody is there to be asked
+    del skip_prompt  # this process is not interactive
     apps = get_flwr_home() / APP_DIR
     try:
         apps.mkdir(parents=True, exist_ok=True)
@@ -61,5 +61,5 @@ def _install(content: bytes, *, skip_prompt: bool) -> None:
             app = bundles.unpack(content, Path(part))
             app.rename(apps / app.name)
     except OSError as err:
-        if err.errno not in (errno.EEXIST, errno.ENOTEMPTY):  # which a former run of the app has put there
+        if err.errno not in (errno.EEXIST, errno.ENOTEMPTY):  # these mean that an earlier run has installed the app
             raise storage_error(apps / "app", err) from err

@@ -1,4 +1,4 @@
-"""Flower's idea of a run, of a node and of a simulation, as far as the simulator of its apps needs it."""
+"""Wraps Flower's private run, node and simulation APIs for the simulation of Flower apps."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ __all__ = ["SUPERLINK_NODE_ID", "NodeInfo", "Run", "make_message"]
 
 
 def entries(record: Any) -> dict[str, Any]:
-    """A record's own dictionary: writing to it skips the check of each element of a list."""
+    """Return a record's underlying dictionary. Writing to it skips the validation of each list element."""
     return cast(dict[str, Any], vars(record)["_data"])
 
 
 def no_reply(run_id: int, reply_to: str, code: int, reason: str, *, to: Metadata | None = None) -> Message:
-    """What SuperLink itself answers for a message that has no reply.
+    """Create the error reply that SuperLink itself sends for a message without a reply.
 
     Args:
-        run_id: The run's.
-        reply_to: Number of the message.
-        code: One of ``messages.FAILURES``.
-        reason: In words.
-        to: Of the message, if it is known.
+        run_id: The run id.
+        reply_to: The original message's id.
+        code: A key of ``messages.FAILURES``.
+        reason: The error text.
+        to: The original message's metadata, if known.
     """
     metadata = Metadata(
         run_id=run_id,
@@ -62,12 +62,12 @@ def run_with_ray(
     """Run an app through Flower's own simulation.
 
     Args:
-        apps: The ServerApp, or what stands for it, and the ClientApp.
-        sites: How many.
-        run: Its number, and the overrides of its run config.
-        project: Where the ClientApp's processes load it from; without it, it is sent to them.
+        apps: The ServerApp, or a wrapper of it, and the ClientApp.
+        sites: Number of sites.
+        run: The run's id and run config overrides.
+        project: The app from which workers load the ClientApp; without it, the object is sent to them.
         config: The ServerApp's run config.
-        workers: CPUs that Ray may use, one a client.
+        workers: Number of CPUs that Ray may use, one per client.
 
     Returns:
         The ServerApp's context at the end.

@@ -1,4 +1,4 @@
-"""A task of a SuperNode, as the process that answers it knows it: apart from ``runtime``, which imports much."""
+"""A claimed SuperNode task. Separate from ``runtime``, so that task processes avoid that module's slow imports."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from flwr.proto.message_pb2 import ObjectTree
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Task:
-    """A task that we have claimed, and the head of the message that it has to answer."""
+    """A claimed task, with the header of its message."""
 
     token: str = dataclasses.field(repr=False)
     task_id: int
@@ -24,26 +24,26 @@ class Task:
     digest: str
     """SHA-256 of the app's bundle, as SuperLink gave it."""
     message: bytes = dataclasses.field(default=b"", repr=False)
-    """The message without its content, as Flower writes it."""
+    """The serialised message, without its content."""
     tree: bytes = dataclasses.field(default=b"", repr=False)
-    """Ids of its pieces."""
+    """The message's serialised object tree."""
 
     @property
     def message_id(self) -> str:
-        """The message's id; empty before the SuperNode has told it."""
+        """The message's id; empty until the header has been pulled."""
         return str(ObjectTree.FromString(self.tree).object_id)
 
     @property
     def kind(self) -> str:
-        """``train``, ``evaluate`` or ``query``, and perhaps an action after a dot."""
+        """The message type: ``train``, ``evaluate`` or ``query``, optionally with ``.<action>``."""
         return str(MessageProto.FromString(self.message).metadata.message_type)
 
     def as_json(self) -> dict[str, Any]:
-        """For the record of the task in hand."""
+        """Return the task as a JSON-serialisable dictionary."""
         facts = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
         return facts | {key: base64.b64encode(facts[key]).decode() for key in ("message", "tree")}
 
     @classmethod
     def from_json(cls, facts: Mapping[str, Any]) -> Task:
-        """The reverse of ``as_json``."""
+        """Restore a task from the result of ``as_json``."""
         return cls(**{**facts, **{key: base64.b64decode(facts[key]) for key in ("message", "tree")}})
