@@ -1,10 +1,9 @@
-"""Backup and restore of a centre: one file with all that cannot be made again.
+"""Back up and restore a centre's irreplaceable state as one archive, for ``fl server backup`` and ``restore``.
 
-A backup has the store as a SQLite file (a copy that SQLite makes while others write, or the rows of PostgreSQL as one
-transaction sees them), ``server.toml``, the transport authority, the gateway's key, the roster and its authority, and
-models that have a name. Whichever of the two the store was, it can be restored into either. Journals are large and lie
-beside: the backup lists them, and ``runs/`` is copied by whatever copies directories. Restored, journals that are put
-back into ``runs/`` are found by the control room.
+A backup contains the store as a SQLite file (a SQLite online backup, or a single-transaction snapshot of PostgreSQL),
+``server.toml``, the certificate authority, the gateway's key, the roster and its signing key, and the models that have
+an alias. It can be restored into either database backend. Journals are large, so the backup only lists them: copy
+``runs/`` with any file backup tool. After a restore, the control plane discovers the journals put back into ``runs/``.
 """
 
 from __future__ import annotations
@@ -35,14 +34,14 @@ from server.store.database import REVISION
 FORMAT = 1
 FACTS, STORE = "backup.json", "store.db"
 KEPT = ("server.toml", "ca", "gateway", "secagg", "models")
-"""What is copied as it is."""
+"""Files and directories that are copied unchanged."""
 LEFT = (".log", ".sock", ".part", "lock", "ledger.db", "ledger.db-wal", "ledger.db-shm")
-"""Endings of what is not."""
+"""Suffixes of the files that are excluded."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Listed:
-    """A journal that lay beside a backup."""
+    """A journal that existed when the backup was written."""
 
     name: str
     status: str
@@ -50,22 +49,22 @@ class Listed:
 
 
 def write(home: Home, file: Path) -> list[Listed]:
-    """Write a backup, while the centre runs or not.
+    """Write a backup. The centre may be running.
 
     Args:
-        home: The server's home.
-        file: Must not exist; it is readable by its owner only, because it holds private keys.
+        home: The centre's state directory.
+        file: The archive, which must not exist. It gets mode 0600 because it contains private keys.
 
     Returns:
-        The journals that are not in it.
+        The existing journals, which are not included.
 
     Raises:
-        ConfigError: If it is no server's home, or the file exists.
-        StorageError: If it cannot be written; no file is left then.
+        ConfigError: If ``home`` is not a centre's state directory, or the file exists.
+        StorageError: If the archive cannot be written. No partial file is left behind.
     """
     config = home.config()
     if file.exists():
-        raise ConfigError(f"{file} exists", hint="name another file: a backup is never overwritten")
+        raise ConfigError(f"{file} already exists", hint="choose another file name: a backup is never overwritten")
     place = place_of(home.store, config.store.url_file)
     journals = _journals(home.runs)
     part = file.with_name(f".{file.name}.part")
@@ -86,7 +85,7 @@ def write(home: Home, file: Path) -> list[Listed]:
                     tar.add(copy, STORE)
                     for kept in KEPT:
                         if (home.path / kept).exists():
-                            tar.add(home.path / kept, kept, filter=_wanted)
+                            tar.add(home.path / kept, kept, filter=_exclude_transient)
             raw.flush()
             os.fsync(raw.fileno())
         part.replace(file)
@@ -98,21 +97,21 @@ def write(home: Home, file: Path) -> list[Listed]:
 
 
 def restore(file: Path, home: Home) -> list[Listed]:
-    """Make a server's home of a backup.
+    """Restore a centre's state directory from a backup.
 
     Args:
-        file: The backup.
-        home: Must not exist, or be empty.
+        file: The backup archive.
+        home: The state directory, which must be empty or not exist.
 
     Returns:
-        The journals that lay beside the backup: put them into ``runs/``.
+        The journals that existed at backup time and must be copied into ``runs/`` separately.
 
     Raises:
-        ConfigError: If the home is not empty, or it is no backup, or one of a newer fedfleet.
-        StorageError: If it cannot be written.
+        ConfigError: If ``home`` is not empty, or the file is not a backup or was written by a newer fedfleet.
+        StorageError: If the state directory cannot be written.
     """
     if home.path.exists() and any(home.path.iterdir()):
-        raise ConfigError(f"{home.path} is not empty", hint="--home names a new directory")
+        raise ConfigError(f"{home.path} is not empty", hint="pass a new directory with --home")
     facts = read(file)
     part = home.path.with_name(f".{home.path.name}.part")
     try:
@@ -137,15 +136,15 @@ def restore(file: Path, home: Home) -> list[Listed]:
     finally:
         shutil.rmtree(part, ignore_errors=True)
     home.path.chmod(0o700)
-    home.open_store().close()  # brought up to date, and found whole
+    home.open_store().close()  # migrates the schema and checks that the store opens
     return [Listed(**one) for one in facts["journals"]]
 
 
 def read(file: Path) -> Mapping[str, Any]:
-    """What a backup says of itself.
+    """Return a backup's metadata.
 
     Raises:
-        ConfigError: If it is none, or of a newer fedfleet.
+        ConfigError: If the file is not a backup, or was written by a newer fedfleet.
     """
     with _opened(file) as tar:
         try:
@@ -153,13 +152,15 @@ def read(file: Path) -> Mapping[str, Any]:
             assert member is not None
             facts: dict[str, Any] = json.loads(member.read())
         except (KeyError, ValueError, AssertionError) as err:
-            raise ConfigError(f"{file} is no backup of a centre", hint="fl server backup FILE writes one") from err
+            raise ConfigError(
+                f"{file} is not a backup of a centre", hint="create one with fl server backup FILE"
+            ) from err
     if facts.get("store", STORE) != STORE:
         raise ConfigError(
-            f"{file} has a dump of pg_dump in place of {STORE}", hint="restore it with the fl that wrote it"
+            f"{file} contains a pg_dump dump instead of {STORE}", hint="restore it with the version that wrote it"
         )
     if int(str(facts["format"])) > FORMAT or str(facts["step"]) > REVISION:
-        raise ConfigError(f"{file} was written by fedfleet {facts['fedfleet']}", hint="install that or a newer one")
+        raise ConfigError(f"{file} was written by fedfleet {facts['fedfleet']}", hint="install that version or later")
     return facts
 
 
@@ -184,7 +185,7 @@ def _opened(file: Path) -> Iterator[tarfile.TarFile]:
         with tarfile.open(file) as tar:
             yield tar
     except (tarfile.TarError, EOFError) as err:
-        raise ConfigError(f"{file} is no backup of a centre, or not whole: {err}") from err
+        raise ConfigError(f"{file} is not a backup of a centre, or is incomplete: {err}") from err
     except FileNotFoundError as err:
         raise ConfigError(f"no such file: {file}") from err
 
@@ -198,7 +199,7 @@ def _journals(folder: Path) -> list[Listed]:
     return found
 
 
-def _wanted(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+def _exclude_transient(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return None if member.name.endswith(LEFT) else member
 
 

@@ -14,7 +14,7 @@ from server.settings.control_room import ControlRoomConfig
 
 
 def _home_first(command: Callable[..., None]) -> Callable[..., None]:
-    """A command of ``fl run`` that takes the home directory as its first argument."""
+    """Wrap an ``fl run`` command so that it takes the state directory as its first argument."""
 
     def adapter(where: Path, *arguments: Any, **options: Any) -> None:
         command(*arguments, home=where, **options)

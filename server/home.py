@@ -1,16 +1,17 @@
-"""The server's home: where everything of the centre lies, and ``server.toml``, which says how it behaves.
+"""The layout of the centre's state directory (``--home``), through which all components find their files.
 
 ::
 
     server.toml      the settings (``server.settings``)
-    ca/              the transport authority's keys (``server.registry.ca``)
+    ca/              the keys of the certificate authority (``server.registry.ca``)
     gateway/         the gateway's key and certificate
     store.db         sites, certificates, tokens, counters (``server.store``)
-    secagg/          the roster and the keys of secure aggregation at the centre (``server.registry.roster``)
-    superlink/       Flower's database, logs, and ``reach.json``: where it listens while it runs
-    control/         the control room's certificate and log; control.json, where it is while it runs
-    runs/, models/   a journal for each run; models that have a name
-    gateway.sock     how others on this machine talk to the gateway
+    secagg/          the roster and the centre's secure aggregation keys (``server.registry.roster``)
+    superlink/       Flower's database and logs, and ``reach.json`` with SuperLink's address while it runs
+    control/         the control plane's certificate and log
+    control.json     the control plane's address while it runs
+    runs/, models/   one journal per run; the models that have an alias
+    gateway.sock     the gateway's socket for local processes
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ VARIABLE = "FEDFLEET_SERVER_HOME"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Home:
-    """Paths in the server's home."""
+    """Paths in the centre's state directory, and access to its configuration, store and SuperLink."""
 
     path: Path
 
@@ -52,7 +53,7 @@ class Home:
 
     @property
     def ca(self) -> Path:
-        """Directory of the transport authority."""
+        """Directory of the certificate authority."""
         return self.path / "ca"
 
     @property
@@ -62,12 +63,12 @@ class Home:
 
     @property
     def store(self) -> Path:
-        """The store."""
+        """The SQLite store."""
         return self.path / "store.db"
 
     @property
     def secagg(self) -> Path:
-        """Directory of the centre's part in secure aggregation."""
+        """Directory of the centre's secure aggregation state."""
         return self.path / "secagg"
 
     @property
@@ -77,12 +78,12 @@ class Home:
 
     @property
     def run_folders(self) -> Path:
-        """Directory with a link to the folder of each Flower app's run, by Flower's number."""
+        """Directory of symbolic links to the output folders of Flower app runs, named by Flower run ID."""
         return self.superlink / "runs"
 
     @property
     def control(self) -> Path:
-        """Directory of the control room's key, certificate and log."""
+        """Directory of the control plane's key, certificate and log."""
         return self.path / "control"
 
     @property
@@ -92,24 +93,25 @@ class Home:
 
     @property
     def models(self) -> Path:
-        """Directory of models that have a name."""
+        """Directory of the models that have an alias."""
         return self.path / "models"
 
     @property
     def socket(self) -> Path:
-        """The gateway's unix socket."""
+        """The gateway's Unix socket."""
         return self.path / "gateway.sock"
 
     def config(self) -> ServerConfig:
-        """The configuration.
+        """Load ``server.toml``.
 
         Raises:
-            ConfigError: If the home was not made, or a key or value cannot be used.
+            ConfigError: If the state directory is not initialised, or a key or value is invalid.
         """
         if not self.config_file.exists():
             missing = "" if self.path.exists() else ": no such directory"
             raise ConfigError(
-                f"{self.path} is no server's home{missing}", hint="fl server init makes one; --home names it"
+                f"{self.path} is not a centre's state directory{missing}",
+                hint="create one with fl server init, or select one with --home",
             )
         return configs.load(ServerConfig, configs.read_toml(self.config_file))
 
@@ -121,19 +123,19 @@ class Home:
         write_atomic(self.config_file, tomli_w.dumps(_written(tables, configs.to_dict(_defaults(config)))))
 
     def write_reach(self, address: str, ca: Path) -> None:
-        """Say where the SuperLink of this home listens, for commands that register and unregister nodes."""
+        """Record SuperLink's address and CA, for the gateway and for commands that register and unregister nodes."""
         facts = {"address": address, "ca": str(ca.resolve())}
         write_atomic(self.superlink / "reach.json", json.dumps(facts), mode=0o600)
 
     def open_store(self, config: ServerConfig | None = None) -> Store:
-        """The store, wherever it is.
+        """Open the store: SQLite in this directory, or the configured PostgreSQL database.
 
         Args:
-            config: The configuration, if it is known or not written yet.
+            config: The configuration, if it is already loaded or not written yet.
 
         Raises:
-            ConfigError: If the home was not made, or the store's URL cannot be used.
-            StorageError: If it cannot be opened.
+            ConfigError: If the state directory is not initialised, or the store's URL is invalid.
+            StorageError: If the store cannot be opened.
         """
         from server.store import Store
         from server.store.backends import place_of
@@ -141,29 +143,29 @@ class Home:
         return Store(place_of(self.store, (config or self.config()).store.url_file))
 
     def connect(self) -> Control:
-        """A client of this home's SuperLink.
+        """Return a Control API client for this centre's SuperLink.
 
         Raises:
-            UnreachableError: If none was started from this home.
+            UnreachableError: If no SuperLink was started from this state directory.
         """
         from fl.flower.wire.control import Control
 
         return Control(*self.reach())
 
     def reach(self) -> tuple[str, Path]:
-        """Address of this home's SuperLink, and the file of its certificate authority.
+        """Return the address of this centre's SuperLink and the path of its CA certificate.
 
         Raises:
-            UnreachableError: If none was started from this home.
+            UnreachableError: If no SuperLink was started from this state directory.
         """
         try:
             facts: dict[str, Any] = json.loads((self.superlink / "reach.json").read_text())
         except FileNotFoundError as err:
-            raise UnreachableError(f"no SuperLink runs in {self.path}") from err
+            raise UnreachableError(f"no SuperLink is running in {self.path}") from err
         return facts["address"], Path(facts["ca"])
 
     def tell_gateway(self) -> None:
-        """Say that the registry has changed, so that calls in progress of a revoked site end; nothing if none runs."""
+        """Notify the gateway, if it is running, of a registry change, so that a revoked site's open calls end."""
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as link:
             link.settimeout(2.0)
             with socket_name(self.socket) as name:
@@ -172,7 +174,7 @@ class Home:
 
 
 def choose(option: Path | None) -> Home:
-    """The server's home: the option, else ``FEDFLEET_SERVER_HOME``, else ``.fedfleet/server`` here."""
+    """Choose the state directory: the option, else ``FEDFLEET_SERVER_HOME``, else ``./.fedfleet/server``."""
     return Home(option or Path(os.environ.get(VARIABLE) or DEFAULT))
 
 
@@ -181,7 +183,7 @@ def _defaults(config: ServerConfig) -> ServerConfig:
 
 
 def _written(tables: dict[str, Any], defaults: dict[str, Any]) -> dict[str, Any]:
-    """What differs from the defaults, and the two keys that everybody should see."""
+    """Select the settings to write: those that differ from the defaults, and a few that are always shown."""
     shown = {"addresses": tables["addresses"], "enrolment": {}, "gateway": {}}
     for name in ("enrolment", "gateway"):
         for key, value in tables[name].items():

@@ -1,4 +1,4 @@
-"""Journals of runs in a home: made of a run file, listed, found. None of this needs a running centre."""
+"""Create, list and find the journals of a centre's runs. Commands and actions use this; no centre needs to run."""
 
 from __future__ import annotations
 
@@ -22,32 +22,32 @@ from fl.tasks import registry
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Listed:
-    """One run, in a list."""
+    """One entry in a list of runs."""
 
     id: str
-    """Name of its journal's directory, or Flower's number if it has no journal."""
+    """Name of the journal's directory, or the Flower run ID if the run has no journal."""
     app: str
     """Name of the run, or publisher and name of the Flower app."""
     status: str
-    """``created``, ``running``, ``completed``, ``failed``, ``stopped``, or ``interrupted``: resume it."""
+    """``created``, ``running``, ``completed``, ``failed``, ``stopped``, or ``interrupted``, which can be resumed."""
     rounds: str
-    """Rounds done of rounds wanted; empty without a journal."""
+    """Completed and planned rounds, such as ``3/10``; empty without a journal."""
     started: str
     """When it was submitted, ISO 8601."""
     flower_run: int | None
-    """Flower's number of its latest life, if the federation that runs now knows it."""
+    """Flower run ID of the latest submission, if the running SuperLink has it."""
     journal: Path | None
 
 
 def create(runs: Path, config: RunConfig) -> Path:
-    """Make the journal of a new run and return its directory.
+    """Create the journal of a new run and return its directory.
 
     Raises:
-        StorageError: If it cannot be written; nothing is left of it then.
+        StorageError: If the journal cannot be written. No partial journal is left behind.
     """
     directory = dated(runs, config.run.name)
     if config.run.initial_model and Path(config.run.initial_model).is_relative_to(runs.resolve().parent):
-        model = os.path.relpath(config.run.initial_model, runs.resolve() / directory.name)  # a home may move
+        model = os.path.relpath(config.run.initial_model, runs.resolve() / directory.name)  # the centre may be moved
         config = dataclasses.replace(config, run=dataclasses.replace(config.run, initial_model=model))
     try:
         Journal.create(directory, config.to_dict()).close()
@@ -58,33 +58,33 @@ def create(runs: Path, config: RunConfig) -> Path:
 
 
 def read_run_file(path: Path) -> RunConfig:
-    """A run file, with its paths made absolute, and with a task and a strategy that take their options.
+    """Read and validate a run file, including its task and strategy options, and make its paths absolute.
 
     Raises:
-        ConfigError: If it cannot be used, naming the key.
+        ConfigError: If the file is invalid. The message names the key.
     """
     return checked(RunConfig.from_file(path), path.resolve().parent)
 
 
 def checked(config: RunConfig, beside: Path) -> RunConfig:
-    """A run's configuration, with its paths made absolute, and with a task and a strategy that take their options.
+    """Validate a run's configuration, including its task and strategy options, and make its paths absolute.
 
     Args:
-        config: What was asked for.
-        beside: Where its relative paths begin.
+        config: The configuration as submitted.
+        beside: The directory that relative paths and custom modules are resolved against.
 
     Raises:
-        ConfigError: If it cannot be used, naming the key.
+        ConfigError: If the configuration is invalid. The message names the key.
     """
     check_deployed(config)
     from fl.flower.folding import folding_for
 
     config = dataclasses.replace(config, task=_checked_task(config.task, beside))
-    folding = folding_for(config.strategy, beside)
+    aggregation = folding_for(config.strategy, beside)
     if config.secagg:
         from fl.aggregation.secure import check_folding
 
-        check_folding(folding, config.strategy["name"])
+        check_folding(aggregation, config.strategy["name"])
     if config.run.initial_model:
         model = (beside / config.run.initial_model).resolve()
         if not model.is_file():
@@ -102,41 +102,41 @@ def checked(config: RunConfig, beside: Path) -> RunConfig:
 
 
 def listed(folder: Path, *, status: Container[str] | None = None, limit: int | None = None) -> list[Listed]:
-    """Journals of a directory, newest first; as many are read as are wanted.
+    """List the journals in a directory, newest first, reading no more of them than necessary.
 
     Args:
         folder: The directory.
-        status: Only of these; ``None``: of any.
-        limit: How many at most; ``None``: all.
+        status: Include only runs with one of these statuses; all by default.
+        limit: Maximum number of runs; no limit by default.
     """
     found: list[Listed] = []
-    # Their names begin with the second in which they were made.
+    # Directory names start with the creation time, to the second.
     for directory in sorted(folder.iterdir(), reverse=True) if folder.is_dir() else []:
         if limit is not None and len(found) >= limit:
             break
         try:
             run = read(directory)
         except JournalError:
-            continue  # something else lies there, or it is just being made
+            continue  # not a journal, or still being created
         if status is None or run.status in status:
             found.append(run)
     return sorted(found, key=lambda run: run.started, reverse=True)
 
 
 def read(directory: Path, *, flower_run: int | None = None, is_alive: bool = False) -> Listed:
-    """One journal, as it is listed.
+    """Read one journal as a list entry.
 
     Args:
-        directory: The journal.
-        flower_run: Flower's number of its latest life, if that is known.
-        is_alive: Whether a ServerApp works on it.
+        directory: The journal's directory.
+        flower_run: Flower run ID of the latest submission, if known.
+        is_alive: Whether a ServerApp is executing the run.
 
     Raises:
-        JournalError: If it is none, or not whole yet.
+        JournalError: If the directory is not a journal, or the journal is incomplete.
     """
     state = load_state(directory)
     if state.created is None or state.created_at is None:
-        raise JournalError(f"{directory} is no whole journal")
+        raise JournalError(f"{directory} is not a complete journal")
     status = state.status
     if status in ("created", "running") and not is_alive:
         status = "interrupted"
@@ -152,36 +152,36 @@ def read(directory: Path, *, flower_run: int | None = None, is_alive: bool = Fal
 
 
 def measured(directory: Path) -> dict[str, Any]:
-    """What a run that only measures has found out: see ``fl.workflows.analytics``.
+    """Return the result of a federated analytics run; see ``fl.workflows.analytics``.
 
     Raises:
-        ConfigError: If it is another kind of run, or has no answer yet.
-        JournalError: If the file is not the one that the journal names.
+        ConfigError: If it is another kind of run, or has no result yet.
+        JournalError: If the result file does not match the digest in the journal.
     """
     event = load_state(directory).measured
     if event is None:
         raise ConfigError(
-            f"run {directory.name} has no answers of sites", hint="fl data describe RUN.toml asks for some"
+            f"run {directory.name} has no query results", hint="run a query with fl data describe RUN.toml"
         )
     from fl.workflows.analytics import RESULT
 
     data = (directory / RESULT).read_bytes()
     if hashlib.sha256(data).hexdigest() != event.digest:
-        raise JournalError(f"{directory / RESULT} is damaged: its digest does not match the journal")
+        raise JournalError(f"{directory / RESULT} is corrupt: its digest does not match the journal")
     found: dict[str, Any] = json.loads(data)
     return found
 
 
 def as_dict(run: Listed) -> dict[str, Any]:
-    """A listed run as plain data."""
+    """Convert a list entry to a JSON-compatible dictionary."""
     return dataclasses.asdict(run) | {"journal": str(run.journal) if run.journal else None}
 
 
 def find(reference: str, known: Sequence[Listed]) -> Listed:
-    """A run by its name, its directory, or Flower's number.
+    """Find a run by its name, its directory or its Flower run ID.
 
     Raises:
-        ConfigError: If there is none, with the nearest name.
+        ConfigError: If there is no such run. The hint suggests the closest name.
     """
     for run in known:
         if reference in (run.id, str(run.flower_run)):
@@ -192,11 +192,11 @@ def find(reference: str, known: Sequence[Listed]) -> Listed:
 
 
 def find_in(folder: Path, reference: str) -> Listed:
-    """A run of a directory by its name or its path; no other journal is read.
+    """Find a run in a directory by its name or path, without reading any other journal.
 
     Raises:
-        ConfigError: If there is none, with the nearest name.
-        JournalError: If what is there cannot be read.
+        ConfigError: If there is no such run. The hint suggests the closest name.
+        JournalError: If the journal cannot be read.
     """
     directory = folder / (name := Path(reference).name)
     is_one = name not in ("", "..") and os.path.isdir(directory)
@@ -206,7 +206,7 @@ def find_in(folder: Path, reference: str) -> Listed:
 
 
 def _checked_task(table: Mapping[str, Any], beside: Path) -> dict[str, Any]:
-    """The ``[task]`` table with its paths made absolute; a task of one's own is checked where its module runs."""
+    """Validate the ``[task]`` table and make its paths absolute. A custom task is validated where it runs."""
     if ":" in table["name"]:
         return dict(table)
     task = registry.create(table["name"], options(table), search_path=beside)

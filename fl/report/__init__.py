@@ -1,7 +1,7 @@
-"""What a run was: a page for people, and files for programs, from its journal alone.
+"""Run reports, generated from a run's journal alone: an HTML page, and exports for other programs.
 
-``facts`` says what there is to know, ``gather`` reads it from a journal, ``page`` draws it, ``export`` writes it as
-JSON, CSV and PNG.
+``facts`` defines the report's data model, ``gather`` fills it from a journal, ``page`` renders it as HTML, and
+``export`` writes it as JSON, CSV and PNG. Used by ``fl report``, the dashboard and the simulation reports.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ __all__ = ["write"]
 
 
 def write(directory: Path, *, out: Path | None = None) -> Path:
-    """Write the report of a journal as one HTML page that needs nothing else.
+    """Write the report of a journal as a self-contained HTML page.
 
     Args:
-        directory: The journal; it may be written meanwhile.
-        out: The file; ``report.html`` in the journal's directory without it.
+        directory: The journal's directory. The run may still be writing to it.
+        out: The output file. Defaults to ``report.html`` in the journal's directory.
 
     Returns:
         The file's path.
 
     Raises:
-        JournalError: If it is not a journal, or damaged.
-        StorageError: If the file cannot be written; a report that was there before stays.
+        JournalError: If the directory is not a journal, or the journal is corrupt.
+        StorageError: If the file cannot be written. An existing report is left unchanged.
     """
     from fl.report.gather import gather
     from fl.report.page import render

@@ -1,4 +1,4 @@
-"""What needs attention in a run: what happened, why, and what to do about it."""
+"""Find the problems of a run, each with its cause and a suggested fix, for the report page and the dashboard."""
 
 from __future__ import annotations
 
@@ -13,45 +13,45 @@ from fl.report.summary import KEEP_BEST, MOST_MESSAGES, RunSummary, undefined_hi
 from fl.report.words import PLACES, is_better_higher, labelled, metric, names, plural, size, undefined_phrases
 
 WORSE_BY = 0.05
-"""How much worse than in the best round the last evaluation must be, as a share, to be worth a note."""
+"""A note is shown if the last evaluation is worse than the best round's by more than this fraction."""
 
 _PLACES = tuple(reversed(PLACES))
-"""Evaluations before training."""
+"""Metric sources in order of preference: evaluations first, then training."""
 
 ADVICE = {
-    "app_invalid": "give the site the same version of fedfleet and of the app as the server",
-    "app_not_loaded": "install what the task imports in the site's environment; its log names the module",
-    "dropped": "check the server's disk; the site was asked again and nothing is lost",
-    "flower_error": "read the log of SuperLink and of the site's SuperNode",
-    "late": "raise round.deadline_s or round.deadline_factor, or give the site less to do: training.epochs",
-    "malformed": "give the site the same version of fedfleet as the server",
-    "message_lost": "look at the site's SuperNode: it took too long to fetch its message, or was restarted",
-    "no_examples": "give the site training data, or take it out of the federation",
-    "no_parameters": "look at the task: its model has no parameters",
-    "not_finite": "lower training.learning_rate, and look for missing or infinite values in the site's data",
-    "not_on_roster": "fl roster add and fl roster sign, where the roster authority's key is; then restart the run",
-    "refused": "ask the site's owner: the site's policy refused the request",
-    "reply_lost": "look at the site's SuperNode: it was restarted, or its connection broke, before it had answered",
-    "silent": "look whether the site is up, and how long its training takes; then raise round.deadline_s",
-    "site_lost": "look at the site's SuperNode and its connection; it was offline when it was asked",
-    "task_crashed": "read the site's log: its process ended, often because the machine ran out of memory",
-    "task_failed": "mend the task or the data at the site; the reason is its own error message",
-    "other_base": "give the site the same files of the base model as the others have",
-    "wrong_shape": "give every site the same version of the task with the same options",
+    "app_invalid": "install the same versions of fedfleet and the app at the site as on the server",
+    "app_not_loaded": "install the task's dependencies at the site; the site's log names the missing module",
+    "dropped": "check the server's disk; the update was requested again, so nothing was lost",
+    "flower_error": "check the logs of SuperLink and of the site's SuperNode",
+    "late": "raise round.deadline_s or round.deadline_factor, or lower training.epochs",
+    "malformed": "install the same version of fedfleet at the site as on the server",
+    "message_lost": "check the site's SuperNode: it took too long to fetch its message, or was restarted",
+    "no_examples": "add training data at the site, or remove the site from the federation",
+    "no_parameters": "check the task: its model has no parameters",
+    "not_finite": "lower training.learning_rate, and check the site's data for missing or infinite values",
+    "not_on_roster": "run fl roster add and fl roster sign on the machine with the roster signing key; restart the run",
+    "refused": "contact the site's owner: the site's policy refused the request",
+    "reply_lost": "check the site's SuperNode: it was restarted or lost its connection before it replied",
+    "silent": "check that the site is online and how long its training takes; then raise round.deadline_s",
+    "site_lost": "check the site's SuperNode and its connection; the site was offline when the request was sent",
+    "task_crashed": "check the site's log: the task process exited, often because the machine ran out of memory",
+    "task_failed": "fix the task or the data at the site; the reason shown is the site's error message",
+    "other_base": "install the same base model files at this site as at the other sites",
+    "wrong_shape": "use the same version of the task, with the same options, at every site",
 }
-"""What to do about a code of failure."""
+"""The suggested fix for each failure code."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Concern:
-    """Something that a reader should know first.
+    """A problem or notable event, shown at the top of a report.
 
     Attributes:
         level: ``error``, ``warning`` or ``note``.
         what: What happened.
-        why: As far as the journal knows.
-        do: What to do.
-        command: To type, if there is one.
+        why: The cause, as far as the journal records it.
+        do: The suggested fix.
+        command: The command that applies the fix, if there is one.
     """
 
     level: Literal["error", "warning", "note"]
@@ -62,25 +62,25 @@ class Concern:
 
 
 def advice(code: str) -> str:
-    """What to do about a code of failure; codes come from sites too, so there may be unknown ones."""
-    return ADVICE.get(code, "read the site's log")
+    """Return the suggested fix for a failure code. Sites also send codes, so a code may be unknown."""
+    return ADVICE.get(code, "check the site's log")
 
 
 def concerns(facts: Facts) -> list[Concern]:
-    """All that needs attention, the gravest first."""
+    """Return all concerns about a run, the most severe first."""
     found = [
-        *_about_the_end(facts),
+        *_status_concerns(facts),
         *summary_concerns(_without_spare_sites(facts)),
-        *_about_the_sites(facts),
-        *_about_the_rounds(facts),
-        *_about_the_model(facts),
-        *_about_the_server(facts),
+        *_site_concerns(facts),
+        *_round_concerns(facts),
+        *_model_concerns(facts),
+        *_server_concerns(facts),
     ]
     return sorted(found, key=lambda concern: ("error", "warning", "note").index(concern.level))
 
 
 def _without_spare_sites(facts: Facts) -> RunSummary:
-    """The summary without the sites that never trained only because no round waited for them, which is no fault."""
+    """Return the summary without sites that never trained only because no round needed them, which is normal."""
     spare, summary = {site.name for site in facts.sites if site.spare == site.asked > 0}, facts.summary
     return dataclasses.replace(
         summary,
@@ -90,14 +90,14 @@ def _without_spare_sites(facts: Facts) -> RunSummary:
 
 
 def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
-    """The findings of a run's summary, for the report, the dashboard and comparisons."""
+    """Yield the concerns in a run's summary, for the report, the dashboard and comparisons."""
     if never := summary.never_trained:
         reasons = [group.message for group in summary.never_trained_reasons]
         yield Concern(
             level="error",
-            what=f"{plural(len(never), 'site')} never took part in a model: {names(never)}",
+            what=f"{plural(len(never), 'site')} never contributed to the model: {names(never)}",
             why="; ".join(reasons[:3]) + (" …" if len(reasons) > 3 else ""),
-            do=f"The model has learned nothing from {'its' if len(never) == 1 else 'their'} data. Fix the cause there",
+            do=f"The model has learned nothing from {'its' if len(never) == 1 else 'their'} data. Fix the cause above",
         )
     for phrase in undefined_phrases(summary.undefined):
         what, _, cause = phrase.partition(": ")
@@ -117,28 +117,28 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
         yield Concern(level="warning", what="Sites use different feature scales", why=summary.scaling_warning)
 
 
-def _about_the_end(facts: Facts) -> Iterator[Concern]:
+def _status_concerns(facts: Facts) -> Iterator[Concern]:
     run = facts.run
     resume = f"fl run resume {shlex.quote(run.directory)}"
     done = (
-        f"{run.rounds_committed} of {plural(run.rounds_planned, 'round')} happened"
+        f"{run.rounds_committed} of {plural(run.rounds_planned, 'round')} completed"
         if run.rounds_committed
-        else "No round happened"
+        else "No round completed"
     )
     if run.status == "failed":
         yield Concern(
             level="error",
             what="The run failed",
             why=run.reason or "",
-            do=f"{done}, and every update that had landed is kept. Mend the cause, then continue at the exact point",
+            do=f"{done}, and all received updates are kept. Fix the cause, then resume the run",
             command=resume,
         )
     elif run.status == "interrupted":
         yield Concern(
             level="error",
             what="The run was interrupted",
-            why="no process writes the journal, and it does not say that it ended: the server was killed or restarted",
-            do=f"{done}, and every update that had landed is kept. Continue at the exact point",
+            why="the journal records no end and no process is writing to it: the server was killed or restarted",
+            do=f"{done}, and all received updates are kept. Resume the run",
             command=resume,
         )
     elif run.status == "stopped":
@@ -146,12 +146,12 @@ def _about_the_end(facts: Facts) -> Iterator[Concern]:
             level="note",
             what="The run was stopped",
             why=run.reason or "",
-            do=f"{done}. Continue at the exact point",
+            do=f"{done}. Resume the run",
             command=resume,
         )
 
 
-def _about_the_sites(facts: Facts) -> Iterator[Concern]:
+def _site_concerns(facts: Facts) -> Iterator[Concern]:
     never = set(facts.summary.never_trained)
     often = [
         site
@@ -163,7 +163,7 @@ def _about_the_sites(facts: Facts) -> Iterator[Concern]:
             level="warning",
             what=f"{plural(len(often), 'site')} missed half of their rounds or more: {names([s.name for s in often])}",
             why="; ".join(sorted({site.last_reason for site in often if site.last_reason})[:3]),
-            do="The model leans towards the other sites. What to do is with the reasons below",
+            do="The model is biased towards the other sites. See the suggested fixes in the table of missing replies",
         )
     if facts.initialisation:
         failed = facts.initialisation
@@ -171,40 +171,42 @@ def _about_the_sites(facts: Facts) -> Iterator[Concern]:
             level="warning",
             what=f"No initial parameters from {names(sorted({answer.site for answer in failed}))}",
             why=failed[-1].reason or "",
-            do="The next site was asked" if facts.run.model_source else advice(failed[-1].code or ""),
+            do="The parameters were requested from the next site"
+            if facts.run.model_source
+            else advice(failed[-1].code or ""),
         )
 
 
-def _about_the_rounds(facts: Facts) -> Iterator[Concern]:
+def _round_concerns(facts: Facts) -> Iterator[Concern]:
     abandoned = [(entry.number, attempt) for entry in facts.rounds for attempt in entry.attempts if attempt.abandoned]
     if abandoned:
         number, attempt = abandoned[-1]
         yield Concern(
             level="warning",
-            what=f"{plural(len(abandoned), 'attempt')} at a round ended below the quorum",
-            why=f"the last in round {number}: {attempt.landed} of {attempt.quorum} needed sites had answered "
+            what=f"{plural(len(abandoned), 'round attempt')} ended below the quorum",
+            why=f"most recently in round {number}: {attempt.landed} of {attempt.quorum} required sites had replied "
             f"when {attempt.because}",
-            do="Updates that had landed were kept. To need fewer sites, lower round.quorum in the next run",
+            do="Received updates were kept. To require fewer sites, lower round.quorum in the next run",
         )
     dropped = [answer for entry in facts.rounds for answer in entry.answers if answer.outcome == "dropped"]
     if dropped:
         yield Concern(
             level="warning",
-            what=f"{plural(len(dropped), 'update')} changed on the server's disk after landing",
+            what=f"{plural(len(dropped), 'update')} changed on the server's disk after being received",
             why=dropped[-1].reason or "",
-            do=f"{names(sorted({answer.site for answer in dropped}))} was asked again and nothing is lost; "
-            "check the disk",
+            do=f"Check the disk. Nothing was lost: the update was requested again from "
+            f"{names(sorted({answer.site for answer in dropped}))}",
         )
 
 
-def _about_the_model(facts: Facts) -> Iterator[Concern]:
+def _model_concerns(facts: Facts) -> Iterator[Concern]:
     run = facts.run
     if run.rounds_committed and run.model_path is None:
         yield Concern(
             level="warning",
-            what="The newest model is not in the journal's directory",
-            why=f"its file of round {run.rounds_committed} was moved or removed",
-            do=f"Its SHA-256 is {run.model_digest}; a copy with this digest is the model",
+            what="The latest model is not in the journal's directory",
+            why=f"the model file of round {run.rounds_committed} was moved or removed",
+            do=f"Its SHA-256 is {run.model_digest}; use this digest to identify a copy",
         )
     newest = ((entry.number, place, entry.metric(place, "loss")) for entry in facts.rounds[::-1] for place in _PLACES)
     number, place, loss = next((found for found in newest if found[2] is not None), (0, "training", None))
@@ -213,16 +215,16 @@ def _about_the_model(facts: Facts) -> Iterator[Concern]:
             level="error",
             what=f"The {labelled('loss', is_training=place == 'training')} of round {number} is not finite",
             why="training diverged",
-            do="Lower training.learning_rate in the next run, and look at the sites' data",
+            do="Lower training.learning_rate in the next run, and check the sites' data",
         )
     else:
-        yield from _about_the_best_round(facts)
+        yield from _best_round_concerns(facts)
 
 
-def _about_the_best_round(facts: Facts) -> Iterator[Concern]:
+def _best_round_concerns(facts: Facts) -> Iterator[Concern]:
     best = facts.summary.best
     name = best.metric if best else "loss"
-    # One place only, because the loss of training and that of an evaluation are not comparable.
+    # Use a single source, because training loss and evaluation loss are not comparable.
     for place in sorted(_PLACES, key=lambda place: not (best and best.where == place)):
         curve = {
             entry.number: value
@@ -236,10 +238,10 @@ def _about_the_best_round(facts: Facts) -> Iterator[Concern]:
     last, (choose, word) = max(curve), (max, "highest") if is_better_higher(name) else (min, "lowest")
     number = choose(reversed(curve), key=curve.__getitem__)
     if abs(curve[last] - curve[number]) > WORSE_BY * abs(curve[number]):
-        do = "More rounds made it worse: fewer rounds or a lower training.learning_rate may serve better"
+        do = "Later rounds made the model worse. Try fewer rounds or a lower training.learning_rate"
         if best and best.round == number:
             do += (
-                f". Its model is {best.model} in the journal"
+                f". That round's model is {best.model} in the journal"
                 if best.kept
                 else f". That model was not kept; {KEEP_BEST}"
             )
@@ -251,14 +253,14 @@ def _about_the_best_round(facts: Facts) -> Iterator[Concern]:
         )
 
 
-def _about_the_server(facts: Facts) -> Iterator[Concern]:
+def _server_concerns(facts: Facts) -> Iterator[Concern]:
     killed = [session for session in facts.run.sessions[:-1] if session.ended is None]
     if killed:
-        torn = f"; {size(facts.run.torn_bytes)} of a torn line were cut off" if facts.run.torn_bytes else ""
+        torn = f"; {size(facts.run.torn_bytes)} of an incomplete line were truncated" if facts.run.torn_bytes else ""
         times = "once" if len(killed) == 1 else f"{len(killed)} times"
         yield Concern(
             level="note",
-            what=f"The server was killed {times} and continued",
-            why=f"its journal does not say that it ended{torn}",
-            do="Nothing is lost: what had landed was kept, and only the missing answers were asked for again",
+            what=f"The server was killed {times} and the run resumed",
+            why=f"the journal records no clean shutdown{torn}",
+            do="Nothing was lost: received updates were kept, and only the missing ones were requested again",
         )

@@ -1,4 +1,4 @@
-"""Curves of runs for TensorBoard and MLflow; both are imported where they are needed, and only there."""
+"""Export the metrics of runs to TensorBoard and MLflow. Both are optional dependencies and are imported lazily."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from fl.system.files import storage_error
 NEEDED = {
     "pandas": ("a data frame", "pip install pandas"),
     "pyarrow": ("a Parquet file", "pip install pyarrow"),
-    "tensorboard": ("an export for TensorBoard", "pip install tensorboard"),
+    "tensorboard": ("an export to TensorBoard", "pip install tensorboard"),
     "mlflow": ("an export to MLflow", "pip install mlflow-skinny"),
 }
-"""What needs a package, and how to install that."""
+"""For each optional package, the feature that needs it and the command that installs it."""
 
 MLFLOW_METRICS, MLFLOW_PARAMETERS = 1000, 100
-"""How many its server takes at once."""
+"""Maximum numbers of metrics and parameters that an MLflow server accepts in one batch."""
 
 MLFLOW_LETTERS = 240
-"""Length of a name there (250), less room for a number."""
+"""MLflow's maximum name length (250), minus room for a numeric suffix."""
 
 OURS = ".fedfleet"
-"""Ending of the event files that an export makes, and replaces when it is made again."""
+"""Suffix of the event files that an export writes, and that the next export replaces."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Scalar:
-    """One value of a curve: its round, its time in seconds since 1970, ``<metric>/<place>``, and what it is."""
+    """One metric value, with its round, Unix time in seconds and tag (``<metric>/<place>``)."""
 
     round: int
     at_s: float
@@ -43,16 +43,16 @@ class Scalar:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Drawn:
-    """A run as boards have it.
+    """A run in the form that is exported to TensorBoard or MLflow.
 
     Attributes:
-        name: As it is shown.
-        id: What it is known by when it is exported again.
-        began_s: Seconds since 1970.
-        status: Of the run, in our words.
+        name: Display name.
+        id: Identifies the run when it is exported again.
+        began_s: Start as Unix time in seconds.
+        status: The fedfleet run status.
         settings: Parameters, as text.
-        tags: Other facts about it.
-        scalars: Its curves, also where they are not finite.
+        tags: Other metadata.
+        scalars: Metric values, including non-finite ones.
     """
 
     name: str
@@ -65,10 +65,10 @@ class Drawn:
 
 
 def require(package: str) -> None:
-    """Refuse what needs a package that is not installed.
+    """Check that an optional package is installed.
 
     Raises:
-        ConfigError: With what to install.
+        ConfigError: If it is not. The hint gives the install command.
     """
     if importlib.util.find_spec(package) is None:
         what, install = NEEDED[package]
@@ -76,9 +76,9 @@ def require(package: str) -> None:
 
 
 def to_tensorboard(run: Drawn, directory: Path) -> None:
-    """Write a run's curves for ``tensorboard --logdir``. The step is the round.
+    """Write a run's metrics for ``tensorboard --logdir``, with the round number as the step.
 
-    An export that is made again replaces the one before.
+    Exporting again replaces the previous export.
 
     Raises:
         ConfigError: If tensorboard is not installed.
@@ -94,30 +94,30 @@ def to_tensorboard(run: Drawn, directory: Path) -> None:
         for old in directory.glob(f"events.out.tfevents.*{OURS}"):
             old.unlink()
         writer = EventFileWriter(str(directory), filename_suffix=OURS)
-        for one in run.scalars:
-            summary = Summary(value=[Summary.Value(tag=one.tag, simple_value=one.value)])
-            writer.add_event(Event(wall_time=one.at_s, step=one.round, summary=summary))
+        for scalar in run.scalars:
+            summary = Summary(value=[Summary.Value(tag=scalar.tag, simple_value=scalar.value)])
+            writer.add_event(Event(wall_time=scalar.at_s, step=scalar.round, summary=summary))
         writer.close()
     except OSError as err:
         raise storage_error(directory, err) from err
 
 
 def to_mlflow(runs: Sequence[Drawn], experiment: str, *, tracking_uri: str | None = None) -> list[str]:
-    """The runs as those of an MLflow experiment: settings as parameters, curves as metrics. The step is the round.
+    """Log runs to an MLflow experiment: settings as parameters, and metrics with the round number as the step.
 
-    An export that is made again replaces the one before.
+    Exporting again replaces the previous export.
 
     Args:
-        runs: Which.
-        experiment: Its name; made if it is not there.
-        tracking_uri: Of the server; MLflow's own default without it.
+        runs: The runs to export.
+        experiment: Name of the experiment, which is created if it does not exist.
+        tracking_uri: URI of the tracking server. Defaults to MLflow's default.
 
     Returns:
         The id of each MLflow run.
 
     Raises:
         ConfigError: If mlflow is not installed.
-        StorageError: If MLflow refuses.
+        StorageError: If MLflow rejects a request.
     """
     require("mlflow")
     from mlflow.exceptions import MlflowException
@@ -133,7 +133,7 @@ def to_mlflow(runs: Sequence[Drawn], experiment: str, *, tracking_uri: str | Non
 
 
 def mlflow_names(names: Iterable[str]) -> dict[str, str]:
-    """Names as MLflow takes them, each another: letters, digits, blanks and ``_ - . : /``, none like a way upwards.
+    """Map names to unique valid MLflow names: letters, digits, spaces and ``_ - . : /``, without ``..`` components.
 
     Example:
         >>> list(mlflow_names(["loss/centre", "F1 (macro)", "F1 [macro]", "../a"]).values())
@@ -152,30 +152,30 @@ def mlflow_names(names: Iterable[str]) -> dict[str, str]:
 
 
 def _log(client: Any, experiment_id: str, run: Drawn) -> str:
-    """Make an MLflow run of a run, and then remove one that was made of it before."""
+    """Create an MLflow run, then delete any earlier export of the same run."""
     from mlflow.entities import Metric, Param
 
     quote = '"' if "'" in run.id else "'"
-    before = client.search_runs([experiment_id], f"tags.journal = {quote}{run.id}{quote}")
-    # MLflow keeps infinity as its highest number, and its page of a run fails on NaN: a tag says what it was.
-    finite = [one for one in run.scalars if math.isfinite(one.value)]
-    lost = sorted({one.tag for one in run.scalars if not math.isfinite(one.value)})
-    tags = {"journal": run.id, **run.tags, **({"not_finite": ", ".join(lost)} if lost else {})}
-    made = client.create_run(experiment_id, start_time=int(run.began_s * 1000), tags=tags, run_name=run.name)
-    run_id = str(made.info.run_id)
+    earlier = client.search_runs([experiment_id], f"tags.journal = {quote}{run.id}{quote}")
+    # MLflow stores infinity as the largest float and its run page fails on NaN, so such metrics are listed in a tag.
+    finite = [scalar for scalar in run.scalars if math.isfinite(scalar.value)]
+    not_finite = sorted({scalar.tag for scalar in run.scalars if not math.isfinite(scalar.value)})
+    tags = {"journal": run.id, **run.tags, **({"not_finite": ", ".join(not_finite)} if not_finite else {})}
+    created = client.create_run(experiment_id, start_time=int(run.began_s * 1000), tags=tags, run_name=run.name)
+    run_id = str(created.info.run_id)
     try:
         names = mlflow_names(run.settings)
         params = [Param(names[key], value) for key, value in run.settings.items()]
         for first in range(0, len(params), MLFLOW_PARAMETERS):
             client.log_batch(run_id, params=params[first : first + MLFLOW_PARAMETERS])
-        names = mlflow_names(one.tag for one in finite)
-        metrics = [Metric(names[one.tag], one.value, int(1000 * one.at_s), one.round) for one in finite]
+        names = mlflow_names(scalar.tag for scalar in finite)
+        metrics = [Metric(names[scalar.tag], scalar.value, int(1000 * scalar.at_s), scalar.round) for scalar in finite]
         for first in range(0, len(metrics), MLFLOW_METRICS):
             client.log_batch(run_id, metrics=metrics[first : first + MLFLOW_METRICS])
     except Exception:
         client.delete_run(run_id)
         raise
-    for old in before:
+    for old in earlier:
         client.delete_run(old.info.run_id)
     status = {"completed": "FINISHED", "failed": "FAILED", "interrupted": "FAILED", "stopped": "KILLED"}.get(run.status)
     if status:

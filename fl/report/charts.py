@@ -1,6 +1,7 @@
-"""Charts as geometry: where lines, bars and ticks go in a box of ``WIDTH`` × ``HEIGHT``; the template draws them.
+"""Compute chart geometry: the positions of lines, bars and ticks in a ``WIDTH`` × ``HEIGHT`` box.
 
-Nothing here knows HTML. Texts come along unescaped, and the template escapes them.
+The report and the dashboard draw the result as SVG with ``parts.html``. Text is returned unescaped; the template
+escapes it.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from fl.report import words
 
 WIDTH, HEIGHT = 400, 220
 LEFT, RIGHT, TOP, BOTTOM = 62, 20, 10, 26
-"""Margins for the labels of the axes."""
+"""Margins for the axis labels."""
 
 MOST_POINTS = 1000
-"""A line with more points than this shows every second, third, … one."""
+"""A line with more points than this is downsampled to every n-th point."""
 
 MOST_BARS = 160
-"""More rounds than this share a bar, which shows their mean."""
+"""With more rounds than this, each bar shows the mean of several rounds."""
 
 MOST_DOTS = 40
 """A line with more points than this has no dots."""
@@ -40,9 +41,9 @@ class Shape:
 
     Attributes:
         kind: ``line``, ``band`` or ``bars``.
-        key: What it stands for, in one word; its colour hangs on it.
-        path: For SVG.
-        dots: Points of a line, if they are few.
+        key: One-word series key, which selects the colour.
+        path: SVG path data.
+        dots: Marker positions of a line with few points.
     """
 
     kind: str
@@ -53,12 +54,12 @@ class Shape:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Band:
-    """What lies around a line.
+    """A shaded range around a line.
 
     Attributes:
-        lowest: Its lower end, one a column.
-        highest: Its upper end.
-        words: What it goes over, for people.
+        lowest: Lower bound for each column.
+        highest: Upper bound for each column.
+        words: Tooltip text that describes what the range covers.
     """
 
     lowest: Sequence[float | None]
@@ -68,13 +69,13 @@ class Band:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Series:
-    """Values by column, ``None`` where there is none.
+    """One value per column, ``None`` where it is missing.
 
     Attributes:
-        key: What it stands for, in one word.
-        name: The same for people.
-        values: One a column.
-        bands: Around it, the widest first.
+        key: One-word key, which selects the colour.
+        name: Label in the legend.
+        values: One value per column.
+        bands: Ranges around the line, the widest first.
     """
 
     key: str
@@ -85,14 +86,14 @@ class Series:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Along:
-    """What the horizontal axis of lines counts.
+    """The horizontal axis of a line chart.
 
     Attributes:
-        name: In a word.
-        head: A place on it for people: ``round 5``.
-        after: The same in a sentence: ``in round 5``.
-        tick: The same at the axis.
-        units: As for ``bars``; empty for rounds, whose axis begins with the first of them, others at nothing.
+        name: The quantity on the axis.
+        head: Formats a position as a tooltip heading: ``round 5``.
+        after: Formats a position within a sentence: ``in round 5``.
+        tick: Formats a position as a tick label.
+        units: As for ``bars``. Empty for rounds, where the axis starts at the first round instead of at zero.
     """
 
     name: str
@@ -110,14 +111,14 @@ class Chart:
     """A chart, ready to draw.
 
     Attributes:
-        title: What it shows, with the unit.
-        summary: The same in a sentence, for those who cannot see it.
-        x_ticks: Rounds.
-        y_ticks: Values.
-        shapes: From back to front.
+        title: The quantity shown, with its unit.
+        summary: A one-sentence description for screen readers.
+        x_ticks: Ticks of the horizontal axis.
+        y_ticks: Ticks of the vertical axis.
+        shapes: In drawing order, from back to front.
         legend: Key and name of each series.
-        hover: For the script: ``x`` of each column, its ``head``, and ``rows`` of ``[key, name, texts]``.
-        note: What is left out.
+        hover: Tooltip data for ``page.js``: each column's ``x`` and ``head``, and ``rows`` of ``[key, name, texts]``.
+        note: Explains any downsampling.
     """
 
     title: str
@@ -132,7 +133,7 @@ class Chart:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Axis:
-    """From values to places; ``low`` and ``high`` are its ends."""
+    """Maps values between ``low`` and ``high`` to coordinates between ``start`` and ``stop``."""
 
     low: float
     high: float
@@ -152,19 +153,19 @@ def lines(
     *,
     along: Along = ROUNDS,
 ) -> Chart:
-    """Lines over the rounds, or along something else, with the bands around them.
+    """Lay out a line chart with bands, by round or along another axis.
 
     Args:
-        title: What it shows.
-        columns: Where each column is, rising: the number of a round.
-        series: One line each; values that are not finite leave a gap.
-        text: A value for people.
-        along: What the columns count.
+        title: The chart's title.
+        columns: The x value of each column in ascending order, usually the round number.
+        series: One line each. Non-finite values leave a gap.
+        text: Formats a value for display.
+        along: The horizontal axis.
     """
     stride = -(-len(columns) // MOST_POINTS)
     kept = sorted({*range(0, len(columns), stride), len(columns) - 1}) if stride > 1 else list(range(len(columns)))
     columns = [columns[i] for i in kept]
-    series = [_kept(one, kept) for one in series]
+    series = [_select_columns(one, kept) for one in series]
     low, high = _range(series)
     step = _step(high - low)
     y = _Axis(math.floor(low / step) * step, math.ceil(high / step) * step, HEIGHT - BOTTOM, TOP)
@@ -195,15 +196,15 @@ def bars(
     units: Sequence[float] = (1.0,),
     whole: bool = False,
 ) -> Chart:
-    """Bars over the rounds, the series stacked in the order given.
+    """Lay out a bar chart by round, with the series stacked in the given order.
 
     Args:
-        title: What it shows.
-        rounds: Number of each column, rising.
-        series: ``None`` counts as nothing.
-        text: A value for people.
-        units: Sizes of the units that ``text`` changes between, so that ticks are round numbers in each.
-        whole: Ticks are whole numbers.
+        title: The chart's title.
+        rounds: The round number of each column, in ascending order.
+        series: The bar segments. ``None`` counts as zero.
+        text: Formats a value for display.
+        units: Sizes of the units that ``text`` switches between, so that ticks are round numbers in each unit.
+        whole: Whether ticks must be integers.
     """
     width = -(-len(rounds) // MOST_BARS)
     groups = [range(i, min(i + width, len(rounds))) for i in range(0, len(rounds), width)]
@@ -211,7 +212,7 @@ def bars(
         f"round {rounds[group[0]]}" if width == 1 else f"rounds {rounds[group[0]]}–{rounds[group[-1]]}, mean"
         for group in groups
     ]
-    means = [[sum(one.values[i] or 0.0 for i in group) / len(group) for group in groups] for one in series]
+    means = [[sum(entry.values[i] or 0.0 for i in group) / len(group) for group in groups] for entry in series]
     top = max((sum(column) for column in zip(*means, strict=True)), default=0.0) or 1.0
     unit = max((unit for unit in units if unit <= top), default=min(units))
     step = unit * _step(top / unit, at_least=1.0 if whole else 0.0)
@@ -219,33 +220,35 @@ def bars(
     slot = (WIDTH - LEFT - RIGHT) / len(groups)
     bar = min(0.8 * slot, 26.0) if slot > 4 else slot
     xs = [round(LEFT + (i + 0.5) * slot, 1) for i in range(len(groups))]
-    shapes, floors = [], [0.0] * len(groups)
-    for one, values in zip(series, means, strict=True):
+    shapes, bottoms = [], [0.0] * len(groups)
+    for entry, values in zip(series, means, strict=True):
         path = []
         for i, value in enumerate(values):
             if value > 0:
-                foot, head = y(floors[i]), y(floors[i] + value)
+                foot, head = y(bottoms[i]), y(bottoms[i] + value)
                 path.append(f"M{xs[i] - bar / 2:.1f} {foot:g}V{head:g}h{bar:.1f}V{foot:g}z")
-                floors[i] += value
-        shapes.append(Shape("bars", one.key, "".join(path)))
+                bottoms[i] += value
+        shapes.append(Shape("bars", entry.key, "".join(path)))
     first, last = rounds[0], rounds[-1]
     x = _Axis(first, last, xs[0], xs[-1])
-    averaged = [dataclasses.replace(one, values=values) for one, values in zip(series, means, strict=True)]
+    averaged = [dataclasses.replace(entry, values=values) for entry, values in zip(series, means, strict=True)]
     return Chart(
         title=title,
-        summary=f"{title} by round. " + " ".join(_trend(one, rounds, text, ROUNDS) for one in series),
+        summary=f"{title} by round. " + " ".join(_trend(entry, rounds, text, ROUNDS) for entry in series),
         x_ticks=_round_ticks(first, last, x),
         y_ticks=tuple(Tick(y(v), _short(text(v)) if v else "0") for v in _steps(0.0, y.high, step)),
         shapes=tuple(shape for shape in shapes if shape.path),
         legend=tuple(
-            (one.key, one.name) for one, shape in zip(series, shapes, strict=True) if shape.path or len(series) == 1
+            (entry.key, entry.name)
+            for entry, shape in zip(series, shapes, strict=True)
+            if shape.path or len(series) == 1
         ),
-        hover=_hover(xs, heads, [one for one, shape in zip(averaged, shapes, strict=True) if shape.path], text),
-        note=f"a bar is the mean of {width} rounds" if width > 1 else "",
+        hover=_hover(xs, heads, [entry for entry, shape in zip(averaged, shapes, strict=True) if shape.path], text),
+        note=f"each bar is the mean of {width} rounds" if width > 1 else "",
     )
 
 
-def _kept(series: Series, columns: Sequence[int]) -> Series:
+def _select_columns(series: Series, columns: Sequence[int]) -> Series:
     def pick(values: Sequence[float | None]) -> list[float | None]:
         return [values[i] for i in columns]
 
@@ -258,7 +261,7 @@ def _is_number(value: float | None) -> TypeGuard[float]:
 
 
 def _range(series: Sequence[Series]) -> tuple[float, float]:
-    """What an axis must show: all lines, and of the bands what does not squash the lines."""
+    """Return the y range: all lines, and as much of the bands as fits without flattening the lines."""
     seen = [value for one in series for value in one.values if _is_number(value)] or [0.0, 1.0]
     low, high = min(seen), max(seen)
     room = (high - low) or abs(low)
@@ -275,7 +278,7 @@ def _range(series: Sequence[Series]) -> tuple[float, float]:
 
 
 def _step(span: float, *, at_least: float = 0.0) -> float:
-    """The distance of about four ticks: 1, 2 or 5 times a power of ten."""
+    """Return the spacing for about four ticks: 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10(span / 4))
     return max(at_least, next(factor * power for factor in (1, 2, 5, 10) if span / (factor * power) <= 4.5))
 
@@ -298,21 +301,21 @@ def _round_ticks(first: int, last: int, x: _Axis) -> tuple[Tick, ...]:
 
 
 def _ticks(last: float, x: _Axis, along: Along) -> tuple[Tick, ...]:
-    """Round numbers in the unit that fits, from nothing."""
+    """Return ticks from zero at round numbers in a suitable unit."""
     unit = max((unit for unit in along.units if unit <= last), default=min(along.units))
     step = unit * _step(last / unit if last > 0 else 1.0)
     return tuple(Tick(x(n), _short(along.tick(n)) if n else "0") for n in _steps(0.0, last // step * step, step))
 
 
 def _line(xs: Sequence[float], values: Sequence[float | None], y: _Axis) -> str:
-    """Rounds without a value are bridged, because metrics may be measured every few rounds only."""
+    """Return a line's SVG path. It bridges missing values, because a metric may be computed only every few rounds."""
     path, is_down = [], False
     for at, value in zip(xs, values, strict=True):
         if _is_number(value):
             path.append(f"{'L' if is_down else 'M'}{at:g} {y(value):g}")
             is_down = True
         elif value is not None:
-            is_down = False  # it was measured and is not finite
+            is_down = False  # a non-finite value leaves a gap
     return "".join(path)
 
 
@@ -328,10 +331,10 @@ def _band(xs: Sequence[float], band: Band, y: _Axis) -> str:
 
 
 def _trend(series: Series, columns: Sequence[float], text: Callable[[float | None], str], along: Along) -> str:
-    there = [(number, v) for number, v in zip(columns, series.values, strict=True) if v is not None]
-    if not there:
-        return f"{series.name}: nothing."
-    (first, start), (last, end) = there[0], there[-1]
+    points = [(number, v) for number, v in zip(columns, series.values, strict=True) if v is not None]
+    if not points:
+        return f"{series.name}: no data."
+    (first, start), (last, end) = points[0], points[-1]
     if first == last:
         return f"{series.name}: {text(start)} {along.after(first)}."
     return f"{series.name}: from {text(start)} {along.after(first)} to {text(end)} {along.after(last)}."

@@ -1,4 +1,4 @@
-"""The data of all sites together, as ``fl data describe`` shows it: figures in words, and a page with pictures."""
+"""Format the federated statistics of ``fl data describe``, as text for the terminal and as an HTML page."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from markupsafe import Markup
 from fl import __version__
 
 MOST_VALUES = 12
-"""Values of a category that are shown one by one."""
+"""Maximum number of values of a categorical column that are listed individually."""
 
 FEW_DAYS = 10
 """Below this standard deviation, dates are shown with the time of day."""
 
 ABSENT = "-"
-"""Stands for a statistic that a result omits."""
+"""Placeholder for a statistic that a result omits."""
 
 STYLE = """
 .columns { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(340px, 100%), 1fr)); gap: 0 20px; }
@@ -32,8 +32,8 @@ STYLE = """
 
 
 def render(found: Mapping[str, Any], title: str) -> str:
-    """One HTML page that needs nothing else, of the answer to the question ``statistics``."""
-    from fl.report import page  # Jinja, which tables in a terminal do without
+    """Render the result of a ``statistics`` query as a self-contained HTML page."""
+    from fl.report import page  # imports Jinja, which terminal output does not need
 
     style = page.asset("page.css") + STYLE
     return (
@@ -42,7 +42,7 @@ def render(found: Mapping[str, Any], title: str) -> str:
         .render(
             found=found,
             title=title,
-            style=Markup(style),  # noqa: S704  # our own, not what a run says
+            style=Markup(style),  # noqa: S704  # packaged file, not run data
             policy=page.policy("", style),
             version=__version__,
             how=how(found),
@@ -56,12 +56,12 @@ def render(found: Mapping[str, Any], title: str) -> str:
 
 
 def how(found: Mapping[str, Any]) -> str:
-    """In which way sites answered."""
-    return "as one sum: no site's own numbers were seen" if found["secure"] else "each in clear"
+    """Describe how the sites' results were aggregated."""
+    return "with secure aggregation: no individual site's values were seen" if found["secure"] else "each unmasked"
 
 
 def counts(column: Mapping[str, Any]) -> list[tuple[str, int]]:
-    """How many rows have what: the bins of a histogram, or the most frequent values of a category."""
+    """Return row counts by label: the bins of a histogram, or the most frequent values of a categorical column."""
     if "values" in column:
         values = sorted(column["values"].items(), key=lambda item: -item[1])
         others = column.get("other", 0) + sum(count for _, count in values[MOST_VALUES:])
@@ -76,7 +76,7 @@ def counts(column: Mapping[str, Any]) -> list[tuple[str, int]]:
 
 
 def figures(column: Mapping[str, Any]) -> dict[str, str]:
-    """The formatted ``mean``, ``deviation`` and quantiles of a numeric column; omitted statistics have no key."""
+    """Format the ``mean``, ``deviation`` and quantiles of a numeric column; omitted statistics have no key."""
     spread = column.get("deviation")
     if "omitted" in column and "quantiles" in column and column["kind"] != "date":
         spread = column["quantiles"]["0.75"] - column["quantiles"]["0.25"]
@@ -91,10 +91,10 @@ def figures(column: Mapping[str, Any]) -> dict[str, str]:
 
 
 def omission(column: Mapping[str, Any]) -> str:
-    """Why statistics of a column are omitted, and how to get them; empty if none are."""
+    """Explain why statistics of a column are omitted, and how to get them; empty if none are."""
     cause = column.get("omitted")
     if cause == "noise":
-        return "too few values stand out of the noise; raise privacy.question_epsilon"
+        return "too few counts exceed the noise; raise privacy.question_epsilon"
     if cause in ("clipped", "coarse"):
         low, high = column["range"]
         spread = None if isinstance(low, str) else high - low
@@ -134,7 +134,7 @@ def number(value: float | str, spread: float | None = None) -> str:
 
 
 def _with_time(date: str, days: float, deviation: float) -> str:
-    """A rounded date with the time of day that the unrounded number of days gives."""
+    """Add the time of day, taken from the fractional number of days, to a rounded date."""
     moment = datetime.datetime.fromisoformat(date) + datetime.timedelta(days=days - round(days))
     return moment.isoformat(" ", "minutes" if deviation > 0.1 else "seconds" if deviation > 0.001 else "microseconds")
 
@@ -148,6 +148,6 @@ def _trimmed(digits: str) -> str:
 
 
 def share(count: int, rows: int) -> str:
-    """In whole per cent."""
+    """Format ``count / rows`` as a whole percentage."""
     part = count / rows if rows else 0.0
     return "0 %" if not count else "below 1 %" if part < 0.01 else f"{100 * part:.0f} %"

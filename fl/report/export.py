@@ -1,4 +1,4 @@
-"""The facts as files for other programs: JSON, CSV for spreadsheets and data frames, PNG for slides."""
+"""Write a run report to files for ``fl report``: HTML, JSON, CSV for spreadsheets and data frames, and PNG."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ JSON_FORMAT = 1
 def write_files(
     facts: Facts, formats: Sequence[Format], directory: Path, *, file: Path | None = None
 ) -> list[tuple[Format, Path]]:
-    """Write the facts in some formats, each as a whole or not at all.
+    """Write a report in the given formats. Each file is written atomically.
 
     Args:
-        facts: What to write.
-        formats: Which.
-        directory: Where: ``report.html``, ``report.json``, ``report-rounds.csv`` and ``report-sites.csv``,
+        facts: The report's data.
+        formats: The formats to write.
+        directory: Receives ``report.html``, ``report.json``, ``report-rounds.csv``, ``report-sites.csv`` and
             ``report.png``.
-        file: The file instead, if there is one format; the two of ``csv`` are named after it.
+        file: Overrides the output path if there is a single format. The two CSV files are named after it.
 
     Returns:
         Format and path of each file.
 
     Raises:
-        ConfigError: If ``png`` is asked for and matplotlib is not there.
+        ConfigError: If ``png`` is requested and matplotlib is not installed.
         StorageError: If a file cannot be written.
     """
     makers: dict[Format, list[tuple[str, Callable[[Facts], str | bytes]]]] = {
@@ -61,17 +61,17 @@ def write_files(
 
 
 def as_json(facts: Facts) -> str:
-    """The facts as a JSON document: ``format``, ``fedfleet``, and the fields of ``fl.report.facts.Facts``.
+    """Return a JSON document with ``format``, ``fedfleet`` and the fields of ``fl.report.facts.Facts``.
 
-    Numbers that are not finite are ``null``. In ``answers``, keys without a value are left out, because there is one
-    answer a site, round and phase.
+    Non-finite numbers become ``null``. Empty keys are omitted from ``answers`` to save space, because there is one
+    entry per site, round and phase.
     """
     document = {"format": JSON_FORMAT, "fedfleet": __version__, **_plain(facts)}
     return json.dumps(document, ensure_ascii=False, allow_nan=False) + "\n"
 
 
 def rounds_csv(facts: Facts) -> str:
-    """A row a round. Columns of metrics are named ``<place>_<metric>``, e.g. ``centre_loss``."""
+    """Return CSV with one row per round. Metric columns are named ``<place>_<metric>``, e.g. ``centre_loss``."""
     metrics = [(place, name) for place in words.PLACES for name in view.metric_names(facts.rounds)]
     metrics = [key for key in metrics if any(entry.metric(*key) is not None for entry in facts.rounds)]
     plain = [field.name for field in dataclasses.fields(Round) if field.name not in ("attempts", "measured", "answers")]
@@ -90,27 +90,29 @@ def rounds_csv(facts: Facts) -> str:
 
 
 def sites_csv(facts: Facts) -> str:
-    """A row a request: round, phase, attempt, site, and what came of it.
+    """Return CSV with one row per request: round, phase, attempt, site and outcome.
 
-    Metrics are named ``metric_<metric>``, what a simulation says of its sites ``simulated_<key>``.
+    Metric columns are named ``metric_<metric>``, and properties of simulated sites ``simulated_<key>``.
     """
     answers = [*facts.initialisation, *(answer for entry in facts.rounds for answer in entry.answers)]
     plain = [field.name for field in dataclasses.fields(Answer) if field.name not in ("metrics", "simulated")]
     names = sorted({name for answer in answers for name in answer.metrics})
-    told = [name for name in SIMULATED if any(name in answer.simulated for answer in answers)]
+    simulated_keys = [name for name in SIMULATED if any(name in answer.simulated for answer in answers)]
     rows = (
         [
             *(getattr(answer, name) for name in plain),
             *(answer.metrics.get(name) for name in names),
-            *(answer.simulated.get(name) for name in told),
+            *(answer.simulated.get(name) for name in simulated_keys),
         ]
         for answer in answers
     )
-    return table_csv([*plain, *(f"metric_{name}" for name in names), *(f"simulated_{name}" for name in told)], rows)
+    return table_csv(
+        [*plain, *(f"metric_{name}" for name in names), *(f"simulated_{name}" for name in simulated_keys)], rows
+    )
 
 
 def table_csv(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """A table for spreadsheets: a text that begins like a formula stays a text."""
+    """Return a table as CSV, escaping text that a spreadsheet would interpret as a formula."""
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\r\n")
     writer.writerow([_cell(name) for name in header])
@@ -125,7 +127,7 @@ def _html(facts: Facts) -> str:
 
 
 def _plain(value: Any) -> Any:
-    """Dataclasses as mappings, times as text, numbers that JSON does not know as nothing."""
+    """Convert to JSON types: dataclasses to dictionaries, times to text, and non-finite numbers to ``None``."""
     if isinstance(value, Answer):
         fields = ((field.name, getattr(value, field.name)) for field in dataclasses.fields(value))
         return {name: _plain(entry) for name, entry in fields if entry not in (None, {})}
@@ -141,7 +143,7 @@ def _plain(value: Any) -> Any:
 
 
 def _cell(value: object) -> object:
-    """A spreadsheet takes a text that begins like a formula for one; an apostrophe before it makes it a text again."""
+    """Format a cell. Text that starts like a formula gets a leading apostrophe, which prevents CSV injection."""
     if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r", "\n")):
         return f"'{value}"
     return f"{value:.9g}" if isinstance(value, float) else value

@@ -1,8 +1,9 @@
-"""What a report says, as plain facts: a tree of frozen dataclasses, gathered from a journal and nothing else.
+"""The data model of a run report: a tree of frozen dataclasses that ``fl.report.gather`` fills from a journal.
 
-The field names are the keys of the JSON file (``fl.report.export``). Times ending in ``_s`` are seconds; an ``at_s``
-counts the seconds since the run began **while a server process was up**, so pauses between sessions and jumps of the
-wall clock are not in it. Sizes end in ``_bytes``. ``None`` means that the journal does not say.
+The field names are the keys of the JSON export (``fl.report.export``). Fields ending in ``_s`` are in seconds and
+fields ending in ``_bytes`` in bytes. Points in time such as ``at_s`` are in *run time*: seconds since the run started,
+counted **only while a server process was running**. Run time therefore excludes downtime and wall-clock jumps.
+``None`` means that the journal does not record the value.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ from fl.report.summary import RunSummary
 from fl.report.words import Place as Place
 
 Format = Literal["html", "json", "csv", "png"]
-"""What a report can be written as."""
+"""The output formats of a report."""
 
 Outcome = Literal["answered", "failed", "late", "silent", "spare", "waiting", "dropped"]
-"""What came of one request to one site.
+"""The outcome of one request to one site.
 
-``answered``: it counts. ``failed``: it answered with an error, or with something that cannot be used. ``late``: the
-answer came after the round was closed. ``silent``: no answer by the deadline. ``spare``: the round was closed before,
-because enough others had answered, or the site's owner allows no work at that hour. ``waiting``: the round is under
-way. ``dropped``: the answer was damaged on the server's disk and was asked for again.
+``answered``: the reply was used. ``failed``: the site replied with an error or an unusable result. ``late``: the reply
+arrived after the round closed. ``silent``: no reply by the deadline. ``spare``: the round closed early because enough
+other sites had replied, or the site was outside its training window. ``waiting``: the round is in progress.
+``dropped``: the update was corrupted on the server's disk and was requested again.
 """
 
 SEVERITY: dict[Outcome, int] = {
@@ -36,21 +37,21 @@ SEVERITY: dict[Outcome, int] = {
     "silent": 5,
     "failed": 6,
 }
-"""How grave an outcome is; where several share a place, the gravest is shown."""
+"""Severity of each outcome. Where several outcomes share a cell, the most severe is shown."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Session:
-    """One server process that took the run up.
+    """One server process that worked on the run.
 
     Attributes:
-        started: Wall clock, UTC.
-        at_s: When that was, see the module.
-        host: Its computer.
-        pid: Its number there.
-        updated: Its last event, wall clock, UTC; in a simulation ``active_s`` is simulated time.
-        active_s: From its first event to its last.
-        ended: ``completed``, ``failed`` or ``stopped`` with the reason; ``None`` while it runs, or if it was killed.
+        started: Start time, UTC.
+        at_s: Start, in run time.
+        host: Host name.
+        pid: Process ID.
+        updated: Time of the last event, UTC.
+        active_s: Time from the first event to the last; simulated time in a simulation.
+        ended: ``completed``, ``failed`` or ``stopped`` with the reason; ``None`` if still running or killed.
     """
 
     started: datetime.datetime
@@ -64,31 +65,31 @@ class Session:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """The whole run on one line.
+    """Overview of the run.
 
     Attributes:
-        name: From the run file.
-        status: ``created``, ``running``, ``interrupted`` (no process writes the journal, and it did not say that
-            it ended), ``completed``, ``failed`` or ``stopped``.
-        reason: Why it ended, as the journal says it.
-        directory: The journal.
+        name: The name in the run file.
+        status: ``created``, ``running``, ``interrupted`` (the journal records no end, but no process is writing to
+            it), ``completed``, ``failed`` or ``stopped``.
+        reason: Why the run ended, as recorded in the journal.
+        directory: The journal's directory.
         task: Name of the task.
         strategy: Name of the strategy.
-        seed: The one seed of the run.
-        rounds_planned: How many rounds were asked for.
-        rounds_committed: How many have happened.
+        seed: The seed from which all random choices are derived.
+        rounds_planned: Number of rounds configured.
+        rounds_committed: Number of rounds completed.
         sessions: The server processes, in order.
-        started: First event, wall clock, UTC.
-        updated: Last event, wall clock, UTC.
-        active_s: How long server processes were up, in total.
-        parameters: Of the model.
-        model_bytes: What travels to a site when it is asked: the model's float32 parameters.
+        started: Time of the first event, UTC.
+        updated: Time of the last event, UTC.
+        active_s: Total running time of the server processes.
+        parameters: Number of model parameters.
+        model_bytes: Size of the float32 parameters that are sent with each request.
         model_source: Where the initial parameters came from.
-        base: SHA-256 of the model's frozen part, if that stays at the sites.
-        model_path: File of the newest committed model, if it is still there.
-        model_digest: Its SHA-256, as the journal has it.
-        torn_bytes: What a crash left of a line at the journal's end, and was cut off: over all sessions.
-        fedfleet: Version that began the run.
+        base: SHA-256 of the frozen base model, if the sites hold one.
+        model_path: File of the latest committed model, if it still exists.
+        model_digest: SHA-256 of that model, as recorded in the journal.
+        torn_bytes: Total size of the incomplete journal lines that were truncated after crashes.
+        fedfleet: The version that started the run.
     """
 
     name: str
@@ -116,32 +117,32 @@ class Run:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """One request to one site in one round, and what came of it.
+    """One request to one site in one round, and its outcome.
 
     Attributes:
-        round: From 1; 0 is the making of the initial parameters.
+        round: From 1; 0 is model initialisation.
         phase: ``initialise``, ``train`` or ``evaluate``.
-        attempt: From 1; a round below its quorum is tried again.
-        site: Who.
+        attempt: From 1; a round that misses its quorum is retried.
+        site: Site ID.
         outcome: See ``Outcome``.
-        code: One word for programs, of a failure.
-        reason: In words, unless it answered.
-        asked_s: When the server began to ask, for the last time if a crash made it ask again.
-        came_s: When the answer was on disk.
-        waited_s: How long the server waited for it; its own work before and after is not in it.
-        num_examples: Behind its metrics and update.
-        metrics: What it measured.
+        code: Machine-readable failure code.
+        reason: Why the reply is missing or was not used.
+        asked_s: When the request was sent; the last time, if it was sent again after a crash.
+        came_s: When the reply was stored on disk.
+        waited_s: How long the server waited for the reply, excluding the server's own processing.
+        num_examples: Number of examples used for the metrics and the update.
+        metrics: The metrics that the site reported.
         device: ``cuda``, ``xpu``, ``mps`` or ``cpu``.
-        precision: Of its forward pass.
-        samples_per_s: Its speed in training.
-        peak_memory_bytes: Of its training.
-        energy_j: Joules that its GPU drew, where NVML tells.
-        cpu_s: Seconds of cores that its training took.
-        wall_s: How long its training took.
-        out_of_memory: How often it ran out of memory and went on in smaller pieces.
-        sent_bytes: Model size × times asked; what the transport adds is not counted.
-        received_bytes: Its update.
-        simulated: What a simulation says of a simulated site, see ``fl.report.measured``.
+        precision: Numeric precision of the forward pass.
+        samples_per_s: Training throughput.
+        peak_memory_bytes: Peak memory during training.
+        energy_j: GPU energy in joules, if NVML reports it.
+        cpu_s: CPU time of training.
+        wall_s: Wall-clock time of training.
+        out_of_memory: How often training ran out of memory and continued with smaller micro-batches.
+        sent_bytes: Model size × number of times sent, excluding transport overhead.
+        received_bytes: Size of the update.
+        simulated: Properties of a simulated site; see ``fl.report.measured``.
     """
 
     round: int
@@ -175,16 +176,16 @@ class Attempt:
 
     Attributes:
         number: From 1.
-        online: Sites that were online.
-        cohort: Sites that take part, those whose update was kept from an earlier attempt among them.
-        wanted: How many answers close it.
-        quorum: With fewer at the deadline it is abandoned.
-        deadline_s: How long it may last.
-        opened_s: When it began.
-        closed_s: When no more replies were taken.
-        because: Why then.
-        abandoned: Whether it ended without its quorum.
-        landed: Updates on disk when it ended.
+        online: Number of sites online.
+        cohort: Number of participating sites, including those whose update was kept from an earlier attempt.
+        wanted: Number of replies after which the attempt closes early.
+        quorum: The attempt is abandoned if it has fewer replies at the deadline.
+        deadline_s: Maximum duration.
+        opened_s: When the attempt started.
+        closed_s: When the server stopped accepting replies.
+        because: Why the attempt closed.
+        abandoned: Whether it ended without a quorum.
+        landed: Number of updates received when it ended.
     """
 
     number: int
@@ -202,14 +203,14 @@ class Attempt:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Measured:
-    """Metrics of a round's model at one place.
+    """A round's metrics from one source: training, evaluation at the sites, or evaluation at the centre.
 
     Attributes:
-        num_examples: Behind them.
-        sites: How many sites they come from.
+        num_examples: Number of examples that the metrics cover.
+        sites: Number of contributing sites.
         metrics: Means over all examples.
-        lowest: The lowest value of any one site; empty at the centre.
-        highest: The highest.
+        lowest: Minimum over the sites; empty for the centre.
+        highest: Maximum over the sites; empty for the centre.
     """
 
     num_examples: int
@@ -225,22 +226,22 @@ class Round:
 
     Attributes:
         number: From 1.
-        state: ``training``, ``trying again``, ``folding``, ``committed``, ``evaluating`` or ``done``.
+        state: ``training``, ``trying again``, ``folding`` (aggregating), ``committed``, ``evaluating`` or ``done``.
         attempts: In order.
-        cohort: Sites of the last attempt.
-        survivors: Sites whose update is in the model, or on disk so far.
-        failed, late, silent, spare, waiting: The other sites, by what came of them in training.
-        num_examples: Behind the new model.
-        measured: Metrics by place.
-        opened_s: When it began.
-        ended_s: Its last event, so far.
-        training_s: From the first request to the close of the last attempt.
-        folding_s: From the updates to the next model on disk.
-        evaluation_s: Evaluations at the sites and the centre.
+        cohort: Number of sites in the last attempt.
+        survivors: Number of sites whose update is in the model, or has been received so far.
+        failed, late, silent, spare, waiting: Numbers of the other sites, by training outcome.
+        num_examples: Number of training examples that contributed to the new model.
+        measured: Metrics by source.
+        opened_s: When the round started.
+        ended_s: Time of the round's latest event.
+        training_s: Time from the first request to the close of the last attempt.
+        folding_s: Time taken to aggregate the updates and write the new model.
+        evaluation_s: Time taken by evaluation at the sites and the centre.
         folded_s: When the model was committed.
-        sent_bytes: To all sites, in training and evaluation.
-        received_bytes: From all sites.
-        answers: Every request; by site, then in order of time.
+        sent_bytes: Bytes sent to all sites, for training and evaluation.
+        received_bytes: Bytes received from all sites.
+        answers: All requests, sorted by site and then by time.
     """
 
     number: int
@@ -266,32 +267,32 @@ class Round:
     answers: tuple[Answer, ...]
 
     def metric(self, place: Place, name: str) -> float | None:
-        """The mean of a metric at a place, if it was measured there."""
+        """Return a metric's mean from one source, or ``None`` if it was not computed there."""
         measured = self.measured.get(place)
         return measured.metrics.get(name) if measured else None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SiteSummary:
-    """One site over the whole run; counts are rounds of training.
+    """One site over the whole run. Counts are numbers of training rounds.
 
     Attributes:
-        name: Its id.
-        outcomes: What came of each round in which it was asked, by round number.
-        asked: Rounds in which it was asked.
-        answered, failed, late, silent, spare: Of these.
-        failed_evaluations: Evaluations that failed or stayed without an answer.
-        num_examples: In its newest answer.
-        median_wait_s: Of its answers in training.
-        metrics: Its newest, by place (``training`` and ``sites``).
-        device: In its newest answer.
-        samples_per_s: Median.
-        peak_memory_bytes: The highest.
-        energy_j, cpu_s: Sums.
-        gpu_s: How long its trainings held a GPU.
-        sent_bytes: To it.
-        received_bytes: From it.
-        last_reason: Why its newest answer is missing, if any is.
+        name: Site ID.
+        outcomes: Outcome of each round in which the site was selected, by round number.
+        asked: Number of rounds in which the site was selected.
+        answered, failed, late, silent, spare: Those rounds by outcome.
+        failed_evaluations: Number of evaluations that failed or got no reply.
+        num_examples: Number of examples in the latest reply.
+        median_wait_s: Median time to a training reply.
+        metrics: The latest metrics by source (``training`` and ``sites``).
+        device: Device in the latest reply.
+        samples_per_s: Median training throughput.
+        peak_memory_bytes: Maximum over all rounds.
+        energy_j, cpu_s: Totals.
+        gpu_s: Total training time on a GPU.
+        sent_bytes: Bytes sent to the site.
+        received_bytes: Bytes received from the site.
+        last_reason: Reason for the most recent missing reply, if any.
     """
 
     name: str
@@ -319,16 +320,16 @@ class SiteSummary:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Reason:
-    """Why answers are missing: equal reasons together, the most frequent first.
+    """A group of replies that are missing for the same reason.
 
     Attributes:
         phase: ``initialise``, ``train`` or ``evaluate``.
-        code: One word; ``silent``, ``late`` or ``dropped`` where the site gave no reason itself.
-        reason: In words.
-        count: How often.
-        sites: Which sites.
-        first_round: The first time.
-        last_round: The last time.
+        code: Failure code; ``silent``, ``late`` or ``dropped`` if the site did not report one.
+        reason: Human-readable description.
+        count: Number of occurrences.
+        sites: The affected sites.
+        first_round: Round of the first occurrence.
+        last_round: Round of the last occurrence.
     """
 
     phase: str
@@ -342,18 +343,18 @@ class Reason:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """Everything that a report says.
+    """All data of a run report.
 
     Attributes:
-        run: The whole run on one line.
+        run: Overview of the run.
         rounds: In order.
-        sites: By name.
-        reasons: Why answers are missing.
+        sites: Sorted by name.
+        reasons: Reasons for missing replies, the most frequent first.
         initialisation: The requests for initial parameters that failed.
-        config: The resolved run file, a table a key.
-        environment: Versions and machine of the server that began the run.
-        prices: What it is reckoned with.
-        cost: What the run cost, in ``prices.currency``; ``None`` without prices.
+        config: The resolved run file, with one key per table.
+        environment: Package versions and machine of the server that started the run.
+        prices: The prices used to compute ``cost``.
+        cost: Cost of the run in ``prices.currency``; ``None`` without prices.
         summary: The best round, sites that never trained, undefined metrics and data warnings.
     """
 

@@ -1,4 +1,4 @@
-"""The facts of a journal, for the page and the files."""
+"""Read a journal into ``Facts``, the data from which the report page and the exports are generated."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ from fl.report.summary import summarise
 
 
 def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: Prices = NO_PRICES) -> Facts:
-    """What the journal in a directory says; nothing is changed there, and it may be written meanwhile.
+    """Read a report's data from a journal. The journal is not modified, and the run may still be writing to it.
 
     Args:
-        directory: The journal.
-        records: Its lines, if they were read already.
-        prices: What energy, time and traffic cost.
+        directory: The journal's directory.
+        records: The journal's records, if the caller has already read them.
+        prices: Unit prices for energy, compute time and traffic.
 
     Raises:
-        JournalError: If it is not a journal, damaged, of a newer format, or nothing was written yet.
+        JournalError: If the directory is not a journal, or the journal is corrupt, empty or of a newer format.
     """
     records = read(directory) if records is None else records
     created = records[0].event if records else None
     if not isinstance(created, events.RunCreated):
         raise JournalError(
-            f"{directory} has no run in it yet: its journal is empty", hint="wait until the run has begun"
+            f"{directory} contains no run yet: its journal is empty", hint="wait until the run has started"
         )
     config = _config(directory, created)
     state, history, timed = RunState(), History(), list(on_one_clock(records))
@@ -81,7 +81,7 @@ def _run(
     sessions = _sessions(timed)
     model = model_path(directory, state.committed_rounds)
     status = state.status
-    if status == "running" and not _is_written(directory, sessions[-1]):
+    if status == "running" and not _has_live_writer(directory, sessions[-1]):
         status = "interrupted"
     return Run(
         name=created.run,
@@ -135,18 +135,18 @@ def _sessions(timed: Iterable[tuple[float, Record]]) -> tuple[Session, ...]:
     )
 
 
-def _is_written(directory: Path, session: Session) -> bool:
-    """Whether a process still holds the journal: its lock is removed when it lets go, and stays when it is killed."""
+def _has_live_writer(directory: Path, session: Session) -> bool:
+    """Return whether a process holds the journal. The lock file is removed on exit, but remains after a kill."""
     if not (directory / "lock").exists():
         return False
     if session.host != socket.gethostname():
-        return True  # cannot be told from here
+        return True  # a process on another host cannot be checked
     try:
         os.kill(session.pid, 0)
     except ProcessLookupError:
         return False
     except OSError:
-        pass  # it is there, but not ours
+        pass  # the process exists, but belongs to another user
     return True
 
 
@@ -174,9 +174,9 @@ def _site(name: str, answers: Sequence[Answer], outcomes: dict[int, Outcome]) ->
     waits = [answer.waited_s for answer in trained if answer.waited_s is not None]
     speeds = [answer.samples_per_s for answer in trained if answer.samples_per_s is not None]
     memory = [answer.peak_memory_bytes for answer in trained if answer.peak_memory_bytes is not None]
-    cores = [answer.cpu_s for answer in trained if answer.cpu_s is not None]
+    cpu_times = [answer.cpu_s for answer in trained if answer.cpu_s is not None]
     energy = [answer.energy_j for answer in trained if answer.energy_j is not None]
-    troubled = [answer.reason for answer in answers if is_trouble(answer)]
+    failure_reasons = [answer.reason for answer in answers if is_trouble(answer)]
     return SiteSummary(
         name=name,
         outcomes=outcomes,
@@ -194,16 +194,16 @@ def _site(name: str, answers: Sequence[Answer], outcomes: dict[int, Outcome]) ->
         samples_per_s=statistics.median(speeds) if speeds else None,
         peak_memory_bytes=max(memory) if memory else None,
         energy_j=sum(energy) if energy else None,
-        cpu_s=sum(cores) if cores else None,
+        cpu_s=sum(cpu_times) if cpu_times else None,
         gpu_s=sum(answer.wall_s or 0.0 for answer in trained if answer.device in GPUS),
         sent_bytes=sum(answer.sent_bytes for answer in answers),
         received_bytes=sum(answer.received_bytes for answer in answers),
-        last_reason=troubled[-1] if troubled else None,
+        last_reason=failure_reasons[-1] if failure_reasons else None,
     )
 
 
 def is_trouble(answer: Answer) -> bool:
-    """Whether an answer is missing that was wanted."""
+    """Return whether an expected reply is missing or unusable."""
     return answer.outcome in ("failed", "late", "silent", "dropped")
 
 
@@ -228,20 +228,20 @@ def _reasons(answers: Iterable[Answer]) -> tuple[Reason, ...]:
 
 
 def _config(directory: Path, created: events.RunCreated) -> dict[str, Any]:
-    """As ``fl.journal.event_log.load_config``, without reading the events once more."""
+    """Load the configuration like ``fl.journal.event_log.load_config``, but without reading the events again."""
     path = directory / "config.json"
     try:
         text = path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as err:
         raise JournalError(f"cannot read {path}: {err}") from err
     if hashlib.sha256(text.encode()).hexdigest() != created.config_digest:
-        raise JournalError(f"{path} was changed after the run began", hint="restore it from a backup")
+        raise JournalError(f"{path} was changed after the run started", hint="restore it from a backup")
     config: dict[str, Any] = json.loads(text)
     return config
 
 
 def _environment(directory: Path) -> dict[str, Any]:
-    """For information only, so a journal without it is reported all the same."""
+    """Load ``environment.json``. It is only informational, so a missing or invalid file is not an error."""
     try:
         found = json.loads((directory / "environment.json").read_text(encoding="utf-8"))
     except (OSError, ValueError):

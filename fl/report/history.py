@@ -1,7 +1,7 @@
-"""From the events of a journal to its rounds: who was asked when, and what came of it.
+"""Reconstruct a run's rounds, with every request and its outcome, from journal events. Used by ``fl.report.gather``.
 
-``fl.journal.state`` keeps what a run needs to continue; here also that is kept which a reader asks about afterwards:
-failures of abandoned attempts, sites that were silent, what was asked twice because the server was killed.
+``fl.journal.state`` keeps only what is needed to resume a run. This module also keeps what a report shows: failures
+in abandoned attempts, sites that did not reply, and requests that were sent again after a server crash.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from fl.report.facts import Answer, Attempt, Outcome, Round
 from fl.report.measured import machine, measured, simulated
 
 BYTES_PER_PARAMETER = 4
-"""Models travel as float32."""
+"""Models are sent as float32."""
 
 
 def on_one_clock(records: Iterable[Record]) -> Iterator[tuple[float, Record]]:
-    """Each line with the seconds since the first, time without a server process left out.
+    """Yield each record with the seconds elapsed since the first one, excluding server downtime.
 
-    ``clock_s`` begins anew with each process, and the wall clock may jump: only differences within one session count.
+    ``clock_s`` restarts with each process and the wall clock may jump, so only differences within a process count.
     """
     at_s, last_s = 0.0, 0.0
     for record in records:
@@ -34,8 +34,8 @@ def on_one_clock(records: Iterable[Record]) -> Iterator[tuple[float, Record]]:
 
 
 @dataclasses.dataclass(slots=True)
-class _Asked:
-    """A request to one site that is becoming an ``Answer``."""
+class _Request:
+    """Mutable state of one request, from which an ``Answer`` is built."""
 
     site: str
     phase: str
@@ -62,21 +62,21 @@ class _Round:
     opened_s: float
     ended_s: float
     attempts: list[_Attempt] = dataclasses.field(default_factory=list)
-    asked: list[_Asked] = dataclasses.field(default_factory=list)
-    waiting: dict[tuple[str, str], _Asked] = dataclasses.field(default_factory=dict)
-    missing: dict[tuple[str, str], _Asked] = dataclasses.field(default_factory=dict)
+    asked: list[_Request] = dataclasses.field(default_factory=list)
+    waiting: dict[tuple[str, str], _Request] = dataclasses.field(default_factory=dict)
+    missing: dict[tuple[str, str], _Request] = dataclasses.field(default_factory=dict)
     evaluation_opened: events.EvaluationOpened | None = None
     evaluation_opened_s: float = 0.0
     evaluation_s: float | None = None
     committed_s: float | None = None
     masked_bytes: int = 0
 
-    def ask(self, asked: _Asked) -> None:
+    def ask(self, asked: _Request) -> None:
         self.asked.append(asked)
         self.waiting[asked.phase, asked.site] = asked
 
     def give_up(self, phase: str, outcome: Outcome, reason: str) -> None:
-        """No answer of this phase is waited for any longer; those that come now are late."""
+        """Stop waiting for the replies of a phase. Any that arrive later count as late."""
         for key in [key for key in self.waiting if key[0] == phase]:
             asked = self.missing[key] = self.waiting.pop(key)
             asked.outcome, asked.facts["reason"] = outcome, reason
@@ -85,11 +85,11 @@ class _Round:
 
 
 class History:
-    """Takes the events of a journal in order.
+    """Accumulates the events of a journal, in order, into rounds.
 
     Attributes:
-        initialisation: Sites that could not make the initial parameters.
-        model_bytes: What travels when a site is asked.
+        initialisation: Failed requests for the initial parameters.
+        model_bytes: Size of the model that is sent with each request.
     """
 
     def __init__(self) -> None:
@@ -99,31 +99,31 @@ class History:
         self._at_s = 0.0
 
     def take(self, at_s: float, record: Record) -> None:
-        """Take one more line into account, ``at_s`` seconds after the first."""
+        """Process the next record, which was written ``at_s`` seconds after the first."""
         before_s, self._at_s = self._at_s, at_s
         match record.event:
             case events.ModelInitialised() as event:
                 self.model_bytes = BYTES_PER_PARAMETER * event.parameters
             case events.RunStarted():
-                self._ask_again()
+                self._resend_pending()
             case events.RoundOpened() as event:
                 self._open(event)
             case events.UpdateLanded() as event:
-                told = {**machine(event.report), "simulated": simulated(event.report)}
-                facts = {**told, "received_bytes": event.size_bytes}
+                resources = {**machine(event.report), "simulated": simulated(event.report)}
+                facts = {**resources, "received_bytes": event.size_bytes}
                 self._answered(event, "train", event.attempt, facts)
             case events.UpdateDropped() as event:
                 self._drop(event)
             case events.ReplyFailed() as event:
                 self._failed(event)
             case events.SiteWaits() as event:
-                self._waits(event)
+                self._deferred(event)
             case events.ReplyLate() as event:
                 self._late(event)
             case events.SumLanded() as event:
                 self._round(event.round).masked_bytes = event.size_bytes
             case events.RoundClosed() as event:
-                self._take_survivors(event)
+                self._mark_survivors(event)
                 self._close(event.round, event.because, landed=len(event.survivors))
             case events.RoundAbandoned() as event:
                 self._close(event.round, event.because, landed=event.landed, abandoned=True)
@@ -137,17 +137,17 @@ class History:
             case events.EvaluationLanded() as event:
                 self._answered(event, "evaluate", 1, {})
             case events.Evaluated(at="sites") as event if self._round(event.round).evaluation_opened is None:
-                pass  # with secure aggregation it took place in the course of the next round
+                pass  # with secure aggregation the evaluation is part of the next round
             case events.Evaluated() as event:
                 entry = self._round(event.round)
                 if event.at == "sites":
                     before_s = entry.evaluation_opened_s
-                    entry.give_up("evaluate", "silent", _silent(entry.evaluation_opened))
+                    entry.give_up("evaluate", "silent", _timeout_reason(entry.evaluation_opened))
                 entry.evaluation_s = round((entry.evaluation_s or 0.0) + at_s - before_s, 3)
                 entry.ended_s = at_s
 
     def round(self, state: RoundState) -> Round:
-        """A round as told so far; ``state`` is what ``fl.journal.state`` has of the same events."""
+        """Build a round from the events so far; ``state`` is the same round in ``fl.journal.state``."""
         entry = self._round(state.number)
         answers = [self._answer(entry, asked) for asked in entry.asked]
         answers.sort(key=lambda answer: (answer.site, answer.asked_s, answer.phase != "train"))
@@ -191,11 +191,11 @@ class History:
 
     def _ask(self, entry: _Round, sites: Iterable[str], phase: str, attempt: int) -> None:
         for site in sites:
-            entry.ask(_Asked(site, phase, attempt, self._at_s))
+            entry.ask(_Request(site, phase, attempt, self._at_s))
         entry.ended_s = self._at_s
 
-    def _ask_again(self) -> None:
-        """A new process asks for what the last one had not got."""
+    def _resend_pending(self) -> None:
+        """Record that a restarted server sends the unanswered requests again."""
         for entry in list(self._rounds.values())[-1:]:
             for asked in entry.waiting.values():
                 asked.asked_s, asked.times = self._at_s, asked.times + 1
@@ -205,8 +205,8 @@ class History:
     ) -> None:
         entry = self._round(event.round)
         asked = entry.waiting.pop((phase, event.site), None)
-        if asked is None:  # never asked, as far as the journal goes: shown all the same
-            asked = _Asked(event.site, phase, attempt, self._at_s - event.waited_s)
+        if asked is None:  # the journal records no request, but the reply is still shown
+            asked = _Request(event.site, phase, attempt, self._at_s - event.waited_s)
             entry.asked.append(asked)
         asked.outcome = "answered"
         asked.facts = {
@@ -219,17 +219,17 @@ class History:
         entry.ended_s = self._at_s
 
     def _drop(self, event: events.UpdateDropped) -> None:
-        """An update turned out damaged when the server came back: its attempt goes on, and the site is asked again."""
+        """Handle an update found corrupt after a restart: the attempt reopens and the update is requested again."""
         entry = self._round(event.round)
         for asked in entry.asked:
             if asked.site == event.site and asked.phase == "train" and asked.outcome == "answered":
                 asked.outcome = "dropped"
-                asked.facts |= {"code": "dropped", "reason": f"its update was damaged on disk: {event.reason}"}
+                asked.facts |= {"code": "dropped", "reason": f"its update was corrupted on disk: {event.reason}"}
         if entry.attempts and not entry.attempts[-1].abandoned:
             attempt = entry.attempts[-1]
             attempt.closed_s, attempt.because = None, None
-            # RunStarted, which comes next, counts the asking.
-            entry.ask(_Asked(event.site, "train", len(entry.attempts), self._at_s, times=0))
+            # times=0, because the RunStarted event that follows counts the request.
+            entry.ask(_Request(event.site, "train", len(entry.attempts), self._at_s, times=0))
 
     def _failed(self, event: events.ReplyFailed) -> None:
         if event.phase == "initialise":
@@ -260,27 +260,27 @@ class History:
             }
         entry.ended_s = self._at_s
 
-    def _waits(self, event: events.SiteWaits) -> None:
-        """It refused before the model travelled."""
+    def _deferred(self, event: events.SiteWaits) -> None:
+        """Handle a site outside its training window, which declines before the model is sent."""
         if asked := self._round(event.round).waiting.pop((_phase(event.phase), event.site), None):
             asked.outcome, asked.times = "spare", 0
             asked.facts = {"code": "hours", "reason": event.reason, "came_s": self._at_s}
 
     def _late(self, event: events.ReplyLate) -> None:
-        """The reply belongs to the newest closed attempt without the site's answer; the current one is not answered."""
+        """Assign a late reply to the latest closed attempt that lacks one from this site, never to the open attempt."""
         entry = self._rounds.get(event.round)
         if entry and (asked := entry.missing.pop((_phase(event.phase), event.site), None)):
             asked.outcome = "late"
             what = "evaluation" if event.phase == "evaluate" else "round"
             asked.facts = {
                 "code": "late",
-                "reason": f"its answer came after the {what} was closed",
+                "reason": f"its reply arrived after the {what} was closed",
                 "came_s": self._at_s,
                 "waited_s": round(self._at_s - asked.asked_s, 3),
             }
 
-    def _take_survivors(self, event: events.RoundClosed) -> None:
-        """Survivors without an update of their own took part in a sum: secure aggregation reveals nothing else."""
+    def _mark_survivors(self, event: events.RoundClosed) -> None:
+        """Mark survivors without an individual update as answered: secure aggregation reveals only their sum."""
         entry = self._round(event.round)
         for site in event.survivors:
             if asked := entry.waiting.pop(("train", site), None):
@@ -295,11 +295,11 @@ class History:
         entry.ended_s = self._at_s
         at_deadline = abandoned or "deadline" in because
         if at_deadline:
-            entry.give_up("train", "silent", _silent(attempt.opened))
+            entry.give_up("train", "silent", _timeout_reason(attempt.opened))
         else:
             entry.give_up("train", "spare", f"not waited for: {because}")
 
-    def _answer(self, entry: _Round, asked: _Asked) -> Answer:
+    def _answer(self, entry: _Round, asked: _Request) -> Answer:
         return Answer(
             round=entry.number,
             phase=asked.phase,
@@ -313,7 +313,7 @@ class History:
 
 
 def final_outcomes(answers: Iterable[Answer]) -> dict[str, Outcome]:
-    """What came of a round's training at each site: the answer if there is one, else what the last request came to."""
+    """Return each site's training outcome in a round: ``answered`` if any attempt was, otherwise the last one."""
     outcomes: dict[str, Outcome] = {}
     for answer in answers:
         if answer.phase == "train" and outcomes.get(answer.site) != "answered":
@@ -349,9 +349,9 @@ def _state(state: RoundState) -> str:
 
 
 def _phase(phase: str) -> str:
-    """Sites train in the course of secure aggregation, whatever its stage."""
+    """Count every stage of secure aggregation as training."""
     return "train" if phase == "secagg" else phase
 
 
-def _silent(opened: events.RoundOpened | events.EvaluationOpened | None) -> str:
-    return f"no answer by the deadline of {opened.deadline_s:g} s" if opened else "no answer"
+def _timeout_reason(opened: events.RoundOpened | events.EvaluationOpened | None) -> str:
+    return f"no reply by the deadline of {opened.deadline_s:g} s" if opened else "no reply"

@@ -1,4 +1,4 @@
-"""What was measured: the metrics of a round by place, and what sites say of their machines."""
+"""Extract a round's metrics and the sites' resource usage from journal events, for ``fl.report.history``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fl.report.facts import Answer, Measured, Place
 
 
 def measured(state: RoundState, answers: Sequence[Answer]) -> dict[Place, Measured]:
-    """The metrics of a round by place, with their spread over the sites."""
+    """Return a round's metrics by source, with their range over the sites."""
     found: dict[Place, Measured] = {}
     if state.committed and state.closed:
         kept = [state.landed[site].metrics for site in state.closed.survivors if site in state.landed]
@@ -52,7 +52,7 @@ def _spread(metrics: Iterable[dict[str, float]]) -> tuple[dict[str, float], dict
 
 
 def machine(report: dict[str, Any]) -> dict[str, Any]:
-    """What a site says of its machine; a site may say anything, so only what has the right type is taken."""
+    """Extract device and resource usage from a site's report. It is untrusted, so wrongly typed values are skipped."""
     facts: dict[str, Any] = {}
     for name in ("device", "precision"):
         if isinstance(value := report.get(name), str):
@@ -74,12 +74,12 @@ SIMULATED: dict[str, type | types.UnionType] = {
     "link": str,
     "hostile": str,
 }
-"""What a simulation says of a site's part in a round: seconds for the whole, for the model to come, for training and
-for the update to go; bytes both ways; names of its link and of what it does to harm."""
+"""Properties of a simulated site in one round: total, download, compute and upload time in seconds; bytes in each
+direction; and the names of its network profile and its attack."""
 
 
 def simulated(report: dict[str, Any]) -> dict[str, Any]:
-    """What a simulation says of a simulated site; empty for a real one."""
+    """Extract the ``SIMULATED`` properties from a site's report; empty for a real site."""
     if "simulated_s" not in report and "hostile" not in report:
         return {}
     return {

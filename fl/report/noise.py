@@ -1,4 +1,4 @@
-"""Curves of a private run: what sites say in one round has so much noise that only several together can be read."""
+"""Smooth the metric curves of a differentially private run, whose per-round values are too noisy to read."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fl.report.charts import Series
 
 
 def evened(series: Sequence[Series]) -> list[Series]:
-    """For the sites' line, if there is one: the mean of each value and the four before it."""
+    """Return the five-round trailing moving average of the ``sites`` series, if there is one."""
     return [Series("folding", "mean of five rounds", _means(it.values)) for it in series if it.key == "sites"]
 
 

@@ -21,7 +21,7 @@
   addEventListener("keydown", (event) => { if (event.key === "Escape") hide(); });
 
   const bind = (root) => {
-    // Charts: the pointer, or the arrow keys, choose a column.
+    // Charts: select a column with the pointer or the arrow keys.
     for (const figure of root.querySelectorAll(".chart")) {
       const svg = figure.querySelector("svg"), cursor = figure.querySelector(".cursor");
       const data = JSON.parse(figure.querySelector("script").textContent);
@@ -51,21 +51,21 @@
       });
     }
 
-    // Strips: a cell is a round, or several.
+    // Strips: each cell is one or more rounds.
     for (const strip of root.querySelectorAll(".strip")) {
       const cells = strip.dataset.cells, { first, last, width } = strip.closest("table").dataset;
       strip.addEventListener("pointermove", (event) => {
         const box = strip.getBoundingClientRect();
         const cell = Math.max(0, Math.min(Math.floor((event.clientX - box.left) * cells.length / box.width), cells.length - 1));
         const from = Number(first) + cell * width, to = Math.min(from + Number(width) - 1, last);
-        const [key, text] = outcomes[cells[cell]] ?? ["", "not asked"];
+        const [key, text] = outcomes[cells[cell]] ?? ["", "not selected"];
         const site = strip.closest("tr").cells[0].textContent;
         show(event.clientX, event.clientY, `${site}, ${from === to ? "round " + from : `rounds ${from} to ${to}`}`, [[key, text]]);
       });
       strip.addEventListener("pointerleave", hide);
     }
 
-    // Tables: a click on a heading sorts.
+    // Tables: click a heading to sort.
     for (const table of root.querySelectorAll(".sortable")) {
       const heads = [...table.tHead.rows[0].cells], body = table.tBodies[0];
       heads.forEach((head, column) => {
@@ -86,5 +86,5 @@
     }
   };
   bind(document);
-  addEventListener("fresh", (event) => bind(event.target));  // the dashboard puts new charts into its pages
+  addEventListener("fresh", (event) => bind(event.target));  // fired when the dashboard inserts new charts
 })();

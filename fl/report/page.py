@@ -1,7 +1,7 @@
-"""The report as one HTML page that needs nothing else: no network, no library, and it says so to the browser.
+"""Render a run report as a self-contained HTML page that makes no network requests.
 
-Everything that a site or a run file says is text: the template escapes it, data for the script is JSON that cannot
-end its element, and a content security policy allows only this page's own script and style, by their digests.
+Everything from a site or a run file is untrusted text. The template escapes it, JSON data for the script is escaped so
+that it cannot close its element, and a Content Security Policy allows only the page's own script and style, by hash.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from fl.report import advice, timeline, view, words
 from fl.report.facts import Facts
 
 MOST_REASONS = 100
-"""Rows of the table of reasons."""
+"""Maximum number of rows in the table of missing replies."""
 
 
 def render(facts: Facts) -> str:
-    """The page, a few MB at most for any number of rounds and sites."""
+    """Return the page, which is at most a few MB for any number of rounds and sites."""
     script, style = asset("page.js"), asset("page.css")
     timelines = timeline.timelines(facts)
     sites = view.sites_shown(facts)
     html = _template().render(
         facts=facts,
         run=facts.run,
-        script=Markup(script),  # noqa: S704  # our own files, not what a run says
+        script=Markup(script),  # noqa: S704  # packaged files, not run data
         style=Markup(style),  # noqa: S704
         policy=policy(script, style),
         generated=datetime.datetime.now(datetime.UTC),
@@ -52,33 +52,33 @@ def render(facts: Facts) -> str:
         config_tables=view.config_tables(facts),
         left_out=left_out(facts, len(timelines)),
     )
-    return html.lstrip()  # what the macros leave
+    return html.lstrip()  # the macro definitions leave blank lines
 
 
 def left_out(facts: Facts, num_timelines: int) -> dict[str, str]:
-    """What is not on the page, by section."""
+    """Return a note for each section of the page that is truncated."""
     found = {}
     num_rounds, num_sites = len(facts.rounds), len(facts.sites)
     if num_timelines < num_rounds:
-        found["timelines"] = f"The newest {words.count(num_timelines)} of {words.count(num_rounds)} rounds are here."
+        found["timelines"] = f"Showing the latest {words.count(num_timelines)} of {words.count(num_rounds)} rounds."
     if num_rounds > view.MOST_ROUNDS:
-        found["rounds"] = f"The newest {words.count(view.MOST_ROUNDS)} of {words.count(num_rounds)} rounds are here."
+        found["rounds"] = f"Showing the latest {words.count(view.MOST_ROUNDS)} of {words.count(num_rounds)} rounds."
     if num_sites > view.MOST_SITES:
         found["sites"] = (
-            f"The {words.count(view.MOST_SITES)} of {words.count(num_sites)} sites with the most trouble are here."
+            f"Showing the {words.count(view.MOST_SITES)} of {words.count(num_sites)} sites with the most problems."
         )
     if len(facts.reasons) > MOST_REASONS:
         found["reasons"] = (
-            f"The {MOST_REASONS} most frequent of {words.count(len(facts.reasons))} different reasons are here."
+            f"Showing the {MOST_REASONS} most frequent of {words.count(len(facts.reasons))} different reasons."
         )
     metrics = view.metric_names(facts.rounds)
     if len(metrics) > view.MOST_METRICS:
-        found["metrics"] = f"The first {view.MOST_METRICS} of {len(metrics)} metrics are here."
+        found["metrics"] = f"Showing the first {view.MOST_METRICS} of {len(metrics)} metrics."
     return found
 
 
 def environment(package: str = "fl.report") -> jinja2.Environment:
-    """What draws the templates of a package, ``parts.html`` of this one among them."""
+    """Create the Jinja environment for a package's templates, which can also import the shared ``parts.html``."""
     environment = jinja2.Environment(
         autoescape=True,
         undefined=jinja2.StrictUndefined,
@@ -101,12 +101,12 @@ def environment(package: str = "fl.report") -> jinja2.Environment:
 
 
 def policy(script: str, style: str) -> str:
-    """A content security policy under which this script and style run and apply, and nothing is loaded."""
+    """Return a Content Security Policy that allows only this inline script and style, and no external resources."""
     return f"default-src 'none'; script-src {_digest(script)}; style-src {_digest(style)}; base-uri 'none'"
 
 
 def asset(name: str, package: str = "fl.report") -> str:
-    """A file that lies beside the modules of a package."""
+    """Read a package data file."""
     return (resources.files(package) / name).read_text(encoding="utf-8")
 
 
@@ -116,7 +116,7 @@ def _template() -> jinja2.Template:
 
 
 def _prose(text: str) -> Markup:
-    """A docstring as HTML: double backquotes are code."""
+    """Convert a docstring to HTML, with text in double backticks as code."""
     return Markup(re.sub(r"``(.+?)``", r"<code>\1</code>", str(escape(" ".join(text.split())))))  # noqa: S704
 
 

@@ -1,4 +1,4 @@
-"""The charts of the page as a PNG file, drawn by matplotlib."""
+"""Plot a run report's charts as a PNG image with matplotlib, for ``fl report --format png``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 MOST_METRICS = 3
-"""Curves in the picture."""
+"""Maximum number of metrics plotted."""
 
 COLOURS = {
     "training": "#2f6fde",
@@ -30,24 +30,24 @@ COLOURS = {
     "silent": "#c26a17",
     "failed": "#d03a3a",
 }
-"""Those of the page on white."""
+"""The colours of the HTML page's light theme."""
 
 Part = tuple[str, str, Callable[[Round], float | None]]
-"""A colour, a label, and the value of a round."""
+"""A bar segment: colour key, label, and a function that returns its value for a round."""
 
 
 def require_matplotlib() -> None:
-    """Refuse what needs matplotlib where it is not installed.
+    """Check that matplotlib is installed.
 
     Raises:
-        ConfigError: With what to install.
+        ConfigError: If it is not. The hint gives the install command.
     """
     if importlib.util.find_spec("matplotlib") is None:
         raise ConfigError("a PNG needs matplotlib, which is not installed", hint="pip install matplotlib")
 
 
 def draw(facts: Facts) -> bytes:
-    """Curves above; who answered, how long it took and what travelled below.
+    """Plot the metrics in the top row, and participation, time and traffic in the bottom row.
 
     Returns:
         The content of a PNG file.
@@ -63,7 +63,7 @@ def draw(facts: Facts) -> bytes:
     run, rounds = facts.run, facts.rounds
     names = view.metric_names(rounds)[:MOST_METRICS]
     num_rows = 2 if names else 1
-    # What a run says is text: a dollar sign in it begins no formula.
+    # Labels come from run data, so a dollar sign must not start math mode.
     settings: Any = {"text.parse_math": False, "axes.spines.top": False, "axes.spines.right": False, "font.size": 9}
     with matplotlib.rc_context(settings):
         figure = Figure(figsize=(12, 3.4 * num_rows), dpi=150, layout="constrained")
@@ -97,13 +97,13 @@ def draw(facts: Facts) -> bytes:
 def _parts() -> dict[str, list[Part]]:
     others = ("spare", "late", "silent", "failed")
     return {
-        "sites asked": [
+        "sites selected": [
             ("answered", "answered", attrgetter("survivors")),
             *((key, key, attrgetter(key)) for key in others),
         ],
         "time (s)": [
             ("training", "waiting for updates", attrgetter("training_s")),
-            ("folding", "folding", attrgetter("folding_s")),
+            ("folding", "aggregation", attrgetter("folding_s")),
             ("sites", "evaluation", attrgetter("evaluation_s")),
         ],
         "traffic": [
@@ -123,9 +123,9 @@ def _lines(axes: Axes, rounds: Sequence[Round], name: str) -> None:
 
 
 def _bars(axes: Axes, rounds: Sequence[Round], parts: Sequence[Part]) -> None:
-    numbers, floor = [entry.number for entry in rounds], [0.0] * len(rounds)
+    numbers, bottom = [entry.number for entry in rounds], [0.0] * len(rounds)
     for key, label, value in parts:
         values = [value(entry) or 0.0 for entry in rounds]
         if any(values):
-            axes.bar(numbers, values, bottom=floor, width=0.8, color=COLOURS[key], label=label)
-            floor = [a + b for a, b in zip(floor, values, strict=True)]
+            axes.bar(numbers, values, bottom=bottom, width=0.8, color=COLOURS[key], label=label)
+            bottom = [a + b for a, b in zip(bottom, values, strict=True)]

@@ -1,4 +1,4 @@
-"""What energy, time and traffic cost: the ``[prices]`` table, of the control room and of ``fl report --prices``."""
+"""Unit prices for run cost estimates: the ``[prices]`` table of ``server.toml`` and of ``fl report --prices``."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from fl.errors import ConfigError
 J_PER_KWH = 3.6e6
 GIB = 1 << 30
 GPUS = ("cuda", "xpu", "mps")
-"""Devices whose time is that of a GPU."""
+"""Device types whose training time counts as GPU time."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Prices:
-    """The ``[prices]`` table of ``server.toml``: what energy and time cost. Without it only amounts are shown."""
+    """The ``[prices]`` table of ``server.toml``: unit prices for cost estimates. Without it, only usage is shown."""
 
     kwh: float = 0.0
-    """Price of a kilowatt-hour that a GPU was measured to draw."""
+    """Price per kilowatt-hour of measured GPU energy."""
 
     gpu_hour: float = 0.0
-    """Price of an hour in which a GPU trained."""
+    """Price per hour of training on a GPU."""
 
     cpu_hour: float = 0.0
-    """Price of an hour of one core's time."""
+    """Price per CPU core-hour."""
 
     gib: float = 0.0
-    """Price of a GiB that travelled, either way."""
+    """Price per GiB transferred in either direction."""
 
     currency: str = "EUR"
-    """What the prices are in."""
+    """Currency of the prices."""
 
     def __post_init__(self) -> None:
         for name in ("kwh", "gpu_hour", "cpu_hour", "gib"):
@@ -40,13 +40,13 @@ class Prices:
 
     @property
     def is_set(self) -> bool:
-        """Whether anything has a price."""
+        """Whether any price is non-zero."""
         return any((self.kwh, self.gpu_hour, self.cpu_hour, self.gib))
 
     def cost(
         self, *, energy_j: float | None, gpu_s: float | None, cpu_s: float | None, size_bytes: float | None
     ) -> float | None:
-        """What all of it costs, in ``currency``; the unknown costs nothing. ``None`` where nothing has a price."""
+        """Return the total cost in ``currency``, or ``None`` if no price is set. Unknown amounts count as zero."""
         if not self.is_set:
             return None
         return (
@@ -61,12 +61,14 @@ NO_PRICES = Prices()
 
 
 def read_prices(path: Path) -> Prices:
-    """The ``[prices]`` of a file, which may be a whole ``server.toml``.
+    """Read the ``[prices]`` table of a file, which may be a whole ``server.toml``.
 
     Raises:
-        ConfigError: If the file cannot be read, has no such table, or a price is none.
+        ConfigError: If the file cannot be read, has no such table, or a price is invalid.
     """
     table: dict[str, Any] | None = read_toml(path).get("prices")
     if table is None:
-        raise ConfigError(f"{path} has no [prices]", hint="[prices] with kwh, gpu_hour, cpu_hour, gib, currency")
+        raise ConfigError(
+            f"{path} has no [prices] table", hint="add [prices] with kwh, gpu_hour, cpu_hour, gib, currency"
+        )
     return load(Prices, table, table="prices")

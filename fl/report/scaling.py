@@ -13,13 +13,13 @@ from fl.workflows import shared_scaling
 
 
 def scaling_warning(config: Mapping[str, Any]) -> str | None:
-    """The warning for a run of this configuration with several sites; ``None`` if they all use the same scale.
+    """Return the warning for a run with several sites, or ``None`` if they all use the same scale.
 
     Example:
         >>> scaling_warning({"task": {"name": "tabular", "columns": ["age"], "scale": {"age": [54, 19]}}})
     """
     task = config.get("task", {})
-    # A private run refuses such columns, and a question about data trains nothing.
+    # A private run refuses such columns, and a statistics query trains nothing.
     if task.get("name") != "tabular" or "privacy" in config or "measure" in config:
         return None
     if config.get("data", {}).get("scale") == "all":
@@ -36,7 +36,7 @@ def scaling_warning(config: Mapping[str, Any]) -> str | None:
 
 
 def _scale_of(model: str | None) -> Mapping[str, Any]:
-    """The scale that a warm start inherits from its initial model."""
+    """Return the scale that a warm start inherits from its initial model."""
     if not model:
         return {}
     try:

@@ -1,4 +1,4 @@
-"""Run configurations as they are compared: a setting that is left out equals the same setting at its default."""
+"""Normalise run configurations for comparison, so that an omitted setting equals the same setting at its default."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def with_defaults(configs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """
     filled = [dict(config) for config in configs]
     for table in (*UNSET, "task", "strategy"):
-        # Options of one task or strategy say nothing about another one.
+        # Options of one task or strategy do not apply to another one.
         by_name: dict[str | None, list[dict[str, Any]]] = {}
         for config in filled:
             values = config.get(table, {})
@@ -51,23 +51,23 @@ def with_defaults(configs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
 
 
 def features(config: Mapping[str, Any]) -> dict[str, bool]:
-    """Whether each optional feature is on."""
+    """Return whether each optional feature is on."""
     return {name: config.get(name) is not None for name in FEATURES}
 
 
 def _default_options(table: str, values: Mapping[str, Any]) -> dict[str, Any]:
-    """The options of a built-in task or strategy with their defaults; custom code is never imported for a report."""
+    """Return a built-in task's or strategy's options with defaults. Custom code is never imported for a report."""
     name = str(values.get("name"))
     try:
         if table == "task" and name in tasks.BUILT_IN:
-            made: Any = tasks.create(name, options(values))
+            instance: Any = tasks.create(name, options(values))
         elif table == "strategy" and name in strategies.STRATEGIES:
-            made = strategies.create(name, options(values))
+            instance = strategies.create(name, options(values))
         else:
             return {}
     except FLError:  # written by another release
         return {}
     defaults: dict[str, Any] = (
-        json.loads(json.dumps(to_dict(made), default=str)) if dataclasses.is_dataclass(made) else {}
+        json.loads(json.dumps(to_dict(instance), default=str)) if dataclasses.is_dataclass(instance) else {}
     )
     return defaults

@@ -1,4 +1,4 @@
-"""What a run's metrics alone do not show: its best round, sites that never trained, undefined metrics, data warnings.
+"""Summarise a run beyond its metrics: best round, sites that never trained, undefined metrics and data warnings.
 
 One ``RunSummary`` feeds the command line, the report and the dashboard, simulated or deployed. The centre stores it
 with the run, so that showing a run never reads its journal.
@@ -61,7 +61,7 @@ class RunSummary:
     best: BestRound | None = None
     """``None`` if no round was evaluated."""
     never_trained: tuple[str, ...] = ()
-    """Sites that were asked to train, and whose update is in no round's model."""
+    """Sites that were selected for training but never contributed an update to a model."""
     never_trained_reasons: tuple[SiteMessage, ...] = ()
     undefined: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """The cause of each metric that the last evaluation set leaves undefined."""
@@ -75,16 +75,16 @@ class RunSummary:
     """How sites divide their examples into training and evaluation sets; see ``fl.aggregation.data_checks``."""
 
     def as_dict(self) -> dict[str, Any]:
-        """As plain data."""
+        """Return the summary as a dictionary."""
         return dataclasses.asdict(self)
 
     def format_metric(self, name: str, value: float | None) -> str:
-        """As ``words.metric``, but an undefined metric is called undefined."""
+        """Format a metric like ``formatting.metric``, but show an undefined metric as ``undefined``."""
         is_undefined = value is not None and not math.isfinite(value) and name in self.undefined_in_any_round
         return words.UNDEFINED if is_undefined else words.metric(name, value)
 
     def rows(self, journal: Path | None) -> list[tuple[str, str]]:
-        """Rows for a table of results; ``journal`` is the run's directory, if it is on this machine."""
+        """Return rows for a table of results; ``journal`` is the run's directory, if it is on this machine."""
         rows = []
         if best := self.best:
             kept = str(journal / best.model) if journal else f"kept at the centre, as {best.model} of the journal"
@@ -97,17 +97,17 @@ class RunSummary:
         return rows
 
     def failure_lines(self) -> list[str]:
-        """One line for each reason why sites never trained."""
+        """Return one line for each reason why sites never trained."""
         lines = [f"{words.names(group.sites)} never trained: {group.message}" for group in self.never_trained_reasons]
         return _first(lines, "reasons")
 
     def warning_lines(self) -> list[str]:
-        """One line for each warning of the run and of its sites, then ``failure_lines``."""
+        """Return one line for each warning of the run and of its sites, then ``failure_lines``."""
         data = _first([str(group) for group in self.data_warnings], "data warnings")
         return [*self.run_warnings, *data, *self.failure_lines()]
 
     def check_metrics(self, run: str, not_finite: Iterable[str], *, as_json: bool) -> None:
-        """End a command about a completed run with status 1 if a metric of its last evaluation has no value.
+        """Exit with status 1 if a metric of a completed run's last evaluation has no value.
 
         Raises:
             RunError: If a metric is not finite, or is undefined.
@@ -129,7 +129,7 @@ class NewWarnings:
         self._seen: set[str] = set()
 
     def lines(self, groups: Iterable[SiteMessage]) -> list[str]:
-        """A line for each new message, with the sites that have sent it so far."""
+        """Return a line for each new message, with the sites that have sent it so far."""
         lines = []
         for group in groups:
             if group.message not in self._seen:
@@ -142,12 +142,12 @@ class NewWarnings:
 
 
 def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunSummary:
-    """The summary of a run.
+    """Build the summary of a run.
 
     Args:
-        state: Of its journal.
-        config: Its resolved run file.
-        journal: Its directory, in which the best model is looked for.
+        state: The state of the run's journal.
+        config: The resolved run file.
+        journal: The journal's directory, used to check whether the best model still exists.
     """
     from fl.journal.best_round import best_round
     from fl.journal.checkpoint import model_path
@@ -194,12 +194,12 @@ def group_by_message(messages: Mapping[str, Iterable[str]]) -> tuple[SiteMessage
 
 
 def undefined_hint(metrics: Iterable[str]) -> str:
-    """What to do about undefined metrics."""
+    """Return the suggested fix for undefined metrics."""
     return f"evaluate on more examples or sites, or remove {words.names(sorted(metrics))} from evaluation.metrics"
 
 
 def split_warning(methods: Mapping[str, str | None]) -> str | None:
-    """The warning for compared runs that were evaluated on different examples.
+    """Return a warning if compared runs were evaluated on different examples.
 
     Args:
         methods: The split method of each run, by its name.

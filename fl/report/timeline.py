@@ -1,4 +1,4 @@
-"""One round on one axis of time: the server's work and each site's, as bars, and in words."""
+"""Lay out each round as a Gantt chart for the report page, with one lane for the server and one per site."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from fl.report import words
 from fl.report.facts import SEVERITY, Answer, Facts, Place, Round
 
 MOST_LANES = 2500
-"""Sites × rounds that are drawn in full, over the whole page."""
+"""Maximum number of lanes (sites × rounds) on the whole page."""
 
 MOST_LANES_A_ROUND = 1000
-"""Sites that are drawn in one round."""
+"""Maximum number of lanes in one round."""
 
 SCALE = 1000
-"""Units of the axis."""
+"""Length of the time axis in SVG units."""
 
 NARROWEST = 4.0
-"""What is shorter than this is still seen."""
+"""Minimum bar width in SVG units, so that short events remain visible."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Bar:
-    """From ``at`` over ``width`` units of the axis; ``key`` names what it stands for."""
+    """A bar with its start (``at``) and ``width`` in axis units; ``key`` selects the colour."""
 
     key: str
     at: float
@@ -36,14 +36,14 @@ class Lane:
     """One site in one round.
 
     Attributes:
-        site: Its id.
-        worst: Its gravest outcome, for its colour.
-        bars: When it was asked and answered.
-        outcome: The same in words.
-        update: Its update, if one is there.
-        metrics: While training and in the evaluation, by place.
-        sent_bytes: To it.
-        received_bytes: From it.
+        site: Site ID.
+        worst: The most severe outcome, which selects the colour.
+        bars: One bar per request, from request to reply.
+        outcome: The outcomes as text.
+        update: The site's training reply, if one was used.
+        metrics: Training and evaluation metrics, by source.
+        sent_bytes: Bytes sent to the site.
+        received_bytes: Bytes received from the site.
     """
 
     site: str
@@ -61,19 +61,19 @@ class Timeline:
     """One round.
 
     Attributes:
-        number: Of the round.
-        headline: Who answered, how long it took.
-        trouble: Who did not, in words; empty if all did.
-        ticks: Labels of the axis, from its start to its end, at equal distances.
-        server: The server's own bars.
-        attempts: Each attempt in words.
-        lanes: The sites, by name; if they are too many, those with trouble first.
-        hidden: How many sites are not among them.
+        number: Round number.
+        headline: How many sites replied, and the duration.
+        problems: Summary of missing replies and retries; empty if there were none.
+        ticks: Evenly spaced axis labels, from start to end.
+        server: The bars of the server's lane.
+        attempts: A description of each attempt.
+        lanes: The sites by name. If there are too many, sites with problems come first.
+        hidden: Number of sites omitted from ``lanes``.
     """
 
     number: int
     headline: str
-    trouble: str
+    problems: str
     ticks: tuple[str, ...]
     server: tuple[Bar, ...]
     attempts: tuple[str, ...]
@@ -82,7 +82,7 @@ class Timeline:
 
 
 def timelines(facts: Facts) -> list[Timeline]:
-    """The newest rounds in full, newest first, as many as ``MOST_LANES`` allows and always one."""
+    """Return the timelines of the latest rounds, newest first: as many as fit in ``MAX_LANES``, and at least one."""
     found: list[Timeline] = []
     lanes = 0
     for entry in reversed(facts.rounds):
@@ -94,7 +94,7 @@ def timelines(facts: Facts) -> list[Timeline]:
 
 
 def timeline(entry: Round) -> Timeline:
-    """One round."""
+    """Build the timeline of one round."""
     axis = _Axis(entry.opened_s, entry.ended_s)
     took = words.seconds(axis.span_s)
     lanes = [_lane(entry, site, list(answers), axis) for site, answers in groupby(entry.answers, lambda a: a.site)]
@@ -107,7 +107,7 @@ def timeline(entry: Round) -> Timeline:
     return Timeline(
         number=entry.number,
         headline=f"{words.count(entry.survivors)} of {words.plural(entry.cohort, 'site')} in {took}",
-        trouble=", ".join(missing),
+        problems=", ".join(missing),
         ticks=tuple(words.seconds(share * axis.span_s) if share else "0 s" for share in (0, 0.5, 1)),
         server=tuple(_server(entry, axis)),
         attempts=tuple(_attempts(entry)),
@@ -117,13 +117,13 @@ def timeline(entry: Round) -> Timeline:
 
 
 class _Axis:
-    """From seconds of the run to units of a round's axis."""
+    """Maps run time in seconds to the units of a round's axis."""
 
     def __init__(self, start_s: float, stop_s: float) -> None:
         self.start_s, self.span_s = start_s, max(stop_s - start_s, 0.001)
 
     def bar(self, key: str, start_s: float, stop_s: float) -> Bar:
-        """What happens outside the round, such as a late answer, ends at its edge."""
+        """Return a bar, clipped to the round so that a late reply ends at the edge."""
         at, end = (SCALE * min(max(0.0, (value_s - self.start_s) / self.span_s), 1.0) for value_s in (start_s, stop_s))
         width = max(end - at, NARROWEST)
         return Bar(key, round(min(at, SCALE - width), 1), round(width, 1))
@@ -145,14 +145,14 @@ def _attempts(entry: Round) -> Iterator[str]:
     for attempt in entry.attempts:
         asked = (
             f"{words.count(attempt.online)} sites were online, {words.count(attempt.cohort)} in the cohort, "
-            f"{words.count(attempt.wanted)} wanted, {words.count(attempt.quorum)} needed, "
+            f"{words.count(attempt.wanted)} replies wanted, quorum {words.count(attempt.quorum)}, "
             f"deadline {words.seconds(attempt.deadline_s)}"
         )
         number = f"attempt {attempt.number}: " if len(entry.attempts) > 1 else ""
         if attempt.abandoned:
-            end = f"given up with {words.plural(attempt.landed, 'update')}: {attempt.because}"
+            end = f"abandoned with {words.plural(attempt.landed, 'update')}: {attempt.because}"
         else:
-            end = f"closed when {attempt.because}" if attempt.because else "under way"
+            end = f"closed when {attempt.because}" if attempt.because else "in progress"
         yield f"{number}{asked}; {end}"
 
 
@@ -163,7 +163,7 @@ def _lane(entry: Round, site: str, answers: Sequence[Answer], axis: _Axis) -> La
         site=site,
         worst=max((a.outcome for a in answers), key=SEVERITY.__getitem__),
         bars=tuple(_bar(entry, answer, axis) for answer in answers),
-        outcome=_in_words(entry, answers),
+        outcome=_describe_outcomes(entry, answers),
         update=good.get("train"),
         metrics={place: good[phase].metrics for place, phase in places.items() if phase in good},
         sent_bytes=sum(a.sent_bytes for a in answers),
@@ -180,8 +180,8 @@ def _bar(entry: Round, answer: Answer, axis: _Axis) -> Bar:
     return axis.bar(key, answer.asked_s, entry.ended_s if stop_s is None else stop_s)
 
 
-def _in_words(entry: Round, answers: Sequence[Answer]) -> str:
-    """What came of the training, attempt by attempt, and of the evaluation if it has no answer."""
+def _describe_outcomes(entry: Round, answers: Sequence[Answer]) -> str:
+    """Describe the training outcome of each attempt, and the evaluation outcome if it was unsuccessful."""
     attempts: dict[str, list[int]] = {}
     for answer in answers:
         if answer.phase == "train":
@@ -202,5 +202,5 @@ def _in_words(entry: Round, answers: Sequence[Answer]) -> str:
 
 def _outcome(answer: Answer) -> str:
     if answer.outcome == "waiting":
-        return "no answer yet"
+        return "no reply yet"
     return f"failed: {answer.reason}" if answer.outcome == "failed" else answer.reason or answer.outcome

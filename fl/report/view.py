@@ -1,7 +1,7 @@
-"""The facts as the page shows them: charts, tables, and a timeline for each of the newest rounds.
+"""Turn a report's ``Facts`` into the tiles, charts and tables that the report page and the dashboard show.
 
-What grows with rounds × sites is bounded here, and ``left_out`` says what is not on the page; the CSV and JSON files
-have everything.
+Anything that grows with rounds × sites is truncated here, and ``page.truncation_notes`` says so on the page. The CSV
+and JSON exports are complete.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from fl.report.prices import Prices
 from fl.runfile import RunConfig
 
 MOST_METRICS = 9
-"""Charts of metrics."""
+"""Maximum number of metric charts."""
 
 MOST_COLUMNS = 500
-"""Columns of a site's strip; more rounds than this share one, which shows the worst of them."""
+"""Maximum number of cells in a site's strip. With more rounds, a cell shows the worst outcome of several."""
 
 MOST_ROUNDS = 1000
-"""Rows of the table of rounds."""
+"""Maximum number of rows in the table of rounds."""
 
 MOST_SITES = 500
-"""Rows of the table of sites."""
+"""Maximum number of rows in the table of sites."""
 
 OUTCOMES: dict[Outcome, str] = {
-    "answered": "answered: in the model",
-    "spare": "not waited for: enough others had answered, or its owner allows no work at that hour",
-    "late": "answered after the round was closed",
-    "silent": "no answer by the deadline",
+    "answered": "answered: included in the model",
+    "spare": "not waited for: enough other sites had replied, or the site was outside its training window",
+    "late": "replied after the round was closed",
+    "silent": "no reply by the deadline",
     "failed": "failed",
-    "dropped": "damaged on disk, asked again",
-    "waiting": "under way",
+    "dropped": "corrupted on disk and requested again",
+    "waiting": "in progress",
 }
-"""Each outcome in words, from the best to the worst but for the last, which is not known yet."""
+"""The legend text of each outcome."""
 
 LETTERS: dict[Outcome, str] = {
     "answered": "a",
@@ -54,7 +54,7 @@ LETTERS: dict[Outcome, str] = {
     "dropped": "d",
     "waiting": "w",
 }
-"""Each outcome as the script knows it; a dot is a round in which the site was not asked."""
+"""One-letter outcome codes for ``page.js``. A dot marks a round in which the site was not selected."""
 
 STRIP_BOX: dict[Outcome, tuple[int, int]] = {
     "answered": (0, 10),
@@ -63,12 +63,12 @@ STRIP_BOX: dict[Outcome, tuple[int, int]] = {
     "late": (4, 6),
     "silent": (7, 3),
 }
-"""Top and height of a cell, out of ten, so that outcomes differ without their colour too."""
+"""Top and height of a cell, out of ten, so that outcomes can be distinguished without colour."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Tile:
-    """A number that matters, large."""
+    """A headline figure, with a label above and an optional caption below."""
 
     label: str
     value: str
@@ -77,7 +77,7 @@ class Tile:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Strip:
-    """A site's rounds as a row of cells: a path for each outcome, and a letter a cell for the script."""
+    """A site's rounds as a row of cells: an SVG path per outcome, and one letter per cell for ``page.js``."""
 
     paths: tuple[tuple[str, str], ...]
     letters: str
@@ -85,7 +85,7 @@ class Strip:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Table:
-    """Rows of texts under headings."""
+    """Column headings and rows of text."""
 
     columns: tuple[str, ...]
     rows: tuple[tuple[str, ...], ...]
@@ -102,14 +102,14 @@ class ConfigRow:
 
 
 def tiles(facts: Facts) -> list[Tile]:
-    """The numbers at the top."""
+    """Return the headline figures at the top of the page."""
     run = facts.run
     took = [entry.ended_s - entry.opened_s for entry in facts.rounds if entry.folded_s is not None]
     found = [
         Tile(
             "rounds",
             f"{words.count(run.rounds_committed)} of {words.count(run.rounds_planned)}",
-            f"{words.seconds(statistics.median(took))} each, in the median" if took else "",
+            f"median {words.seconds(statistics.median(took))} per round" if took else "",
         ),
         *headlines(facts),
         *_best(facts),
@@ -117,16 +117,16 @@ def tiles(facts: Facts) -> list[Tile]:
     ]
     asked = sum(entry.cohort for entry in facts.rounds)
     survivors = sum(entry.survivors for entry in facts.rounds)
-    share = f"{100 * survivors / asked:.0f} % of what was asked was answered" if asked else ""
+    share = f"{100 * survivors / asked:.0f} % of requests answered" if asked else ""
     found.append(Tile("sites", words.count(len(facts.sites)), share))
     if never := facts.summary.never_trained:
         found.append(Tile("never trained", words.plural(len(never), "site"), words.names(never)))
     examples = [entry.num_examples for entry in facts.rounds if entry.num_examples is not None]
     if examples:
-        found.append(Tile("examples", words.count(examples[-1]), "behind the newest model"))
+        found.append(Tile("examples", words.count(examples[-1]), "in the latest round"))
     pauses = len(run.sessions) - 1
     found.append(
-        Tile("time", words.seconds(run.active_s), f"without {words.plural(pauses, 'pause')}" if pauses > 0 else "")
+        Tile("time", words.seconds(run.active_s), f"excluding {words.plural(pauses, 'pause')}" if pauses > 0 else "")
     )
     sent = sum(entry.sent_bytes for entry in facts.rounds)
     received = sum(entry.received_bytes for entry in facts.rounds)
@@ -134,15 +134,15 @@ def tiles(facts: Facts) -> list[Tile]:
         Tile(
             "sent to sites",
             words.size(sent),
-            f"received {words.size(received)}, a model is {words.size(run.model_bytes)}",
+            f"received {words.size(received)}, model size {words.size(run.model_bytes)}",
         )
     )
     cores = [site.cpu_s for site in facts.sites if site.cpu_s is not None]
     if cores:
-        found.append(Tile("CPU time of training", words.seconds(sum(cores)), f"at {words.plural(len(cores), 'site')}"))
+        found.append(Tile("training CPU time", words.seconds(sum(cores)), f"at {words.plural(len(cores), 'site')}"))
     energy = [site.energy_j for site in facts.sites if site.energy_j is not None]
     if energy:
-        found.append(Tile("energy of GPUs", words.energy(sum(energy)), f"at {words.plural(len(energy), 'site')}"))
+        found.append(Tile("GPU energy", words.energy(sum(energy)), f"at {words.plural(len(energy), 'site')}"))
     if facts.cost is not None:
         found.append(Tile("cost", f"{facts.cost:.2f} {facts.prices.currency}", _prices(facts.prices)))
     return found
@@ -156,17 +156,17 @@ def _best(facts: Facts) -> list[Tile]:
 
 
 def _privacy(facts: Facts) -> list[Tile]:
-    told = max((entry.metric("training", "epsilon") or 0.0 for entry in facts.rounds), default=0.0)
-    return [Tile("privacy", f"ε = {told:.2f}", f"of {promised}")] if (promised := promise(facts.config)) else []
+    epsilon = max((entry.metric("training", "epsilon") or 0.0 for entry in facts.rounds), default=0.0)
+    return [Tile("privacy", f"ε = {epsilon:.2f}", f"of {budget}")] if (budget := promise(facts.config)) else []
 
 
 def _prices(prices: Prices) -> str:
     named = {"kWh": prices.kwh, "GPU-hour": prices.gpu_hour, "core-hour": prices.cpu_hour, "GiB": prices.gib}
-    return ", ".join(f"{value:g} a {name}" for name, value in named.items() if value)
+    return ", ".join(f"{value:g} per {name}" for name, value in named.items() if value)
 
 
 def headlines(facts: Facts) -> list[Tile]:
-    """The newest accuracy and loss, from the most telling place that has them."""
+    """Return the latest accuracy and loss, preferring the centre's evaluation, then the sites', then training."""
     found = []
     for name in ("accuracy", "loss"):
         for place in reversed(words.PLACES):
@@ -181,13 +181,13 @@ def headlines(facts: Facts) -> list[Tile]:
 
 
 def metric_names(rounds: Sequence[Round]) -> list[str]:
-    """Every metric that was measured anywhere: loss, accuracy, then by name."""
+    """Return the names of all reported metrics: loss, accuracy, then the rest alphabetically."""
     found = {name for entry in rounds for measured in entry.measured.values() for name in measured.metrics}
     return sorted(found, key=lambda name: (name != "loss", name != "accuracy", name))
 
 
 def curves(facts: Facts) -> list[Chart]:
-    """A chart a metric, a line a place where it was measured."""
+    """Return one chart per metric, with one line per source."""
     numbers = [entry.number for entry in facts.rounds]
     found = []
     for name in metric_names(facts.rounds)[:MOST_METRICS]:
@@ -205,47 +205,47 @@ def curves(facts: Facts) -> list[Chart]:
 
 
 def round_charts(facts: Facts) -> list[Chart]:
-    """Who answered, how long it took, what travelled."""
+    """Return the charts of participation, time and traffic per round."""
     rounds = facts.rounds
     if not rounds:
         return []
     numbers = [entry.number for entry in rounds]
-    who = [
+    participation = [
         Series("answered", "answered", [entry.survivors for entry in rounds]),
         *(Series(key, key, [getattr(entry, key) for entry in rounds]) for key in ("spare", "late", "silent", "failed")),
-        Series("waiting", "under way", [entry.waiting for entry in rounds]),
+        Series("waiting", "in progress", [entry.waiting for entry in rounds]),
     ]
-    when = [
+    durations = [
         Series("training", "waiting for updates", [entry.training_s for entry in rounds]),
-        Series("folding", "folding them into the model", [entry.folding_s for entry in rounds]),
+        Series("folding", "aggregation", [entry.folding_s for entry in rounds]),
         Series("sites", "evaluation", [entry.evaluation_s for entry in rounds]),
     ]
-    what = [
+    traffic = [
         Series("sent", "sent to sites", [entry.sent_bytes for entry in rounds]),
         Series("received", "received from sites", [entry.received_bytes for entry in rounds]),
     ]
     sizes = [1024.0**power for power in range(5)]
     return [
-        charts.bars("sites asked", numbers, who, words.count, whole=True),
-        charts.bars("time", numbers, when, words.seconds, units=(0.001, 1.0, 60.0, 3600.0)),
-        charts.bars("traffic", numbers, what, words.size, units=sizes),
+        charts.bars("sites selected", numbers, participation, words.count, whole=True),
+        charts.bars("time", numbers, durations, words.seconds, units=(0.001, 1.0, 60.0, 3600.0)),
+        charts.bars("traffic", numbers, traffic, words.size, units=sizes),
     ]
 
 
 def outcomes_seen(facts: Facts) -> dict[Outcome, str]:
-    """The legend of the strips: what came of any request, in words."""
+    """Return the legend of the strips: the outcomes that occurred, with their descriptions."""
     seen = {outcome for site in facts.sites for outcome in site.outcomes.values()}
     return {outcome: text for outcome, text in OUTCOMES.items() if outcome in seen}
 
 
 def strip(site: SiteSummary, rounds: Sequence[Round]) -> Strip:
-    """What came of each round at a site."""
+    """Build the strip that shows a site's outcome in each round."""
     width = -(-len(rounds) // MOST_COLUMNS)
     cells: list[Outcome | None] = []
     for start in range(0, len(rounds), width):
         numbers = [entry.number for entry in rounds[start : start + width]]
         outcomes = [site.outcomes[number] for number in numbers if number in site.outcomes]
-        cells.append(_gravest(outcomes) if outcomes else None)
+        cells.append(_most_severe(outcomes) if outcomes else None)
     gap = 0.08 if len(cells) <= 60 else 0.0
     paths: dict[Outcome, list[str]] = {}
     start = 0
@@ -262,7 +262,7 @@ def strip(site: SiteSummary, rounds: Sequence[Round]) -> Strip:
 
 
 def round_table(facts: Facts) -> Table:
-    """The newest rounds in numbers."""
+    """Build the table of the latest rounds."""
     measured: list[tuple[Place, str]] = [
         (place, name)
         for name in metric_names(facts.rounds)[:MOST_METRICS]
@@ -273,7 +273,16 @@ def round_table(facts: Facts) -> Table:
     columns = (
         *("round", "state", "answered", "missing", "quorum"),
         *(f"{name}, {shorter[place]}" for place, name in measured),
-        *("examples", "waiting for updates", "folding", "evaluation", "sent", "received", "attempts", "closed because"),
+        *(
+            "examples",
+            "waiting for updates",
+            "aggregation",
+            "evaluation",
+            "sent",
+            "received",
+            "attempts",
+            "close reason",
+        ),
     )
     rows = tuple(
         (
@@ -298,7 +307,7 @@ def round_table(facts: Facts) -> Table:
 
 
 def sites_shown(facts: Facts) -> tuple[SiteSummary, ...]:
-    """The sites of the table: all, or those with the most trouble."""
+    """Return the sites for the table: all of them, or those with the most problems if there are too many."""
     if len(facts.sites) <= MOST_SITES:
         return facts.sites
     worst = sorted(facts.sites, key=lambda site: (site.answered - site.asked, -site.failed_evaluations, site.name))
@@ -306,7 +315,7 @@ def sites_shown(facts: Facts) -> tuple[SiteSummary, ...]:
 
 
 def site_metrics(sites: Sequence[SiteSummary]) -> list[tuple[Place, str]]:
-    """Columns of the table of sites: loss and accuracy where they were measured, else the first metrics there are."""
+    """Choose two metric columns per source for the table of sites, preferring accuracy and loss."""
     found: list[tuple[Place, str]] = []
     places: tuple[Place, ...] = ("sites", "training")
     for place in places:
@@ -316,7 +325,7 @@ def site_metrics(sites: Sequence[SiteSummary]) -> list[tuple[Place, str]]:
 
 
 def config_tables(facts: Facts, schema: type = RunConfig) -> list[tuple[str, str, list[ConfigRow]]]:
-    """The run file, or tables of another schema, one at a time: its name, what it is, its keys."""
+    """Return the name, description and rows of each table of the run file, or of another schema."""
     known, about = get_type_hints(schema), field_docs(schema)
     found = []
     for name in sorted(facts.config, key=lambda name: [*known].index(name) if name in known else len(known)):
@@ -337,7 +346,7 @@ def config_tables(facts: Facts, schema: type = RunConfig) -> list[tuple[str, str
     return found
 
 
-def _gravest(outcomes: Iterable[Outcome]) -> Outcome:
+def _most_severe(outcomes: Iterable[Outcome]) -> Outcome:
     return max(outcomes, key=SEVERITY.__getitem__)
 
 

@@ -1,4 +1,4 @@
-"""Numbers as people read them, each with its unit."""
+"""Format numbers, metrics and lists for display, with units. Used by reports, the dashboard and commands."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from fl.console import human_bytes, human_seconds
 from fl.metrics import is_better_higher as is_better_higher
 
 Place = Literal["training", "sites", "centre"]
-"""Where metrics were measured: while training at the sites, in the evaluation at the sites, or at the centre."""
+"""The source of metrics: training at the sites, evaluation at the sites, or evaluation at the centre."""
 
 NOTHING = "–"
-"""Where a journal does not say."""
+"""Placeholder for a missing value."""
 
 NOT_FINITE = "not finite"
 """The value of a metric when the model's outputs are NaN or infinite."""
@@ -27,11 +27,11 @@ PLACES: dict[Place, str] = {
     "sites": "evaluation at the sites",
     "centre": "evaluation at the centre",
 }
-"""Where metrics were measured, in the order in which they are shown."""
+"""The label of each metric source, in display order."""
 
 
 def seconds(value: float | None) -> str:
-    """A duration.
+    """Format a duration.
 
     Example:
         >>> seconds(0.0123), seconds(2.34), seconds(3700)
@@ -43,17 +43,17 @@ def seconds(value: float | None) -> str:
 
 
 def size(value: float | None) -> str:
-    """A number of bytes."""
+    """Format a number of bytes."""
     return NOTHING if value is None else human_bytes(value)
 
 
 def count(value: float | None) -> str:
-    """A number of things, in groups of three digits."""
+    """Format a count, with a narrow space as the thousands separator."""
     return NOTHING if value is None else f"{value:,.0f}".replace(",", "\u202f")
 
 
 def energy(value: float | None) -> str:
-    """Joules, and watt-hours when there are many.
+    """Format energy in joules, or in watt-hours from 1 Wh.
 
     Example:
         >>> energy(12.3), energy(7200)
@@ -65,12 +65,12 @@ def energy(value: float | None) -> str:
 
 
 def is_share(name: str) -> bool:
-    """Whether a metric of that name is a share of its examples, and shown in per cent."""
+    """Return whether a metric is a fraction of the examples and is therefore shown as a percentage."""
     return name.endswith("accuracy")
 
 
 def labelled(name: str, *, is_training: bool) -> str:
-    """A metric's name where no place is shown with it: a value measured on training data must say so.
+    """Return a metric's label for use without its source, marking values that were computed on training data.
 
     Example:
         >>> labelled("accuracy", is_training=True), labelled("accuracy", is_training=False)
@@ -80,7 +80,7 @@ def labelled(name: str, *, is_training: bool) -> str:
 
 
 def metric(name: str, value: float | None) -> str:
-    """A metric: shares in per cent, others with four digits.
+    """Format a metric: fractions as percentages, other values with four significant digits.
 
     Example:
         >>> metric("accuracy", 0.9641), metric("loss", 0.123456), metric("loss", float("nan"))
@@ -94,7 +94,7 @@ def metric(name: str, value: float | None) -> str:
 
 
 def decimals(value: float | None) -> str:
-    """A metric in the lines that tell a run's rounds as they end.
+    """Format a metric with four decimal places, for per-round progress output.
 
     Example:
         >>> decimals(0.96413), decimals(None)
@@ -104,7 +104,7 @@ def decimals(value: float | None) -> str:
 
 
 def reported(name: str, values: Mapping[str, float | None]) -> str:
-    """A metric among others as JSON has them, where ``null`` is one that is not finite.
+    """Format a metric from a JSON mapping, in which ``null`` means not finite.
 
     Example:
         >>> reported("loss", {"loss": None}), reported("loss", {})
@@ -117,7 +117,7 @@ def reported(name: str, values: Mapping[str, float | None]) -> str:
 
 
 def undefined_phrases(causes: Mapping[str, str]) -> list[str]:
-    """One phrase for each cause of undefined metrics.
+    """Return one phrase for each cause of undefined metrics.
 
     Example:
         >>> undefined_phrases({"auroc": "the evaluation set is empty", "f1": "the evaluation set is empty"})
@@ -133,7 +133,7 @@ def undefined_phrases(causes: Mapping[str, str]) -> list[str]:
 
 
 def plural(number: float, one: str, many: str | None = None) -> str:
-    """A number and its noun.
+    """Format a number with its noun in the singular or plural.
 
     Example:
         >>> plural(1, "site"), plural(2, "reply", "replies")
@@ -143,11 +143,11 @@ def plural(number: float, one: str, many: str | None = None) -> str:
 
 
 def names(values: Sequence[str], at_most: int = 6) -> str:
-    """Some names, and how many more there are."""
+    """List up to ``at_most`` names, followed by the number of remaining ones."""
     shown = ", ".join(values[:at_most])
     return f"{shown} and {count(len(values) - at_most)} more" if len(values) > at_most else shown
 
 
 def moment(time: datetime.datetime) -> str:
-    """A time of the wall clock."""
+    """Format a timestamp in UTC."""
     return f"{time.astimezone(datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"

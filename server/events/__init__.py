@@ -1,1 +1,1 @@
-"""Live events: what changes, told to all who watch, in this process and in others over the same store."""
+"""Live change events for browsers and clients, within one process and between processes that share a store."""

@@ -1,8 +1,8 @@
-"""What happens, told within the process to all who watch: browsers, ``fl run log -f``, anything on server-sent events.
+"""In-process publish/subscribe for live updates, served as server-sent events to browsers and ``fl run log -f``.
 
-Whoever changes something publishes a ``Change`` (from any thread); whoever watches awaits the changes behind the
-last one that it has seen. There is one ring for all, so a slow watcher costs nothing: one that falls behind the ring,
-or comes back from an earlier life of this process, is told to load everything again.
+Publishers add a ``Change`` from any thread. Each watcher awaits the changes after the last one that it has seen. All
+watchers share one ring buffer, so a slow watcher uses no extra memory. A watcher that falls behind the buffer, or
+that reconnects after this process has restarted, receives an ``again`` event and must reload its state.
 """
 
 from __future__ import annotations
@@ -22,89 +22,89 @@ from typing import Any, Literal
 Topic = Literal["run", "round", "reply", "metric", "site", "model", "queue", "audit", "user"]
 
 KEPT = 20_000
-"""Changes that somebody who was away for a moment can catch up with."""
+"""Size of the ring buffer, and so the number of changes that a reconnecting watcher can catch up on."""
 
 TOGETHER_S = 0.25
-"""Changes so close to each other are handed over at once: a watcher wakes up for many, not for each."""
+"""Changes within this interval are delivered as one batch, so that a watcher does not wake up for each."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Change:
-    """Something that changed."""
+    """One published change."""
 
     number: int
-    """From 1, in this life of the process."""
+    """Sequence number, from 1 since this process started."""
     at_s: float
-    """Seconds since 1970."""
+    """Unix time in seconds."""
     topic: Topic
     name: str
-    """Of what: the run's name for ``run``, ``round``, ``reply`` and ``metric``, the site's id, the model's number."""
+    """The subject: a run name for ``run``, ``round``, ``reply`` and ``metric``, or a site ID or model number."""
     project: str
-    """Whose run it is; empty for what belongs to no project."""
+    """The run's project; empty if the subject belongs to no project."""
     text: str
-    """What is new, JSON: ``topic``, ``name``, ``at_s``, and what the publisher said."""
+    """The payload as JSON: ``topic``, ``name``, ``at_s`` and the publisher's fields."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Batch:
-    """What a watcher gets at once."""
+    """The changes delivered to a watcher in one wake-up."""
 
     id: str
-    """Of the last change that was looked at, to go on from (``Last-Event-ID``)."""
+    """ID of the last change examined, from which a watcher can resume (``Last-Event-ID``)."""
     changes: tuple[Change, ...]
-    """In order; none is a sign of life."""
+    """In order; empty for a heartbeat."""
     again: bool = False
-    """Whether changes were missed: load everything again."""
+    """Whether changes were missed, so that the watcher must reload its state."""
 
 
 class EventHub:
-    """The hub.
+    """Distributes published changes to asynchronous watchers.
 
     Args:
-        kept: Changes that are kept.
+        kept: Size of the ring buffer.
     """
 
     def __init__(self, *, kept: int = KEPT) -> None:
-        self._life = secrets.token_hex(4)
+        self._instance_id = secrets.token_hex(4)
         self._ring: collections.deque[Change] = collections.deque(maxlen=kept)
         self._lock = threading.Lock()
         self._newest = 0
         self._wakers: dict[asyncio.AbstractEventLoop, asyncio.Event] = {}
-        self._told: set[asyncio.AbstractEventLoop] = set()
+        self._wake_pending: set[asyncio.AbstractEventLoop] = set()
         self._closed = False
         self.watching = 0
-        """Watchers now."""
+        """Current number of watchers."""
         self.told: Callable[[Change], None] = lambda change: None
         """Called with each change that this process published; see ``server.events.relay``."""
 
     def publish(self, topic: Topic, name: str, *, project: str = "", **facts: Any) -> None:
-        """Tell of a change. From any thread; takes microseconds and never blocks or fails for a watcher's sake."""
+        """Publish a change from any thread. This takes microseconds, and no watcher can make it block or fail."""
         now_s = time.time()
         text = json.dumps({"topic": topic, "name": name, "at_s": round(now_s, 3), **facts}, separators=(",", ":"))
         self.told(self.hear(topic, name, project, now_s, text))
 
     def hear(self, topic: Topic, name: str, project: str, at_s: float, text: str) -> Change:
-        """Tell of a change that another process published."""
+        """Deliver a change to local watchers only, for example one that another process published."""
         with self._lock:
             self._newest += 1
             change = Change(self._newest, at_s, topic, name, project, text)
             self._ring.append(change)
-            loops = self._asleep()
+            loops = self._loops_to_wake()
         self._wake(loops)
         return change
 
     def missed(self) -> None:
-        """Tell all who watch to load everything again: changes of another process were missed."""
+        """Make all watchers reload their state, because changes from another process were missed."""
         with self._lock:
             self._newest += 1
             self._ring.clear()
-            loops = self._asleep()
+            loops = self._loops_to_wake()
         self._wake(loops)
 
     @property
     def now(self) -> str:
-        """The id from which on everything is new."""
-        return f"{self._life}-{self._newest}"
+        """The current position, for a watcher that needs only future changes."""
+        return f"{self._instance_id}-{self._newest}"
 
     def close(self) -> None:
         """End all watches."""
@@ -114,12 +114,12 @@ class EventHub:
     async def watch(
         self, wants: Callable[[Change], bool], *, since: str = "", heartbeat_s: float = 15.0
     ) -> AsyncIterator[Batch]:
-        """Yield what changes, within ``TOGETHER_S`` of the change, and an empty batch when nothing did for a while.
+        """Yield batches of changes within ``BATCH_WINDOW_S`` of their publication, and empty batches as heartbeats.
 
         Args:
-            wants: Which changes.
-            since: The id of the last batch that was seen; from now on without it.
-            heartbeat_s: After how long without a change to say so.
+            wants: Selects the changes to deliver.
+            since: ID of the last batch received. By default, only future changes are delivered.
+            heartbeat_s: Idle time after which an empty batch is yielded.
         """
         seen, again = self._start(since)
         event = self._join(asyncio.get_running_loop())
@@ -128,14 +128,14 @@ class EventHub:
         try:
             yield Batch(self._id(seen), (), again)
             while not self._closed:
-                fresh, seen, again = self._behind(seen)
+                fresh, seen, again = self._changes_after(seen)
                 wanted = tuple(filter(wants, fresh))
                 if wanted or again:
                     yield Batch(self._id(seen), wanted, again)
                     continue
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(event.wait(), heartbeat_s)
-                    await asyncio.sleep(max(0.0, again_at - time.monotonic()))  # after a silence, at once
+                    await asyncio.sleep(max(0.0, again_at - time.monotonic()))  # no delay after an idle period
                     again_at = time.monotonic() + TOGETHER_S
                     event = self._join(asyncio.get_running_loop())
                     continue
@@ -147,12 +147,12 @@ class EventHub:
         life, _, number = since.partition("-")
         if not since:
             return self._newest, False
-        if life != self._life or not number.isdigit() or int(number) > self._newest:
+        if life != self._instance_id or not number.isdigit() or int(number) > self._newest:
             return self._newest, True
         return int(number), False
 
-    def _behind(self, seen: int) -> tuple[Sequence[Change], int, bool]:
-        """Changes behind a number, the newest number, and whether some between are gone."""
+    def _changes_after(self, seen: int) -> tuple[Sequence[Change], int, bool]:
+        """Return the changes after ``seen``, the latest sequence number, and whether any were already evicted."""
         with self._lock:
             if seen == self._newest:
                 return (), seen, False
@@ -163,34 +163,34 @@ class EventHub:
             return fresh[::-1], self._newest, False
 
     def _id(self, number: int) -> str:
-        return f"{self._life}-{number}"
+        return f"{self._instance_id}-{number}"
 
     def _join(self, loop: asyncio.AbstractEventLoop) -> asyncio.Event:
         with self._lock:
             return self._wakers.setdefault(loop, asyncio.Event())
 
-    def _asleep(self) -> Sequence[asyncio.AbstractEventLoop]:
-        """Loops whose watchers have not been told to wake up; they are told now."""
-        loops = [loop for loop in self._wakers if loop not in self._told]
-        self._told.update(loops)
+    def _loops_to_wake(self) -> Sequence[asyncio.AbstractEventLoop]:
+        """Return the event loops that have no wake-up pending, and mark them as having one."""
+        loops = [loop for loop in self._wakers if loop not in self._wake_pending]
+        self._wake_pending.update(loops)
         return loops
 
     def _wake(self, loops: Sequence[asyncio.AbstractEventLoop]) -> None:
         for loop in loops:
             with contextlib.suppress(RuntimeError):  # a loop that has ended has no watchers
-                loop.call_soon_threadsafe(self._ring_bell, loop)
+                loop.call_soon_threadsafe(self._wake_watchers, loop)
 
-    def _ring_bell(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Wake the watchers of a loop, all of them; the next change rings another bell."""
+    def _wake_watchers(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Wake all watchers of an event loop. The next change uses a new ``asyncio.Event``."""
         with self._lock:
-            self._told.discard(loop)
+            self._wake_pending.discard(loop)
             event = self._wakers.pop(loop, None)
         if event is not None:
             event.set()
 
 
 def as_event(batch: Batch) -> bytes:
-    """A batch as server-sent events: the id stands at the last one, so that a batch is seen whole or not at all."""
+    """Encode a batch as server-sent events. Only the last has the ID, so a partly received batch is sent again."""
     if batch.again:
         return f"id: {batch.id}\nevent: again\ndata: {{}}\n\n".encode()
     if not batch.changes:
@@ -201,5 +201,5 @@ def as_event(batch: Batch) -> bytes:
 
 
 def facts_of(change: Change) -> Mapping[str, Any]:
-    """What a change says."""
+    """Return the decoded payload of a change."""
     return dict(json.loads(change.text))

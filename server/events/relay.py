@@ -1,7 +1,7 @@
-"""Carries changes between control rooms over one PostgreSQL store, so that each tells all of them (``NOTIFY``).
+"""Relay live changes between control plane replicas that share a PostgreSQL store, using ``LISTEN``/``NOTIFY``.
 
-What is told is a hint to look; the truth is in the store. So a change that is too long for a notification, or that came
-while PostgreSQL was away, becomes a word that something was missed.
+A change is only a hint to read the store, which is the source of truth. A change that is too large for a notification,
+or that occurred while PostgreSQL was unavailable, is therefore replaced by a marker that makes watchers reload.
 """
 
 from __future__ import annotations
@@ -26,45 +26,45 @@ log = logging.getLogger(__name__)
 
 CHANNEL = "fedfleet_live"
 MOST_BYTES = 7_900
-"""PostgreSQL takes fewer than 8,000 in a notification."""
+"""PostgreSQL limits a notification's payload to less than 8,000 bytes."""
 TICK_S, AGAIN_S = 0.5, 1.0
 TOGETHER = 500
-"""Notifications of one transaction."""
+"""Maximum number of notifications sent in one batch."""
 MOST_WAITING = 20_000
-"""Changes that wait to be told."""
+"""Maximum number of changes queued for sending."""
 
 
 class Relay:
-    """Tells others what this process publishes, and this process what others do; in a ``with`` block.
+    """Context manager that sends this process's changes to the other replicas, and receives theirs.
 
     Args:
-        store: In PostgreSQL.
+        store: A PostgreSQL store.
         live: This process's hub.
-        heard: Called for each change of another process.
+        heard: Called for each change received from another process.
     """
 
     def __init__(self, store: Store, live: EventHub, *, heard: Callable[[Change], None] = lambda change: None) -> None:
         self._engine = store.engine.execution_options(isolation_level="AUTOCOMMIT", writes=False)
-        self._live, self._heard = live, heard
-        self._life = secrets.token_hex(8)
-        self._missed = json.dumps([self._life])
+        self._live, self._on_receive = live, heard
+        self._instance_id = secrets.token_hex(8)
+        self._missed = json.dumps([self._instance_id])
         self._waiting: queue.SimpleQueue[Change | None] = queue.SimpleQueue()
         self._ended, self._lost = threading.Event(), threading.Event()
-        self._said: set[str] = set()
+        self._failing: set[str] = set()
         self._threads = [
-            threading.Thread(target=self._keep, args=(work, what), name=f"relay, {what}", daemon=True)
-            for work, what in ((self._tell, "telling"), (self._listen, "listening"))
+            threading.Thread(target=self._retry_forever, args=(work, what), name=f"relay, {what}", daemon=True)
+            for work, what in ((self._send, "publishing"), (self._listen, "listening"))
         ]
         self.listening = threading.Event()
-        """Set while this process hears of all changes."""
+        """Set while this process is subscribed to the other replicas' changes."""
 
     @property
     def waiting(self) -> int:
-        """Changes that wait to be told."""
+        """Number of changes queued for sending."""
         return self._waiting.qsize()
 
     def __enter__(self) -> Relay:
-        self._live.told = self._take
+        self._live.told = self._enqueue
         for thread in self._threads:
             thread.start()
         return self
@@ -77,38 +77,38 @@ class Relay:
         for thread in self._threads:
             thread.join()
 
-    def _take(self, change: Change) -> None:
-        """Have a change told; while PostgreSQL is away for long, only that there were some."""
+    def _enqueue(self, change: Change) -> None:
+        """Queue a change. If the queue is full after a long outage, record only that changes were lost."""
         if self._waiting.qsize() < MOST_WAITING:
             self._waiting.put(change)
         else:
             self._lost.set()
 
-    def _keep(self, work: Callable[[], None], what: str) -> None:
-        """Do a thread's work; when PostgreSQL is away, say so once and try again."""
+    def _retry_forever(self, work: Callable[[], None], what: str) -> None:
+        """Run a thread's loop, retrying while PostgreSQL is unavailable and logging each outage once."""
         while not self._ended.is_set():
             try:
                 work()
             except (SQLAlchemyError, OSError) as err:
                 self.listening.clear()
-                self._say(what, f"{what} between control rooms pauses: {str(err).strip().partition(chr(10))[0]}")
+                self._log_state(what, f"live event relay ({what}) paused: {str(err).strip().partition(chr(10))[0]}")
                 self._ended.wait(AGAIN_S)
 
-    def _tell(self) -> None:
+    def _send(self) -> None:
         notify = sqlalchemy.text(f"SELECT pg_notify('{CHANNEL}', :payload)")
         with self._engine.connect() as connection:
             while not self._ended.is_set():
                 if self._lost.is_set():
                     self._lost.clear()
                     connection.execute(notify, {"payload": self._missed})
-                self._say("telling", "")
+                self._log_state("publishing", "")
                 if payloads := [self._payload(change) for change in self._next()]:
-                    self._lost.set()  # until they are told
+                    self._lost.set()  # stays set if sending fails
                     connection.execute(notify, [{"payload": payload} for payload in payloads])
                     self._lost.clear()
 
     def _next(self) -> Iterator[Change]:
-        """What waits, once there is something."""
+        """Block until a change is queued, then yield up to one batch of changes."""
         change = self._waiting.get()
         for left in reversed(range(TOGETHER)):
             if change is None:
@@ -123,43 +123,43 @@ class Relay:
         with self._engine.connect() as connection:
             connection.exec_driver_sql(f"LISTEN {CHANNEL}")
             driver: Any = connection.connection.driver_connection
-            self._say("listening", "")
-            self._live.missed()  # whatever was told before this
+            self._log_state("listening", "")
+            self._live.missed()  # changes sent before LISTEN were not received
             self.listening.set()
-            asked = time.monotonic()
+            pinged_at = time.monotonic()
             while not self._ended.is_set():
                 for notice in _driver_errors(driver.notifies(timeout=TICK_S)):
-                    self._hear(json.loads(notice.payload))
-                if time.monotonic() - asked > 10 * TICK_S:  # a connection that broke in silence
+                    self._receive(json.loads(notice.payload))
+                if time.monotonic() - pinged_at > 10 * TICK_S:  # detects a silently dropped connection
                     connection.exec_driver_sql("SELECT 1")
-                    asked = time.monotonic()
+                    pinged_at = time.monotonic()
 
     def _payload(self, change: Change) -> str:
-        facts = [self._life, change.topic, change.name, change.project, change.at_s, change.text]
+        facts = [self._instance_id, change.topic, change.name, change.project, change.at_s, change.text]
         text = json.dumps(facts, separators=(",", ":"))
         return text if len(text.encode()) <= MOST_BYTES else self._missed
 
-    def _hear(self, facts: list[Any]) -> None:
-        if facts[0] == self._life:
+    def _receive(self, facts: list[Any]) -> None:
+        if facts[0] == self._instance_id:
             return
         if len(facts) == 1:
             self._live.missed()
             return
         _, topic, name, project, at_s, text = facts
-        self._heard(self._live.hear(topic, name, project, at_s, text))
+        self._on_receive(self._live.hear(topic, name, project, at_s, text))
 
-    def _say(self, what: str, words: str) -> None:
-        """Say a trouble once, and when it is over."""
-        if words and what not in self._said:
-            self._said.add(what)
-            log.warning("%s", words)
-        elif not words and what in self._said:
-            self._said.discard(what)
-            log.info("%s between control rooms goes on", what)
+    def _log_state(self, activity: str, message: str) -> None:
+        """Log a problem once; with an empty message, log that it is resolved."""
+        if message and activity not in self._failing:
+            self._failing.add(activity)
+            log.warning("%s", message)
+        elif not message and activity in self._failing:
+            self._failing.discard(activity)
+            log.info("live event relay (%s) resumed", activity)
 
 
 def _driver_errors(notices: Iterator[Any]) -> Iterator[Any]:
-    """The driver is used past SQLAlchemy here, so its errors are its own."""
+    """Convert psycopg errors to ``OSError``; SQLAlchemy does not wrap them, because the driver is used directly."""
     import psycopg
 
     try:

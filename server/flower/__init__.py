@@ -1,1 +1,1 @@
-"""Flower's SuperLink as the centre uses it: its Control API, Flower apps, and the runs that it is given."""
+"""The centre's use of Flower's SuperLink: packaging Flower apps and submitting runs through the Control API."""

@@ -1,8 +1,8 @@
-"""A throwaway certificate authority for one life of a local federation, for loopback only.
+"""A temporary certificate authority (CA) for loopback TLS to SuperLink, created again at each start.
 
-The authority's private key is never written: it signs one server certificate and is forgotten, so nobody
-can make a second one. Clients trust ``ca.crt``, which says nothing secret. What builds certificates is shared with
-``server.registry.ca``, the authority that lasts.
+The CA's private key is never written to disk. It signs one server certificate and is then discarded, so no second
+certificate can be issued. Clients trust ``ca.crt``, which is not secret. The code that builds certificates is shared
+with ``server.registry.ca``, the centre's permanent CA.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ SECRET_BYTES = 32
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Files:
-    """Where the files lie, in one directory that only the owner can read."""
+    """Paths of the TLS files, in a directory that only its owner can read."""
 
     directory: Path
 
     @property
     def ca(self) -> Path:
-        """The authority's certificate, to be trusted by clients."""
+        """The CA certificate that clients trust."""
         return self.directory / "ca.crt"
 
     @property
@@ -42,18 +42,18 @@ class Files:
 
     @property
     def executor_secret(self) -> Path:
-        """What the SuperLink and its executor share."""
+        """The secret shared by SuperLink and its executor."""
         return self.directory / "executor.secret"
 
 
 def create(directory: Path) -> Files:
-    """Make an authority, a server certificate for this machine's loopback, and an executor secret.
+    """Create a CA, a server certificate for loopback, and an executor secret.
 
     Args:
-        directory: Made if needed, readable by the owner only; what lies there is replaced.
+        directory: Created if needed, with mode 0700. Existing files are replaced.
 
     Raises:
-        StorageError: If they cannot be written.
+        StorageError: If the files cannot be written.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     directory.chmod(0o700)

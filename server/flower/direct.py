@@ -34,7 +34,7 @@ STOP_WITHIN_S = 60.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Submitted:
-    """Flower's run ID, the journal, and the number of lines that the journal had at submission."""
+    """A submitted run: Flower's run ID, the journal, and the number of lines that the journal had at submission."""
 
     run_id: int
     journal: Path
@@ -48,13 +48,13 @@ def submit_app(control: Control, directory: Path, options: list[str], *, secagg:
 
 
 def submit(control: Control, journal: Path, *, secagg: Path | None = None, beside: Path | None = None) -> Submitted:
-    """Start or continue a journal's run; ``beside`` is the directory of a custom task's module."""
+    """Start or resume a journal's run; ``beside`` is the directory of a custom task's module."""
     app, lines = app_of(journal, beside), len(read(journal))
     return Submitted(hand_over(control, journal, app, secagg=secagg), journal, lines)
 
 
 def resume(control: Control, journal: Path, *, secagg: Path | None = None) -> Submitted:
-    """Continue a run that is neither complete (``JournalError``) nor running (``BusyError``)."""
+    """Resume a run that is neither complete (``JournalError``) nor running (``BusyError``)."""
     if load_state(journal).status == "completed":
         raise JournalError(f"the run of {journal} is complete", hint=f"fl report {journal}")
     for run in control.runs():
@@ -115,7 +115,7 @@ def stop(control: Control, run_id: int, journal: Path | None) -> None:
 
 
 def listed(runs: Path, control: Control | None) -> list[Listed]:
-    """All runs with a journal in ``runs`` and all Flower apps in SuperLink, newest first."""
+    """List all runs with a journal in ``runs`` and all Flower apps in SuperLink, newest first."""
     flower = list(reversed(control.runs())) if control else []
     by_journal = {str(run.config.get(JOURNAL_KEY)): run for run in flower}
     found = [
@@ -133,7 +133,7 @@ def listed(runs: Path, control: Control | None) -> list[Listed]:
 
 
 def find(reference: str, runs: Path, control: Control | None) -> Listed:
-    """A run by its name, its directory or Flower's run ID."""
+    """Find a run by its name, its directory or Flower's run ID."""
     return journals.find(reference, listed(runs, control))
 
 

@@ -1,4 +1,4 @@
-"""Flower apps as the bundles (FAB) that a SuperLink takes: from a directory, or made for one run."""
+"""Build Flower App Bundles (FABs) for SuperLink, from a user's app directory or from generated files."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from fl.config.toml import read_toml
 from fl.errors import ConfigError
 
 SECAGG_KEY = "secagg"
-"""Key of a run config that says where the server's part in secure aggregation is."""
+"""Run config key that holds the directory of the server's secure aggregation state."""
 
-EXAMPLE = "an app has a pyproject.toml with [tool.flwr.app] and its components, as flwr new writes it"
+EXAMPLE = "a Flower app needs a pyproject.toml with [tool.flwr.app] and its components; flwr new creates one"
 
 
 def from_directory(directory: Path) -> bytes:
-    """The bundle of a Flower app, as ``flwr build`` makes it.
+    """Build the bundle of a Flower app, like ``flwr build``.
 
     Raises:
-        ConfigError: If there is no Flower app, naming what is missing.
+        ConfigError: If the directory is not a Flower app. The message names what is missing.
     """
     from fl.flower.wire import bundles
 
@@ -30,7 +30,7 @@ def from_directory(directory: Path) -> bytes:
         raise ConfigError(f"no such directory: {directory}")
     if not (directory / "pyproject.toml").is_file():
         raise ConfigError(f"{directory} is not a Flower app: it has no pyproject.toml", hint=EXAMPLE)
-    read_toml(directory / "pyproject.toml")  # says where it is no TOML
+    read_toml(directory / "pyproject.toml")  # reports TOML syntax errors with their location
     try:
         bundle = bundles.pack_directory(directory)
     except ValueError as err:
@@ -40,7 +40,7 @@ def from_directory(directory: Path) -> bytes:
 
 
 def run_config(directory: Path) -> Mapping[str, object]:
-    """The run config that a Flower app's ``pyproject.toml`` declares, with its defaults."""
+    """Return the run config that a Flower app's ``pyproject.toml`` declares, with its defaults."""
     project = read_toml(directory / "pyproject.toml")
     declared: Mapping[str, object] = project["tool"]["flwr"]["app"].get("config", {})
     return declared
@@ -49,39 +49,39 @@ def run_config(directory: Path) -> Mapping[str, object]:
 def prepared(
     directory: Path, changes: Mapping[str, bool | int | float | str], *, secagg: Path | None = None
 ) -> tuple[bytes, str, dict[str, bool | int | float | str]]:
-    """All that SuperLink needs to run a Flower app.
+    """Prepare a Flower app for submission to SuperLink.
 
     Args:
         directory: The app, with its ``pyproject.toml``.
-        changes: To its run config.
-        secagg: Directory of the server's part in secure aggregation; an app whose run config has an empty ``secagg``
-            is told of it.
+        changes: Overrides of the app's run config.
+        secagg: Directory of the server's secure aggregation state. It is passed to an app whose run config declares
+            an empty ``secagg``.
 
     Returns:
-        Its bundle, ``publisher/name`` as Flower has it, and the changes.
+        The bundle, the app's ``publisher/name``, and the run config overrides.
 
     Raises:
-        ConfigError: If it is no Flower app, or has no key of that name.
+        ConfigError: If the directory is not a Flower app, or an override names an undeclared key.
     """
     content, declared = from_directory(directory), flattened(run_config(directory))
     for key in changes:
         if key not in declared:
             raise unknown("run config key", key, list(declared))
-    told = {SECAGG_KEY: str(secagg.resolve())} if secagg and declared.get(SECAGG_KEY) == "" else {}
+    injected = {SECAGG_KEY: str(secagg.resolve())} if secagg and declared.get(SECAGG_KEY) == "" else {}
     project = read_toml(directory / "pyproject.toml")
     title = f"{project['tool']['flwr']['app']['publisher']}/{project['project']['name']}"
-    return content, title, {**told, **changes}
+    return content, title, {**injected, **changes}
 
 
 def from_files(files: Mapping[str, bytes]) -> bytes:
-    """The bundle of an app whose files, by their path in it, are given."""
+    """Build a bundle from a mapping of relative paths to file contents."""
     from fl.flower.wire import bundles
 
     return bundles.pack(files)
 
 
 def _check_components(directory: Path) -> None:
-    """Flower itself notices a component that is not there only when the run fails."""
+    """Check that the app's components exist. Flower itself would only notice when the run fails."""
     project = read_toml(directory / "pyproject.toml")
     for kind, reference in project["tool"]["flwr"]["app"]["components"].items():
         module = reference.partition(":")[0]
@@ -90,4 +90,4 @@ def _check_components(directory: Path) -> None:
             continue
         top = module.partition(".")[0]
         if (directory / top).is_dir() or importlib.util.find_spec(top) is None:
-            raise ConfigError(f"{directory} is not a whole Flower app: its {kind} {reference} is not there")
+            raise ConfigError(f"{directory} is not a complete Flower app: its {kind} {reference} was not found")

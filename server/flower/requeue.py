@@ -1,12 +1,12 @@
-"""Mail that SuperLink marked as delivered, and whose answer died with it or with the gateway: given back.
+"""Requeue messages that SuperLink marked as delivered, but that were lost when SuperLink or the gateway crashed.
 
-Flower delivers at most once: it marks a message in its database, and then answers whoever asked. A process that is
-killed in between has delivered nothing, and the message would never be given again. A message is with a node once
-the gateway's ledger has it; a reply is with its ServerApp once Flower has deleted it, which it does before it answers.
-So what is marked and neither known to the ledger nor deleted was lost, and is free again once its mark is gone.
+Flower delivers at most once: it marks a message as delivered in its database and then returns it to the caller. If a
+process is killed in between, the message is never delivered. A message has really been delivered once the gateway's
+ledger records it, and a reply once Flower has deleted it, which Flower does before returning it to the ServerApp.
+Anything that is marked but neither in the ledger nor deleted was therefore lost, and clearing the mark requeues it.
 
-This is done only while nobody asks: ``python -m server.flower.requeue`` does it and then becomes SuperLink; the gateway
-does it before it lets sites in.
+This is only safe while no client is polling. ``python -m server.flower.requeue`` requeues and then executes SuperLink;
+the gateway requeues before it accepts connections from sites.
 """
 
 from __future__ import annotations
@@ -22,31 +22,31 @@ from fl.system.processes import python
 
 
 def known(ledger: Path) -> set[str]:
-    """Ids of the messages that the gateway's ledger has.
+    """Return the IDs of the messages in the gateway's delivery ledger.
 
     Raises:
-        StorageError: If it cannot be read.
+        StorageError: If the ledger cannot be read.
     """
     with opened(ledger, "deliveries") as db:
         return set() if db is None else {row[0] for row in db.execute("SELECT message_id FROM deliveries")}
 
 
 def argv(database: Path, ledger: Path, superlink: Sequence[str]) -> list[str]:
-    """The command that gives back what an earlier SuperLink had on its way, and then becomes SuperLink."""
+    """Return the command line that requeues lost messages and then executes SuperLink."""
     return python("server.flower.requeue", str(database), str(ledger), *superlink)
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Do it, and become the program that the arguments name after the two files."""
+    """Requeue lost messages, then execute a program. The arguments are: database, ledger, program and its options."""
     database, ledger, *program = arguments
     try:
         released = release(Path(database), known(Path(ledger)), replies=True)
-    except StorageError as err:  # SuperLink itself says what is wrong with it, and may do without
-        sys.stderr.write(f"nothing was given back: {err.message}\n")
+    except StorageError as err:  # not fatal: SuperLink reports a broken database itself
+        sys.stderr.write(f"could not requeue lost messages: {err.message}\n")
     else:
         if released != Released():
-            sys.stderr.write(f"given back: {released.messages} messages, {released.replies} replies\n")
-    os.execv(program[0], program)  # noqa: S606, what our own ``argv`` named
+            sys.stderr.write(f"requeued: {released.messages} messages, {released.replies} replies\n")
+    os.execv(program[0], program)  # noqa: S606, the program comes from ``argv`` above
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""A run as SuperLink gets it: a tiny generated Flower app, whose ServerApp takes up the run's journal.
+"""Submit a run to SuperLink as a small generated Flower app whose ServerApp executes the run's journal.
 
-The journal is the one setting of that app (``fl.flower.server_app``), so nothing else has to remember what belongs
-together.
+The app's run config names the journal (see ``fl.flower.server_app``), so no separate mapping from Flower runs to
+journals is needed. The scheduler calls this module each time it starts or resumes a run.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ JOURNAL_KEY = "journal"
 
 
 def app_of(journal: Path, beside: Path | None = None) -> bytes:
-    """The Flower app of a run, bundled; modules of one's own are kept in the journal, for the next life.
+    """Build a run's Flower app bundle, and copy custom modules into the journal so that the run can be resumed.
 
-    A task travels to the sites with the app; a strategy stays at the centre.
+    A custom task is sent to the sites in the bundle. A custom strategy stays at the centre.
 
     Raises:
-        ConfigError: If the task's module is not there.
+        ConfigError: If the task's module is not found.
     """
     tables, kept = load_config(journal), journal / plugins.KEPT
     task, strategy = str(tables["task"]["name"]), str(tables["strategy"]["name"])
@@ -62,6 +62,6 @@ def app_of(journal: Path, beside: Path | None = None) -> bytes:
 
 
 def hand_over(control: Control, journal: Path, app: bytes, *, secagg: Path | None = None) -> int:
-    """Have SuperLink run a journal's app. Returns Flower's number of this life."""
+    """Submit a journal's app to SuperLink and return the new Flower run ID."""
     places = {JOURNAL_KEY: str(journal.resolve()), fab.SECAGG_KEY: str(secagg.resolve()) if secagg else ""}
     return control.start_run(app, places)

@@ -1,13 +1,14 @@
-"""The one port that sites reach: gRPC with mutual TLS in front of SuperLink, which listens on loopback.
+"""The gateway: the only port that sites connect to. It is a gRPC proxy with mTLS for SuperLink, which is on loopback.
 
-A SuperNode speaks Flower's Fleet API to the link beside it. The link passes each call on, and here it goes through::
+A site's SuperNode calls Flower's Fleet API on the site's link, which forwards each call to the gateway::
 
     servicers ─► admission ─► calls ─► fleet_client ─► SuperLink
-                 whose it is  │ what its node may do (nodes, ledger)
-                 (site_registry,├ uploads, downloads: objects piece by piece (object_cache)
-                  limits)       ├ long_poll: a question for mail is held until there is some
-                                ├ leases: who is online, told with few heartbeats
-                                └ notices: a socket for ServerApps on this machine
+                 identifies   │ authorises the call for the site's node (nodes, ledger)
+                 the site     ├ uploads, downloads: objects streamed in chunks (object_cache)
+                 and limits   ├ long_poll: holds a poll open until a message is pending
+                 its calls    ├ leases: tracks which sites are online, with few heartbeats
+                              └ notices: a Unix socket for ServerApps on this machine
 
-``process`` puts them together, ``tls`` renews the certificate, ``health`` answers probes, ``counters`` counts.
+``admission`` uses ``site_registry`` and ``limits``. ``process`` assembles the parts, ``tls`` renews the certificate,
+``health`` serves health probes, and ``counters`` counts calls and bytes.
 """

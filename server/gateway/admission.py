@@ -1,6 +1,6 @@
-"""Lets calls in: whose they are is read from the certificate of each, and each site has its bounds.
+"""Authenticate each gateway call by its client certificate, and apply per-site rate limits. Used by ``servicers``.
 
-A certificate that is not let in ends a call with PERMISSION_DENIED, a site that is too fast with RESOURCE_EXHAUSTED.
+A rejected certificate ends the call with PERMISSION_DENIED, and an exceeded limit with RESOURCE_EXHAUSTED.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Context = aio.ServicerContext[Any, Any]
 
-TROUBLE = "the centre has trouble of its own"
+TROUBLE = "the centre has an internal error"
 
 
 class Admission:
-    """Who may call, and how often.
+    """Authenticates and rate-limits calls from sites.
 
     Args:
-        config: Bounds.
-        registry: Whose a certificate is.
-        nodes: Where a site's node is found.
-        counters: Where refusals are counted.
+        config: Provides the limits.
+        registry: Maps certificates to sites.
+        nodes: Maps sites to their Flower nodes.
+        counters: Counts calls and rejections.
     """
 
     def __init__(self, config: GatewayConfig, registry: SiteRegistry, nodes: Nodes, counters: Counters) -> None:
@@ -48,25 +48,25 @@ class Admission:
         self._config, self._nodes, self._counters = config, nodes, counters
         self._changes = 0
         self._limits: dict[str, SiteLimits] = {}
-        self._trouble = ""
+        self._last_error = ""
 
     def changed(self) -> None:
-        """The registry changed: streams look again."""
+        """Handle a change of the site registry: open streams check their certificates again."""
         self.registry.changed()
         self._changes += 1
 
     def identify(self, der: bytes) -> Admitted:
-        """Whose certificate it is.
+        """Return the site that a certificate belongs to.
 
         Raises:
-            RefusedError: If it is not let in.
-            StorageError: If the store does not answer.
+            RefusedError: If the certificate is rejected.
+            StorageError: If the store is unavailable.
         """
         return self.registry.site_of_certificate(der)
 
     @asynccontextmanager
     async def admit(self, context: Context) -> AsyncIterator[tuple[Admitted, Node]]:
-        """Let a site's call in for as long as the block lasts, or end it with a status."""
+        """Admit a site's call for the duration of the block, or abort it with a gRPC status."""
         der = certificate(context)
         try:
             admitted = self.identify(der)
@@ -74,10 +74,10 @@ class Admission:
         except RefusedError as err:
             self._counters.refused += 1
             await abort(context, grpc.StatusCode.PERMISSION_DENIED, err.message)
-        except FLError as err:  # the store is away: nobody knows who was revoked, so everybody waits
+        except FLError as err:  # without the store, revocations cannot be checked, so all sites must retry
             self._log(err.message)
             await abort(context, grpc.StatusCode.UNAVAILABLE, TROUBLE)
-        self._trouble = ""
+        self._last_error = ""
         try:
             delay_s = limits.enter()
         except RefusedError as err:
@@ -103,7 +103,7 @@ class Admission:
             node.contact_at = time.monotonic()
 
     async def while_admitted(self, der: bytes, pieces: AsyncIterator[T]) -> AsyncIterator[T]:
-        """Pieces of a stream, for as long as its site is let in."""
+        """Pass on the chunks of a stream for as long as the site's certificate remains valid."""
         seen = self._changes
         async for piece in pieces:
             if seen != self._changes:
@@ -111,16 +111,16 @@ class Admission:
                 self.identify(der)
             yield piece
 
-    def _log(self, trouble: str) -> None:
-        """Log what is wrong here; every call of every site finds the same, so once."""
-        if trouble != self._trouble:
-            log.error("%s", trouble)
-        self._trouble = trouble
+    def _log(self, message: str) -> None:
+        """Log an internal error only once, because every call from every site would repeat it."""
+        if message != self._last_error:
+            log.error("%s", message)
+        self._last_error = message
 
 
 def certificate(context: Context) -> bytes:
-    """The caller's certificate, DER."""
-    (pem,) = context.auth_context()["x509_pem_cert"]  # the port demands one
+    """Return the caller's certificate in DER form."""
+    (pem,) = context.auth_context()["x509_pem_cert"]  # the port requires a client certificate
     return _der(bytes(pem))
 
 
@@ -129,7 +129,7 @@ def _der(pem: bytes) -> bytes:
     return ssl.PEM_cert_to_DER_cert(pem.decode())
 
 
-async def abort(context: Context, code: grpc.StatusCode, words: str) -> NoReturn:
-    """End a call with a status."""
-    await context.abort(code, words)
+async def abort(context: Context, code: grpc.StatusCode, message: str) -> NoReturn:
+    """Abort a call with a gRPC status."""
+    await context.abort(code, message)
     raise AssertionError("abort raises")

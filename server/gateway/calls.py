@@ -1,26 +1,26 @@
-"""Flower's calls of a site's node, one by one: checked against what that node may do, then passed on to SuperLink.
+"""Authorise each Fleet API call from a site's node, and forward it to SuperLink. Called by ``servicers``.
 
-The caller is a site's link, let in by ``admission`` as the one node that is bound to its certificate. Everything here
-runs on the gateway's event loop, so a function that does not wait is never interrupted.
+The caller is a site's link, which ``admission`` has authenticated as the one node bound to its certificate. All code
+here runs on the gateway's event loop, so a function that does not await is never interrupted.
 
-A message on its way through the gateway is a ``Delivery``, in the ledger on disk before anybody hears of it:
+Each message that passes through the gateway is a ``Delivery``, written to the ledger before it is sent to the site:
 
 =========== ===================================== =================================================================
-it is       since                                 and until it goes on
+state       entered when                          while in this state
 =========== ===================================== =================================================================
-delivered   ``pull-messages`` brought it          SuperLink never gives it again, so the gateway does, three times
-confirmed   ``confirm-message-received``          if the site restarts without a reply, SuperLink is told it is lost
-announced   ``push-messages`` named the reply     its objects are awaited, each by ``push-object``
-gone        the reply's last object arrived       the ServerApp has been told
+delivered   ``pull-messages`` returned it         SuperLink never redelivers, so the gateway does (3 times in all)
+confirmed   ``confirm-message-received``          if the site restarts without a reply, an error reply is generated
+announced   ``push-messages`` named the reply     the reply's objects are uploaded, each with ``push-object``
+removed     the reply's last object arrived       the ServerApp has been notified
 =========== ===================================== =================================================================
 
-It is also gone when it expires, when its run is over, and when its site is let in no longer.
+A delivery is also removed when it expires, when its run ends, and when its site is no longer admitted.
 
-What never happens, whatever a site sends:
+Invariants, whatever a site sends:
 
-* A call reaches SuperLink in the name of another node, or signed with another key than this node's.
-* A node gets an object, an app or a run of which it has no message.
-* A reply is taken to a message that the node was not given, or a second one to the same message.
+* No call reaches SuperLink on behalf of another node, or signed with any key but this node's.
+* A node can fetch only the objects, apps and runs for which it holds a message.
+* A reply is accepted only for a message that was delivered to this node, and only once.
 """
 
 from __future__ import annotations
@@ -47,39 +47,39 @@ from server.settings.gateway import GatewayConfig
 log = logging.getLogger(__name__)
 
 HOLDS = "fedfleet-holds"
-"""Header of an activation: ids of messages whose replies the link still has, separated by commas."""
+"""Header of an activation: comma-separated IDs of the messages whose replies are still in the link's outbox."""
 
 FILES = 2
-"""From this protocol on, sites take models as files."""
+"""The first link protocol version in which sites receive models as files."""
 
 ACTIVATIONS, ALREADY_ONLINE = 3, 412
 SHORTEST_HOLD_S = 0.5
-"""Even who does not want to wait waits for one question to SuperLink."""
+"""Minimum duration of a long poll, which allows for one request to SuperLink."""
 
 
 class NotReadyError(RefusedError):
-    """A call that will be possible in a moment; the SuperNode tries again."""
+    """A call that cannot be served yet; the SuperNode retries it."""
 
 
 PRESENT = ("send-node-heartbeat", "pull-messages")
-"""Calls by which a SuperNode shows that it is there. One that names another node than its site has by now was given
-that number by a SuperLink that is gone, as after a restore."""
+"""Calls that a SuperNode makes continuously. If one names a node ID that is not the site's current ID, the ID came
+from an earlier SuperLink database, for example from before a restore."""
 UNKNOWN_NODE = 401
-"""With it a SuperNode ends; it is started anew, and learns its new number."""
+"""This status makes a SuperNode exit. It is then restarted and receives its new node ID."""
 
 
 class Calls:
-    """Answers the calls of nodes.
+    """Handles the Fleet API calls of all nodes.
 
     Args:
-        config: Bounds.
-        superlink: Where calls are passed on to.
-        nodes: Who may do what.
-        counters: Where bytes are counted.
-        changed: Called when a command says that the registry of sites has changed.
-        spool: Directory for objects that come slowly.
-        files: Directory for models and updates beside messages.
-        undelivered: Says which nodes have mail at SuperLink, or raises ``StorageError``.
+        config: The gateway's limits.
+        superlink: The client to which calls are forwarded.
+        nodes: The state that calls are authorised against.
+        counters: Counts the transferred bytes.
+        changed: Called when a command reports a change of the site registry.
+        spool: Directory that buffers slow uploads.
+        files: Directory for the models and updates that are transferred as files.
+        undelivered: Returns the IDs of nodes with pending messages at SuperLink, or raises ``StorageError``.
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class Calls:
         self.polls = LongPolls(config, self._poll, undelivered)
         self.leases = Leases(config, nodes, self._renew, self._end)
         self._files = Files(config, files, counters)
-        self.notices = Notices(self.polls.notice, changed, self._ways)
+        self.notices = Notices(self.polls.notice, changed, self._file_transfer_info)
         self._uploads = Uploads(config, superlink, nodes, counters, self.notices, spool)
         self._downloads = Downloads(superlink, nodes, counters)
         self._handlers = {
@@ -111,13 +111,13 @@ class Calls:
         }
 
     async def call(self, node: Node, call: link.FleetCall) -> tuple[int, bytes]:
-        """Answer a call whose body and answer are small.
+        """Handle a call with a small request and response.
 
         Returns:
-            HTTP's status and a body.
+            The HTTP status and the response body.
 
         Raises:
-            RefusedError: If the node may not make it.
+            RefusedError: If the node is not allowed to make the call.
         """
         request = self._check(node, call, fleet.METHODS)
         if call.method in PRESENT and fleet.node_of(request) != node.node_id:
@@ -127,25 +127,25 @@ class Calls:
         return status, body
 
     def pull(self, node: Node, call: link.FleetCall) -> AsyncIterator[tuple[int, int, bytes]]:
-        """A large answer piece by piece, each with HTTP's status and the size of all of them in bytes.
+        """Stream a large response as tuples of HTTP status, total size in bytes, and chunk.
 
         Raises:
-            RefusedError: If what is asked for belongs to no message of this node.
+            RefusedError: If the requested object belongs to no message of this node.
         """
         return self._downloads.pull(node, call, self._check(node, call, fleet.STREAMED))
 
     async def push(self, node: Node, head: link.PushHead, pieces: AsyncIterator[bytes]) -> tuple[int, bytes]:
-        """Pass an object of a reply on, piece by piece.
+        """Forward one object of a reply to SuperLink, in chunks.
 
         Raises:
-            RefusedError: If no reply of this node announced it, or it is too large, or not as large as it says.
+            RefusedError: If no reply of this node announced the object, or its size is too large or not as declared.
         """
         node.sign(head.signature)
         _check_not_quarantined(node)
         return await self._uploads.push(node, head, pieces)
 
     def files(self, node: Node) -> Files:
-        """Where a node gets files, and brings some.
+        """Return the file store, after checking that the node may use it.
 
         Raises:
             RefusedError: If its site is quarantined.
@@ -153,18 +153,18 @@ class Calls:
         _check_not_quarantined(node)
         return self._files
 
-    def _ways(self) -> dict[str, object]:
-        """Where files lie, and whether each node takes them, for ServerApps."""
+    def _file_transfer_info(self) -> dict[str, object]:
+        """Describe file transfer to ServerApps: the directory, which nodes support it, and the size limit."""
         nodes = {str(node.node_id): node.protocol >= FILES for node in self._nodes if node.protocol}
         return {"directory": str(self._files.directory.resolve()), "nodes": nodes, "most_bytes": self._files.most_bytes}
 
     def sweep(self) -> None:
-        """Forget what expired."""
+        """Remove expired deliveries and the files of abandoned runs."""
         self._nodes.sweep()
         self._files.sweep(self.notices.is_noticed)
 
     def _check(self, node: Node, call: link.FleetCall, methods: Mapping[str, fleet.Method]) -> Any:
-        """The request of a call, if it is this node's to make."""
+        """Parse a call's request, and check that this node may make it."""
         request = fleet.parse(call.method, call.body, methods)
         if not node.node_id:
             raise NotReadyError(f"the node of site {node.site} is not registered at SuperLink yet")
@@ -176,28 +176,28 @@ class Calls:
             _check_not_quarantined(node)
         return request
 
-    # ---- a node comes, stays and goes ----
+    # ---- node lifecycle ----
 
     async def _activate(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
         if request.public_key.strip() != node.public_key.strip():
-            raise RefusedError(f"the key to activate is not the one of site {node.site}")
+            raise RefusedError(f"the key to activate does not belong to site {node.site}")
         if node.is_quarantined:
             return 200, fleet.activated(node.node_id)
-        node.has_left = True  # no heartbeat from here on until it is online
+        node.has_left = True  # suspends heartbeats until the activation succeeds
         interval_s = self.leases.interval_s
         for _ in range(ACTIVATIONS):
-            # Its former life may not have said goodbye, and SuperLink would refuse it until that one's lease is over.
+            # After an unclean exit, SuperLink would refuse the activation until the old lease expires.
             await self._superlink.call("deactivate-node", fleet.deactivate(node.node_id), call.signature)
             status, body = await self._superlink.call(
                 "activate-node", fleet.activate(request.public_key, interval_s), call.signature, call.headers
             )
-            if status != ALREADY_ONLINE:  # a heartbeat that was on its way
+            if status != ALREADY_ONLINE:  # an in-flight heartbeat can bring the node online again
                 break
         if status == 200:
             self.leases.activated(node)
             kept = set(call.headers.get(HOLDS, "").split(","))
             if not await self._uploads.report_lost(node, kept, call.signature):
-                return 503, b""  # the SuperNode tries again, and so do we
+                return 503, b""  # the SuperNode retries, which also retries the report
         return status, body
 
     async def _deactivate(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
@@ -205,21 +205,21 @@ class Calls:
         return await self._superlink.call(call.method, call.body, call.signature, call.headers)
 
     async def _heartbeat(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
-        """Answered here: ``leases`` tells SuperLink who is online."""
+        """Acknowledge a heartbeat locally; ``leases`` sends the heartbeats that SuperLink sees."""
         return 200, fleet.heard()
 
     async def _renew(self, node: Node, interval_s: float) -> bool:
-        """Tell SuperLink that a node is online; whether it heard."""
+        """Send a node's heartbeat to SuperLink and return whether it was accepted."""
         body = fleet.heartbeat(node.node_id, interval_s)
         status, _ = await self._superlink.call("send-node-heartbeat", body, node.signature)
         return status == 200
 
     async def _end(self, node: Node) -> None:
-        """Tell SuperLink that a node is offline, with the last signature that it sent."""
-        log.info("site %s is silent, so its node is offline", node.site)
+        """Deactivate a node at SuperLink, using the last signature that the node sent."""
+        log.info("site %s is not responding; marking its node offline", node.site)
         await self._superlink.call("deactivate-node", fleet.deactivate(node.node_id), node.signature)
 
-    # ---- a message comes, and its reply goes ----
+    # ---- messages and replies ----
 
     async def _pull_messages(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
         hold_s = min(max(call.hold_s, SHORTEST_HOLD_S), self._config.hold_s)
@@ -233,7 +233,7 @@ class Calls:
         return polled.status, polled.body
 
     async def _poll(self, node: Node) -> Polled:
-        """Ask SuperLink for a node's mail, and write down what it gives before anybody can lose it."""
+        """Pull a node's pending message from SuperLink, and record it in the ledger before it can be lost."""
         if node.is_quarantined:
             return Polled(200, b"")
         status, body = await self._superlink.call("pull-messages", fleet.pull_messages(node.node_id), node.signature)

@@ -1,4 +1,4 @@
-"""Bytes and calls per site and run, kept in memory and handed to the registry now and then."""
+"""Count bytes and calls per site and run in memory. The gateway process periodically flushes them to the registry."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 @dataclasses.dataclass(slots=True)
 class Count:
-    """What a site sent and got in one run; run 0 stands for calls that belong to none."""
+    """A site's traffic in one run. Run 0 collects the calls that belong to no run."""
 
     up_bytes: int = 0
     down_bytes: int = 0
@@ -16,12 +16,12 @@ class Count:
 
 
 class Counters:
-    """Counts since the last ``drain``, and sums since the start."""
+    """Counts since the last ``drain``, and totals since the gateway started."""
 
     def __init__(self) -> None:
         self.total = Count()
         self.refused = 0
-        """Calls that were refused."""
+        """Number of refused calls."""
         self._counts: dict[tuple[str, int], Count] = {}
 
     def add(self, site: str, run_id: int, *, up: int = 0, down: int = 0, calls: int = 0) -> None:
@@ -32,7 +32,7 @@ class Counters:
             count.calls += calls
 
     def drain(self, write: Callable[..., None], *, only_runs: bool = False) -> None:
-        """Hand over what was counted, with the arguments of ``Centre.count``; those of no run can wait for later."""
+        """Pass the counts to ``write`` (``SiteRegistry.count``) and reset them; ``only_runs`` holds back run 0."""
         counts, self._counts = self._counts, {}
         for (site, run_id), count in counts.items():
             if only_runs and run_id == 0:

@@ -1,4 +1,4 @@
-"""Objects and apps on their way down, in pieces; those that several sites get are asked of SuperLink once."""
+"""Stream objects and apps from SuperLink to sites, for ``calls``. Objects shared by several sites are fetched once."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from server.gateway.nodes import Node, Nodes
 from server.gateway.object_cache import LONGEST_BYTES, Fetched, ObjectCache
 
 RUN_IS_OVER = 403
-"""What SuperLink answers to whoever asks for objects of a run that is not running."""
+"""SuperLink's status for a request for an object of a run that is not running."""
 
 HOLD_S = 3.0
-"""How long an object that its ServerApp is still uploading is waited for."""
+"""How long to wait for an object that the ServerApp is still uploading."""
 PAUSE_S, GROWTH = 0.02, 1.3
-"""First pause between two questions for it, and how it grows: SuperLink is asked a dozen times at most."""
+"""Initial delay and backoff factor between requests for such an object, which gives about a dozen requests."""
 
 
 class Downloads:
-    """What nodes pull.
+    """Serves the downloads of all nodes.
 
     Args:
-        superlink: Where it comes from.
-        nodes: Who may have what.
-        counters: Where bytes are counted.
+        superlink: The source of objects and apps.
+        nodes: The state that downloads are authorised against.
+        counters: Counts the transferred bytes.
     """
 
     def __init__(self, superlink: FleetClient, nodes: Nodes, counters: Counters) -> None:
@@ -38,10 +38,10 @@ class Downloads:
         self._cache = ObjectCache()
 
     async def pull(self, node: Node, call: link.FleetCall, request: Any) -> AsyncIterator[tuple[int, int, bytes]]:
-        """The answer to a call piece by piece, each with HTTP's status and the size of all of them in bytes.
+        """Stream the response to a call as tuples of HTTP status, total size in bytes, and chunk.
 
         Raises:
-            RefusedError: If what is asked for belongs to no message of this node.
+            RefusedError: If the requested object belongs to no message of this node.
         """
         if call.method == "pull-object":
             node.check_pull(request.run_id, request.object_id)
@@ -72,7 +72,7 @@ class Downloads:
         return await self._cache.get(request.run_id, request.object_id, functools.partial(self._fetch, call))
 
     async def _fetch(self, call: link.FleetCall) -> Fetched:
-        """An object, waited for if the ServerApp is still uploading it: sent away, a SuperNode would sleep a second."""
+        """Fetch an object, waiting while the ServerApp uploads it, because a SuperNode would sleep for a second."""
         until, pause_s = time.monotonic() + HOLD_S, PAUSE_S
         while True:
             async with self._superlink.pull(call.method, call.body, call.signature, call.headers) as answer:
@@ -87,7 +87,7 @@ class Downloads:
             pause_s *= GROWTH
 
     def _end_run(self, node: Node, run_id: int, status: int) -> None:
-        """Forget the messages of a run that is over: they must not be given again."""
+        """Drop the deliveries of a run that has ended, so that they are not delivered again."""
         if status == RUN_IS_OVER:
             for delivery in [one for one in node.deliveries.values() if one.run_id == run_id]:
                 self._nodes.drop(node, delivery)

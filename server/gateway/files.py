@@ -1,12 +1,12 @@
-"""Models, updates and masked vectors as files, on their way between a ServerApp and its sites.
+"""Transfer models, updates and masked vectors as files between a ServerApp and its sites, bypassing SuperLink.
 
-They never see SuperLink, whose messages only name them. All of a run lie in one directory, ``files/<run>/``::
+Flower's messages carry only the files' digests. Each run has one directory, ``files/<run>/``::
 
-    <digest>                 a model that messages of the run name; its ServerApp links it there (fl.flower.files)
-    <message id>.<digest>    what a site answered a message with; the ServerApp takes it away
+    <digest>                 a model named by the run's messages; the ServerApp links it there (fl.flower.files)
+    <message id>.<digest>    a site's upload in reply to a message; the ServerApp moves it away
 
-What ends in ``.part`` is still coming. A site gets a file if a message that it was given and has not answered names it,
-and brings one for such a message.
+A ``.part`` suffix marks an incomplete upload, which can be resumed. A site may download or upload a file only for a
+message that was delivered to it and is not answered yet. ``servicers`` calls this module.
 """
 
 from __future__ import annotations
@@ -42,31 +42,31 @@ from server.settings.gateway import MIB, GatewayConfig
 
 SMALLEST_PIECE = 4096
 FORGOTTEN_S = 3600.0
-"""How long the files of a run stay whose ServerApp is away."""
+"""How long a run's files are kept after its ServerApp has disconnected."""
 
 
 class Files:
-    """The files of all runs.
+    """The gateway's file store for all runs.
 
     Args:
-        config: Bounds.
-        directory: Where they lie; made if needed.
-        counters: Where bytes are counted.
+        config: Provides the size limit.
+        directory: Root directory; created if needed.
+        counters: Counts the transferred bytes.
     """
 
     def __init__(self, config: GatewayConfig, directory: Path, counters: Counters) -> None:
         self.directory = directory
         self.most_bytes = config.reply_mib * MIB
-        """Size of the largest file that a site may bring."""
+        """Maximum size of an uploaded file."""
         self._config, self._counters = config, counters
         self._growing: dict[Path, GrowingFile] = {}
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     async def give(self, node: Node, ask: link.FileAsk) -> AsyncIterator[Piece]:
-        """A file that a message names, from a byte on.
+        """Stream the file that a message names, starting at the requested offset.
 
         Raises:
-            RefusedError: If the site has no message that names it, or it is here no more.
+            RefusedError: If no message of the site names the file, or the file no longer exists.
         """
         delivery = node.delivery(ask.message_id)
         if not ask.digest or messages.file_beside(delivery.head) != ask.digest:
@@ -75,7 +75,7 @@ class Files:
         try:
             descriptor = os.open(self.directory / str(delivery.run_id) / ask.digest, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
-            raise RefusedError(f"the model {ask.digest[:16]} is not needed any more") from None
+            raise RefusedError(f"the model {ask.digest[:16]} is no longer needed") from None
         try:
             size, offset = os.fstat(descriptor).st_size, ask.offset
             state = link.FileState(offset=offset, size_bytes=size, status=200)
@@ -88,27 +88,27 @@ class Files:
             os.close(descriptor)
 
     def find(self, node: Node, ask: link.FileAsk) -> link.FileState:
-        """How much is here of the file with which a site answers a message.
+        """Return how much of a site's upload has been received.
 
-        Whoever was still writing it stops, so that this stays true until the site goes on.
+        Any call that is still writing the file is stopped, so that the offset stays valid until the site resumes.
 
         Raises:
-            RefusedError: If the site may not bring it.
+            RefusedError: If the site may not upload the file.
         """
-        path = self._place(self._answered(node, ask), ask.digest)
+        path = self._upload_path(self._check_upload(node, ask), ask.digest)
         if (growing := self._growing.pop(path, None)) is not None:
             growing.close()
         size, is_whole = size_of(path)
         return link.FileState(offset=size, is_whole=is_whole, status=200)
 
     async def take(self, node: Node, ask: link.FileAsk, pieces: AsyncIterator[bytes]) -> link.FileState:
-        """Take the rest of such a file.
+        """Receive an upload, starting at the requested offset.
 
         Raises:
-            RefusedError: If the site may not bring it, it is larger than it says, or not what its digest says.
+            RefusedError: If the site may not upload the file, or sends more bytes than it declared.
         """
-        delivery = self._answered(node, ask)
-        path = self._place(delivery, ask.digest)
+        delivery = self._check_upload(node, ask)
+        path = self._upload_path(delivery, ask.digest)
         if size_of(path)[1]:
             return link.FileState(offset=ask.size_bytes, is_whole=True, status=200)
         try:
@@ -119,13 +119,13 @@ class Files:
                 before.close()
             self._growing[path] = growing
             try:
-                await self._grow(node, delivery, growing, ask, pieces)
+                await self._append_chunks(node, delivery, growing, ask, pieces)
             finally:
                 growing.close()
                 if self._growing.get(path) is growing:
                     del self._growing[path]
         except OvertakenError:
-            return link.FileState(status=UNAVAILABLE, refusal="another call goes on with this file")
+            return link.FileState(status=UNAVAILABLE, refusal="another call is uploading this file")
         except DamagedError as err:
             return link.FileState(status=DAMAGED, refusal=err.message)
         except OSError as err:
@@ -133,46 +133,46 @@ class Files:
         return link.FileState(offset=growing.size_bytes, is_whole=growing.size_bytes == ask.size_bytes, status=200)
 
     def _drop_others(self, delivery: Delivery, path: Path) -> None:
-        """A message has one answer, the newest: else ``reply_mib`` would not bound what a site puts on the disk."""
+        """Keep only a message's latest upload, so that ``reply_mib`` bounds the disk space that a site can use."""
         for other in set(path.parent.glob(f"{delivery.message_id}.*")) - {part_of(path)}:
             if (growing := self._growing.pop(other.with_suffix(""), None)) is not None:
                 growing.close()
             other.unlink(missing_ok=True)
 
-    async def _grow(
+    async def _append_chunks(
         self, node: Node, delivery: Delivery, growing: GrowingFile, ask: link.FileAsk, pieces: AsyncIterator[bytes]
     ) -> None:
         if growing.size_bytes != ask.offset:
             raise OvertakenError
-        came_bytes = ask.offset
+        received_bytes = ask.offset
         async with growing.appending(lambda size: self._counters.add(node.site, delivery.run_id, up=size)) as append:
             async for piece in pieces:
-                if (came_bytes := came_bytes + len(piece)) > ask.size_bytes:
-                    raise RefusedError(f"a file of {ask.size_bytes} bytes has more than that")
+                if (received_bytes := received_bytes + len(piece)) > ask.size_bytes:
+                    raise RefusedError(f"the file exceeds its declared size of {ask.size_bytes} bytes")
                 await append(piece)
         if growing.size_bytes == ask.size_bytes:
             await asyncio.to_thread(growing.finish)
 
-    def _answered(self, node: Node, ask: link.FileAsk) -> Delivery:
-        """The message that a file answers.
+    def _check_upload(self, node: Node, ask: link.FileAsk) -> Delivery:
+        """Validate an upload request and return the message that it replies to.
 
         Raises:
-            RefusedError: If the site has no such message, or the file is none that is taken.
+            RefusedError: If the site has no such message, or the digest or size is not acceptable.
         """
         if not DIGEST.fullmatch(ask.digest):
-            raise RefusedError("a file's digest is no SHA-256")
+            raise RefusedError("the file's digest is not a SHA-256")
         if ask.size_bytes > self.most_bytes:
-            raise RefusedError(f"a file of {ask.size_bytes >> 20} MiB, at most {self._config.reply_mib} are taken")
+            raise RefusedError(f"the file has {ask.size_bytes >> 20} MiB; the limit is {self._config.reply_mib} MiB")
         return node.delivery(ask.message_id)
 
-    def _place(self, delivery: Delivery, digest: str) -> Path:
+    def _upload_path(self, delivery: Delivery, digest: str) -> Path:
         return self.directory / str(delivery.run_id) / f"{delivery.message_id}.{digest}"
 
     def sweep(self, is_alive: Callable[[int], bool]) -> None:
-        """Remove the files of runs that nobody runs any more.
+        """Remove the files of abandoned runs.
 
         Args:
-            is_alive: Whether the ServerApp of a run is there.
+            is_alive: Returns whether a run's ServerApp is connected.
         """
         for directory in self.directory.iterdir():
             if directory.name.isdigit() and is_alive(int(directory.name)):
@@ -182,7 +182,7 @@ class Files:
 
 
 async def _read(descriptor: int, size_bytes: int, offset: int) -> bytes:
-    """A piece; a thread waits for the disk unless the piece's end is in memory."""
+    """Read a chunk directly if its last byte is in the page cache, and otherwise in a worker thread."""
     try:
         os.preadv(descriptor, [bytearray(1)], offset + size_bytes - 1, os.RWF_NOWAIT)
     except OSError:
@@ -191,7 +191,7 @@ async def _read(descriptor: int, size_bytes: int, offset: int) -> bytes:
 
 
 def refused(err: FLError) -> link.FileState:
-    """The answer for a file that is not taken or given: never, or not while the disk is full."""
+    """Convert an error to a transfer status: temporary for a storage error such as a full disk, otherwise permanent."""
     if isinstance(err, StorageError):
-        return link.FileState(status=UNAVAILABLE, refusal="the centre cannot store it now")
+        return link.FileState(status=UNAVAILABLE, refusal="the centre cannot store the file at the moment")
     return link.FileState(status=FORBIDDEN, refusal=err.message)

@@ -1,4 +1,4 @@
-"""A client of SuperLink's Fleet API, over HTTPS on this machine."""
+"""The gateway's HTTPS client for the Fleet API of the local SuperLink."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from fl.link import link_pb2 as link
 PROTOBUF = "application/protobuf"
 PIECE_BYTES = 512 * 1024
 TIMEOUT_S = 30.0
-# SuperLink's uvicorn closes a connection after 5 s of silence.
+# SuperLink's uvicorn closes a connection after 5 s of inactivity.
 KEEP_ALIVE_S = 4.0
 CALLS_AT_ONCE, OBJECTS_AT_ONCE = 32, 64
-"""Connections to SuperLink; it holds each object on its way in memory."""
+"""Connection limits for small calls and for objects. SuperLink holds each object in transit in memory."""
 VERSIONS = ("flwr-package-name", "flwr-package-version", "flwr-component-name")
 
 
 class FleetClient:
-    """Passes calls of nodes on to SuperLink, each with the node's own signature. Close it at the end.
+    """Forwards the calls of nodes to SuperLink, each with the node's own signature. Call ``close`` when done.
 
     Args:
         address: ``host:port``.
-        ca: Authority of its certificate.
+        ca: The CA certificate that SuperLink's certificate is verified against.
     """
 
     def __init__(self, address: str, ca: Path) -> None:
         self.address = address
         self.requests = 0
-        """How many requests it got from us."""
-        # Objects have connections of their own, so that slow ones never keep a small call waiting.
+        """Number of requests sent to SuperLink."""
+        # Objects have their own connection pool, so that slow transfers never block small calls.
         self._client, self._objects = (
             httpx.AsyncClient(
                 base_url=f"https://{address}/v1/fleet/",
@@ -52,10 +52,10 @@ class FleetClient:
     async def call(
         self, method: str, body: bytes, signature: link.Signature, headers: Mapping[str, str] | None = None
     ) -> tuple[int, bytes]:
-        """One small call.
+        """Make a small call, with up to three attempts where retrying is safe.
 
         Returns:
-            HTTP's status and the answer's body; status 503 if SuperLink cannot be reached.
+            The HTTP status and the response body; status 503 if SuperLink is unreachable.
         """
         repeatable = fleet.METHODS[method].repeatable
         for attempt in range(3):
@@ -70,7 +70,7 @@ class FleetClient:
                 if repeatable:
                     continue
                 break
-            # Flower answers 500 when its database was locked for too long, and no client tries that again.
+            # Flower returns 500 when its database was locked for too long, and its own clients do not retry that.
             if answer.status_code != 500 or not repeatable or attempt == 2:
                 return answer.status_code, answer.content
         return 503, b""
@@ -83,10 +83,10 @@ class FleetClient:
         signature: link.Signature,
         headers: Mapping[str, str],
     ) -> tuple[int, bytes]:
-        """Pass an object on as its pieces come.
+        """Stream an object to SuperLink as its chunks arrive.
 
         Raises:
-            RefusedError: What ``pieces`` raises.
+            RefusedError: If ``pieces`` raises it.
         """
         start = fleet.push_head(node_id, head)
 
@@ -109,7 +109,7 @@ class FleetClient:
     async def pull(
         self, method: str, body: bytes, signature: link.Signature, headers: Mapping[str, str]
     ) -> AsyncIterator[tuple[int, int, AsyncIterator[bytes]]]:
-        """Status, size in bytes and pieces of a large answer; status 503 if SuperLink cannot be reached."""
+        """Yield the status, size in bytes and chunks of a large response; status 503 if SuperLink is unreachable."""
         request = self._objects.build_request("POST", method, content=body, headers=_headers(signature, headers))
         self.requests += 1
         try:
@@ -125,12 +125,12 @@ class FleetClient:
     async def has(
         self, node_id: int, run_id: int, object_id: str, signature: link.Signature, headers: Mapping[str, str]
     ) -> bool | None:
-        """Whether it waits no more for an object: it has it, or has forgotten it; ``None`` if it cannot be reached."""
+        """Return whether SuperLink has, or no longer expects, an object; ``None`` if SuperLink is unreachable."""
         body = fleet.pull_object(node_id, run_id, object_id)
         async with self.pull("pull-object", body, signature, headers) as (status, size, pieces):
             if status == 503:
                 return None
-            if status != 200 or size > fleet.NO_CONTENT_BYTES:  # what is there is not read
+            if status != 200 or size > fleet.NO_CONTENT_BYTES:  # the content itself is not needed
                 return True
             try:
                 return not fleet.is_awaited(b"".join([piece async for piece in pieces]))
@@ -138,7 +138,7 @@ class FleetClient:
                 return None
 
     async def is_healthy(self) -> bool:
-        """Whether it answers."""
+        """Return whether SuperLink's health check succeeds."""
         try:
             answer = await self._client.get(f"https://{self.address}/health", timeout=5)
         except httpx.RequestError:
@@ -146,20 +146,20 @@ class FleetClient:
         return answer.status_code == 200
 
     async def close(self) -> None:
-        """Close its connections."""
+        """Close all connections."""
         await self._client.aclose()
         await self._objects.aclose()
 
 
 def check_signature(status: int, signature: link.Signature) -> None:
-    """Say what is wrong when SuperLink does not take a signature, which says when it was made.
+    """Raise a descriptive error if SuperLink rejected a node's timestamped signature.
 
     Args:
-        status: Of SuperLink's answer.
-        signature: What was sent.
+        status: HTTP status of SuperLink's response.
+        signature: The signature that was sent.
 
     Raises:
-        RefusedError: If the status is 401, with how far the clocks of site and centre are apart.
+        RefusedError: If the status is 401. The message gives the clock skew between site and centre.
     """
     if status != 401:
         return
@@ -169,7 +169,7 @@ def check_signature(status: int, signature: link.Signature) -> None:
     except (ValueError, TypeError):
         raise RefusedError("SuperLink refused the node's signature") from None
     raise RefusedError(
-        f"SuperLink refused the node's signature, made {-ahead_s:.0f} s ago by our clock: are both right?"
+        f"SuperLink refused the node's signature, created {-ahead_s:.0f} s ago by the centre's clock; check both clocks"
     )
 
 
@@ -180,7 +180,7 @@ async def _nothing() -> AsyncIterator[bytes]:
 
 
 def _headers(signature: link.Signature, more: Mapping[str, str] | None) -> dict[str, str]:
-    """The node's signature, and Flower's version headers: no others pass."""
+    """Build the request headers: the node's signature and Flower's version headers. All others are dropped."""
     headers = {name: value for name, value in (more or {}).items() if name in VERSIONS}
     return headers | {
         "content-type": PROTOBUF,

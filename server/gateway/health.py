@@ -1,4 +1,4 @@
-"""The gateway's health endpoint, plain HTTP, for probes and people."""
+"""The gateway's plain HTTP endpoint for liveness and readiness probes, started by ``server.gateway.process``."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import uvicorn
 class _Server(uvicorn.Server):
     @contextlib.contextmanager
     def capture_signals(self) -> Any:
-        """Signals are the process's, not the endpoint's."""
+        """Leave signal handling to the gateway process."""
         yield
 
 
 def serve_health(address: str, status: Callable[[], Awaitable[Mapping[str, Any]]]) -> Coroutine[Any, Any, None]:
-    """``/live`` says that the process answers, ``/ready`` that SuperLink does too; both with facts as JSON."""
+    """Serve ``/live`` (the process responds) and ``/ready`` (SuperLink does too, with statistics as JSON)."""
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] != "http":

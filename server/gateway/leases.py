@@ -1,8 +1,8 @@
-"""Who is online, as SuperLink is told: few heartbeats for many sites, and a quick word when a site is lost.
+"""Keep SuperLink's view of online nodes current, with a bounded heartbeat rate and fast detection of lost sites.
 
-SuperNodes send a heartbeat every 30 s. The gateway answers them, and itself tells SuperLink, with an interval that
-grows with the number of nodes, so that SuperLink hears a bounded number each second. A node whose site has been
-silent is deactivated with the newest signature that it sent, and its messages fail then instead of much later.
+SuperNodes send a heartbeat every 30 s. The gateway acknowledges these itself and sends its own to SuperLink, at an
+interval that grows with the number of nodes. A node whose site stops calling is deactivated with the latest signature
+that it sent, so that its messages fail at once instead of when the lease expires. ``calls`` creates the ``Leases``.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from server.gateway.nodes import Node, Nodes
 from server.settings.gateway import GatewayConfig
 
 SHORTEST_S, LONGEST_S = 30.0, 900.0
-"""Heartbeat intervals; Flower takes 10 to 1800 s and waits for two of them."""
+"""Range of the heartbeat interval. Flower accepts 10 to 1800 s, and marks a node offline after two intervals."""
 
 PATIENCE = 2
 SIGNATURE_S = 290.0
-"""How long a signature is good for; Flower says 300 s."""
+"""How long a signature is reused; Flower accepts it for 300 s."""
 
 TICK_S = 1.0
 AGAIN_S = 3.0
 
 
 class Leases:
-    """Keeps SuperLink's view of who is online.
+    """Renews and ends the nodes' leases at SuperLink.
 
     Args:
-        config: Rates.
-        nodes: All of them.
-        beat: Sends a node's heartbeat with an interval in seconds; whether SuperLink took it.
+        config: Provides the heartbeat rate and the timeout.
+        nodes: All nodes.
+        beat: Sends a node's heartbeat with an interval in seconds, and returns whether SuperLink accepted it.
         end: Deactivates a node.
     """
 
@@ -52,24 +52,24 @@ class Leases:
         return min(LONGEST_S, max(SHORTEST_S, len(self._nodes) / self._config.heartbeats_per_s))
 
     def activated(self, node: Node) -> None:
-        """SuperLink took a node's activation or heartbeat with the present interval."""
+        """Record that SuperLink accepted a node's activation or heartbeat with the current interval."""
         now = time.monotonic()
         node.has_left = False
         node.online_until = now + PATIENCE * self.interval_s
         node.renew_at = now + self.interval_s
 
     async def run(self) -> None:
-        """Look after the leases, until cancelled."""
+        """Maintain the leases until cancelled."""
         while True:
             await asyncio.sleep(TICK_S)
             await self.tick()
 
     async def tick(self) -> None:
-        """Look at each node once."""
+        """Check each node's lease once."""
         for node in list(self._nodes):
-            await self._look_after(node)
+            await self._maintain(node)
 
-    async def _look_after(self, node: Node) -> None:
+    async def _maintain(self, node: Node) -> None:
         now = time.monotonic()
         is_present = node.calls > 0 or now - node.contact_at < self._config.lost_after_s
         can_sign = now - node.signed_at < SIGNATURE_S

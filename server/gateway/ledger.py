@@ -1,7 +1,8 @@
-"""What was delivered to whom and is not answered yet, on disk, so that a gateway that starts again knows it.
+"""The gateway's delivery ledger: a SQLite table of delivered but unanswered messages, which survives a restart.
 
-A row is written before a site gets its message and goes when the reply is whole. SuperLink hands a message out once;
-the ledger keeps it until the site has confirmed that it has all of it, and so a lost answer loses nothing.
+A row is written before a site receives its message, and is deleted when the reply is complete. SuperLink delivers a
+message only once, so the ledger keeps a copy until the site confirms receipt, and a lost response can be sent again.
+``server.gateway.nodes`` keeps the same deliveries in memory and writes each change here.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ CREATE TABLE IF NOT EXISTS deliveries (
 
 @dataclasses.dataclass(slots=True)
 class Delivery:
-    """One message that a node was given."""
+    """A message that was delivered to a node."""
 
     message_id: str
     node_id: int
@@ -41,35 +42,35 @@ class Delivery:
     expires_s: float
     head: bytes
     body: bytes | None
-    """SuperLink's answer that carried it; ``None`` once the site has confirmed it."""
+    """SuperLink's response that carried the message; ``None`` once the site has confirmed receipt."""
     reply_id: str = ""
     """Id of the reply, once the site has announced one."""
     announced: Set[str] = frozenset()
-    """Ids of the objects that SuperLink wants of that reply."""
+    """IDs of the reply's objects that SuperLink has requested."""
     session_id: str = ""
-    """SuperLink's newest session for them."""
+    """SuperLink's latest upload session for those objects."""
     pending: set[str] = dataclasses.field(default_factory=set)
-    """Which of them it does not have yet, as far as this life of the gateway knows."""
+    """The objects that this gateway process has not yet seen SuperLink store."""
     reply_bytes: int = 0
     given: int = 0
-    """How often the node was given it in this life of the gateway."""
+    """How often this gateway process has sent the message to the node."""
     objects: tuple[Set[str], ...] = ()
     """Ids of the objects that the node may pull."""
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether the site has all of it."""
+        """Whether the site has confirmed receipt of the whole message."""
         return self.body is None
 
 
 class Ledger:
-    """The file. Close it at the end.
+    """The ledger's database. Call ``close`` when done.
 
     Args:
-        path: SQLite file, made if needed; its directory must exist.
+        path: SQLite file, created if needed; its directory must exist.
 
     Raises:
-        StorageError: If it cannot be used.
+        StorageError: If the file cannot be opened.
     """
 
     def __init__(self, path: Path) -> None:
@@ -78,12 +79,12 @@ class Ledger:
             path.touch(mode=0o600)
             self._db = sqlite3.connect(path, isolation_level=None)
             self._db.execute("PRAGMA journal_mode = WAL")
-            # Survives any end of this process; a power failure may cost the last second, and then a deadline.
+            # Survives a process crash. A power failure may lose the last second; those messages then time out.
             self._db.execute("PRAGMA synchronous = NORMAL")
             self._db.execute(SCHEMA)
 
     def deliveries(self) -> Iterator[Delivery]:
-        """All that still matter; the others are removed."""
+        """Delete the expired deliveries and yield the rest."""
         with self._errors():
             self._db.execute("DELETE FROM deliveries WHERE expires_s < ?", (time.time(),))
             rows = self._db.execute(
@@ -107,7 +108,7 @@ class Ledger:
             )
 
     def add(self, delivery: Delivery) -> None:
-        """Write down a message before its node gets it."""
+        """Record a message before it is sent to its node."""
         with self._errors():
             self._db.execute(
                 "INSERT OR REPLACE INTO deliveries (message_id, node_id, run_id, expires_s, head, body)"
@@ -123,12 +124,12 @@ class Ledger:
             )
 
     def confirm(self, delivery: Delivery) -> None:
-        """The site has all of it."""
+        """Record that the site has received the whole message."""
         with self._errors():
             self._db.execute("UPDATE deliveries SET body = NULL WHERE message_id = ?", (delivery.message_id,))
 
     def announce(self, delivery: Delivery) -> None:
-        """The site has announced its reply."""
+        """Record that the site has announced its reply."""
         with self._errors():
             self._db.execute(
                 "UPDATE deliveries SET reply_id = ?, announced = ?, session_id = ?, body = NULL WHERE message_id = ?",
@@ -136,7 +137,7 @@ class Ledger:
             )
 
     def remove(self, delivery: Delivery) -> None:
-        """It is answered, or nobody waits for an answer."""
+        """Delete a delivery that was answered, or whose reply is no longer needed."""
         with self._errors():
             self._db.execute("DELETE FROM deliveries WHERE message_id = ?", (delivery.message_id,))
 
@@ -149,4 +150,4 @@ class Ledger:
         try:
             yield
         except (OSError, sqlite3.Error) as err:
-            raise StorageError(f"cannot use {self._path}: {err}", hint="remove it if it is damaged") from err
+            raise StorageError(f"cannot use {self._path}: {err}", hint="delete the file if it is corrupt") from err

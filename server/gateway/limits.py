@@ -1,4 +1,4 @@
-"""Bounds on what one site may ask: token buckets and a number of calls at once."""
+"""Rate limits for the gateway: a token bucket, and the per-site call limits that ``admission`` enforces."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LONGEST_DELAY_S = 5.0
 
 @dataclasses.dataclass(slots=True)
 class Bucket:
-    """Permits that grow at a rate, up to a number.
+    """A token bucket that refills at ``rate_per_s`` up to ``burst`` tokens.
 
     Example:
         >>> bucket = Bucket(rate_per_s=2.0, burst=1.0, now=0.0)
@@ -32,32 +32,32 @@ class Bucket:
         self._level, self._at = self.burst, time.monotonic() if now is None else now
 
     def delay_s(self, *, now: float | None = None) -> float:
-        """Seconds until there is a permit; 0 if there is one."""
+        """Return the seconds until a token is available; 0 if one is available now."""
         now = time.monotonic() if now is None else now
         self._level = min(self.burst, self._level + (now - self._at) * self.rate_per_s)
         self._at = now
         return max(0.0, 1.0 - self._level) / self.rate_per_s
 
     def take(self, *, now: float | None = None) -> float:
-        """Take a permit, one that is still to come if need be.
+        """Take a token, reserving a future one if the bucket is empty.
 
         Returns:
-            Seconds until it is there.
+            Seconds until the token is available.
         """
         delay_s = self.delay_s(now=now)
         self._level -= 1.0
         return delay_s
 
     def give(self) -> None:
-        """Give a permit back that was not used."""
+        """Return an unused token."""
         self._level += 1.0
 
 
 class SiteLimits:
-    """What one site may still do; unused ones cost nothing to keep.
+    """The call rate and concurrency limits of one site. An idle instance needs no maintenance.
 
     Args:
-        config: The bounds.
+        config: Provides the limits.
     """
 
     def __init__(self, config: GatewayConfig) -> None:
@@ -69,17 +69,17 @@ class SiteLimits:
         """Begin a call; every successful ``enter`` is followed by one ``leave``.
 
         Returns:
-            Seconds to wait before it is answered.
+            Seconds by which the call must be delayed.
 
         Raises:
-            RefusedError: If the site has too many calls open, or is far too fast.
+            RefusedError: If the site has too many calls open, or far exceeds its call rate.
         """
         if self._at_once >= self._config.calls_at_once:
-            raise RefusedError(f"{self._at_once} calls of this site are open, at most that many are")
+            raise RefusedError(f"this site has {self._at_once} calls open, which is the limit")
         delay_s = self._calls.take()
         if delay_s > LONGEST_DELAY_S:
             self._calls.give()
-            raise RefusedError(f"this site makes more than {self._config.calls_per_s:g} calls a second")
+            raise RefusedError(f"this site makes more than {self._config.calls_per_s:g} calls per second")
         self._at_once += 1
         return delay_s
 

@@ -1,12 +1,12 @@
-"""Long polls: a site's question for mail is held until there is some, whatever the number of sites that wait.
+"""Long polling for ``calls``: hold a site's ``pull-messages`` call open until a message is pending.
 
-SuperLink has no way to wait: it says whether one node has mail now. So the gateway looks into SuperLink's database who
-has mail, several times a second and whenever a ServerApp says that it wrote to somebody (``notices``), and asks
-SuperLink for exactly those nodes. A site that has no mail costs SuperLink nothing.
+SuperLink cannot block; it only reports whether one node has a message now. The gateway therefore reads from
+SuperLink's database which nodes have pending messages, several times a second and whenever a ServerApp reports that it
+has sent one (``notices``). It polls SuperLink for exactly those nodes, so an idle site puts no load on SuperLink.
 
-Where that database cannot be read, nodes are asked for in turn, within two rates (``Turns``).
+If the database cannot be read, the gateway falls back to rate-limited round-robin polling (``RoundRobin``).
 
-Each node has one waiting question at most; a newer one takes its place.
+Each node has at most one open long poll; a newer one replaces it.
 """
 
 from __future__ import annotations
@@ -25,33 +25,33 @@ from server.settings.gateway import GatewayConfig
 log = logging.getLogger(__name__)
 
 AT_ONCE = 8
-"""Questions to SuperLink at the same time; it answers one at a time anyway."""
+"""Maximum number of concurrent polls of SuperLink, which handles them one at a time anyway."""
 
 LOOK_S = 0.1
-"""Between two looks at who has mail."""
+"""Interval between checks for pending messages."""
 
 BUSY_S, IDLE_S, BUSY_FOR_S = 0.25, 2.0, 60.0
-"""Between two questions for a node where nobody can see who has mail, and how long some mail makes more likely."""
+"""Round-robin fallback: poll intervals for busy and idle nodes, and how long a node stays busy after a message."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Polled:
-    """What came of one question to SuperLink."""
+    """The result of one poll of SuperLink."""
 
     status: int
     body: bytes
     has_mail: bool = False
     is_noticed: bool = False
-    """Whether the run of that mail has a ServerApp that tells whom it writes to."""
+    """Whether the ServerApp of the message's run notifies the gateway of each message that it sends."""
 
 
 class LongPolls:
-    """The nodes that wait for mail.
+    """The open long polls of all nodes.
 
     Args:
-        config: Rates.
-        poll: Asks SuperLink for a node's mail, writes down what it gives, and does not raise.
-        undelivered: Says which nodes have mail at SuperLink, or raises ``StorageError``.
+        config: Provides the poll rates of the fallback.
+        poll: Pulls a node's message from SuperLink and records it in the ledger. Must not raise.
+        undelivered: Returns the IDs of nodes with pending messages at SuperLink, or raises ``StorageError``.
     """
 
     def __init__(
@@ -62,31 +62,31 @@ class LongPolls:
     ) -> None:
         self._poll, self._undelivered = poll, undelivered
         self._waiting: dict[int, tuple[Node, asyncio.Future[Polled]]] = {}
-        self._mail: set[int] = set()
+        self._pending: set[int] = set()
         self._polling: set[int] = set()
-        self._look_at = 0.0
-        self._turns = Turns(config)
-        self._trouble = ""
+        self._next_check_at = 0.0
+        self._round_robin = Turns(config)
+        self._last_error = ""
         self._wake = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
     def waiting(self) -> int:
-        """How many nodes wait."""
+        """Number of open long polls."""
         return len(self._waiting)
 
     async def wait(self, node: Node, hold_s: float) -> Polled:
-        """A node's mail, or an empty answer after ``hold_s``.
+        """Wait for a node's next message; return an empty response after ``hold_s``.
 
         Raises:
-            RefusedError: If the site is refused meanwhile.
+            RefusedError: If the site loses admission while waiting.
         """
         before = self._waiting.pop(node.node_id, None)
         if before is not None and not before[1].done():
-            before[1].set_result(Polled(200, b""))  # the same node asks again: nobody reads the earlier answer
+            before[1].set_result(Polled(200, b""))  # a new poll from the same node replaces the earlier one
         answer: asyncio.Future[Polled] = asyncio.get_running_loop().create_future()
         self._waiting[node.node_id] = (node, answer)
-        if node.node_id in self._mail:
+        if node.node_id in self._pending:
             self._wake.set()
         try:
             async with asyncio.timeout(hold_s):
@@ -98,17 +98,17 @@ class LongPolls:
                 del self._waiting[node.node_id]
 
     def notice(self, node_ids: Iterable[int]) -> None:
-        """These nodes have mail, or will in a moment."""
-        self._mail.update(node_ids)
-        self._look_at = 0.0
+        """Record that these nodes have a pending message, or are about to."""
+        self._pending.update(node_ids)
+        self._next_check_at = 0.0
         self._wake.set()
 
     def quicken(self, node: Node) -> None:
-        """A node answered a message of an app that tells nothing, so the next one may come soon."""
-        self._turns.expect(node.node_id)
+        """Poll a node more often after it replied to an app that sends no notifications."""
+        self._round_robin.expect(node.node_id)
 
     def recheck(self, check: Callable[[Node], None]) -> None:
-        """End the wait of nodes that are refused now."""
+        """Fail the long polls of nodes that ``check`` now refuses."""
         for node, answer in list(self._waiting.values()):
             try:
                 check(node)
@@ -117,90 +117,90 @@ class LongPolls:
                     answer.set_exception(err)
 
     async def run(self) -> None:
-        """Ask SuperLink, until cancelled."""
+        """Poll SuperLink for nodes with pending messages until cancelled."""
         while True:
             self._wake.clear()
-            if time.monotonic() >= self._look_at:
-                self._look_at = time.monotonic() + LOOK_S
-                self._look()
-            for node_id in [it for it in self._mail if it in self._waiting and it not in self._polling]:
-                if len(self._polling) < AT_ONCE:  # otherwise woken when one is done
+            if time.monotonic() >= self._next_check_at:
+                self._next_check_at = time.monotonic() + LOOK_S
+                self._check_pending()
+            for node_id in [it for it in self._pending if it in self._waiting and it not in self._polling]:
+                if len(self._polling) < AT_ONCE:  # otherwise woken when a poll finishes
                     self._start(node_id)
             try:
-                async with asyncio.timeout(max(0.0, self._look_at - time.monotonic())):
+                async with asyncio.timeout(max(0.0, self._next_check_at - time.monotonic())):
                     await self._wake.wait()
             except TimeoutError:
                 continue
 
-    def _look(self) -> None:
-        trouble = ""
+    def _check_pending(self) -> None:
+        error = ""
         try:
-            self._mail = self._undelivered()
+            self._pending = self._undelivered()
         except StorageError as err:
-            trouble = err.message
-            self._mail |= self._turns.take(self._waiting)
-        if trouble and trouble != self._trouble:
-            log.warning("sites are asked for in turn, because nobody can see who has mail: %s", trouble)
-        self._trouble = trouble
+            error = err.message
+            self._pending |= self._round_robin.take(self._waiting)
+        if error and error != self._last_error:
+            log.warning("cannot check for pending messages; polling sites round-robin: %s", error)
+        self._last_error = error
 
     def _start(self, node_id: int) -> None:
         self._polling.add(node_id)
-        task = asyncio.get_running_loop().create_task(self._one(node_id))
+        task = asyncio.get_running_loop().create_task(self._poll_node(node_id))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _one(self, node_id: int) -> None:
+    async def _poll_node(self, node_id: int) -> None:
         try:
             node, answer = self._waiting[node_id]
             polled = await self._poll(node)
-            if polled.status != 200 or (polled.has_mail and not polled.is_noticed):  # it may have lost a notice
-                self._turns.expect(node_id)
-            # The one who waits may be another call of the same node by now, or nobody: what was written down as
-            # delivered is then given to the next one.
+            if polled.status != 200 or (polled.has_mail and not polled.is_noticed):  # a notification may have been lost
+                self._round_robin.expect(node_id)
+            # The waiting call may have been replaced or may have ended by now. The message is already recorded as
+            # delivered, so the node's next call receives it.
             _, answer = self._waiting.get(node_id, (node, answer))
             if (polled.has_mail or polled.status not in (200, 503)) and not answer.done():
                 answer.set_result(polled)
         finally:
-            self._mail.discard(node_id)
+            self._pending.discard(node_id)
             self._polling.discard(node_id)
             self._wake.set()
 
 
 class Turns:
-    """Whom to ask for where nobody can see who has mail.
+    """Chooses the nodes to poll when SuperLink's database cannot be read.
 
-    First come those that had mail a moment ago, then the others: more of them each second while mail comes that nobody
-    tells of, because who writes to one often writes to others.
+    Nodes that recently had a message come first. While messages arrive without a notification, the higher poll rate
+    applies to all nodes, because a ServerApp that writes to one node often writes to others.
 
     Args:
-        config: Rates.
+        config: Provides the two poll rates.
     """
 
     def __init__(self, config: GatewayConfig) -> None:
         self._idle = Bucket(config.polls_per_s, max(1.0, config.polls_per_s))
         self._busy = Bucket(config.busy_polls_per_s, max(1.0, config.busy_polls_per_s / 2))
-        self._asked: dict[int, float] = {}
+        self._polled_at: dict[int, float] = {}
         self._busy_until: dict[int, float] = {}
 
     def expect(self, node_id: int) -> None:
-        """There may soon be mail of which nobody tells: there was some, or the node answered some."""
+        """Mark a node as busy: it received or answered a message, so another may follow without a notification."""
         self._busy_until[node_id] = time.monotonic() + BUSY_FOR_S
 
     def take(self, waiting: Collection[int]) -> set[int]:
-        """Those whose turn it is now."""
+        """Return the waiting nodes that are due to be polled now."""
         now, taken = time.monotonic(), set[int]()
         self._busy_until = {node_id: end for node_id, end in self._busy_until.items() if end > now}
         bucket = self._busy if self._busy_until else self._idle
         busy = [node_id for node_id in waiting if node_id in self._busy_until]
         others = [node_id for node_id in waiting if node_id not in self._busy_until]
         for group, pause_s in ((busy, BUSY_S), (others, IDLE_S)):
-            for node_id in sorted(group, key=self._asked_at):  # who was never asked for comes first
-                if now - self._asked_at(node_id) < pause_s or bucket.delay_s() > 0:
+            for node_id in sorted(group, key=self._last_poll_at):  # least recently polled first
+                if now - self._last_poll_at(node_id) < pause_s or bucket.delay_s() > 0:
                     break
                 bucket.take()
-                self._asked[node_id] = now
+                self._polled_at[node_id] = now
                 taken.add(node_id)
         return taken
 
-    def _asked_at(self, node_id: int) -> float:
-        return self._asked.get(node_id, float("-inf"))
+    def _last_poll_at(self, node_id: int) -> float:
+        return self._polled_at.get(node_id, float("-inf"))

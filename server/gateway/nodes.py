@@ -1,6 +1,7 @@
-"""What each site's node may do now: which messages it has, and what it may answer.
+"""The gateway's state for each site's node: its signature, its lease, and the messages that it may fetch and answer.
 
-Pure bookkeeping: who calls and what SuperLink says comes from outside.
+This module does no network I/O. ``admission`` looks up the nodes, and ``calls``, ``uploads`` and ``downloads`` use them
+to authorise requests. Changes to deliveries are written through to the ledger.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from server.gateway.ledger import Delivery, Ledger
 from server.registry.sites import Admitted
 
 MOST_GIVEN = 3
-"""How often a message is given again that the node never confirms."""
+"""How often a message is sent to a node that never confirms it."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -31,45 +32,45 @@ class Node:
     """0 until it is registered at SuperLink."""
     public_key: bytes
     certificate: bytes = b""
-    """DER, of its last call."""
+    """The certificate of the node's last call, in DER form."""
     signature: link.Signature = dataclasses.field(default_factory=link.Signature)
-    """The newest that its calls have brought; valid for 300 s."""
+    """The latest signature received with a call; valid for 300 s."""
     signed_at: float = float("-inf")
     contact_at: float = float("-inf")
     """Monotonic time of its last call."""
     calls: int = 0
-    """Calls that are being answered."""
+    """Number of calls in progress."""
     online_until: float = float("-inf")
-    """Monotonic time until which SuperLink takes it for online, as far as we know."""
+    """Monotonic time at which the node's lease at SuperLink is expected to expire."""
     renew_at: float = 0.0
-    """Monotonic time at which SuperLink should hear of it again."""
+    """Monotonic time at which the next heartbeat to SuperLink is due."""
     has_left: bool = False
-    """Whether it said goodbye."""
+    """Whether the node has deactivated itself."""
     is_quarantined: bool = False
     instance: str = ""
-    """Of the site's link."""
+    """Instance ID of the site's link."""
     protocol: int = 0
-    """That its link speaks; 0 before it said hello to this life of the gateway."""
+    """The link's protocol version; 0 until it has called ``Hello`` on this gateway process."""
     deliveries: dict[str, Delivery] = dataclasses.field(default_factory=dict)
     landed: tuple[str, frozenset[str]] = ("", frozenset())
-    """Session and objects of its last whole reply, for a site that did not hear that they arrived."""
+    """Session and object IDs of the last complete reply, so that a retried upload can be acknowledged."""
 
     def sign(self, signature: link.Signature) -> None:
-        """Keep a call's signature.
+        """Store a call's signature.
 
         Raises:
-            RefusedError: If it was made with another key than this node's.
+            RefusedError: If the signature's key is not this node's.
         """
         try:
             key = base64.b64decode(signature.public_key, validate=True)
         except (binascii.Error, ValueError) as err:
-            raise RefusedError("the signature names no key") from err
+            raise RefusedError("the signature contains no valid public key") from err
         if key.strip() != self.public_key.strip():
-            raise RefusedError(f"the key that signs is not the one of site {self.site}")
+            raise RefusedError(f"the signing key does not belong to site {self.site}")
         self.signature, self.signed_at = signature, time.monotonic()
 
     def unconfirmed(self) -> Delivery | None:
-        """A message that it was given and never confirmed: the answer that carried it was lost on the way."""
+        """Return a message that was sent but never confirmed, which means that the response was lost."""
         now_s = time.time()
         for delivery in self.deliveries.values():
             is_open = not delivery.is_confirmed and not delivery.reply_id
@@ -78,18 +79,20 @@ class Node:
         return None
 
     def delivery(self, message_id: str) -> Delivery:
-        """A message that it has not answered yet.
+        """Return a message that was delivered to this node and is not answered yet.
 
         Raises:
             RefusedError: If there is no such message.
         """
         delivery = self.deliveries.get(message_id)
         if delivery is None:
-            raise RefusedError(f"message {message_id[:16]} was not delivered to site {self.site}, or is answered")
+            raise RefusedError(
+                f"message {message_id[:16]} was not delivered to site {self.site}, or is already answered"
+            )
         return delivery
 
     def check_run(self, run_id: int) -> None:
-        """Refuse what belongs to a run in which this node has no message."""
+        """Refuse a request about a run in which this node has no message."""
         if all(delivery.run_id != run_id for delivery in self.deliveries.values()):
             raise RefusedError(f"site {self.site} has no message of run {run_id}")
 
@@ -101,22 +104,22 @@ class Node:
         raise RefusedError(f"object {object_id[:16]} belongs to no message of site {self.site}")
 
     def check_reply(self, reply: fleet.ReplyHead) -> Delivery:
-        """The message that a reply answers.
+        """Validate a reply and return the message that it answers.
 
         Raises:
-            RefusedError: If it is in another node's name, answers what this node was not given, or answers twice.
+            RefusedError: If the reply names another source node, an undelivered message, or is a second reply.
         """
         if reply.src_node_id != self.node_id:
             raise RefusedError(f"the reply names node {reply.src_node_id} as its source, which is not site {self.site}")
         delivery = self.delivery(reply.reply_to)
         if delivery.run_id != reply.run_id:
-            raise RefusedError(f"the reply is of run {reply.run_id}, the message is of run {delivery.run_id}")
+            raise RefusedError(f"the reply is for run {reply.run_id}, but the message is from run {delivery.run_id}")
         if delivery.reply_id and delivery.reply_id != reply.message_id:
-            raise RefusedError(f"message {delivery.message_id[:16]} has another reply already")
+            raise RefusedError(f"message {delivery.message_id[:16]} already has another reply")
         return delivery
 
     def pushing(self, run_id: int, object_id: str) -> Delivery:
-        """The message whose reply an object belongs to.
+        """Return the message whose reply announced an object.
 
         Raises:
             RefusedError: If no reply of this node announced it.
@@ -128,10 +131,10 @@ class Node:
 
 
 class Nodes:
-    """All nodes that called since the gateway started, and what the ledger knows of them.
+    """All nodes that have called since the gateway started, and the deliveries restored from the ledger.
 
     Args:
-        ledger: Where deliveries are kept.
+        ledger: Persists the deliveries.
     """
 
     def __init__(self, ledger: Ledger) -> None:
@@ -148,15 +151,15 @@ class Nodes:
         return len(self._nodes)
 
     def known(self) -> set[str]:
-        """Ids of all messages that nodes have and have not answered."""
+        """Return the IDs of all delivered but unanswered messages."""
         mine = {message_id for node in self for message_id in node.deliveries}
         return mine | {delivery.message_id for earlier in self._earlier.values() for delivery in earlier}
 
     def of(self, admitted: Admitted, certificate: bytes) -> Node:
-        """The node that is bound to a certificate's site."""
+        """Return the node of an admitted site, creating it on first use or when its identity has changed."""
         node = self._nodes.get(admitted.site)
         if node is None or node.node_id != admitted.node_id or node.public_key != admitted.node_public_key:
-            protocol = 0 if node is None else node.protocol  # its connection is the same
+            protocol = 0 if node is None else node.protocol  # the link's connection has not changed
             if node is not None:
                 self.forget(node)
             node = Node(admitted.site, admitted.node_id, admitted.node_public_key, protocol=protocol)
@@ -168,13 +171,13 @@ class Nodes:
         return node
 
     def forget(self, node: Node) -> None:
-        """A node whose site is not let in any more, or has another one now."""
+        """Remove a node whose site is no longer admitted or now has a different node."""
         for delivery in list(node.deliveries.values()):
             self.drop(node, delivery)
         self._nodes.pop(node.site, None)
 
     def deliver(self, node: Node, mail: fleet.Mail, body: bytes) -> Delivery:
-        """Write down that a node gets a message; what it has already stays as it is."""
+        """Record the delivery of a message to a node. An existing delivery is returned unchanged."""
         if known := node.deliveries.get(mail.message_id):
             return known
         delivery = Delivery(mail.message_id, node.node_id, mail.run_id, mail.expires_s, mail.head, body)
@@ -184,13 +187,13 @@ class Nodes:
         return delivery
 
     def confirm(self, delivery: Delivery) -> None:
-        """The site has all of a message."""
+        """Record that the site has received the whole message."""
         if not delivery.is_confirmed:
             delivery.body, delivery.objects = None, ()
             self._ledger.confirm(delivery)
 
     def announce(self, delivery: Delivery, reply_id: str, session_id: str, wanted: Iterable[str]) -> None:
-        """SuperLink knows of the reply and wants these objects."""
+        """Record that SuperLink has accepted a reply's announcement and expects these objects."""
         wanted = frozenset(wanted)
         delivery.announced = delivery.announced | wanted
         delivery.pending = set(wanted)
@@ -199,17 +202,17 @@ class Nodes:
         self._ledger.announce(delivery)
 
     def land(self, node: Node, delivery: Delivery) -> None:
-        """The reply is whole."""
+        """Record that the reply is complete."""
         node.landed = (delivery.session_id, frozenset(delivery.announced))
         self.drop(node, delivery)
 
     def drop(self, node: Node, delivery: Delivery) -> None:
-        """Nobody waits for a reply any more."""
+        """Remove a delivery whose reply is no longer expected."""
         node.deliveries.pop(delivery.message_id, None)
         self._ledger.remove(delivery)
 
     def sweep(self) -> None:
-        """Drop what expired."""
+        """Drop the expired deliveries."""
         now = time.time()
         for node in self:
             for delivery in [delivery for delivery in node.deliveries.values() if delivery.expires_s < now]:

@@ -1,10 +1,14 @@
-"""The unix socket beside the gateway: ServerApps say whom they have written to, and hear which replies are whole.
+"""The gateway's Unix socket, which exchanges notifications with ServerApps and commands so that neither side polls.
 
-Lines of JSON. To the gateway: ``{"run": id}`` (this ServerApp tells of each message it sends), ``{"mail": [nodes]}``,
-``{"changed": true}`` (the registry changed: look again), ``{"hours": true}``, ``{"files": true}``. From it, to those
-who named the run: ``{"landed": message}``; to who asked for them: ``{"hours": {site: [[from, to], …]}}``, when sites'
-owners allow work, and ``{"files": {"directory": …, "nodes": {node: takes}, "most_bytes": …}}``, where files lie, who
-takes them, and how large a site's may be. Only processes of the gateway's user can connect.
+The protocol is JSON lines, and only processes of the gateway's user can connect. A client sends:
+
+* ``{"run": id}``: this ServerApp will report each message that it sends. The gateway then sends it
+  ``{"landed": message}`` for each complete reply.
+* ``{"mail": [nodes]}``: these nodes have pending messages.
+* ``{"changed": true}``: the site registry has changed.
+* ``{"hours": true}``: requests the sites' training windows, ``{"hours": {site: [[from, to], …]}}``.
+* ``{"files": true}``: requests ``{"files": {"directory": …, "nodes": {node: supported}, "most_bytes": …}}``, which
+  are the file directory, the nodes that support file transfer, and the upload size limit.
 """
 
 from __future__ import annotations
@@ -25,16 +29,16 @@ log = logging.getLogger(__name__)
 
 LONGEST_LINE = 1024 * 1024
 MOST_UNREAD = 256 * 1024
-"""Bytes that a ServerApp may leave unread before it is cut off; it then polls."""
+"""Unread bytes after which a ServerApp is disconnected; it then falls back to polling."""
 
 
 class Notices:
-    """The socket and who listens on it.
+    """The notification socket and its connected clients.
 
     Args:
-        mail: Called with the ids of nodes that have mail.
+        mail: Called with the IDs of nodes that have pending messages.
         changed: Called when the registry changed.
-        files: Says where files lie, and which nodes take them.
+        files: Returns the response to a ``files`` request.
     """
 
     def __init__(
@@ -49,17 +53,17 @@ class Notices:
         self._hours: dict[str, Spans] = {}
 
     def is_noticed(self, run_id: int) -> bool:
-        """Whether the ServerApp of a run tells whom it writes to."""
+        """Return whether a run's ServerApp is connected and reports the messages that it sends."""
         return self._runs[run_id] > 0
 
     def heard_of(self, site: str, hours: Spans | None) -> None:
-        """Take note of the hours in which a site's owner allows work; ``None`` is any."""
+        """Store a site's training windows; ``None`` means no restriction."""
         self._hours.pop(site, None)
         if hours is not None:
             self._hours[site] = hours
 
     def landed(self, run_id: int, message_id: str) -> None:
-        """Tell the ServerApp of a run that the reply to one of its messages is whole."""
+        """Notify a run's ServerApp that the reply to one of its messages is complete."""
         line = json.dumps({"landed": message_id}).encode() + b"\n"
         for writer, run in self._listeners.items():
             if run == run_id:
@@ -72,26 +76,26 @@ class Notices:
         """Listen; a socket that a crashed gateway left behind is replaced."""
         path.unlink(missing_ok=True)
         listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        os.fchmod(listening.fileno(), 0o600)  # before it has a name, so that nobody else ever can connect
+        os.fchmod(listening.fileno(), 0o600)  # before bind, so that no other user can ever connect
         with socket_name(path) as name:
             listening.bind(name)
-        return await asyncio.start_unix_server(self._talk, sock=listening, limit=LONGEST_LINE)
+        return await asyncio.start_unix_server(self._serve_client, sock=listening, limit=LONGEST_LINE)
 
-    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._listeners[writer] = None
         try:
             while line := await reader.readline():
-                self._take(writer, json.loads(line))
+                self._handle_line(writer, json.loads(line))
         except (ConnectionError, asyncio.CancelledError):
-            pass  # it is gone, or we are about to be
+            pass  # the client disconnected, or the gateway is shutting down
         except (ValueError, TypeError, AttributeError) as err:
-            log.warning("a line on the gateway's socket cannot be used: %s", err)
+            log.warning("invalid line on the gateway's socket: %s", err)
         finally:
             if (run := self._listeners.pop(writer)) is not None:
                 self._runs[run] -= 1
             writer.close()
 
-    def _take(self, writer: asyncio.StreamWriter, line: dict[str, object]) -> None:
+    def _handle_line(self, writer: asyncio.StreamWriter, line: dict[str, object]) -> None:
         match line:
             case {"run": int(run)} if self._listeners[writer] is None:
                 self._listeners[writer] = run
@@ -105,4 +109,4 @@ class Notices:
             case {"changed": True}:
                 self._changed()
             case _:
-                raise ValueError("it says nothing that is known")
+                raise ValueError("unknown notification")

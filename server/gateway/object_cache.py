@@ -1,7 +1,7 @@
-"""Pieces of messages that several sites get, the model above all: asked of SuperLink once, and kept a moment.
+"""A short-lived cache of message objects that several sites download, mainly the model. Used by ``downloads``.
 
-SuperLink answers one question at a time and takes some milliseconds for each, so a round at 1,000 sites would ask it
-1,000 times for every array of the model. A piece is named by its SHA-256, so whoever may have it gets the same bytes.
+SuperLink handles one request at a time, in a few milliseconds each, and a round with 1,000 sites would request every
+array of the model 1,000 times. An object's ID is its SHA-256, so all authorised sites can be sent the same bytes.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from fl.flower.wire.fleet import NO_CONTENT_BYTES
 from server.settings.gateway import MIB
 
 LONGEST_BYTES = 8 * MIB
-"""Longest piece that is kept; Flower cuts arrays into 5 MiB. A longer one is streamed to each site by itself."""
+"""Largest object that is cached; Flower splits arrays into 5 MiB. A larger one is streamed to each site separately."""
 ALL_BYTES = 64 * MIB
-"""Most that is kept, and most that is on its way to slow sites; beyond that pieces are streamed."""
+"""Limit on the cache size, and on the bytes held for slow sites. Beyond the latter, objects are streamed."""
 KEEP_S = 60.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Fetched:
-    """What came of a question; ``content`` is ``None`` if it was not read, and is to be streamed."""
+    """SuperLink's response for an object. ``content`` is ``None`` if it was not read and must be streamed."""
 
     status: int
     content: bytes | None
 
 
 class ObjectCache:
-    """Pieces by run and name, within a bound of memory; the least recently used goes first."""
+    """A size-limited LRU cache of objects, keyed by run and object ID."""
 
     def __init__(self) -> None:
         self._kept: OrderedDict[tuple[int, str], bytes] = OrderedDict()
@@ -42,7 +42,7 @@ class ObjectCache:
 
     @contextlib.contextmanager
     def sending(self, run_id: int, object_id: str, content: bytes) -> Iterator[None]:
-        """Count a piece as on its way to a site."""
+        """Count an object's memory as in use while it is being sent to a site."""
         key = run_id, object_id
         self._sending[key] = self._sending.get(key, 0) + 1
         self._sending_bytes += len(content) if self._sending[key] == 1 else 0
@@ -55,12 +55,12 @@ class ObjectCache:
                 self._sending_bytes -= len(content)
 
     async def get(self, run_id: int, object_id: str, fetch: Callable[[], Awaitable[Fetched]]) -> Fetched:
-        """A piece, from here or from SuperLink.
+        """Return an object from the cache, or fetch it once for all concurrent callers.
 
         Args:
-            run_id: Its run.
-            object_id: Its name.
-            fetch: Asks SuperLink. A refusal is the asker's alone: whoever waited for the same piece asks by himself.
+            run_id: The object's run.
+            object_id: The object's ID.
+            fetch: Requests the object from SuperLink. An error applies only to this caller; the others then fetch.
         """
         key = run_id, object_id
         while (content := self._kept.get(key)) is None and (fetching := self._fetching.get(key)) is not None:

@@ -1,4 +1,4 @@
-"""The gateway as one process: its parts, put together, started and ended."""
+"""Assemble the gateway's components and run them as one process. This is the entry point of ``fl server gateway``."""
 
 from __future__ import annotations
 
@@ -37,25 +37,25 @@ from server.settings.gateway import MIB, GatewayConfig
 log = logging.getLogger(__name__)
 
 COUNT_EVERY_S, COUNT_ALL_EVERY = 5.0, 12
-"""Counts of runs are handed over every five seconds; a thousand idle sites, each with its row, once a minute."""
+"""Run traffic is flushed every five seconds. Other traffic, one row per idle site, is flushed once a minute."""
 
 SWEEP_EVERY_S = 600.0
 GRACE_S = 2.0
 PIECE_MIB = 9
-"""Largest gRPC message: the largest small call and a little."""
+"""Maximum gRPC message size: the largest non-streamed call plus a margin."""
 
 
 class Gateway:
-    """Answers sites until it is closed.
+    """The gRPC server that sites connect to; see ``running``.
 
     Args:
-        config: Where it listens, and bounds.
-        registry: Who may connect, and where counts and reports go.
-        home: Directory of ``gateway.sock``, ``files/`` and ``gateway/``, which holds ``server.key``, ``server.crt`` (a
-            chain) and the ledger.
-        authorities: PEM file of those who sign the certificates of sites.
+        config: Listen addresses and limits.
+        registry: Authenticates sites, and stores their traffic counts and reports.
+        home: The state directory, with ``gateway.sock``, ``files/`` and ``gateway/``, which holds ``server.key``,
+            ``server.crt`` (a chain) and the ledger.
+        authorities: PEM file of the CAs that sign site certificates.
         superlink: Address of SuperLink.
-        superlink_ca: Authority of its certificate.
+        superlink_ca: The CA certificate that SuperLink's certificate is verified against.
     """
 
     def __init__(
@@ -87,14 +87,14 @@ class Gateway:
             self._undelivered.nodes,
         )
         self.ports: list[int] = []
-        """The ports that it listens on, in the order of ``config.listen``."""
+        """The bound ports, in the order of ``config.listen``."""
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Gateway]:
-        """Serve for as long as the block lasts.
+        """Serve for the duration of the block.
 
         Raises:
-            BusyError: If an address is taken.
+            BusyError: If an address is in use.
             StorageError: If keys cannot be read.
         """
         server = aio.server(interceptors=[PieceInterceptor()], options=_options(self._config))
@@ -107,13 +107,13 @@ class Gateway:
             try:
                 self.ports.append(server.add_secure_port(address, credentials))
             except RuntimeError as err:
-                raise BusyError(f"cannot listen on {address}", hint="gateway.listen names another address") from err
+                raise BusyError(f"cannot listen on {address}", hint="set gateway.listen to another address") from err
         async with asyncio.TaskGroup() as tasks:
             loops = [self._calls.polls.run(), self._calls.leases.run(), self._count(), self._sweep()]
             if self._config.health:
                 loops.append(serve_health(self._config.health, self.status))
             started = [tasks.create_task(loop) for loop in loops]
-            await asyncio.to_thread(self._give_back)
+            await asyncio.to_thread(self._requeue_lost)
             await server.start()
             notices = await self._calls.notices.serve(Home(self._home).socket)
             log.info("listening on %s", ", ".join(self._config.listen))
@@ -130,7 +130,7 @@ class Gateway:
         self._ledger.close()
 
     async def status(self) -> dict[str, Any]:
-        """How it is, for probes and people."""
+        """Return SuperLink's health and the gateway's statistics, for the readiness endpoint."""
         total = self.counters.total
         return {
             "superlink": await self._superlink.is_healthy(),
@@ -143,12 +143,12 @@ class Gateway:
             "superlink_requests": self._superlink.requests,
         }
 
-    def _give_back(self) -> None:
-        """Free the mail that an earlier life of this gateway asked SuperLink for, and died before it wrote it down."""
+    def _requeue_lost(self) -> None:
+        """Requeue messages that a previous gateway process pulled from SuperLink but crashed before recording."""
         try:
             release(Home(self._home).superlink / DATABASE, self.nodes.known(), replies=False)
-        except StorageError as err:  # SuperLink's database is elsewhere, or busy: deadlines do the rest
-            log.warning("no mail is given back: %s", err.message)
+        except StorageError as err:  # SuperLink's database is remote or busy, so lost messages will time out
+            log.warning("could not requeue lost messages: %s", err.message)
 
     def _changed(self) -> None:
         self._admission.changed()
@@ -156,7 +156,7 @@ class Gateway:
             try:
                 node.is_quarantined = self._admission.identify(node.certificate).state != "active"
             except RefusedError:
-                node.is_quarantined = True  # ``leases`` tells SuperLink
+                node.is_quarantined = True  # ``leases`` then deactivates the node at SuperLink
         self._calls.polls.recheck(self._recheck)
 
     def _recheck(self, node: Node) -> None:
@@ -168,7 +168,7 @@ class Gateway:
             try:
                 self.counters.drain(self._registry.count, only_runs=turn % COUNT_ALL_EVERY > 0)
             except FLError as err:
-                log.error("cannot write counts: %s", err.message)
+                log.error("cannot store traffic counts: %s", err.message)
 
     async def _sweep(self) -> None:
         while True:
@@ -177,13 +177,13 @@ class Gateway:
 
 
 def run(home: Home) -> None:
-    """Run the gateway of a server's home until SIGTERM or SIGINT.
+    """Run the gateway of a state directory until SIGTERM or SIGINT.
 
     Raises:
-        ConfigError: If the home was not made, or its configuration cannot be used.
-        UnreachableError: If no SuperLink was started from it.
-        BusyError: If an address is taken.
-        StorageError: If its files cannot be used.
+        ConfigError: If the state directory is not initialised, or its configuration is invalid.
+        UnreachableError: If no SuperLink was started from the state directory.
+        BusyError: If an address is in use.
+        StorageError: If the gateway's files cannot be read or written.
     """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger("httpx").setLevel(logging.WARNING)
@@ -216,7 +216,7 @@ def _options(config: GatewayConfig) -> list[tuple[str, int]]:
         ("grpc.max_concurrent_streams", config.calls_at_once + 8),
         ("grpc.max_metadata_size", 8 * 1024),
         ("grpc.so_reuseport", 0),
-        # A connection that is cut is noticed, and its calls end; a link may ask as often.
+        # Keepalive pings detect a dropped connection and end its calls. A link may ping as often.
         ("grpc.keepalive_time_ms", 20_000),
         ("grpc.keepalive_timeout_ms", 10_000),
         ("grpc.keepalive_permit_without_calls", 1),

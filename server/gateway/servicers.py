@@ -1,7 +1,7 @@
-"""The gRPC services of ``link.proto``: what a site's link calls, and what the holder of a join token calls.
+"""The gateway's gRPC services from ``link.proto``: ``Link`` for enrolled sites, and ``Enrolment`` for join tokens.
 
-A call that a site may not make is answered with status 403 and the reason, one that will be possible in a moment with
-503.
+Each ``Link`` method authenticates the call with ``admission`` and delegates to ``calls`` or the site registry. A call
+that is not allowed gets status 403 with the reason, and one that should be retried gets 503.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ log = logging.getLogger(__name__)
 T = TypeVar("T", link.PushPiece, link.FilePiece)
 
 PROTOCOL = 2
-"""The newest of the link; a site that speaks an older one gets models inside Flower's messages."""
+"""The latest link protocol version. A site with an older one receives models inside Flower's messages."""
 CLOCK_TOLERANCE_S = 60.0
 JOINS_AT_ONCE = 4
 
 
 class LinkService(link_pb2_grpc.LinkServicer):
-    """What sites call."""
+    """The service that a site's link calls."""
 
     def __init__(
         self, config: GatewayConfig, admission: Admission, calls: Calls, counters: Counters, version: str, flower: str
@@ -47,7 +47,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self._version, self._flower = version, flower
 
     async def Hello(self, request: link.HelloRequest, context: Context) -> link.HelloReply:
-        """The first call of a connection."""
+        """Negotiate the protocol version and compare clocks. This is the first call on a connection."""
         async with self._admission.admit(context) as (admitted, node):
             node.instance = request.instance[:64]
             node.protocol = min(PROTOCOL, request.protocol or 1)
@@ -72,7 +72,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
             )
 
     async def Call(self, request: link.FleetCall, context: Context) -> link.FleetAnswer:
-        """One small call of Flower's."""
+        """Forward one small Fleet API call."""
         async with self._admission.admit(context) as (admitted, node):
             try:
                 status, body = await self._calls.call(node, request)
@@ -83,12 +83,12 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 return link.FleetAnswer(status=FORBIDDEN, refusal=self._refused(context, admitted, err))
 
     async def Push(self, request_iterator: AsyncIterator[link.PushPiece], context: Context) -> link.FleetAnswer:
-        """An object on its way up."""
+        """Upload one object of a reply."""
         async with self._admission.admit(context) as (admitted, node):
             pieces = self._admission.while_admitted(certificate(context), request_iterator)
             first = await anext(pieces, None)
             if first is None or not first.HasField("head"):
-                await abort(context, grpc.StatusCode.INVALID_ARGUMENT, "the first piece has no head")
+                await abort(context, grpc.StatusCode.INVALID_ARGUMENT, "the first chunk has no header")
             try:
                 status, body = await self._calls.push(node, first.head, _data(first, pieces))
                 return link.FleetAnswer(status=status, body=body)
@@ -96,7 +96,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 return link.FleetAnswer(status=FORBIDDEN, refusal=self._refused(context, admitted, err))
 
     async def Pull(self, request: link.FleetCall, context: Context) -> AsyncIterator[link.AnswerPiece]:
-        """An object or an app on its way down."""
+        """Download an object or an app."""
         async with self._admission.admit(context) as (admitted, node):
             head: link.AnswerHead | None = None
             try:
@@ -109,12 +109,12 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 yield link.AnswerPiece(head=link.AnswerHead(status=UNAVAILABLE, refusal=err.message))
             except RefusedError as err:
                 refusal = self._refused(context, admitted, err)
-                if head is not None:  # it was let in before, so the site itself is refused now
+                if head is not None:  # the stream had started, so the site has lost its admission
                     await abort(context, grpc.StatusCode.PERMISSION_DENIED, refusal)
                 yield link.AnswerPiece(head=link.AnswerHead(status=FORBIDDEN, refusal=refusal))
 
     async def GetFile(self, request: link.FileAsk, context: Context) -> AsyncIterator[Piece]:  # type: ignore[override]
-        """A model on its way down."""
+        """Download a model file."""
         async with self._admission.admit(context) as (admitted, node):
             has_begun = False
             try:
@@ -124,12 +124,12 @@ class LinkService(link_pb2_grpc.LinkServicer):
                     yield piece
             except RefusedError as err:
                 refusal = self._refused(context, admitted, err)
-                if has_begun:  # it was let in before, so the site itself is refused now
+                if has_begun:  # the stream had started, so the site has lost its admission
                     await abort(context, grpc.StatusCode.PERMISSION_DENIED, refusal)
                 yield link.FilePiece(state=files.refused(err))
 
     async def FindFile(self, request: link.FileAsk, context: Context) -> link.FileState:
-        """How much of a site's file is here."""
+        """Return how much of a site's upload has been received, so that the site can resume it."""
         async with self._admission.admit(context) as (admitted, node):
             try:
                 return self._calls.files(node).find(node, request)
@@ -138,12 +138,12 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 return files.refused(err)
 
     async def PutFile(self, request_iterator: AsyncIterator[link.FilePiece], context: Context) -> link.FileState:
-        """An update or a masked vector on its way up."""
+        """Upload an update or a masked vector as a file."""
         async with self._admission.admit(context) as (admitted, node):
             pieces = self._admission.while_admitted(certificate(context), request_iterator)
             first = await anext(pieces, None)
             if first is None or not first.HasField("ask"):
-                await abort(context, grpc.StatusCode.INVALID_ARGUMENT, "the first piece doesn't say of which file")
+                await abort(context, grpc.StatusCode.INVALID_ARGUMENT, "the first chunk does not name a file")
             try:
                 return await self._calls.files(node).take(node, first.ask, _data(first, pieces))
             except RefusedError as err:
@@ -154,7 +154,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 return files.refused(err)
 
     async def Report(self, request: link.SiteReport, context: Context) -> link.ReportReply:
-        """How the site is."""
+        """Store a site's status report."""
         async with self._admission.admit(context) as (admitted, _):
             try:
                 self._admission.registry.seen(admitted.site, request.json)
@@ -168,12 +168,12 @@ class LinkService(link_pb2_grpc.LinkServicer):
             )
 
     async def Renew(self, request: link.CertificateRequest, context: Context) -> link.Certificates:
-        """New certificates."""
+        """Renew a site's certificate."""
         async with self._admission.admit(context) as (admitted, _):
             return await asyncio.to_thread(self._admission.registry.renew, admitted, request)
 
     async def Trust(self, request: link.TrustRequest, context: Context) -> link.TrustReply:
-        """The roster and the authorities."""
+        """Return the roster and the CA certificates."""
         async with self._admission.admit(context) as (admitted, _):
             return await asyncio.to_thread(self._admission.registry.trust, admitted, request)
 
@@ -181,7 +181,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         """Count and log a refusal.
 
         Raises:
-            RefusedError: If the site as a whole is not let in any more.
+            RefusedError: If the site itself is no longer admitted.
         """
         self._admission.identify(certificate(context))
         self._counters.refused += 1
@@ -190,14 +190,14 @@ class LinkService(link_pb2_grpc.LinkServicer):
 
 
 class EnrolmentService(link_pb2_grpc.EnrolmentServicer):
-    """What the holder of a join token calls."""
+    """The service that the holder of a join token calls."""
 
     def __init__(self, registry: SiteRegistry, counters: Counters) -> None:
         self._registry, self._counters = registry, counters
         self._at_once = asyncio.Semaphore(JOINS_AT_ONCE)
 
     async def Join(self, request: link.JoinRequest, context: Context) -> link.JoinReply:
-        """Ask to take part."""
+        """Handle an enrolment request."""
         try:
             async with self._at_once:
                 return await asyncio.to_thread(self._registry.join, certificate(context), request)

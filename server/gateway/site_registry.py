@@ -1,4 +1,4 @@
-"""The registry of sites as the gateway needs it: whose a certificate is, and what to tell its site."""
+"""The interface through which the gateway uses the site registry, to authenticate, enrol and track sites."""
 
 from __future__ import annotations
 
@@ -9,43 +9,43 @@ from server.registry.sites import Admitted
 
 
 class SiteRegistry(Protocol):
-    """What ``server.registry.registrar.Registrar`` does for the gateway. Only the methods that say so may block."""
+    """Implemented by ``server.registry.registrar.Registrar``. A method may block only if its docstring says so."""
 
     def site_of_certificate(self, der: bytes) -> Admitted:
-        """Whose certificate this is; called with each message, so it takes microseconds.
+        """Return the site that a certificate belongs to. It is called for every message, so it must take microseconds.
 
         Raises:
-            RefusedError: If it is unknown, revoked or expired, in words for the site's owner.
+            RefusedError: If the certificate is unknown, revoked or expired. The message is for the site's owner.
         """
 
     def changed(self) -> None:
-        """Forget what was remembered of the registry: somebody changed it."""
+        """Invalidate cached registry data after a change."""
 
     def roster_version(self) -> int:
-        """Version of the signed roster; 0 if there is none yet."""
+        """Return the version of the signed roster; 0 if there is none yet."""
 
     def seen(self, site: str, report: str) -> None:
-        """Take a site's report, JSON.
+        """Store a site's status report, given as JSON.
 
         Raises:
-            RefusedError: If it is none.
+            RefusedError: If the report is invalid.
         """
 
     def count(self, site: str, run_id: int, *, up: int, down: int, calls: int) -> None:
-        """Add to what a site sent and got in a run (0: in none), in bytes and calls."""
+        """Add bytes and calls to a site's traffic in a run; run 0 means outside any run."""
 
     def renew(self, admitted: Admitted, request: link.CertificateRequest) -> link.Certificates:
-        """New certificates for a site. May block.
+        """Issue a new certificate for a site. May block.
 
         Raises:
             RefusedError: If the request is not that site's.
         """
 
     def trust(self, admitted: Admitted, request: link.TrustRequest) -> link.TrustReply:
-        """The roster, if the site has an older one, and the authorities. May block."""
+        """Return the CA certificates, and the roster if the site's is older. May block."""
 
     def join(self, der: bytes, request: link.JoinRequest) -> link.JoinReply:
-        """Answer a request to take part, made with the certificate of a join token. May block.
+        """Handle an enrolment request that was authenticated with a join token's certificate. May block.
 
         Raises:
             RefusedError: If the token does not allow it.

@@ -1,4 +1,4 @@
-"""The gateway's side of mutual TLS, renewed while it serves."""
+"""The gateway's mTLS credentials, which are reloaded without a restart when the registrar renews the files."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ log = logging.getLogger(__name__)
 
 
 class Keys:
-    """The gateway's key, its certificate, and who signs the certificates of sites; read again when a file changes.
+    """The gateway's key, its certificate and the CAs of site certificates, reloaded when a file changes.
 
     Args:
-        directory: Of ``server.key`` and ``server.crt``.
-        authorities: PEM file.
+        directory: Contains ``server.key`` and ``server.crt``.
+        authorities: PEM file of the CAs that sign site certificates.
     """
 
     def __init__(self, directory: Path, authorities: Path) -> None:
@@ -27,7 +27,7 @@ class Keys:
         self._stamps: tuple[tuple[int, int], ...] = ()
 
     def credentials(self) -> grpc.ServerCredentials:
-        """Mutual TLS.
+        """Return gRPC server credentials that require a client certificate.
 
         Raises:
             StorageError: If a file cannot be read.
@@ -36,7 +36,7 @@ class Keys:
             first = self._read()
         except OSError as err:
             raise StorageError(f"cannot read {err.filename}: {err.strerror}", hint="fl server init") from err
-        # gRPC takes None for "as before", its types do not say so.
+        # gRPC accepts None for "unchanged", although its type stubs do not.
         changed: Callable[[], Any] = self._changed
         return grpc.dynamic_ssl_server_credentials(first, changed, require_client_authentication=True)
 
@@ -46,7 +46,7 @@ class Keys:
         return grpc.ssl_server_certificate_configuration([(key, chain)], root_certificates=authorities)
 
     def _changed(self) -> grpc.ServerCertificateConfiguration | None:
-        """New files, if they are; asked at every handshake. Files that cannot be used leave the earlier ones."""
+        """Reload the files if they changed; called at every handshake. If reading fails, the old ones stay in use."""
         try:
             return None if self._stat() == self._stamps else self._read()
         except OSError as err:

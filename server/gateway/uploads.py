@@ -1,8 +1,8 @@
-"""Replies on their way up: announced by their head, then pushed object by object, and whole in the end.
+"""Forward replies from sites to SuperLink, for ``calls``. A reply is announced, then uploaded object by object.
 
-SuperLink answers an announcement with the objects that it lacks. An answer may be lost on the way, and SuperLink may
-have been started again in between; so an announcement can be repeated at any time, and the gateway finds out what is
-still missing.
+SuperLink responds to an announcement with the objects that it still needs. That response may be lost, and SuperLink
+may restart in between. An announcement can therefore be repeated at any time, and the gateway works out which objects
+are still missing.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ from server.gateway.nodes import Node, Nodes
 from server.gateway.notices import Notices
 from server.settings.gateway import MIB, GatewayConfig
 
-RESTARTED = "the site was restarted while it worked on this"
+RESTARTED = "the site was restarted while it was processing this message"
 
 AHEAD_BYTES = 1 * MIB
-"""How much of an object is waited for before SuperLink hears of it."""
+"""How much of an object is buffered, to estimate its upload speed, before the request to SuperLink starts."""
 SLOW_S = 2.0
-"""An object that would take longer than this is collected on disk first: a signature lasts 300 s, and SuperLink's
-connections are few."""
+"""An object whose upload would take longer than this is spooled to disk first, because a signature expires after
+300 s and there are few connections to SuperLink."""
 
 
 class Uploads:
-    """The replies of all nodes.
+    """Handles the uploads of all nodes.
 
     Args:
-        config: Bounds.
-        superlink: Where they go.
-        nodes: Who may answer what.
-        counters: Where bytes are counted.
-        notices: Through which ServerApps hear that a reply is whole.
-        spool: Directory for objects that come slowly.
+        config: Provides the size limits.
+        superlink: The destination of replies.
+        nodes: The state that uploads are authorised against.
+        counters: Counts the transferred bytes.
+        notices: Notifies ServerApps of complete replies.
+        spool: Directory that buffers slow uploads.
     """
 
     def __init__(
@@ -59,13 +59,13 @@ class Uploads:
         self._notices, self._spool = notices, spool
 
     async def announce(self, node: Node, call: link.FleetCall, reply: fleet.ReplyHead) -> tuple[int, bytes]:
-        """Pass the head of a reply on.
+        """Forward the announcement of a reply.
 
         Returns:
-            HTTP's status, and SuperLink's answer, which names the objects that are wanted.
+            The HTTP status and SuperLink's response, which lists the objects to upload.
 
         Raises:
-            RefusedError: If it is not this node's to give.
+            RefusedError: If this node may not send the reply.
         """
         delivery = node.check_reply(reply)
         status, body = await self._superlink.call(call.method, call.body, call.signature, call.headers)
@@ -74,8 +74,8 @@ class Uploads:
             return status, body
         session_id, wanted = fleet.announced(body)
         if not wanted:
-            # Either all has come, or the ServerApp has taken the head of the reply, with which SuperLink forgets
-            # the message but not the session of its objects. That head may be of a call whose answer was lost.
+            # Either the reply is complete, or the ServerApp has already pulled its header, from an announcement whose
+            # response was lost. SuperLink then forgets the message, but keeps the upload session of its objects.
             objects = sorted(delivery.pending) or reply.objects
             missing = await self._missing(node, delivery, objects, call)
             if missing is None:
@@ -84,55 +84,55 @@ class Uploads:
                 session_id, wanted = delivery.session_id or fleet.ANY_SESSION, missing
                 body = fleet.wanting(reply.message_id, session_id, wanted)
         self._nodes.announce(delivery, reply.message_id, session_id, wanted)
-        if not wanted:  # SuperLink has all of it, or takes none of it
-            self._land(node, delivery)
+        if not wanted:  # SuperLink has the whole reply, or no longer accepts it
+            self._complete(node, delivery)
         return status, body
 
     async def push(self, node: Node, head: link.PushHead, pieces: AsyncIterator[bytes]) -> tuple[int, bytes]:
-        """Pass an object on, piece by piece.
+        """Forward one object of a reply, in chunks.
 
         Raises:
-            RefusedError: If no reply of this node announced it, or it is too large, or not as large as it says.
+            RefusedError: If no reply of this node announced the object, or its size is too large or not as declared.
         """
         session_id, objects = node.landed
         if head.session_id == session_id and head.object_id in objects:
-            return 200, fleet.stored()  # the answer to an earlier call was lost
+            return 200, fleet.stored()  # the response to an earlier call was lost
         delivery = node.pushing(head.run_id, head.object_id)
         if delivery.pending and head.object_id not in delivery.pending and head.session_id == delivery.session_id:
             return 200, fleet.stored()
         if head.size_bytes > self._config.object_mib * MIB:
-            raise RefusedError(f"an object of {head.size_bytes} bytes, at most {self._config.object_mib} MiB are taken")
+            raise RefusedError(f"the object has {head.size_bytes} bytes; the limit is {self._config.object_mib} MiB")
         if delivery.reply_bytes + head.size_bytes > self._config.reply_mib * MIB:
-            raise RefusedError(f"a reply of more than {self._config.reply_mib} MiB")
+            raise RefusedError(f"the reply exceeds the limit of {self._config.reply_mib} MiB")
         session_id = delivery.session_id or head.session_id
         session_id = "" if session_id == fleet.ANY_SESSION else session_id
         sent = fleet.Object(head.run_id, session_id, head.object_id, head.size_bytes)
-        pieces = _exactly(head.size_bytes, pieces)
-        start, is_slow = await _begin(pieces, head.size_bytes)
+        pieces = _checked_size(head.size_bytes, pieces)
+        start, is_slow = await _read_ahead(pieces, head.size_bytes)
         with contextlib.ExitStack() as ends:
             content = _chain(start, pieces)
             if is_slow:
-                content = await _collected(content, ends.enter_context(tempfile.TemporaryFile(dir=self._spool)))
+                content = await _spooled(content, ends.enter_context(tempfile.TemporaryFile(dir=self._spool)))
             status, body = await self._superlink.push(node.node_id, sent, content, node.signature, head.headers)
         self._counters.add(node.site, head.run_id, up=head.size_bytes)
         if status == 200 and fleet.was_stored(body):
             delivery.reply_bytes += head.size_bytes
             delivery.pending.discard(head.object_id)
             if not delivery.pending:
-                self._land(node, delivery)
+                self._complete(node, delivery)
         check_signature(status, head.signature)
         return status, body
 
     async def report_lost(self, node: Node, kept: Collection[str], signature: link.Signature) -> bool:
-        """Tell SuperLink of each message that a restarted site has lost, instead of leaving that to a deadline.
+        """Send SuperLink an error reply for each message that a restarted site lost, so that none has to time out.
 
         Args:
-            node: Whose site was restarted.
-            kept: Ids of the messages whose replies its link still has.
-            signature: Of its activation.
+            node: The node of the restarted site.
+            kept: IDs of the messages whose replies are still in the link's outbox.
+            signature: The signature of the node's activation.
 
         Returns:
-            Whether SuperLink took all of that.
+            Whether SuperLink was reachable for all error replies.
         """
         for delivery in list(node.deliveries.values()):
             if not delivery.is_confirmed or delivery.reply_id or delivery.message_id in kept:
@@ -149,17 +149,17 @@ class Uploads:
             self._nodes.drop(node, delivery)
         return True
 
-    def _land(self, node: Node, delivery: Delivery) -> None:
-        """A reply is whole."""
+    def _complete(self, node: Node, delivery: Delivery) -> None:
+        """Record a complete reply and notify its ServerApp."""
         self._nodes.land(node, delivery)
         self._notices.landed(delivery.run_id, delivery.message_id)
 
     async def _missing(
         self, node: Node, delivery: Delivery, objects: Sequence[str], call: link.FleetCall
     ) -> list[str] | None:
-        """Which of these objects of a reply SuperLink still waits for; ``None`` if it is away."""
+        """Return the objects of a reply that SuperLink still expects; ``None`` if SuperLink is unreachable."""
         missing = []
-        for object_id in sorted(objects, key=lambda name: name == delivery.reply_id):  # the message itself is the last
+        for object_id in sorted(objects, key=lambda name: name == delivery.reply_id):  # the message itself goes last
             is_there = await self._superlink.has(node.node_id, delivery.run_id, object_id, call.signature, call.headers)
             if is_there is None:
                 return None
@@ -168,8 +168,8 @@ class Uploads:
         return missing
 
 
-async def _begin(pieces: AsyncIterator[bytes], size_bytes: int) -> tuple[list[bytes], bool]:
-    """The first pieces, and whether the rest will take long at the rate at which they came."""
+async def _read_ahead(pieces: AsyncIterator[bytes], size_bytes: int) -> tuple[list[bytes], bool]:
+    """Read the first chunks, and return them with whether the rest will be slow at the same rate."""
     start: list[bytes] = []
     began, got = time.monotonic(), 0
     async for piece in pieces:
@@ -181,13 +181,13 @@ async def _begin(pieces: AsyncIterator[bytes], size_bytes: int) -> tuple[list[by
     return start, bool(got) and taken_s * (size_bytes - got) / got > SLOW_S
 
 
-async def _exactly(size_bytes: int, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """The pieces, if they are as many bytes as was said."""
+async def _checked_size(size_bytes: int, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Pass on the chunks, and raise if their total size is not the declared one."""
     left = size_bytes
     async for piece in pieces:
         left -= len(piece)
         if left < 0:
-            raise RefusedError(f"an object of {size_bytes} bytes has more than that")
+            raise RefusedError(f"the object exceeds its declared size of {size_bytes} bytes")
         if piece:
             yield piece
     if left:
@@ -202,8 +202,8 @@ async def _chain(start: Iterable[bytes], rest: AsyncIterator[bytes] | None = Non
             yield piece
 
 
-async def _collected(pieces: AsyncIterator[bytes], file: IO[bytes]) -> AsyncIterator[bytes]:
-    """The same pieces from a file, once all of them are in it."""
+async def _spooled(pieces: AsyncIterator[bytes], file: IO[bytes]) -> AsyncIterator[bytes]:
+    """Write all chunks to a file, then return an iterator that reads them back."""
     async for piece in pieces:
         file.write(piece)
     file.seek(0)

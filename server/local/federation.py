@@ -1,16 +1,16 @@
-"""A federation on one computer: a centre and N sites with data and keys of their own, all ended together.
+"""Run a federation on one computer, for ``fl up``: a centre and N sites with their own data and keys.
 
-The centre and the sites are those of a deployment: sites join with a token, and reach the centre through the gateway
-only. Its home directory::
+The processes are the same as in a deployment: sites enrol with a join token and reach the centre only through the
+gateway. All processes stop together. The state directory contains::
 
-    lock              held while it runs
-    federation.json   how to reach it; there only while it runs
-    server/           the centre's home (``server.home``); its keys and sites are of this life, and erased when it
-                      ends, also after a crash; the store stays, with runs of earlier lives
-    sites/site-1/     a site's home (``edge.home``): data, logs; its keys and certificates are erased as well
-    runs/             a journal for each run
+    lock              held while the federation runs
+    federation.json   connection details; exists only while the federation runs
+    server/           the centre's state directory (``server.home``). Its keys and sites are new at each start, and
+                      the keys are erased on exit, even after a crash. The store and its earlier runs are kept
+    sites/site-1/     a site's state directory (``edge.home``) with data and logs; keys and certificates are erased too
+    runs/             one journal per run
 
-Other terminals find it through ``server.processes.discovery``.
+Commands in other terminals find the federation through ``server.processes.discovery``.
 """
 
 from __future__ import annotations
@@ -52,29 +52,29 @@ if TYPE_CHECKING:
 
 READY_WITHIN_S = 300.0
 SHARED = (*PROGRAMS, "torch")
-"""Libraries only: modules of ours read their surroundings, and make random generators, when they are imported."""
+"""Modules that the fork server preloads. Only libraries: ours read the environment and create RNGs on import."""
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
-"""Threads don't survive a fork; tasks ask for theirs afterwards."""
+"""Thread pools do not survive a fork, so the fork server has none; tasks set their thread count afterwards."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class FederationConfig:
-    """What to start."""
+    """Settings of a local federation."""
 
     home: Path
-    """Directory of the federation; made if needed."""
+    """The federation's state directory; created if needed."""
 
     sites: int = 3
     """Number of sites."""
 
     port: int | None = None
-    """Port of the gateway on 127.0.0.1; a free one is chosen without it."""
+    """Port of the gateway on 127.0.0.1. By default, a free port is chosen."""
 
     data: shards.ShardsConfig | None = None
-    """What data the sites get; without it, apps see only the number of the site."""
+    """The dataset to partition among the sites. Without it, apps get only the site's partition ID."""
 
     node_config: Mapping[str, bool | int | float | str] = dataclasses.field(default_factory=dict)
-    """What apps find in ``context.node_config`` besides, at every site."""
+    """Additional entries of ``context.node_config`` at every site."""
 
     shares_imports: bool = False
     """Whether processes are started by the fork server (``fl.system.fork_server``), whose name ``ps`` then shows."""
@@ -86,29 +86,29 @@ class FederationConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SiteStatus:
-    """One site, at one moment."""
+    """The current status of one site."""
 
     name: str
     node_id: int
     status: str
     """``online``, ``offline`` or ``registered``, as the SuperLink sees it."""
     lives: int
-    """How often its process was started."""
+    """How often the site's process has been started."""
     examples: int | None
-    """How many examples its data holds; ``None`` if it was given none."""
+    """Number of examples at the site; ``None`` if it was given no data."""
 
 
 class LocalFederation:
-    """A running federation, for a ``with`` block; at its end no process and no key is left.
+    """Context manager that runs a local federation, and leaves no process or private key behind on exit.
 
     Args:
-        config: What to start.
-        say: Called with a line for everything worth telling.
+        config: The federation's settings.
+        say: Called with each progress message.
 
     Raises (on entering):
-        BusyError: If the home is in use, or the port, or ``server/`` is the home of a centre of its own.
-        ProcessError: If a process cannot be kept alive, or the sites do not come online in time.
-        TaskError, ConfigError: If the data cannot be divided among the sites.
+        BusyError: If the state directory or the port is in use, or ``server/`` belongs to a standalone centre.
+        ProcessError: If a process keeps crashing, or the sites do not come online in time.
+        TaskError, ConfigError: If the data cannot be partitioned among the sites.
     """
 
     def __init__(self, config: FederationConfig, *, say: Callable[[str], None]) -> None:
@@ -116,7 +116,7 @@ class LocalFederation:
         self.home = config.home.resolve()
         self.control: Control
         self.control_room: str
-        """Where the control room is."""
+        """URL of the control plane."""
         self.sites: dict[str, int] = {}
         """Node id of each site, by name."""
         self._say = say
@@ -132,12 +132,12 @@ class LocalFederation:
 
     @property
     def secagg(self) -> Path:
-        """Directory of the server's part in secure aggregation."""
+        """Directory of the server's secure aggregation state."""
         return self.server.secagg
 
     @property
     def server(self) -> Home:
-        """The centre's home."""
+        """The centre's state directory."""
         return Home(self.home / "server")
 
     def __enter__(self) -> LocalFederation:
@@ -152,19 +152,19 @@ class LocalFederation:
         self._ends.close()
 
     def poll(self) -> None:
-        """Look after the processes; call it in every loop.
+        """Supervise the processes, restarting any that exited. Call this regularly.
 
         Raises:
-            ProcessError: If one died too often.
+            ProcessError: If a process has crashed too often.
         """
         for line in self._group.poll():
             self._say(line)
 
     def status(self) -> list[SiteStatus]:
-        """How the sites are now.
+        """Return the current status of each site.
 
         Raises:
-            UnreachableError: If the SuperLink does not answer, as while it is started again.
+            UnreachableError: If SuperLink does not respond, for example while it restarts.
         """
         nodes = {node.node_id: node.status for node in self.control.nodes()}
         return [
@@ -186,15 +186,16 @@ class LocalFederation:
 
         home.mkdir(mode=0o700, parents=True, exist_ok=True)
         port = ports.check_port(self.config.port) if self.config.port else ports.free_port()
-        lock = take(home / "lock", hint="another fl up runs in this home; end it, or give --home another directory")
+        lock = take(home / "lock", hint="another fl up is using this directory; stop it, or pass another with --home")
         ends.callback(lock.release)
-        # Both files go when a federation ends, however it does; only a machine that fails leaves both.
+        # Both files are removed however a federation ends. Only a machine failure leaves them, and it leaves both.
         if self.server.config_file.exists() and not (home / FEDERATION).exists():
             raise BusyError(
-                f"{self.server.path} is the home of a centre", hint="give fl up another directory: --home DIR"
+                f"{self.server.path} is the state directory of a centre",
+                hint="pass another directory: fl up --home DIR",
             )
         (home / FEDERATION).unlink(missing_ok=True)
-        if url := os.environ.pop(STORE_URL, None):  # of a centre with sites and runs of its own
+        if url := os.environ.pop(STORE_URL, None):  # that store belongs to another centre
             ends.callback(os.environ.__setitem__, STORE_URL, url)
         self.runs.mkdir(exist_ok=True)
         self._group = ends.enter_context(Group(grace_s=GRACE_S, hold=[lock.fileno()]))
@@ -202,18 +203,18 @@ class LocalFederation:
         if self.config.shares_imports:
             self._start_forks(ends)
         names = list(Numbered(self.config.sites))
-        joining = self._found(f"{supervisor.HOST}:{port}", names)
+        joining = self._init_centre(f"{supervisor.HOST}:{port}", names)
         for number, name in enumerate(names):
             self._start_site(name, number, joining[name])
         if self.config.data is not None:  # while the processes start
             directories = [self._site_home(name) / "data" for name in names]
             self._examples = shards.write(self.config.data, directories)
-            step("the data is divided among the sites")
+            step("the data is partitioned among the sites")
         self.control = ends.enter_context(supervisor.start(self._group, self.server, say=self._say))
-        step("SuperLink and gateway answer")
+        step("SuperLink and gateway are ready")
         with contextlib.closing(Registrar(self.server)) as registrar:
             flower_nodes.unregister_unknown(registrar.registry, self.control)
-            registrar.apply()  # who joined before SuperLink answered would wait for the gateway's next look
+            registrar.apply()  # otherwise sites that enrolled early would wait for the gateway's next sync
         supervisor.start_control_room(self._group, self.server)
         self._wait(lambda: self._all_online(names), "bringing all sites online", tick_s=0.3)
         step("all sites are online")
@@ -222,7 +223,7 @@ class LocalFederation:
         self._facts = write_facts(home, self.control.address, self.server, task=task, sites=self.sites)
 
     def as_dict(self) -> dict[str, object]:
-        """How to reach the federation, and what it is, as in ``federation.json``."""
+        """Return the federation's connection details, as in ``federation.json``."""
         return self._facts
 
     def _start_forks(self, ends: contextlib.ExitStack) -> None:
@@ -232,8 +233,8 @@ class LocalFederation:
         ends.callback(os.environ.pop, fork_server.VARIABLE)
         self._wait(path.exists, "the start of the fork server", tick_s=0.01)
 
-    def _found(self, address: str, names: list[str]) -> dict[str, JoinToken]:
-        """Make the centre of this life, and a join token for each site."""
+    def _init_centre(self, address: str, names: list[str]) -> dict[str, JoinToken]:
+        """Initialise the centre with new keys, and create a join token for each site."""
         centre = self.server
         for path in (centre.ca, centre.gateway, centre.secagg, centre.control):
             shutil.rmtree(path, ignore_errors=True)
@@ -255,7 +256,7 @@ class LocalFederation:
             return {name: join_tokens.invite(registrar.enrolment, name) for name in names}
 
     def _start_site(self, name: str, number: int, token: JoinToken) -> None:
-        """A process that knows only what a site may know: it makes its own keys, joins, and runs."""
+        """Start a site that, as in a deployment, gets only a join token, generates its own keys and enrols."""
         home = self._site_home(name)
         home.mkdir(mode=0o700, parents=True, exist_ok=True)
         for earlier in ("keys", "secagg", "certificates", "joining", "outbox", "data"):

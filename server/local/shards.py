@@ -1,6 +1,6 @@
-"""The data of a local federation's sites: one real data set, divided by a split and written to each site's directory.
+"""Partition a dataset among the sites of a local federation, and write each shard to its site's data directory.
 
-Only demos and trials do this. In a real federation the data is at the sites already, and nobody divides it.
+Only ``fl up`` does this. In a real federation, each site already has its own data.
 """
 
 from __future__ import annotations
@@ -17,42 +17,42 @@ from fl.errors import TaskError
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ShardsConfig:
-    """Which data, and how it is divided."""
+    """The dataset of a local federation, and how it is partitioned."""
 
     task: str
-    """Name of a built-in task, or ``package.module:Class``; it knows how its data is read and written."""
+    """Name of a built-in task, or ``package.module:Class``. The task reads the dataset and writes the shards."""
 
     options: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     """The task's own options."""
 
     search_path: Path | None = None
-    """Directory that a task of one's own is looked for in first."""
+    """Directory that is searched first for a custom task's module."""
 
     source: Path | None = None
-    """The data set; the task's own without it."""
+    """Path of the dataset. Defaults to the task's built-in dataset."""
 
     split: SplitConfig = dataclasses.field(default_factory=SplitConfig)
-    """How it is divided."""
+    """The partitioning scheme, IID or non-IID."""
 
     seed: int = 1
-    """The same seed gives the same division."""
+    """Seed of the partitioning."""
 
     def __post_init__(self) -> None:
         check_range("seed", self.seed, at_least=0)
 
 
 def write(config: ShardsConfig, directories: Sequence[Path]) -> list[int]:
-    """Divide the data set and write each part to one directory.
+    """Partition the dataset and write one shard to each directory.
 
     Args:
-        config: What to divide, and how.
-        directories: One a site, existing.
+        config: The dataset and the partitioning scheme.
+        directories: One existing directory per site.
 
     Returns:
-        How many examples each site got.
+        The number of examples in each shard.
 
     Raises:
-        TaskError: If the data cannot be read, or the task cannot divide it.
+        TaskError: If the data cannot be read, or the task cannot partition it.
         ConfigError: If the task does not exist, or the split does not fit the data.
     """
     from fl.tasks import registry

@@ -1,1 +1,1 @@
-"""The centre's processes: started as one group, watched, started again, and found by commands."""
+"""Start, supervise and restart the centre's processes as one group, and let commands discover them."""

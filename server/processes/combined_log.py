@@ -1,7 +1,7 @@
-"""One log of all parts: what each writes into its own file, line by line, told as it is written.
+"""Merge the log files of the centre's processes into one live stream, the output of ``fl server up``.
 
-On a terminal a line reads ``12:03:04 gateway       listening on 0.0.0.0:8443``; elsewhere each is a JSON object with
-``ts`` (seconds since 1970), ``part``, ``level`` and ``message``, ready for whatever collects logs.
+On a terminal a line reads ``12:03:04 gateway       listening on 0.0.0.0:8443``. Otherwise each line is a JSON object
+for log collectors, with ``ts`` (Unix time in seconds), ``part`` (the component), ``level`` and ``message``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 AT_ONCE_BYTES = 1 << 20
 LONGEST = 4000
-"""Characters of a line that are told."""
+"""Messages are truncated to this many characters."""
 
 COLOUR = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 LINE = re.compile(
@@ -24,7 +24,7 @@ LINE = re.compile(
 DULL = re.compile(
     r"\[uvicorn\.access\] .* [23]\d\d$|\[Fleet\.\w+\]|ControlServicer\.(?:List|Stream)|\[\w+\.\w+\] HTTP Request:"
 )
-"""A line for each call that went well: it stays in the part's own file, and would bury the rest."""
+"""Matches the lines logged for each successful request. They would flood the stream, so they stay in their file."""
 LEVELS = {"WARN": "warning", "CRITICAL": "error", "EXCEPTION": "error"}
 
 
@@ -38,10 +38,10 @@ class _Followed:
 
 
 class CombinedLog:
-    """Follows files and writes their lines.
+    """Follows log files and writes their new lines to one output.
 
     Args:
-        write: Takes a line without its end.
+        write: Called with each line, without a newline.
         as_json: Whether to write JSON.
     """
 
@@ -50,12 +50,12 @@ class CombinedLog:
         self._followed: dict[Path, _Followed] = {}
 
     def follow(self, part: str, path: Path) -> None:
-        """Tell what is written into a file from now on; again for the same file does nothing."""
+        """Start following a file from its current end. Does nothing if the file is already followed."""
         if path not in self._followed:
             self._followed[path] = _Followed(part, path, path.stat().st_size if path.exists() else 0)
 
     def say(self, message: str, *, part: str = "fl", level: str = "info") -> None:
-        """Tell something of our own."""
+        """Write one message, by default on behalf of ``fl`` itself."""
         now_s = time.time()
         text = COLOUR.sub("", message)[:LONGEST]
         if self._as_json:
@@ -63,12 +63,12 @@ class CombinedLog:
             self._write(json.dumps(facts, ensure_ascii=False))
         else:
             mark = "" if level in ("info", "debug") else f"{level}: "
-            # A terminal obeys some signs, and a line break in somebody's text would begin a line of its own.
+            # Control characters could manipulate the terminal, and a line break could forge a log line.
             plain = "".join(letter if letter.isprintable() else " " for letter in text)
             self._write(f"{time.strftime('%H:%M:%S', time.localtime(now_s))} {part:<19} {mark}{plain}")
 
     def poll(self) -> None:
-        """Tell what came since the last call; call it in every loop."""
+        """Write the lines added since the last call. Call this regularly."""
         for entry in self._followed.values():
             for line in _fresh(entry):
                 if line.strip():
@@ -79,7 +79,7 @@ class CombinedLog:
 
 
 def parse(line: str, before: str) -> tuple[str, str]:
-    """Level and message of a line; one that names no level belongs to the line before, as a traceback does.
+    """Return a line's level and message. A line without a level, as in a traceback, inherits the previous level.
 
     Example:
         >>> parse("2026-01-31 12:03:04,123 WARNING server.centre: late", "info")
@@ -95,7 +95,7 @@ def parse(line: str, before: str) -> tuple[str, str]:
 
 
 def _fresh(entry: _Followed) -> list[str]:
-    """Whole lines that came since; a file that became shorter is read anew."""
+    """Return the complete lines added since the last read. A truncated file is read from the start."""
     try:
         with entry.path.open("rb") as file:
             size = file.seek(0, 2)

@@ -1,4 +1,4 @@
-"""How commands find the federation of this computer: its home, and the ``federation.json`` there while it runs."""
+"""Let commands find the federation on this computer, through the ``federation.json`` in its state directory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 DEFAULT_HOME = Path(".fedfleet")
 HOME_VARIABLE = "FEDFLEET_HOME"
 FEDERATION = "federation.json"
-# A site gives its own processes 5 s to say goodbye.
+# A site gives its own processes 5 s to shut down.
 GRACE_S = 8.0
 TICK_S = 0.1
 
@@ -27,14 +27,14 @@ TICK_S = 0.1
 def write_facts(
     home: Path, address: str, centre: Home, *, task: str | None = None, sites: Mapping[str, int] | None = None
 ) -> dict[str, object]:
-    """Say in ``federation.json`` how other commands reach the centre that this process runs.
+    """Write ``federation.json``, which other commands read to reach the centre that this process runs.
 
     Args:
-        home: Where they look for it.
-        address: Of SuperLink.
-        centre: The centre's home.
-        task: Whose data the sites have, if that is known.
-        sites: Node ids of the sites, by name, if they are of this process.
+        home: The directory in which commands look for the file.
+        address: Address of SuperLink.
+        centre: The centre's state directory.
+        task: The task whose data the sites have, if known.
+        sites: Node IDs by site name, if this process also runs the sites.
 
     Returns:
         The content of the file.
@@ -42,7 +42,7 @@ def write_facts(
     facts: dict[str, object] = {
         "version": 1,
         "pid": os.getpid(),
-        "began": _began(os.getpid()),
+        "began": _start_time(os.getpid()),
         "home": str(home.resolve()),
         "address": address,
         "ca": str(centre.superlink.resolve() / "keys" / "ca.crt"),
@@ -55,55 +55,55 @@ def write_facts(
 
 
 def choose_home(option: Path | None) -> Path:
-    """The federation's home: the option, else ``FEDFLEET_HOME``, else ``.fedfleet`` here."""
+    """Choose the federation's state directory: the option, else ``FEDFLEET_HOME``, else ``./.fedfleet``."""
     return option or Path(os.environ.get(HOME_VARIABLE) or DEFAULT_HOME)
 
 
 def read(home: Path) -> Mapping[str, Any]:
-    """The content of ``federation.json``.
+    """Read ``federation.json``.
 
     Raises:
-        UnreachableError: If no federation runs in this home.
+        UnreachableError: If no federation is running in this state directory.
         JournalError: If the file is of a newer version.
     """
-    not_running = UnreachableError(f"no federation runs in {home}", hint=f"fl up --home {home}")
+    not_running = UnreachableError(f"no federation is running in {home}", hint=f"fl up --home {home}")
     try:
         facts = json.loads((home / FEDERATION).read_text(encoding="utf-8"))
     except FileNotFoundError as err:
         raise not_running from err
     if facts["version"] != 1:
-        raise JournalError(f"{home / FEDERATION} has version {facts['version']}, this fl knows version 1")
-    if not _is_alive(facts["pid"]) or facts.get("began") not in (None, _began(facts["pid"])):
+        raise JournalError(f"{home / FEDERATION} has version {facts['version']}, but this fl supports only version 1")
+    if not _is_alive(facts["pid"]) or facts.get("began") not in (None, _start_time(facts["pid"])):
         raise not_running
     return dict(facts)
 
 
 def secagg_of(home: Path) -> Path:
-    """Where the federation of a home has its part in secure aggregation.
+    """Return the directory of the running federation's secure aggregation state.
 
     Raises:
-        UnreachableError: If no federation runs there.
+        UnreachableError: If no federation is running in this state directory.
     """
     return Path(str(read(home)["secagg"]))
 
 
 def connect(home: Path) -> Control:
-    """A client of the federation that runs in this home.
+    """Return a Control API client for the running federation's SuperLink.
 
     Raises:
-        UnreachableError: If none runs there.
+        UnreachableError: If no federation is running in this state directory.
     """
     facts = read(home)
-    from fl.flower.wire.control import Control  # a second, which those can spare for whom none runs
+    from fl.flower.wire.control import Control  # slow to import, and not needed if no federation is running
 
     return Control(facts["address"], Path(facts["ca"]))
 
 
 def take(path: Path, *, hint: str) -> Lock:
-    """The lock of a home, after the processes of a crashed life have been cleared away.
+    """Acquire a state directory's lock, waiting for the processes of a crashed instance to be cleaned up.
 
     Raises:
-        BusyError: If somebody holds it who is alive.
+        BusyError: If a running process holds the lock.
     """
     lock = Lock(path, hint=hint)
     deadline = time.monotonic() + 2 * GRACE_S
@@ -111,7 +111,7 @@ def take(path: Path, *, hint: str) -> Lock:
         try:
             lock.acquire()
         except BusyError:
-            # The watchdog of a life whose fl was killed holds the lock until its last process is gone.
+            # After fl is killed, its watchdog holds the lock until the last child process has exited.
             if _is_alive(_holder(path)) or time.monotonic() > deadline:
                 raise
             time.sleep(TICK_S)
@@ -123,17 +123,17 @@ def _holder(path: Path) -> int:
     try:
         return int(path.read_text())
     except (FileNotFoundError, ValueError):
-        return os.getpid()  # it is just being taken or given back
+        return os.getpid()  # the lock is being acquired or released right now
 
 
-def _began(pid: int) -> str:
-    """When a process began, and in which life of the machine: another that has its number now began at another time."""
+def _start_time(pid: int) -> str:
+    """Return the boot ID and a process's start time, which together detect a reused PID."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     try:
         fields = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()
     except OSError:
         return ""
-    return f"{boot} {fields[19]}"  # field 22 of proc_pid_stat(5), of which the first two are gone
+    return f"{boot} {fields[19]}"  # field 22 of proc_pid_stat(5), after removing the first two
 
 
 def _is_alive(pid: int) -> bool:

@@ -1,4 +1,4 @@
-"""The gateway as a process of a group, as ``server.processes.superlink`` starts SuperLink."""
+"""Start the gateway as a member of the centre's process group. Called by ``server.processes.supervisor``."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from server.home import Home
 
 GATEWAY = "gateway"
 ENVIRONMENT = {"GRPC_SSL_CIPHER_SUITES": "ECDHE-RSA-AES256-GCM-SHA384"}
-"""gRPC has no switch for the lowest version of TLS. Our certificates have ECDSA keys, so with nothing but RSA suites
-there is no way to agree on TLS 1.2; those of TLS 1.3 are not touched by this. It is read when gRPC is loaded."""
+"""Enforces TLS 1.3, because gRPC has no minimum-version option. The certificates have ECDSA keys, so allowing only an
+RSA suite makes every TLS 1.2 handshake fail, while TLS 1.3 suites are unaffected. gRPC reads this when it is loaded."""
 
-# Sites are called offline after 30 s of silence, so it must be back well before.
+# Sites are marked offline after 30 s without contact, so the gateway must restart well within that time.
 RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s=5)
 
 
 def start(group: Group, *, home: Path, env: Mapping[str, str]) -> None:
-    """Start the gateway of a server's home in the group; it is started again when it dies.
+    """Start the gateway in a process group, which restarts it if it exits.
 
     Args:
-        group: Whose process it becomes.
-        home: The server's home; ``superlink/reach.json`` in it says where SuperLink listens.
-        env: Its environment (see ``fl.system.processes.environment``).
+        group: The process group.
+        home: The centre's state directory, whose ``superlink/reach.json`` gives SuperLink's address.
+        env: The gateway's environment (see ``fl.system.processes.environment``).
 
     Raises:
         ProcessError: If it cannot be started.
@@ -36,11 +36,11 @@ def start(group: Group, *, home: Path, env: Mapping[str, str]) -> None:
 
 
 def is_ready(home: Path) -> bool:
-    """Whether the gateway of a home answers on its socket, which it opens once sites can reach it."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as line:
+    """Return whether the gateway accepts connections on its Unix socket, which it opens once sites can connect."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
         try:
             with socket_name(Home(home).socket) as name:
-                line.connect(name)
+                client.connect(name)
         except OSError:
             return False
     return True

@@ -1,10 +1,9 @@
-"""Flower's SuperLink and its executor as processes of a group: loopback, TLS, state on disk, restarts.
+"""Start Flower's SuperLink and its executor in the centre's process group. Called by ``supervisor``.
 
-The SuperLink runs with process isolation. So ServerApps are children of the executor, not of the SuperLink,
-and a SuperLink that is killed and started again within a minute finds its runs alive, with their state in
-its SQLite file. Its Control API asks nobody for a name or password: whoever reaches the port and holds
-``ca.crt`` may start runs. That is why it listens on 127.0.0.1 only, and why sites elsewhere will reach a
-gateway instead.
+SuperLink runs with TLS and process isolation, so ServerApps are children of the executor, not of SuperLink. If
+SuperLink is killed and restarts within a minute, its runs are still alive and their state is in its SQLite file.
+Its Control API has no authentication: anyone who can reach the port and has ``ca.crt`` can start runs. SuperLink
+therefore listens on 127.0.0.1 only, and sites connect through the gateway.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ PROGRAM = """\
 ' '''
 {does}
 """
-"""Shell and Python in one, because a path may be too long for the first line of a script."""
+"""A shell and Python polyglot, because the interpreter's path may be too long for a shebang line."""
 PROGRAMS = {
     "flower-superlink": """\
 from fl.flower.wire.superlink import main
@@ -55,29 +54,28 @@ main()""",
 UNPATCHED = "FEDFLEET_UNPATCHED_SUPERLINK"
 """Environment variable: ``1`` starts Flower's own ``flower-superlink``, without the performance patches."""
 SERVERAPP = ("fl.flower.serverapp_process", "fl.flower.server_app", "httpcore")
-"""What the fork server imports for ServerApps."""
+"""Modules that the fork server preloads for ServerApps."""
 DATABASE, LEDGER = "state.db", "ledger.db"
-# Flower ends a run whose ServerApp could not report for 60 s, so the SuperLink must be back well before.
+# Flower ends a run whose ServerApp could not report for 60 s, so SuperLink must restart well within that time.
 RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s=5)
 
 
 def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str, str]) -> None:
-    """Start the SuperLink in the group; it is started again when it dies, and loses no mail by that (``claims``).
+    """Start SuperLink in a process group, which restarts it if it exits. Each start requeues lost messages.
 
     Args:
-        group: Whose process it becomes.
-        home: Directory for the database and the logs; made if needed. The gateway's ledger lies in
-            ``../gateway``.
-        port: Port on 127.0.0.1, free.
+        group: The process group.
+        home: Directory for the database and the logs; created if needed. The gateway's ledger is in ``../gateway``.
+        port: A free port on 127.0.0.1.
         files: Certificate, key and executor secret.
-        env: Its environment (see ``fl.system.processes.environment``).
+        env: SuperLink's environment (see ``fl.system.processes.environment``).
 
     Raises:
         ConfigError: If ``UNPATCHED`` has an invalid value.
         ProcessError: If it cannot be started.
     """
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
-    launcher = _own_program(home, "flower-superlink", os.environ) if _is_patched(env) else ""
+    launcher = _write_launcher(home, "flower-superlink", os.environ) if _is_patched(env) else ""
     argv = [
         launcher or processes.program("flower-superlink"),
         *("--host", HOST, "--port", str(port)),
@@ -95,7 +93,7 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
 
 
 def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mapping[str, str]) -> Path:
-    """Start a fork server that imports these modules; returns where its socket will be."""
+    """Start a fork server that preloads these modules, and return the path of its socket."""
     path = home.resolve() / "forks.sock"
     path.unlink(missing_ok=True)
     group.erase(path)
@@ -105,12 +103,12 @@ def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mappin
 
 
 def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str, str]) -> None:
-    """Start the SuperLink's executor, which starts the ServerApps; best once the SuperLink answers.
+    """Start SuperLink's executor, which launches the ServerApps. Call this once SuperLink is ready.
 
-    Flower waits longer after each failed call, so an executor that starts too early starts its first task late.
+    Flower backs off after each failed call, so an executor that starts too early is late to start its first task.
     Arguments and errors are those of ``start``.
     """
-    env = {**env, **_with_own_serverapp(home, env)}
+    env = {**env, **_serverapp_launcher_env(home, env)}
     argv = [
         processes.program("flower-superexec"),
         *("--runtime-api-address", f"{HOST}:{port}"),
@@ -120,11 +118,11 @@ def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Ma
     group.start(EXECUTOR, fork_server.shared(argv), env=env, log=home / "executor.log", restart=RESTART)
 
 
-def _with_own_serverapp(home: Path, env: Mapping[str, str]) -> Mapping[str, str]:
-    """Write the program that the executor starts for each ServerApp, and say with which environment it finds it."""
+def _serverapp_launcher_env(home: Path, env: Mapping[str, str]) -> Mapping[str, str]:
+    """Write the ServerApp launcher, and return the environment variables that make the executor use it."""
     folders = home / "runs"  # Home.run_folders
     folders.mkdir(mode=0o700, exist_ok=True)
-    if not (program := _own_program(home, "flwr-serverapp", env)):
+    if not (program := _write_launcher(home, "flwr-serverapp", env)):
         return {}
     return {
         "PATH": f"{Path(program).parent}{os.pathsep}{env['PATH']}",
@@ -140,8 +138,8 @@ def _is_patched(env: Mapping[str, str]) -> bool:
     return value == "0"
 
 
-def _own_program(home: Path, name: str, env: Mapping[str, str]) -> str:
-    """Write a program that takes the place of Flower's; nothing on a disk from which nothing is started."""
+def _write_launcher(home: Path, name: str, env: Mapping[str, str]) -> str:
+    """Write a launcher that replaces a Flower program. Return its path, or ``""`` on a ``noexec`` file system."""
     program = home.resolve() / "bin" / name
     program.parent.mkdir(mode=0o700, exist_ok=True)
     write_atomic(
@@ -153,8 +151,8 @@ def _own_program(home: Path, name: str, env: Mapping[str, str]) -> str:
 
 
 def is_healthy(port: int, ca: Path) -> bool:
-    """Whether the SuperLink on this port answers, with a certificate of this authority."""
-    if not ports.accepts_connections(HOST, port):  # asked often while it starts, and much cheaper
+    """Return whether SuperLink responds on this port, with a certificate signed by this CA."""
+    if not ports.accepts_connections(HOST, port):  # much cheaper, and this is polled during startup
         return False
     context = ssl.create_default_context(cafile=str(ca))
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))

@@ -1,8 +1,8 @@
-"""The centre's processes as members of one group: SuperLink, its executor, the gateway; each started again alone.
+"""Start the centre's processes as one group: SuperLink, its executor, the gateway and the control plane.
 
-``fl server up`` runs them for a server's home; the federation on one computer (``server.local``) runs the same ones.
-SuperLink listens on loopback with a certificate of this life. Its executor hands ServerApps the gateway's socket, so
-that they can say who has mail.
+Each process is restarted independently. ``fl server up`` and the local federation (``server.local``) both use this
+module. SuperLink listens on loopback, with a new certificate at each start of the centre. Its executor passes the
+gateway's socket to ServerApps, so that they can report which nodes have pending messages.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ from server.processes import superlink
 HOST = superlink.HOST
 READY_WITHIN_S = 300.0
 TICK_S = 0.1
-CONTROL_ROOM = "control room"
+CONTROL_ROOM = "control plane"
 ROOM_RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s=5)
 LOOK_EVERY_S = 5.0
 STUCK_AFTER_S = 30.0
-"""A run that waits so long for its ServerApp waits for an executor that does nothing any more."""
+"""If a run has been pending for this long, the executor is considered hung."""
 
 
 def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
     """Start the centre's processes and wait until sites can reach it.
 
     Args:
-        group: Whose processes they become. What is secret about this life of SuperLink is erased with it.
-        home: The server's home, made by ``server.registry.registrar.init_home``.
-        say: Called with a line for everything worth telling.
+        group: The process group. SuperLink's temporary keys are erased when the group ends.
+        home: The centre's state directory, created by ``server.registry.registrar.init_home``.
+        say: Called with each progress message.
 
     Returns:
-        A client of the SuperLink; the caller closes it.
+        A Control API client for SuperLink, which the caller must close.
 
     Raises:
-        ConfigError: If the home was not made.
-        ProcessError: If a process cannot be kept alive, or is not ready in time.
+        ConfigError: If the state directory is not initialised.
+        ProcessError: If a process keeps crashing, or is not ready in time.
     """
     home.config()
     keys = home.superlink / "keys"
@@ -60,7 +60,7 @@ def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
     env = processes.environment(home=home.superlink / "flower", extra={GATEWAY_SOCKET: str(home.socket.resolve())})
     home.write_reach(f"{superlink.HOST}:{port}", files.ca)
     superlink.start(group, home=home.superlink, port=port, files=files, env=env)
-    gateway.start(group, home=home.path, env=env)  # it starts as slowly as SuperLink, and waits for it
+    gateway.start(group, home=home.path, env=env)  # in parallel, because both are slow to start
     if fork_server.VARIABLE not in env:
         env[fork_server.VARIABLE] = str(superlink.start_forks(group, superlink.SERVERAPP, home=home.superlink, env=env))
 
@@ -69,18 +69,18 @@ def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
 
     group.wait(ready, what="the start of SuperLink and gateway", timeout_s=READY_WITHIN_S, say=say, tick_s=TICK_S)
     control = Control(f"{superlink.HOST}:{port}", files.ca)
-    # Runs of an earlier life would start again from nothing, because their ServerApps are gone: they are resumed
-    # from their journals instead.
+    # Unfinished Flower runs from before this start have lost their ServerApps and would start again from scratch.
+    # Stop them, so that they are resumed from their journals instead.
     for run in control.runs():
         if not run.is_finished:
-            with contextlib.suppress(InputError):  # SuperLink has just found out itself that it is over
+            with contextlib.suppress(InputError):  # SuperLink has just ended the run itself
                 control.stop(run.run_id)
     superlink.start_executor(group, home=home.superlink, port=port, files=files, env=env)
     return control
 
 
 def start_control_room(group: Group, home: Home) -> None:
-    """Start the control room in the group; it is started again when it dies, and is then where it was."""
+    """Start the control plane in a process group, which restarts it at the same address if it exits."""
     home.control.mkdir(mode=0o700, exist_ok=True)
     facts = home.path / "control.json"
     facts.unlink(missing_ok=True)
@@ -91,21 +91,21 @@ def start_control_room(group: Group, home: Home) -> None:
 
 
 def wait_for_control_room(group: Group, home: Home, *, say: Callable[[str], None]) -> str:
-    """Wait until the control room answers.
+    """Wait until the control plane is ready.
 
     Returns:
-        Where it is.
+        The control plane's URL.
 
     Raises:
-        ProcessError: If it cannot be kept alive, or is not ready in time.
+        ProcessError: If the process keeps crashing, or is not ready in time.
     """
     facts = home.path / "control.json"
-    group.wait(facts.exists, what="the start of the control room", timeout_s=READY_WITHIN_S, say=say, tick_s=TICK_S)
+    group.wait(facts.exists, what="the start of the control plane", timeout_s=READY_WITHIN_S, say=say, tick_s=TICK_S)
     return str(json.loads(facts.read_text(encoding="utf-8"))["url"])
 
 
 def logs(home: Home) -> dict[str, Path]:
-    """The log of each part."""
+    """Return the log file of each component."""
     return {
         superlink.SUPERLINK: home.superlink / "superlink.log",
         superlink.EXECUTOR: home.superlink / "executor.log",
@@ -115,34 +115,34 @@ def logs(home: Home) -> dict[str, Path]:
 
 
 class ExecutorWatch:
-    """Notices an executor that lives and does nothing, which a database error can make of Flower's, and ends it.
+    """Kills Flower's executor if it hangs, which a database error can cause.
 
     Args:
-        group: Whose member it is; the group starts it again.
-        control: A client of its SuperLink.
+        group: The executor's process group, which restarts it.
+        control: A Control API client for SuperLink.
     """
 
     def __init__(self, group: Group, control: Control) -> None:
         self._group, self._control = group, control
-        self._looked = 0.0
+        self._checked_at = 0.0
         self._pending: dict[int, float] = {}
 
     def look(self) -> list[str]:
-        """Look, not too often; call it in every loop. Returns a line if it was ended."""
+        """Check the executor, at most every few seconds. Call this regularly; it returns a message after a kill."""
         now, child = time.monotonic(), self._group.children.get(superlink.EXECUTOR)
-        if now - self._looked < LOOK_EVERY_S or child is None:
+        if now - self._checked_at < LOOK_EVERY_S or child is None:
             return []
-        self._looked = now
+        self._checked_at = now
         try:
             pending = {run.run_id for run in self._control.runs() if run.status == "pending"}
         except FLError:
-            return []  # SuperLink is being started again
+            return []  # SuperLink is restarting
         since = max(now if not child.is_running else child.started_at, 0.0)
         self._pending = {run: max(self._pending.get(run, now), since) for run in pending}
         if not child.is_running or not self._pending or now - min(self._pending.values()) < STUCK_AFTER_S:
             return []
-        # Its ServerApps are processes of their own, and live on.
+        # The ServerApps are separate processes and keep running.
         with contextlib.suppress(ProcessLookupError):
             os.kill(child.process.pid, signal.SIGKILL)
         self._pending.clear()
-        return [f"{superlink.EXECUTOR} does nothing for {STUCK_AFTER_S:g} s though a run waits: ending it"]
+        return [f"{superlink.EXECUTOR} has not started a pending run for {STUCK_AFTER_S:g} s: restarting it"]

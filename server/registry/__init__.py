@@ -1,1 +1,1 @@
-"""Which sites belong to the federation: certificates, join tokens, enrolment, the roster, Flower's nodes."""
+"""Federation membership: certificates, join tokens, enrolment, the roster, and Flower's list of nodes."""

@@ -1,18 +1,18 @@
-"""The transport authority: who may speak to the gateway, and who is the gateway. Nothing else is signed with it.
+"""The centre's certificate authority (CA) for mTLS. It signs only gateway, site and join token certificates.
 
-In the directory ``ca/`` of the server's home, 0700::
+The directory ``ca/`` in the centre's state directory has mode 0700 and contains::
 
-    0001.crt  0001.key  0001.json     the first authority, with when it begins to vouch for the gateway
+    0001.crt  0001.key  0001.json     the first CA, and the time from which it signs the gateway's certificate
     0002.crt  …                       its successor
 
-Rotation overlaps. A new authority signs sites' certificates at once, because the gateway trusts all of them; it signs
-the gateway's certificate only after the longest life of a site's certificate, because by then each site that is alive
-has renewed and got to know it. With that its predecessor is no longer trusted and its key is erased. All of this
-follows from the files and the clock; nobody has to be there at the right time.
+Rotation has an overlap period. A new CA signs site certificates at once, because the gateway trusts both CAs. It signs
+the gateway's certificate only after one site certificate lifetime, by which time every live site has renewed and
+received the new CA. The old CA is then no longer trusted, and its key is erased. The current state follows from the
+files and the clock, so no operator action is needed at the changeover.
 
-Signing is not admitting: the gateway lets in only certificates that the registry (``server.registry.sites``) has issued
-and not revoked. So a stolen authority key lets nobody in; it lets its thief play the gateway until the authority is
-rotated.
+A valid signature is not enough for admission: the gateway accepts only certificates that the registry
+(``server.registry.sites``) has issued and not revoked. A stolen CA key therefore cannot admit a site, but it does
+allow impersonating the gateway until the CA is rotated.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from server.flower import certificates
 
 DAY_S = 86_400.0
 LIFE_DAYS = 1825
-"""Five years; a successor is made after two thirds of it."""
+"""A CA's lifetime: five years. A successor is created after two thirds of it."""
 
 HERE = ("localhost", "127.0.0.1", "::1")
 
@@ -50,60 +50,60 @@ class Issued:
 
     @property
     def pem(self) -> bytes:
-        """The certificate as text."""
+        """The certificate in PEM form."""
         return certificates.pem(x509.load_der_x509_certificate(self.der))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Authority:
-    """One authority."""
+    """One generation of the CA."""
 
     number: int
     certificate: x509.Certificate
     serves_from_s: float
-    """From when on it signs the gateway's certificate; seconds since 1970."""
+    """Unix time in seconds from which this CA signs the gateway's certificate."""
 
     @property
     def der(self) -> bytes:
-        """Its certificate."""
+        """The CA certificate in DER form."""
         return self.certificate.public_bytes(serialization.Encoding.DER)
 
     @property
     def fingerprint(self) -> str:
-        """SHA-256 of its certificate, for people."""
+        """SHA-256 of the CA certificate, formatted for display."""
         return certificate_fingerprint(self.der)
 
     @property
     def expires_s(self) -> float:
-        """End of its life."""
+        """Expiry as Unix time in seconds."""
         return self.certificate.not_valid_after_utc.timestamp()
 
 
 class TransportCA:
-    """The authorities in a directory. Every method reads the directory, so processes need not tell each other.
+    """The CAs in a directory. Every method reads the directory, so processes need no cache invalidation.
 
     Args:
-        directory: ``ca/`` in the server's home.
+        directory: ``ca/`` in the centre's state directory.
     """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
     def create(self) -> Authority:
-        """Make the first authority.
+        """Create the first CA.
 
         Raises:
-            ConfigError: If there is one.
+            ConfigError: If a CA already exists.
             StorageError: If it cannot be written.
         """
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.directory.chmod(0o700)
         if self.all():
-            raise ConfigError(f"{self.directory} holds an authority", hint="fl server rotate-ca makes a successor")
+            raise ConfigError(f"{self.directory} already contains a CA", hint="rotate it with fl server rotate-ca")
         return self._make(1, serves_from_s=0.0, now_s=time.time())
 
     def all(self) -> list[Authority]:
-        """All authorities that are there, the oldest first."""
+        """Return all CAs in the directory, the oldest first."""
         found = []
         for path in sorted(self.directory.glob("[0-9]*.json")):  # written last
             facts = json.loads(path.read_text())
@@ -112,7 +112,7 @@ class TransportCA:
         return found
 
     def trusted(self, now_s: float | None = None) -> list[Authority]:
-        """Those that both ends trust now, the newest first.
+        """Return the CAs that the gateway and the sites currently trust, the newest first.
 
         Raises:
             ConfigError: If there is none.
@@ -120,32 +120,32 @@ class TransportCA:
         now_s = time.time() if now_s is None else now_s
         known = self.all()
         if not known:
-            raise ConfigError(f"no authority in {self.directory}", hint="fl server init")
+            raise ConfigError(f"no certificate authority in {self.directory}", hint="fl server init")
         serving = _serving(known, now_s)
         return [authority for authority in reversed(known) if authority.number >= serving.number]
 
     def bundle(self, now_s: float | None = None) -> bytes:
-        """Certificates of the trusted ones, PEM, the newest first."""
+        """Return the trusted CA certificates as a PEM bundle, the newest first."""
         return b"".join(certificates.pem(authority.certificate) for authority in self.trusted(now_s))
 
     def serving(self, now_s: float | None = None) -> Authority:
-        """The one that signs the gateway's certificate now; what a new site has to trust."""
+        """Return the CA that currently signs the gateway's certificate, which a new site must trust."""
         return self.trusted(now_s)[-1]
 
     def issue_site(self, site: str, public: bytes, *, days: float, now_s: float | None = None) -> Issued:
-        """A client certificate that names a site.
+        """Issue a client certificate for a site.
 
         Args:
-            site: Its id.
-            public: Its key, SubjectPublicKeyInfo, DER.
-            days: How long it lives.
-            now_s: The present, for tests.
+            site: Site ID.
+            public: The site's public key, as DER-encoded SubjectPublicKeyInfo.
+            days: Validity period.
+            now_s: The current time, for tests.
         """
         now_s = time.time() if now_s is None else now_s
         return self._issue_client(SITE + site, public, now_s, now_s + days * DAY_S)
 
     def issue_enrolment(self, token: str, *, until_s: float, now_s: float | None = None) -> tuple[Issued, bytes]:
-        """A client certificate that names a join token, and its private key (32 bytes), which is kept nowhere else."""
+        """Issue a client certificate for a join token. Return it with its 32-byte private key, which is not stored."""
         now_s = time.time() if now_s is None else now_s
         key = ec.generate_private_key(ec.SECP256R1())
         public = key.public_key().public_bytes(
@@ -157,17 +157,17 @@ class TransportCA:
     def refresh_gateway(
         self, directory: Path, hosts: Sequence[str], *, days: float, now_s: float | None = None
     ) -> bool:
-        """Make the gateway's certificate, or a new one when the old one is due, another host or authority serves.
+        """Issue the gateway's certificate if it is missing or due for renewal, or if the hosts or the CA changed.
 
         Args:
-            directory: ``gateway/`` in the server's home: ``server.key``, made once, ``server.crt``, and
-                ``authorities.pem``, whose certificates of sites it takes.
-            hosts: Names and addresses under which sites reach it.
-            days: How long it lives.
-            now_s: The present, for tests.
+            directory: ``gateway/`` in the state directory. It receives ``server.key`` (created once), ``server.crt``
+                and ``authorities.pem``, the CAs whose site certificates the gateway accepts.
+            hosts: Host names and IP addresses at which sites reach the gateway.
+            days: Validity period.
+            now_s: The current time, for tests.
 
         Returns:
-            Whether there is a new one.
+            Whether a new certificate was issued.
 
         Raises:
             StorageError: If it cannot be written.
@@ -179,7 +179,7 @@ class TransportCA:
         authority, bundle, known = self.serving(now_s), self.bundle(now_s), directory / "authorities.pem"
         if not known.exists() or known.read_bytes() != bundle:
             write_atomic(known, bundle)
-        if key_file.exists() and chain.exists() and _is_good(chain.read_bytes(), authority, names, now_s):
+        if key_file.exists() and chain.exists() and _is_current(chain.read_bytes(), authority, names, now_s):
             return False
         if not key_file.exists():
             write_atomic(key_file, certificates.private_pem(ec.generate_private_key(ec.SECP256R1())), mode=0o600)
@@ -196,34 +196,35 @@ class TransportCA:
         return True
 
     def rotate(self, *, overlap_days: float, now_s: float | None = None) -> Authority:
-        """Make a successor.
+        """Create a successor CA.
 
         Args:
-            overlap_days: How long the old one goes on serving: at least the life of a site's certificate, so that no
-                site has to join again. With 0 the old one is worth nothing from now on, and all sites do.
-            now_s: The present, for tests.
+            overlap_days: How long the old CA keeps signing the gateway's certificate. With at least the lifetime of a
+                site certificate, no site has to enrol again. With 0, the old CA is distrusted at once and all must.
+            now_s: The current time, for tests.
 
         Raises:
-            ConfigError: If a rotation is under way.
-            BusyError: If another process rotates.
+            ConfigError: If a rotation is already in progress.
+            BusyError: If another process is rotating the CA.
         """
         now_s = time.time() if now_s is None else now_s
-        with Lock(self.directory / "lock", hint="another process rotates this authority"):
+        with Lock(self.directory / "lock", hint="another process is rotating this CA"):
             newest = self.trusted(now_s)[0]
             if newest.serves_from_s > now_s and overlap_days > 0:
                 raise ConfigError(
-                    f"authority {newest.number} takes over at {_time(newest.serves_from_s):%Y-%m-%d %H:%M} UTC",
-                    hint="wait for it; fl server rotate-ca --at-once if a key was stolen",
+                    f"a rotation is in progress: "
+                    f"CA {newest.number} takes over at {_time(newest.serves_from_s):%Y-%m-%d %H:%M} UTC",
+                    hint="wait until then, or run fl server rotate-ca --at-once if a key was stolen",
                 )
             made = self._make(newest.number + 1, serves_from_s=now_s + overlap_days * DAY_S, now_s=now_s)
             self.tidy(now_s)
             return made
 
     def keep(self, *, overlap_days: float, now_s: float | None = None) -> Authority | None:
-        """Make a successor when one is due, and erase what is no longer trusted. The gateway calls it every hour.
+        """Rotate the CA if that is due, and erase CAs that are no longer trusted. The gateway calls this periodically.
 
         Returns:
-            The successor, if one was made.
+            The successor, if one was created.
         """
         now_s = time.time() if now_s is None else now_s
         newest = self.trusted(now_s)[0]
@@ -234,7 +235,7 @@ class TransportCA:
         return None
 
     def tidy(self, now_s: float | None = None) -> None:
-        """Erase authorities that are no longer trusted, the private key first."""
+        """Erase CAs that are no longer trusted, the private key first."""
         kept = {authority.number for authority in self.trusted(now_s)}
         for authority in self.all():
             if authority.number not in kept:
@@ -278,11 +279,11 @@ class TransportCA:
 
 
 def _serving(known: Sequence[Authority], now_s: float) -> Authority:
-    """The newest whose time has come; the oldest that is left, should the clock have gone back."""
+    """Return the newest CA that has taken over, or the oldest remaining one if the clock has moved backwards."""
     return next((authority for authority in reversed(known) if authority.serves_from_s <= now_s), known[0])
 
 
-def _is_good(chain: bytes, authority: Authority, names: Sequence[x509.GeneralName], now_s: float) -> bool:
+def _is_current(chain: bytes, authority: Authority, names: Sequence[x509.GeneralName], now_s: float) -> bool:
     certificate = x509.load_pem_x509_certificate(chain)
     has = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return (

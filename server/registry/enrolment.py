@@ -1,12 +1,12 @@
-"""How a site comes in and stays in: join tokens, requests, approval, renewal. Plain functions over the registry.
+"""Site enrolment: join requests, approval and certificate renewal. Called by ``registrar`` and by operator actions.
 
-1. ``server.registry.join_tokens`` makes a token and forgets its private key.
-2. The site proves with ``join`` that it has the token's certificate and its own three keys. The first request uses the
-   token up; asked again with the same keys, it tells how the request stands, so a lost answer does no harm.
-3. ``approve`` (an operator's, or automatic) makes the keys the site's and issues its certificate.
-4. ``renew`` issues the next one.
+1. ``server.registry.join_tokens`` creates a token and discards its private key.
+2. With ``join``, the site proves that it holds the token's certificate and its own three keys. The first request
+   consumes the token. Repeating it with the same keys returns the request's status, so a lost response is harmless.
+3. ``approve``, by an operator or automatically, binds the keys to the site and issues its certificate.
+4. ``renew`` issues each following certificate.
 
-What the centre believes comes from its own rows and from proofs; nothing that a site writes names another site.
+A site's identity comes only from the store and from cryptographic proofs, so a request cannot name another site.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from server.store.tables import Certificate, Event, Key, Request, Site, Token
 GATEWAY = Actor(who="fl", via="gateway")
 SOON_S, LATER_S = 2.0, 15.0
 SAME_AGAIN_S = 60.0
-"""Who renews the same key again so soon gets the same certificate: a lost answer does not fill the store."""
+"""Renewing the same key within this time returns the same certificate, so that retries do not fill the store."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class WaitingSite:
-    """A site that asks to take part."""
+    """A site whose enrolment request awaits approval."""
 
     site: str
     fingerprint: str
@@ -49,16 +49,16 @@ class WaitingSite:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Enrolment:
-    """What the functions of this module share.
+    """The dependencies and settings that the enrolment functions share.
 
     Attributes:
-        registry: The sites.
+        registry: The site registry.
         ca: Signs certificates.
-        addresses: Where sites reach the gateway.
-        roster_authority: Public key that signs rosters.
-        approval: Who lets a site in.
-        certificate_days: How long a site's certificate lives.
-        token_hours: How long a token can be used for the first time.
+        addresses: The addresses at which sites reach the gateway.
+        roster_authority: The public half of the roster signing key.
+        approval: Whether a request is approved automatically or by an operator.
+        certificate_days: Validity period of a site's certificate.
+        token_hours: Time within which a join token must first be used.
     """
 
     registry: Registry
@@ -74,15 +74,15 @@ class Enrolment:
 
 
 def join(it: Enrolment, der: bytes, request: link.JoinRequest) -> link.JoinReply:
-    """Answer a site that asks to take part.
+    """Handle a site's enrolment request.
 
     Args:
-        it: The centre.
-        der: The certificate with which it asks; TLS has proved that it has the key.
-        request: What it asks.
+        it: The enrolment context.
+        der: The caller's certificate. TLS has already proved possession of its key.
+        request: The site's public keys and proofs of possession.
 
     Raises:
-        RefusedError: If the token or the keys do not allow it, in words for the site's owner; nothing was changed.
+        RefusedError: If the token or the keys are not acceptable. Only the refusal is recorded.
     """
     try:
         with it.registry.store.write() as session:
@@ -96,25 +96,25 @@ def _join(it: Enrolment, session: Session, der: bytes, request: link.JoinRequest
     now_s = it.registry.now()
     token = session.scalar(select(Token).where(Token.certificate_sha256 == hashlib.sha256(der).hexdigest()))
     if token is None or token.id != request.token_id:
-        raise RefusedError("this join token was not made here, or is another one than it says")
+        raise RefusedError("this join token was not issued by this centre, or does not match its certificate")
     row = session.get_one(Site, token.site)
-    asked = session.get(Request, token.id)
+    pending = session.get(Request, token.id)
     keys = PublicKeys(read_request(request.transport_csr, row.id), request.node_public_key, request.identity_public_key)
     check_statement(keys, token.id, request.node_proof, request.identity_proof)
-    again = rejoin_words(row.id)
-    if asked is not None:
-        if (asked.transport, asked.node, asked.identity) != (keys.transport, keys.node, keys.identity):
+    rejoin_advice = rejoin_words(row.id)
+    if pending is not None:
+        if (pending.transport, pending.node, pending.identity) != (keys.transport, keys.node, keys.identity):
             raise RefusedError(
-                f"this join token was used at {iso(asked.asked_s)} with the keys {asked.fingerprint}, and works once; "
-                f"{again}"
+                f"this join token was used at {iso(pending.asked_s)} with the keys {pending.fingerprint}, "
+                f"and is single-use; {rejoin_advice}"
             )
     elif token.withdrawn_s is not None:
-        raise RefusedError(f"this join token was withdrawn at {iso(token.withdrawn_s)}: there is a newer one")
+        raise RefusedError(f"this join token was withdrawn at {iso(token.withdrawn_s)}: a newer one was issued")
     elif now_s > token.expires_s:
-        raise RefusedError(f"this join token expired at {iso(token.expires_s)}; {again}")
+        raise RefusedError(f"this join token expired at {iso(token.expires_s)}; {rejoin_advice}")
     else:
         _check_keys(session, row, keys, must_be_new=token.new_keys)
-        asked = Request(
+        pending = Request(
             token=token.id,
             site=row.number,
             transport=keys.transport,
@@ -125,28 +125,28 @@ def _join(it: Enrolment, session: Session, der: bytes, request: link.JoinRequest
             asked_s=now_s,
             state="waiting",
         )
-        session.add(asked)
+        session.add(pending)
         token.used_s = now_s
-        with contextlib.suppress(RefusedError):  # a report that cannot be used keeps nobody out
+        with contextlib.suppress(RefusedError):  # an invalid status report does not block enrolment
             check_report(request.report)
             row.report = request.report
         note(session, row.number, now_s, "asked", f"keys {keys.fingerprint}")
         session.flush()
-        facts = {"fingerprint": keys.fingerprint, "version": asked.version}
+        facts = {"fingerprint": keys.fingerprint, "version": pending.version}
         audit.append(session, GATEWAY, "site.ask", row.id, after=facts)
         if it.approval == "automatic":
             before = {"state": row.state, "reason": row.reason}
-            _approve(it, session, row, asked, "automatic")
+            _approve(it, session, row, pending, "automatic")
             after = {"state": row.state, "reason": row.reason, "fingerprint": keys.fingerprint}
             audit.append(session, GATEWAY, "site.approve", row.id, before=before, after=after)
-    return _reply(it, session, row, asked)
+    return _reply(it, session, row, pending)
 
 
 def _reply(it: Enrolment, session: Session, row: Site, asked: Request) -> link.JoinReply:
     reply = link.JoinReply(state=asked.state, message=asked.reason, fingerprint=asked.fingerprint, site=row.id)
     if asked.state == "waiting":
         command = f"fl site approve {row.id} --fingerprint {asked.fingerprint}"
-        reply.message = f"an operator has to approve: {command}"
+        reply.message = f"waiting for an operator's approval: {command}"
         reply.again_after_s = SOON_S if it.registry.now() - asked.asked_s < 2 * SAME_AGAIN_S else LATER_S
     elif asked.state == "approved":
         certificate = session.get_one(Certificate, asked.certificate)
@@ -161,36 +161,36 @@ def _reply(it: Enrolment, session: Session, row: Site, asked: Request) -> link.J
 
 
 def _check_keys(session: Session, row: Site, keys: PublicKeys, *, must_be_new: bool) -> None:
-    """Refuse keys of another site, and keys that must not come back."""
-    hint = "make new ones: fl site join --new-keys"
+    """Refuse keys that belong to another site, and keys that must not be reused."""
+    hint = "generate new keys: fl site join --new-keys"
     for kind, public in dataclasses.asdict(keys).items():
         known = session.get(Key, hashlib.sha256(public).hexdigest())
         column = {"transport": Request.transport, "node": Request.node, "identity": Request.identity}[kind]
         elsewhere = select(Request).where(column == public, Request.site != row.number, Request.state == "waiting")
         if (known is not None and known.site != row.number) or session.scalar(elsewhere.limit(1)):
-            raise RefusedError(f"the {kind} key is another site's; {hint}")
+            raise RefusedError(f"the {kind} key belongs to another site; {hint}")
         if known is not None and must_be_new:
-            raise RefusedError(f"the {kind} key was this site's before, and has to be new; {hint}")
+            raise RefusedError(f"the {kind} key was used by this site before, but this token requires new keys; {hint}")
         if known is not None and kind == "node" and known.until_s is not None:
-            raise RefusedError(f"the node key was replaced before, and Flower takes one only once; {hint}")
+            raise RefusedError(f"the node key was replaced earlier, and Flower registers a key only once; {hint}")
 
 
-def _note_refusal(it: Enrolment, der: bytes, words: str) -> None:
-    """Write a refusal down for the operator, once for the same words in a row."""
+def _note_refusal(it: Enrolment, der: bytes, message: str) -> None:
+    """Record a refusal in the site's history, unless it repeats the previous entry."""
     with it.registry.store.write() as session:
         token = session.scalar(select(Token).where(Token.certificate_sha256 == hashlib.sha256(der).hexdigest()))
         if token is None:
             return
         last = session.scalar(select(Event).where(Event.site == token.site).order_by(Event.number.desc()).limit(1))
-        if last is None or (last.what, last.words) != ("refused", words):
-            note(session, token.site, it.registry.now(), "refused", words)
+        if last is None or (last.what, last.words) != ("refused", message):
+            note(session, token.site, it.registry.now(), "refused", message)
 
 
 # ---- approval ----
 
 
 def waiting(it: Enrolment) -> list[WaitingSite]:
-    """The sites that wait for an operator, the first to ask first."""
+    """Return the sites that await approval, the oldest request first."""
     with it.registry.store.read() as session:
         rows = session.execute(
             select(Request, Site.id)
@@ -202,32 +202,32 @@ def waiting(it: Enrolment) -> list[WaitingSite]:
 
 
 def approve(it: Enrolment, site: str, *, fingerprint: str, by: str) -> None:
-    """Let a site in that waits.
+    """Approve a site's pending enrolment request.
 
     Args:
-        it: The centre.
-        site: Its id.
-        fingerprint: The one that the operator has compared: between looking and saying yes nothing may change.
-        by: Who says yes.
+        it: The enrolment context.
+        site: Site ID.
+        fingerprint: The key fingerprint that the operator verified, so that the request cannot be swapped meanwhile.
+        by: The approving operator.
 
     Raises:
-        ConfigError: If it does not wait, or with other keys.
+        ConfigError: If the site has no pending request, or the fingerprint does not match.
     """
     with it.registry.store.write() as session:
         row, asked = _waiting(session, site)
         if asked.fingerprint != fingerprint.strip().lower():
             raise ConfigError(
-                f"{site} asks with the keys {asked.fingerprint}, not {fingerprint.strip()[:40]}",
+                f"{site} requested enrolment with the keys {asked.fingerprint}, not {fingerprint.strip()[:40]}",
                 hint="do not approve; ask the site's owner what fl site join printed",
             )
         _approve(it, session, row, asked, by)
 
 
 def refuse(it: Enrolment, site: str, *, reason: str, by: str) -> None:
-    """Say no to a site that waits; its token is used up.
+    """Reject a site's pending enrolment request. Its token stays consumed.
 
     Raises:
-        ConfigError: If it does not wait.
+        ConfigError: If the site has no pending request.
     """
     with it.registry.store.write() as session:
         row, asked = _waiting(session, site)
@@ -240,14 +240,14 @@ def _waiting(session: Session, site: str) -> tuple[Site, Request]:
     row = find(session, site)
     asked = session.scalar(select(Request).where(Request.site == row.number, Request.state == "waiting"))
     if asked is None:
-        raise ConfigError(f"{site} does not wait for approval; it is {row.state}", hint="fl site list")
+        raise ConfigError(f"{site} is not waiting for approval; it is {row.state}", hint="fl site list")
     return row, asked
 
 
 def _approve(it: Enrolment, session: Session, row: Site, asked: Request, by: str) -> None:
     now_s = it.registry.now()
     keys = PublicKeys(asked.transport, asked.node, asked.identity)
-    # An operator may take days: what was checked when the site asked is checked again.
+    # Approval may come days after the request, so check the keys again.
     _check_keys(session, row, keys, must_be_new=session.get_one(Token, asked.token).new_keys)
     session.execute(
         update(Certificate)
@@ -255,18 +255,18 @@ def _approve(it: Enrolment, session: Session, row: Site, asked: Request, by: str
         .values(ended_s=now_s, ended_why=f"{row.id} joined again at {iso(now_s)}, with another certificate")
     )
     for kind, public in dataclasses.asdict(keys).items():
-        _use(session, row, kind, public, now_s)
+        _activate_key(session, row, kind, public, now_s)
     issued = it.ca.issue_site(row.id, keys.transport, days=it.certificate_days, now_s=now_s)
-    asked.certificate = _keep(session, row, keys.transport, issued, now_s).sha256
+    asked.certificate = _store_certificate(session, row, keys.transport, issued, now_s).sha256
     asked.state, asked.decided_s, asked.decided_by = "approved", now_s, by[:64]
-    if row.state != "quarantined":  # which only an operator ends
+    if row.state != "quarantined":  # only an operator can lift a quarantine
         row.state, row.reason, row.changed_s = "active", "", now_s
     note(session, row.number, now_s, "approved", f"by {by}, keys {asked.fingerprint}")
     bump(session)
 
 
-def _use(session: Session, row: Site, kind: str, public: bytes, now_s: float) -> None:
-    """Make a key the one of its kind that the site uses."""
+def _activate_key(session: Session, row: Site, kind: str, public: bytes, now_s: float) -> None:
+    """Make a key the site's current key of its kind, retiring the previous one."""
     digest = hashlib.sha256(public).hexdigest()
     live = live_key(session, row.number, kind)
     if live is not None and live.sha256 != digest:
@@ -279,7 +279,7 @@ def _use(session: Session, row: Site, kind: str, public: bytes, now_s: float) ->
     session.flush()
 
 
-def _keep(session: Session, row: Site, public: bytes, issued: Issued, now_s: float) -> Certificate:
+def _store_certificate(session: Session, row: Site, public: bytes, issued: Issued, now_s: float) -> Certificate:
     certificate = Certificate(
         sha256=hashlib.sha256(issued.der).hexdigest(),
         site=row.number,
@@ -300,7 +300,7 @@ def _keep(session: Session, row: Site, public: bytes, issued: Issued, now_s: flo
 
 
 def renew(it: Enrolment, admitted: Admitted, request: link.CertificateRequest) -> link.Certificates:
-    """The next certificate of a site; the one before stays good until it expires, so that no message is dropped.
+    """Issue a site's next certificate. The previous one stays valid until it expires, so that no call is dropped.
 
     Raises:
         RefusedError: If the request is for another site or key, or the site was revoked meanwhile.
@@ -314,9 +314,9 @@ def renew(it: Enrolment, admitted: Admitted, request: link.CertificateRequest) -
         digest = hashlib.sha256(public).hexdigest()
         known = session.get(Key, digest)
         if known is not None and known.site != row.number:
-            raise RefusedError("the transport key is another site's")
+            raise RefusedError("the transport key belongs to another site")
         if known is not None and (known.kind != "transport" or known.until_s is not None):
-            raise RefusedError("the transport key was replaced before")
+            raise RefusedError("the transport key was replaced earlier")
         recent = session.scalar(
             select(Certificate)
             .where(
@@ -325,9 +325,9 @@ def renew(it: Enrolment, admitted: Admitted, request: link.CertificateRequest) -
             .limit(1)
         )
         if recent is None or now_s >= _due_s(recent):
-            _use(session, row, "transport", public, now_s)
+            _activate_key(session, row, "transport", public, now_s)
             issued = it.ca.issue_site(row.id, public, days=it.certificate_days, now_s=now_s)
-            recent = _keep(session, row, public, issued, now_s)
+            recent = _store_certificate(session, row, public, issued, now_s)
         return _certificates(it, recent)
 
 
@@ -340,5 +340,5 @@ def _certificates(it: Enrolment, certificate: Certificate) -> link.Certificates:
 
 
 def _due_s(certificate: Certificate) -> float:
-    """When a certificate is to be renewed."""
+    """Return the time at which a certificate is due for renewal."""
     return certificate.issued_s + RENEW_AT * (certificate.expires_s - certificate.issued_s)

@@ -1,7 +1,7 @@
-"""Makes Flower's list of nodes what the registry says: who is active is registered, who is not is not.
+"""Reconcile SuperLink's list of nodes with the site registry. Called by ``registrar``.
 
-The registry is changed first, because it is what the gateway asks; SuperLink follows when it can be reached. ``sync``
-may be run at any time and as often as one likes: after a change, after a start, every few seconds.
+The registry is the source of truth and changes first, because the gateway authenticates against it. SuperLink follows
+when it is reachable. ``sync`` is idempotent, and runs after each change, at startup and every few seconds.
 """
 
 from __future__ import annotations
@@ -23,38 +23,38 @@ class RegisteredNode(Protocol):
 
     @property
     def node_id(self) -> int:
-        """Flower's number."""
+        """Flower's node ID."""
 
     @property
     def public_key(self) -> bytes:
-        """PEM."""
+        """The node's public key in PEM form."""
 
 
 class NodeControl(Protocol):
-    """What is needed of ``fl.flower.wire.control.Control``."""
+    """The part of ``fl.flower.wire.control.Control`` that this module uses."""
 
     def register_node(self, public_key: bytes, *, name: str) -> int:
-        """Let a key take part."""
+        """Register a public key as a node and return its ID."""
 
     def unregister_node(self, node_id: int) -> None:
-        """Let it take part no longer."""
+        """Unregister a node."""
 
     def nodes(self) -> Sequence[RegisteredNode]:
-        """All that are registered."""
+        """Return all registered nodes."""
 
 
 def sync(registry: Registry, control: NodeControl) -> list[str]:
-    """Register and unregister nodes until Flower's list is the registry's.
+    """Register the nodes of active and quarantined sites at SuperLink, and unregister those of other sites.
 
     Args:
-        registry: What should be.
-        control: SuperLink.
+        registry: The desired state.
+        control: A client for SuperLink.
 
     Returns:
-        A line for each thing that was done or could not be.
+        One message per change or failure.
 
     Raises:
-        UnreachableError: If SuperLink does not answer; what was done until then is noted.
+        UnreachableError: If SuperLink does not respond. The changes made so far are recorded.
     """
     with registry.store.read() as session:
         rows = session.execute(
@@ -81,7 +81,7 @@ def sync(registry: Registry, control: NodeControl) -> list[str]:
             except InputError as err:
                 node_id = _registered(control).get(key.sha256)  # by another process, a moment ago
                 if node_id is None:
-                    lines.append(f"{site.id} cannot take part: {err.message}; fl site rejoin {site.id}")
+                    lines.append(f"{site.id} cannot be registered: {err.message}; fl site rejoin {site.id}")
                     continue
             lines.append(f"registered the node of {site.id}")
         if key.node_id != str(node_id):
@@ -90,7 +90,7 @@ def sync(registry: Registry, control: NodeControl) -> list[str]:
 
 
 def unregister_unknown(registry: Registry, control: NodeControl) -> None:
-    """Unregister nodes whose key no site of the registry has: those of an earlier ``fl up`` in the same home."""
+    """Unregister nodes whose key is not in the registry, such as those of an earlier ``fl up`` in this directory."""
     with registry.store.read() as session:
         known = set(session.scalars(select(Key.sha256)))
     for digest, node_id in _registered(control).items():
@@ -102,11 +102,11 @@ def _registered(control: NodeControl) -> dict[str, int]:
     return {hashlib.sha256(node.public_key).hexdigest(): node.node_id for node in control.nodes()}
 
 
-def _set_node(registry: Registry, key: Key, node_id: int | None, words: str) -> None:
+def _set_node(registry: Registry, key: Key, node_id: int | None, message: str) -> None:
     with registry.store.write() as session:
         row = session.get_one(Key, key.sha256)
         if row.node_id == (None if node_id is None else str(node_id)):
             return  # another process was quicker
         row.node_id = None if node_id is None else str(node_id)
-        note(session, row.site, registry.now(), "node", words)
+        note(session, row.site, registry.now(), "node", message)
         bump(session)

@@ -1,4 +1,4 @@
-"""Makes join tokens. The private key in a token is kept nowhere at the centre; its certificate's digest is."""
+"""Create single-use join tokens for enrolment. The centre stores a token's certificate digest, but not its key."""
 
 from __future__ import annotations
 
@@ -19,21 +19,23 @@ from server.store.tables import Key, Request, Site, Token
 
 HOUR_S = 3600.0
 ASK_LATER_S = 14 * DAY_S
-"""A token's certificate lives so much longer than the token: who is late is told so in words, and an operator may take
-their time."""
+"""A token's certificate outlives the token by this long, so that a late site gets a clear error instead of a failed
+TLS handshake, and so that an operator has time to approve."""
 
 
 def invite(it: Enrolment, site: str) -> JoinToken:
-    """Make a new site and its token.
+    """Create a new site and its join token.
 
     Raises:
-        ConfigError: If there is a site of that id, or it cannot be one.
+        ConfigError: If the site already exists, or the ID is invalid.
     """
     check_site_name(site)
     now_s = it.registry.now()
     with it.registry.store.write() as session:
         if session.scalar(select(Site).where(Site.id == site)):
-            raise ConfigError(f"there is a site {site}", hint=f"fl site rejoin {site} makes another token for it")
+            raise ConfigError(
+                f"site {site} already exists", hint=f"create a new token for it with fl site rejoin {site}"
+            )
         row = Site(id=site, state="invited", reason="", created_s=now_s, changed_s=now_s, report="")
         session.add(row)
         session.flush()
@@ -41,9 +43,9 @@ def invite(it: Enrolment, site: str) -> JoinToken:
 
 
 def reinvite(it: Enrolment, site: str) -> JoinToken:
-    """Make another token for a site that is there: it lost its keys, its certificate expired, or it was revoked.
+    """Create a new join token for an existing site that lost its keys, was revoked, or let its certificate expire.
 
-    A site that was revoked or renamed has to bring new keys. Until it has joined, what it had is as good as before.
+    A revoked or renamed site must use new keys. Its current credentials are unaffected until it enrols again.
 
     Raises:
         ConfigError: If there is no such site.
@@ -61,7 +63,7 @@ def _token(it: Enrolment, session: Session, row: Site, *, new_keys: bool) -> Joi
     session.execute(
         update(Request)
         .where(Request.site == row.number, Request.state == "waiting")
-        .values(state="refused", reason="a newer token was made for this site", decided_s=now_s)
+        .values(state="refused", reason="a newer token was issued for this site", decided_s=now_s)
     )
     token_id, expires_s = secrets.token_hex(8), int(now_s + it.token_hours * HOUR_S)
     issued, key = it.ca.issue_enrolment(token_id, until_s=expires_s + ASK_LATER_S, now_s=now_s)

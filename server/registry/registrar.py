@@ -1,7 +1,7 @@
-"""The centre as one object: registry, authority, roster and SuperLink's nodes, for the gateway and for commands.
+"""One interface to the site registry, the CA, the roster and SuperLink's nodes, for the gateway and for commands.
 
-The gateway keeps one open in a ``with`` block: a thread then writes counts, brings SuperLink's nodes in line and keeps
-certificates fresh. A command makes one, changes something, and calls ``apply``.
+The gateway uses a ``Registrar`` as a context manager. A background thread then flushes traffic counts, reconciles
+SuperLink's nodes and renews certificates. A command creates a ``Registrar``, makes its change, and calls ``apply``.
 """
 
 from __future__ import annotations
@@ -34,42 +34,42 @@ REFRESHES_A_LIFE, DAY_S = 12, 86_400.0
 
 
 def init_home(home: Home, config: ServerConfig, *, roster_authority: bytes | None) -> None:
-    """Make a server's home: the transport authority, the store, the roster authority's public key, ``server.toml``.
+    """Initialise a centre's state directory: the CA, the store, the roster signing key and ``server.toml``.
 
     Args:
-        home: Where; made if needed. A founding that was interrupted goes on.
-        config: Its configuration.
-        roster_authority: Public key of an authority whose private key is elsewhere; without it the key is made here.
+        home: The state directory; created if needed. An interrupted initialisation is resumed.
+        config: The configuration to write.
+        roster_authority: Public half of a roster signing key that is kept elsewhere. Without it, one is generated here.
 
     Raises:
-        ConfigError: If it is a server's home already.
+        ConfigError: If the state directory is already initialised.
         StorageError: If it cannot be written.
     """
     if home.config_file.exists():
-        raise ConfigError(f"{home.path} is a server's home already", hint="fl server show")
+        raise ConfigError(f"{home.path} is already a centre's state directory", hint="fl server show")
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
     home.path.chmod(0o700)
     ca = TransportCA(home.ca)
     with contextlib.closing(home.open_store(config)) as store:
         if not ca.all():
-            if isinstance(store.place, SqliteFile):  # left by fl up: no site can come back without its authority
+            if isinstance(store.place, SqliteFile):  # left by fl up: its sites cannot reconnect without their CA
                 Registry(store).forget_sites()
             ca.create()
     Rosters(home.secagg).create(roster_authority)
     ca.refresh_gateway(home.gateway, config.hosts, days=config.enrolment.certificate_days)
     home.superlink.mkdir(mode=0o700, exist_ok=True)
-    home.write_config(config)  # last: without it this is no home yet
+    home.write_config(config)  # last, because this file marks the directory as initialised
 
 
 class Registrar:
-    """The centre of a home.
+    """Manages the membership of one centre, and implements the gateway's ``SiteRegistry``.
 
     Args:
-        home: The server's home, made by ``fl server init``.
-        connect: Makes a client of SuperLink; the home's by default.
+        home: The centre's state directory, created by ``fl server init``.
+        connect: Creates a client for SuperLink. Defaults to ``home.connect``.
 
     Raises:
-        ConfigError: If the home was not made, or its configuration cannot be used.
+        ConfigError: If the state directory is not initialised, or its configuration is invalid.
     """
 
     def __init__(
@@ -92,32 +92,32 @@ class Registrar:
             token_hours=rules.token_hours,
         )
         self._connect = connect or home.connect
-        self._alone = threading.Lock()
+        self._lock = threading.Lock()
         self._roster: tuple[bytes, int] = (b"", 0)
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._look_after, name="centre", daemon=True)
-        self._said: list[str] = []
+        self._thread = threading.Thread(target=self._maintain, name="centre", daemon=True)
+        self._last_sync_messages: list[str] = []
 
-    # ---- what the gateway asks (server.gateway.centre) ----
+    # ---- for the gateway (server.gateway.site_registry) ----
 
     def site_of_certificate(self, der: bytes) -> Admitted:
-        """Whose certificate this is; see ``Registry.site_of_certificate``."""
+        """Return the site that a certificate belongs to; see ``Registry.site_of_certificate``."""
         return self.registry.site_of_certificate(der)
 
     def changed(self) -> None:
-        """Forget what was remembered of the registry."""
+        """Invalidate cached registry data."""
         self.registry.changed()
 
     def seen(self, site: str, report: str) -> None:
-        """Take a site's report, JSON."""
+        """Store a site's status report, given as JSON."""
         self.registry.seen(site, report)
 
     def count(self, site: str, run_id: int, *, up: int, down: int, calls: int) -> None:
-        """Add to what a site sent and got in a run, in bytes and calls."""
+        """Add bytes and calls to a site's traffic in a run."""
         self.registry.count(site, run_id, up=up, down=down, calls=calls)
 
     def roster_version(self) -> int:
-        """Version of the signed roster; 0 if there is none yet."""
+        """Return the version of the signed roster; 0 if there is none yet."""
         data = self.rosters.signed()
         if data != self._roster[0]:
             current = self.rosters.current()
@@ -125,7 +125,7 @@ class Registrar:
         return self._roster[1]
 
     def join(self, der: bytes, request: link.JoinRequest) -> link.JoinReply:
-        """Answer a request to take part; see ``server.registry.enrolment.join``."""
+        """Handle an enrolment request; see ``server.registry.enrolment.join``."""
         reply = enrolment.join(self.enrolment, der, request)
         if reply.state == "approved":
             for line in self.apply():
@@ -140,52 +140,52 @@ class Registrar:
             )
         reply.roster_authority = self.rosters.authority
         reply.clock_s = time.time()
-        words = clock_words(request.clock_s - reply.clock_s)
-        reply.message = "; ".join(filter(None, (reply.message, words)))
+        clock_warning = clock_words(request.clock_s - reply.clock_s)
+        reply.message = "; ".join(filter(None, (reply.message, clock_warning)))
         return reply
 
     def renew(self, admitted: Admitted, request: link.CertificateRequest) -> link.Certificates:
-        """New certificates for a site."""
+        """Issue a site's next certificate."""
         return enrolment.renew(self.enrolment, admitted, request)
 
     def trust(self, admitted: Admitted, request: link.TrustRequest) -> link.TrustReply:
-        """The roster, if the site has an older one, and the authorities."""
+        """Return the CA certificates, and the roster if the site's is older."""
         newer = self.roster_version() > request.roster_version
         return link.TrustReply(roster=self._roster[0] if newer else b"", authorities=self.ca.bundle())
 
-    # ---- what commands do ----
+    # ---- for commands ----
 
     def apply(self) -> list[str]:
-        """Bring roster and nodes in line with the registry, as far as they can be reached, and tell the gateway.
+        """Reconcile the roster and SuperLink's nodes with the registry, where possible, and notify the gateway.
 
         Returns:
-            What was done, and what could not be, in lines.
+            One message per change or failure.
         """
         lines = []
-        with self._alone:
+        with self._lock:
             try:
-                words = self.rosters.update(self.registry.identities, days=self.config.enrolment.roster_days)
-                lines += [words] if words else []
+                message = self.rosters.update(self.registry.identities, days=self.config.enrolment.roster_days)
+                lines += [message] if message else []
             except FLError as err:
-                lines.append(f"the roster stays as it was: {err.message}")
+                lines.append(f"the roster was not updated: {err.message}")
             lines += self._sync()
         self.home.tell_gateway()
         return lines
 
     def refresh(self) -> None:
-        """Make a certificate for the gateway if it needs one, and a successor of the authority when its time comes.
+        """Renew the gateway's certificate and rotate the CA, if either is due.
 
         Raises:
-            StorageError: If they cannot be written.
+            StorageError: If the files cannot be written.
         """
         days = self.config.enrolment.certificate_days
         if made := self.ca.keep(overlap_days=days):
-            log.info("authority %d takes over in %g days: %s", made.number, days, made.fingerprint)
+            log.info("CA %d takes over in %g days: %s", made.number, days, made.fingerprint)
         if self.ca.refresh_gateway(self.home.gateway, self.config.hosts, days=days):
-            log.info("the gateway has a new certificate")
+            log.info("renewed the gateway's certificate")
 
     def close(self) -> None:
-        """Write what was counted, and close the store."""
+        """Flush the traffic counts and close the store."""
         self._ended.set()
         if self._thread.is_alive():
             self._thread.join()
@@ -202,13 +202,13 @@ class Registrar:
     ) -> None:
         self.close()
 
-    def _look_after(self) -> None:
-        """Flush, sync and refresh, each in its time, until closed."""
-        # Often enough for the gateway's certificate, however short its life is.
+    def _maintain(self) -> None:
+        """Run the periodic maintenance jobs until closed."""
+        # Check often enough to renew the gateway's certificate in time, however short its lifetime is.
         refresh_s = min(REFRESH_EVERY_S, self.config.enrolment.certificate_days * DAY_S / REFRESHES_A_LIFE)
-        table = [  # what, how often, and how long after the start for the first time
+        table = [  # job, interval, initial delay
             (self.registry.flush, FLUSH_EVERY_S, 0.0),
-            (self._sync_alone, SYNC_EVERY_S, 0.0),
+            (self._periodic_sync, SYNC_EVERY_S, 0.0),
             (self.refresh, refresh_s, refresh_s),
             (self.registry.tidy, TIDY_EVERY_S, 60.0),
         ]
@@ -221,22 +221,22 @@ class Registrar:
                     due[number] = now + every
                     try:
                         work()
-                    except FLError as err:  # the disk is full, say: said, and tried again
+                    except FLError as err:  # such as a full disk; the job is retried at its next interval
                         log.error("%s", err.message)
 
-    def _sync_alone(self) -> None:
-        with self._alone:
+    def _periodic_sync(self) -> None:
+        with self._lock:
             lines = self._sync()
-        if lines != self._said:
+        if lines != self._last_sync_messages:
             for line in lines:
                 log.info("%s", line)
-        self._said = lines
+        self._last_sync_messages = lines
 
     def _sync(self) -> list[str]:
         try:
             with self._connect() as control:
                 return flower_nodes.sync(self.registry, control)
         except UnreachableError as err:
-            return [f"nodes follow later: {err.message}"]
+            return [f"nodes will be synchronised later: {err.message}"]
         except FLError as err:
-            return [f"nodes stay as they were: {err.message}"]
+            return [f"nodes were not synchronised: {err.message}"]

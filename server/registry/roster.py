@@ -1,12 +1,12 @@
-"""The centre's copy of the roster: a draft made from the registry, and the signed roster that sites are given.
+"""The centre's copy of the secure aggregation roster, which ``registrar`` keeps in step with the site registry.
 
-In ``secagg/`` of the server's home::
+``secagg/`` in the centre's state directory contains::
 
-    authority.pub    public key of the roster authority; stands in every join token
-    authority.key    only if ``fl server init --roster-key-here`` put it there: then changes are signed at once
-    roster.json      the signed roster
-    draft.roster     what the registry says and no signature covers yet; for ``fl roster sign`` where the key lies
-    aggregator.key   what the aggregator signs receipts with
+    authority.pub    public half of the roster signing key; included in every join token
+    authority.key    private half, only with ``fl server init --roster-key-here``; changes are then signed at once
+    roster.json      the signed roster, which sites download
+    draft.roster     unsigned changes, for ``fl roster sign`` on the machine that has the key
+    aggregator.key   the key with which the aggregator signs receipts
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ PATIENCE_S = 20.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rosters:
-    """The files of secure aggregation at the centre.
+    """The centre's secure aggregation files.
 
     Args:
-        directory: ``secagg/`` in the server's home.
+        directory: ``secagg/`` in the centre's state directory.
     """
 
     directory: Path
 
     def create(self, authority: bytes | None) -> bytes:
-        """Make the directory and the aggregator's key.
+        """Create the directory and the aggregator's key.
 
         Args:
-            authority: Public key of an authority whose private key is elsewhere; without it one is made here.
+            authority: Public half of a roster signing key that is kept elsewhere. Without it, one is generated here.
 
         Returns:
-            The authority's public key.
+            The public half of the roster signing key.
         """
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in (self.directory / AGGREGATOR_KEY, *([] if authority else [self.directory / AUTHORITY_KEY])):
-            if not path.exists():  # a making that was interrupted goes on
+            if not path.exists():  # resumes an interrupted initialisation
                 write_private_key(path, Ed25519PrivateKey.generate())
         if authority is None:
             authority = read_identity(self.directory / AUTHORITY_KEY, "authority").public
@@ -60,46 +60,46 @@ class Rosters:
 
     @property
     def authority(self) -> bytes:
-        """Public key of the roster authority.
+        """The public half of the roster signing key.
 
         Raises:
-            ConfigError: If the home has none.
+            ConfigError: If the file is missing.
         """
         return read_public_key(str(self.directory / AUTHORITY))
 
     @property
     def signs_here(self) -> bool:
-        """Whether the authority's private key lies in this home."""
+        """Whether the private roster signing key is in this state directory."""
         return (self.directory / AUTHORITY_KEY).exists()
 
     @property
     def draft_file(self) -> Path:
-        """What waits for a signature; there only while something does."""
+        """Path of the draft roster, which exists only while changes await a signature."""
         return self.directory / DRAFT
 
     def signed(self) -> bytes:
-        """The signed roster; empty if there is none yet."""
+        """Return the signed roster; empty if there is none yet."""
         with contextlib.suppress(FileNotFoundError):
             return (self.directory / ROSTER).read_bytes()
         return b""
 
     def current(self) -> Roster | None:
-        """What the signed roster says, if there is one."""
+        """Return the parsed and verified roster, if there is one."""
         data = self.signed()
         return read_roster(data, authority=self.authority) if data else None
 
     def update(self, identities: Callable[[], Mapping[str, bytes]], *, days: int = 365) -> str:
-        """Bring the roster to what the registry says: signed here if the key is here, else as a draft.
+        """Update the roster from the registry: sign it if the key is here, and otherwise write a draft.
 
         Args:
-            identities: Asked for the identity key of each site that may take part, by id, once nobody else changes
-                the roster. Sites that are missing are revoked; their entries stay.
-            days: How long a roster that is signed here is valid.
+            identities: Returns the identity key of each eligible site, by ID. It is called with the roster locked.
+                Sites that it omits stay in the roster, marked as revoked.
+            days: Validity period of a roster that is signed here.
 
         Returns:
-            What happened, in words; empty if the roster says all of this already.
+            A description of the result; empty if the roster is already up to date.
         """
-        with self._alone():
+        with self._locked():
             current, authority, now_s = self.current(), self.authority, int(time.time())
             version = current.version if current else 0
             before = current.sites if current else {}
@@ -112,7 +112,7 @@ class Rosters:
                 if current and sites == dict(before):
                     return f"the roster expires on {iso(current.expires_s)}"
                 write_atomic(self.draft_file, draft.body() + b"\n")
-                return f"the roster waits for a signature: {self.draft_file}"
+                return f"the roster needs to be signed: {self.draft_file}"
             signer = read_identity(self.directory / AUTHORITY_KEY, "authority")
             done = dataclasses.replace(draft, version=version + 1, expires_s=now_s + days * DAY_S)
             write_atomic(self.directory / ROSTER, sign_roster(done, signer))
@@ -120,12 +120,12 @@ class Rosters:
             return f"signed roster version {done.version} with {len(done.active())} sites"
 
     def install(self, data: bytes) -> Roster:
-        """Take a roster that was signed elsewhere.
+        """Install a roster that was signed elsewhere.
 
         Raises:
-            RosterError: If it is not signed by this home's authority, expired, or not newer than the one here.
+            RosterError: If the roster has the wrong signing key, has expired, or is not newer than the installed one.
         """
-        with self._alone():
+        with self._locked():
             roster, current = read_roster(data, authority=self.authority), self.current()
             roster.check_time(time.time())
             if current and roster.version <= current.version and data != self.signed():
@@ -137,9 +137,9 @@ class Rosters:
             return roster
 
     @contextlib.contextmanager
-    def _alone(self) -> Iterator[None]:
-        """Hold the roster; several sites may join at once."""
-        lock = Lock(self.directory / "lock", hint="another process changes the roster")
+    def _locked(self) -> Iterator[None]:
+        """Lock the roster, because several sites may enrol at the same time."""
+        lock = Lock(self.directory / "lock", hint="another process is changing the roster")
         deadline = time.monotonic() + PATIENCE_S
         while True:
             try:
@@ -156,10 +156,10 @@ class Rosters:
 
 
 def merge(before: Mapping[str, Entry], identities: Mapping[str, bytes], version: int) -> dict[str, Entry]:
-    """The entries of the next roster: keys that appear get its version, sites that vanish stay as revoked ones.
+    """Return the next roster's entries: new keys get its version, and removed sites stay as revoked.
 
     Raises:
-        ConfigError: If a key would stand under two names; a renamed site has new keys.
+        ConfigError: If two sites would have the same key. A renamed site must use new keys.
     """
     sites: dict[str, Entry] = {}
     for site, entry in before.items():
@@ -169,5 +169,5 @@ def merge(before: Mapping[str, Entry], identities: Mapping[str, bytes], version:
         sites[site] = old if old and old.key == key and not old.revoked else Entry(key, version)
     keys = [entry.key for entry in sites.values()]
     if len(set(keys)) != len(keys):
-        raise ConfigError("one identity key stands under two sites' names in the roster")
+        raise ConfigError("two sites in the roster have the same identity key")
     return sites

@@ -1,11 +1,11 @@
-"""The registry of sites: who is let in, what their state is, what they sent. The gateway asks it with each message.
+"""The site registry: each site's state, keys, certificates and traffic. The gateway consults it for every message.
 
-A site is let in by a certificate that this registry has issued to it and not ended. Looking that up takes
-microseconds: what was found is remembered until the registry changes, which SQLite tells each process for itself
-(``PRAGMA data_version``), so a revocation by ``fl site revoke`` holds for the next message.
+A site is admitted only with a certificate that this registry issued and has not revoked. The lookup takes microseconds,
+because results are cached until the registry changes. Each process detects changes by itself (``PRAGMA data_version``
+on SQLite), so ``fl site revoke`` takes effect with the site's next message.
 
-States: ``invited`` (a token was made), ``active``, ``quarantined`` (may renew and report, gets no work), ``revoked``.
-How a site gets from the first to the second is in ``server.registry.enrolment``.
+States: ``invited`` (has a join token), ``active``, ``quarantined`` (may renew and report, but gets no tasks) and
+``revoked``. ``server.registry.enrolment`` implements the transition from ``invited`` to ``active``.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from server.store.rows import bump, find, live_key, note
 from server.store.tables import Certificate, Counter, Event, Key, Request, Site, Tally, Token
 
 KEPT_S = 90 * 86_400.0
-"""How long a certificate stays in the store after its end."""
+"""How long a certificate stays in the store after it expires."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Admitted:
-    """A site whose certificate is valid now."""
+    """An authenticated site with a currently valid certificate."""
 
     site: str
     number: int
     state: str
     """``active`` or ``quarantined``."""
     node_id: int
-    """Its node at SuperLink; 0 while it is not registered there."""
+    """The site's node ID at SuperLink; 0 while it is not registered there."""
     node_public_key: bytes
     """PEM, as registered at SuperLink."""
     certificate: str
@@ -54,13 +54,13 @@ class Admitted:
 
     @property
     def renew_after_s(self) -> float:
-        """Seconds until this certificate should be renewed; 0 at once."""
+        """Seconds until this certificate should be renewed; 0 if renewal is due."""
         return max(0.0, self.renew_at_s - time.time())
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SiteRecord:
-    """What ``fl site list`` and ``show`` tell of a site. Times are seconds since 1970."""
+    """A site as shown by ``fl site list`` and ``fl site show``. Times are Unix times in seconds."""
 
     site: str
     state: str
@@ -70,11 +70,11 @@ class SiteRecord:
     node_id: int
     certificate_expires_s: float | None
     fingerprint: str
-    """Of its three keys, or of those that wait for approval."""
+    """Fingerprint of the site's three keys, or of the keys that await approval."""
     waiting: bool
-    """Whether it asks to take part and an operator has to say yes."""
+    """Whether the site's enrolment request awaits an operator's approval."""
     release: str
-    """Version of fedfleet at the site, as it last said; empty before it said anything."""
+    """The fedfleet version that the site last reported; empty before its first report."""
     report: dict[str, Any]
     up_bytes: int
     down_bytes: int
@@ -82,10 +82,10 @@ class SiteRecord:
 
 
 class Registry:
-    """All sites. One object a process; its methods may be called from several threads.
+    """The registry of all sites. Each process has one instance, which is thread-safe.
 
     Args:
-        store: Where they are kept.
+        store: The database.
         now: The clock, for tests.
     """
 
@@ -100,16 +100,16 @@ class Registry:
         self._seen: dict[str, tuple[float, str]] = {}
         self._counts: dict[tuple[str, int], list[int]] = {}
 
-    # ---- what the gateway asks ----
+    # ---- for the gateway ----
 
     def site_of_certificate(self, der: bytes) -> Admitted:
-        """Whose certificate this is.
+        """Return the site that a certificate belongs to.
 
         Args:
-            der: The certificate that the client proved to have the key of.
+            der: The client certificate, whose key the client has proved to hold.
 
         Raises:
-            RefusedError: If it is unknown, ended or expired, in words for the site's owner.
+            RefusedError: If the certificate is unknown, revoked or expired. The message is for the site's owner.
         """
         with self._lock:
             version = self._watch.version()
@@ -129,13 +129,13 @@ class Registry:
         return found
 
     def changed(self) -> None:
-        """Forget what was remembered: somebody changed the registry."""
+        """Invalidate the cached lookups after a change of the registry."""
         with self._lock:
             self._version = None
             self._revision = -1
 
     def node_of(self, site: str) -> int:
-        """A site's node at SuperLink; 0 if it has none now.
+        """Return a site's node ID at SuperLink; 0 if it has none.
 
         Raises:
             ConfigError: If there is no such site.
@@ -145,7 +145,7 @@ class Registry:
             return int(key.node_id or 0) if key else 0
 
     def seen(self, site: str, report: str = "") -> None:
-        """Note that a site was heard of now, and what it reports (JSON). Written by ``flush``.
+        """Record the time of a site's latest contact, and its JSON status report. ``flush`` stores them.
 
         Raises:
             RefusedError: If the report is too long, or not a JSON object.
@@ -157,17 +157,17 @@ class Registry:
             self._seen[site] = (self.now(), report or last)
 
     def count(self, site: str, run_id: int, *, up: int, down: int, calls: int) -> None:
-        """Add to what a site sent and got in a run (0: in none), in bytes and calls. Written by ``flush``."""
+        """Add bytes and calls to a site's traffic in a run (0: outside any run). ``flush`` stores them."""
         with self._lock:
             entry = self._counts.setdefault((site, run_id), [0, 0, 0])
             for place, value in enumerate((up, down, calls)):
                 entry[place] += value
 
     def flush(self) -> None:
-        """Write what was seen and counted, in one transaction; the gateway calls it every few seconds.
+        """Store the buffered reports and counts in one transaction. The gateway calls this every few seconds.
 
         Raises:
-            StorageError: If the disk is full; nothing of it is lost then.
+            StorageError: If the disk is full; the data then stays buffered.
         """
         with self._lock:
             seen, self._seen = self._seen, {}
@@ -180,8 +180,10 @@ class Registry:
                 rows = {site.id: site for site in session.scalars(select(Site).where(Site.id.in_(named)))}
                 for site, (at_s, report) in seen.items():
                     if row := rows.get(site):
-                        # A word in time changes nothing that lists say; one after a silence does, or other news.
-                        if " away " in row.standing or (report and _news(report) != _news(row.report)):
+                        # The cached standing changes only if the site was offline, or its report differs.
+                        if " away " in row.standing or (
+                            report and _condition_fields(report) != _condition_fields(row.report)
+                        ):
                             row.holds_until_s = 0.0
                         row.seen_s, row.report = at_s, report or row.report
                 for (site, run_id), (up, down, calls) in counts.items():
@@ -196,28 +198,28 @@ class Registry:
             raise
 
     def tidy(self) -> None:
-        """Forget certificates that ended long ago."""
+        """Delete certificates that expired long ago."""
         old_s = self.now() - KEPT_S
         with self.store.write() as session:
             wanted = select(Request.certificate).where(Request.certificate.is_not(None))
             session.execute(delete(Certificate).where(Certificate.expires_s < old_s, Certificate.sha256.not_in(wanted)))
 
     def forget_sites(self) -> None:
-        """Forget all sites and what they had; runs, models and the audit stay. Not for a centre that has real sites."""
+        """Delete all sites with their keys and history, but keep runs, models and the audit log. For ``fl up`` only."""
         with self.store.write() as session:
             for table in (Request, Certificate, Token, Key, Counter, Event, Site, Tally):
                 session.execute(delete(table))
             bump(session)
 
-    # ---- what operators do ----
+    # ---- for operators ----
 
     def all(self) -> list[SiteRecord]:
-        """All sites, by id."""
+        """Return all sites, sorted by ID."""
         with self.store.read() as session:
             return _records(session)
 
     def show(self, site: str) -> SiteRecord:
-        """One site.
+        """Return one site.
 
         Raises:
             ConfigError: If there is no such site.
@@ -226,14 +228,14 @@ class Registry:
             return _records(session, Site.number == find(session, site).number)[0]
 
     def events(self, site: str) -> list[tuple[float, str, str]]:
-        """What happened to a site: when, what, and words; the oldest first."""
+        """Return a site's history as tuples of time, event and details, the oldest first."""
         with self.store.read() as session:
             number = find(session, site).number
             rows = session.scalars(select(Event).where(Event.site == number).order_by(Event.number))
             return [(row.at_s, row.what, row.words) for row in rows]
 
     def quarantine(self, site: str, reason: str) -> None:
-        """Give a site no more work; it stays connected.
+        """Stop sending tasks to a site, which stays connected.
 
         Raises:
             ConfigError: If there is no such site, or it is not active.
@@ -241,46 +243,46 @@ class Registry:
         self._set_state(site, {"active"}, "quarantined", reason)
 
     def release(self, site: str) -> None:
-        """End a quarantine.
+        """Lift a quarantine.
 
         Raises:
-            ConfigError: If there is none.
+            ConfigError: If there is no such site, or it is not quarantined.
         """
         self._set_state(site, {"quarantined"}, "active", "")
 
     def revoke(self, site: str, reason: str) -> None:
-        """Let a site in no longer, from its next message on; its keys are not taken again.
+        """Revoke a site, with effect from its next message. Its keys cannot be used again.
 
         Raises:
-            ConfigError: If there is no such site, or it is revoked.
+            ConfigError: If there is no such site, or it is already revoked.
         """
         with self.store.write() as session:
             row = find(session, site)
             if row.state == "revoked":
                 raise ConfigError(f"{site} was revoked at {iso(row.changed_s)}", hint=f"fl site rejoin {site}")
             self._change(session, row, "revoked", reason)
-            words = f"{site} was revoked at {iso(self.now())}" + (f": {reason}" if reason else "")
-            self.end_everything(session, row, words)
+            message = f"{site} was revoked at {iso(self.now())}" + (f": {reason}" if reason else "")
+            self.end_everything(session, row, message)
 
     def rename(self, site: str, new: str) -> None:
-        """Give a site another id. It has to join again under it, with new keys: Flower takes a node's key only once.
+        """Change a site's ID. It must enrol again with new keys, because Flower registers a node key only once.
 
         Raises:
-            ConfigError: If there is no such site, or another with that id.
+            ConfigError: If there is no such site, or the new ID is taken.
         """
         check_site_name(new)
         with self.store.write() as session:
             row = find(session, site)
             if session.scalar(select(Site).where(Site.id == new)):
-                raise ConfigError(f"there is a site {new}", hint="fl site list")
+                raise ConfigError(f"site {new} already exists", hint="fl site list")
             self.end_everything(session, row, f"{site} was renamed to {new} at {iso(self.now())}")
             note(session, row.number, self.now(), "renamed", f"from {site} to {new}")
             row.id, row.state, row.reason, row.changed_s = new, "invited", "", self.now()
 
-    # ---- shared with server.enrolment and server.membership ----
+    # ---- shared with server.registry.enrolment and server.registry.roster ----
 
     def identities(self) -> dict[str, bytes]:
-        """Identity key of each site that may take part, by id: what the roster should say."""
+        """Return the identity key of each site that belongs on the roster, by site ID."""
         with self.store.read() as session:
             rows = session.execute(
                 select(Site.id, Key.public)
@@ -290,7 +292,7 @@ class Registry:
             return dict(rows.all())
 
     def end_everything(self, session: Session, row: Site, words: str) -> None:
-        """End all certificates, keys, tokens and waiting requests of a site, with words for its owner."""
+        """Revoke a site's certificates, keys, tokens and pending requests, with a message for its owner."""
         now_s = self.now()
         ended = {"ended_s": now_s, "ended_why": words}
         session.execute(
@@ -319,7 +321,7 @@ class Registry:
         note(session, row.number, self.now(), state, reason)
 
     def _find(self, digest: bytes) -> Admitted | RefusedError:
-        """What a certificate is good for now, remembered if this registry issued it."""
+        """Look up a certificate's current status, and cache the result if this registry issued it."""
         with self.store.read() as session:
             certificate = session.get(Certificate, digest.hex())
             if certificate is None:
@@ -346,24 +348,24 @@ class Registry:
 
 
 def check_report(report: str) -> None:
-    """Refuse a report that is none, or too long.
+    """Validate a site's status report.
 
     Raises:
-        RefusedError: If it is.
+        RefusedError: If the report is invalid or too long.
     """
     try:
         from_json(report)
     except (ValueError, RecursionError) as err:
-        raise RefusedError(f"the report cannot be used: {printable(str(err), 200)}") from err
+        raise RefusedError(f"invalid status report: {printable(str(err), 200)}") from err
 
 
-def _news(report: str) -> tuple[object, ...]:
-    """What of a report a site's condition depends on."""
+def _condition_fields(report: str) -> tuple[object, ...]:
+    """Return the fields of a status report that a site's condition depends on."""
     try:
-        said = from_json(report)
+        parsed = from_json(report)
     except (ValueError, RecursionError):
         return ()
-    return said.waits_for, said.refused, said.given_up, bool(said.run_id)
+    return parsed.waits_for, parsed.refused, parsed.given_up, bool(parsed.run_id)
 
 
 def _add(session: Session, number: int, run_id: str, up: int, down: int, calls: int) -> None:
@@ -375,19 +377,19 @@ def _add(session: Session, number: int, run_id: str, up: int, down: int, calls: 
 
 
 def rejoin_words(site: str) -> str:
-    """What a site's owner is told to do."""
+    """Return the hint that tells a site's owner how to enrol again."""
     return f"ask the operator for a token: fl site rejoin {site}"
 
 
 def _records(session: Session, *where: ColumnElement[bool]) -> list[SiteRecord]:
-    """Sites, by id; each table is asked once, however many they are."""
+    """Load sites sorted by ID, with one query per table regardless of the number of sites."""
     sites = session.scalars(select(Site).where(*where).order_by(Site.id)).all()
-    asked = select(Site.number).where(*where)
-    node_ids = select(Key.site, Key.node_id).where(Key.kind == "node", Key.until_s.is_(None), Key.site.in_(asked))
+    selected = select(Site.number).where(*where)
+    node_ids = select(Key.site, Key.node_id).where(Key.kind == "node", Key.until_s.is_(None), Key.site.in_(selected))
     nodes = dict(session.execute(node_ids).all())
     expiries = (
         select(Certificate.site, func.max(Certificate.expires_s))
-        .where(Certificate.ended_s.is_(None), Certificate.site.in_(asked))
+        .where(Certificate.ended_s.is_(None), Certificate.site.in_(selected))
         .group_by(Certificate.site)
     )
     certificates = dict(session.execute(expiries).all())
@@ -395,7 +397,7 @@ def _records(session: Session, *where: ColumnElement[bool]) -> list[SiteRecord]:
         site: (fingerprint, version, state)
         for site, fingerprint, version, state in session.execute(
             select(Request.site, Request.fingerprint, Request.version, Request.state)
-            .where(Request.site.in_(asked))
+            .where(Request.site.in_(selected))
             .order_by(Request.asked_s)
         )
     }
@@ -403,7 +405,7 @@ def _records(session: Session, *where: ColumnElement[bool]) -> list[SiteRecord]:
         site: (int(up), int(down), int(calls))
         for site, up, down, calls in session.execute(
             select(Counter.site, func.sum(Counter.up_bytes), func.sum(Counter.down_bytes), func.sum(Counter.calls))
-            .where(Counter.site.in_(asked))
+            .where(Counter.site.in_(selected))
             .group_by(Counter.site)
         )
     }

@@ -1,1 +1,1 @@
-"""The scheduler of runs, and the only writer of their state: a fair queue, one table of states, runs that resume."""
+"""The run scheduler: a fair-share queue, the run state machine, and the controller that starts and resumes runs."""

@@ -1,6 +1,6 @@
-"""Live events of what other processes changed: ``fl site`` at this machine, sites that enrol at the gateway.
+"""Publish live events for changes made by other processes: local ``fl site`` commands, and enrolments at the gateway.
 
-Those processes write a row into the audit and publish nothing, so new rows are looked for.
+Those processes append to the audit log but publish nothing, so the run controller polls the log for new rows.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from server.store import Store, audit
 from server.store.tables import Audit
 
 TOPICS: dict[str, Topic] = {"site": "site", "user": "user"}
-"""What is published, by the first word of the action; runs and models are changed in this process only."""
+"""The topic for each audit action prefix. Runs and models are absent, because only this process changes them."""
 
 
 class AuditWatch:
-    """Publishes new rows of the audit that the command line or the gateway wrote.
+    """Publishes the new audit log rows that the command line or the gateway wrote.
 
     Args:
-        store: Where the audit is; what is in it now is not published.
-        live: Where events go.
+        store: Contains the audit log. Rows that already exist are not published.
+        live: The hub to publish to.
     """
 
     def __init__(self, store: Store, live: EventHub) -> None:
@@ -29,10 +29,10 @@ class AuditWatch:
             self._published = session.scalar(select(func.max(Audit.number))) or 0
 
     def look(self) -> None:
-        """Publish what is new.
+        """Publish the rows added since the last call.
 
         Raises:
-            StorageError: If the store cannot be read; nothing is left out then the next time.
+            StorageError: If the store cannot be read. The next call catches up.
         """
         with self._store.read() as session:
             fresh = list(audit.rows(session, after=self._published))

@@ -1,7 +1,7 @@
-"""Flower apps in the queue: handed to SuperLink and followed there, because they have no journal.
+"""Start and track queued Flower apps, for the run controller. Apps have no journal, so their state is SuperLink's.
 
-An app whose ServerApp died has failed: nothing is left from which it could go on. ``fl run resume`` starts it again,
-from its beginning.
+Without a journal, an app cannot be resumed: if its ServerApp crashes, the run fails. ``fl run resume`` restarts it from
+the beginning.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ if TYPE_CHECKING:
     from fl.flower.wire.control import Control, FlowerRun
 
 BUNDLE = "app.fab"
-"""The app in its run's directory."""
+"""File name of the app bundle in the run's directory."""
 FILES = "files"
-"""What the app's ServerApp wrote, likewise: it is started there."""
+"""Subdirectory of the run's directory in which the ServerApp runs and writes its output."""
 LOOK_EVERY_S = 1.0
 
 
 class Apps:
-    """The controller's part for runs of the kind ``app``.
+    """The part of the run controller that handles runs of kind ``app``.
 
     Args:
-        transitions: Writes what happens to a run.
+        transitions: Applies state transitions.
         runs: Directory of all runs.
-        folders: Where a ServerApp looks for its run's folder, by Flower's number.
-        superlink: A client of SuperLink.
+        folders: Directory in which a ServerApp looks up its output folder by Flower run ID.
+        superlink: Returns a client for SuperLink.
         now: The clock.
     """
 
@@ -50,42 +50,42 @@ class Apps:
     ) -> None:
         self._transitions, self._runs, self._folders = transitions, runs, folders
         self._superlink, self._now = superlink, now
-        self._looked_s: dict[int, float] = {}
+        self._checked_s: dict[int, float] = {}
 
     def step(self, run: Run) -> None:
-        """See what became of an active app.
+        """Reconcile an active app's state with SuperLink.
 
         Raises:
-            UnreachableError: If SuperLink does not answer.
+            UnreachableError: If SuperLink does not respond.
         """
-        if run.state == "interrupted" or self._now() - self._looked_s.get(run.number, 0.0) < LOOK_EVERY_S:
+        if run.state == "interrupted" or self._now() - self._checked_s.get(run.number, 0.0) < LOOK_EVERY_S:
             return
-        self._looked_s[run.number] = self._now()
-        found = self._life(run) if run.flower_run is None else self._known(run)
-        if found is not None and run.flower_run is None:  # we died while we handed it over
-            self._set(run, found.run_id)
+        self._checked_s[run.number] = self._now()
+        found = self._find_unclaimed(run) if run.flower_run is None else self._flower_run_of(run)
+        if found is not None and run.flower_run is None:  # the controller crashed during submission
+            self._record_flower_run(run, found.run_id)
         if run.state in ("stopping", "pausing"):
             self._end(run, found)
         elif found is None and run.flower_run is None:
-            self._transitions.move(run, "died", "the controller was started again")
+            self._transitions.move(run, "died", "the controller was restarted")
         elif found is None:
-            self._transitions.move(run, "fail", "SuperLink does not know it any more")
+            self._transitions.move(run, "fail", "SuperLink no longer has this run")
         elif found.is_finished:
             self._finish(run, found)
         elif found.status == "running" and run.state == "starting":
             self._transitions.move(run, "began")
 
     def start(self, run: Run) -> None:
-        """Hand an app to SuperLink.
+        """Submit an app to SuperLink.
 
         Raises:
-            UnreachableError: If SuperLink does not answer; the app is where it was.
+            UnreachableError: If SuperLink does not respond. The app's state is unchanged.
         """
         control = self._superlink()
-        life = self._life(run) if run.state == "interrupted" else None
-        if life is not None:  # SuperLink got it before its answer was lost
+        orphan = self._find_unclaimed(run) if run.state == "interrupted" else None
+        if orphan is not None:  # an earlier submission succeeded, but its response was lost
             with contextlib.suppress(InputError):
-                control.stop(life.run_id)
+                control.stop(orphan.run_id)
         if not self._transitions.move(run, "start", lives=run.lives + 1, flower_run=None):
             return
         try:
@@ -98,25 +98,25 @@ class Apps:
         except OSError as err:
             self._transitions.move(run, "fail", f"cannot read its {BUNDLE}: {err.strerror or err}")
         else:
-            self._set(run, started)
+            self._record_flower_run(run, started)
 
     def _end(self, run: Run, found: FlowerRun | None) -> None:
         if found is None or found.is_finished:
             self._transitions.move(run, "ended", run.reason)
             return
-        with contextlib.suppress(InputError):  # it is over already
+        with contextlib.suppress(InputError):  # already finished
             self._superlink().stop(found.run_id)
 
     def _finish(self, run: Run, found: FlowerRun) -> None:
         if found.state == "completed":
             self._transitions.move(run, "complete")
-        elif found.state == "stopped":  # by somebody at this machine, past the control room
+        elif found.state == "stopped":  # stopped locally, bypassing the control plane
             if self._transitions.move(run, "stop", "it was stopped in SuperLink"):
                 self._transitions.move(run, "ended", run.reason)
         else:
             self._transitions.move(run, "fail", found.details or "its ServerApp failed; fl run log shows why")
 
-    def _known(self, run: Run) -> FlowerRun | None:
+    def _flower_run_of(self, run: Run) -> FlowerRun | None:
         try:
             return self._superlink().run(int(run.flower_run or 0))
         except UnreachableError:
@@ -124,8 +124,8 @@ class Apps:
         except (FLError, KeyError):  # a SuperLink with a new database
             return None
 
-    def _life(self, run: Run) -> FlowerRun | None:
-        """A run of this app with these settings that SuperLink has not finished, and that is no other run's."""
+    def _find_unclaimed(self, run: Run) -> FlowerRun | None:
+        """Find an unfinished Flower run with this app and run config that belongs to no other run."""
         found = [
             one
             for one in self._superlink().runs()
@@ -135,15 +135,15 @@ class Apps:
             others = set(session.scalars(select(Run.flower_run).where(Run.number != run.number)))
         return next((one for one in found if str(one.run_id) not in others), None)
 
-    def _set(self, run: Run, flower_run: int) -> None:
+    def _record_flower_run(self, run: Run, flower_run: int) -> None:
         self._link(run.name, flower_run)
         with self._transitions.store.write() as session:
             session.get_one(Run, run.number).flower_run = run.flower_run = str(flower_run)
 
     def _link(self, name: str, flower_run: int) -> None:
-        """Have the run's ServerApp find its folder; one that was not found in time has made its own."""
+        """Link the output folder under the Flower run ID. If the link comes too late, the ServerApp creates its own."""
         files = self._runs / name / FILES
-        with contextlib.suppress(OSError):  # a full disk is said by whoever writes next
+        with contextlib.suppress(OSError):  # the next write reports a full disk
             files.mkdir(exist_ok=True)
             self._folders.mkdir(mode=0o700, parents=True, exist_ok=True)
             (self._folders / str(flower_run)).symlink_to(files)

@@ -1,8 +1,8 @@
-"""From journals into tables: what a run's events say, as rows of rounds, replies and metrics.
+"""Copy a run's journal events into the store's round, reply and metric tables, which the API and dashboard read.
 
-Lines are taken in order, each exactly once: how many stand in the tables is written in the transaction that wrote them
-(``runs.lines``), so an ingest that was killed goes on where it was. Replies of open rounds are known by number, so that
-a reply that lands is one update by key. Nobody else writes these tables.
+The run controller ingests lines in order and exactly once: the number of ingested lines (``runs.lines``) is updated in
+the same transaction as the rows, so ingestion resumes correctly after a crash. The primary keys of recent replies are
+cached, so that a received reply is one update by key. No other code writes these tables.
 """
 
 from __future__ import annotations
@@ -26,38 +26,38 @@ from server.store.rows import unsettle
 from server.store.tables import Failure, Metric, Round, RoundReply, Run
 
 AT_ONCE = 2000
-"""Lines of one transaction."""
+"""Maximum number of journal lines per transaction."""
 
 Key = tuple[int, int, str, str]
-"""Round, attempt, phase and site of a reply. Evaluations are of attempt 1."""
+"""Round, attempt, phase and site of a reply. Evaluations always have attempt 1."""
 
 NO_ANSWER = frozenset({"site_lost", "session_lost"})
-"""Codes of sites that fell silent: they did not fail, they are away."""
+"""Failure codes that mean that a site is offline. They do not count as task failures."""
 
 COLUMNS = ("outcome", "code", "reason", "at_s", "waited_s", "size_bytes", "num_examples", "report", "until_s")
 
 
 @dataclasses.dataclass(slots=True)
 class JournalSummary:
-    """What all lines so far say of the run as a whole. Lines count from 0; -1 is none."""
+    """Run-level state from the journal lines read so far. Line numbers start at 0; -1 means none."""
 
     started_line: int = -1
-    """Of the newest ``run_started``."""
+    """Line of the latest ``run_started`` event."""
     ended_line: int = -1
     ended: events.RunEnded | None = None
-    """The newest, unless the run was taken up again since."""
+    """The latest end event, unless the run has been resumed since."""
     initialised: events.ModelInitialised | None = None
     committed: events.RoundCommitted | None = None
-    """The newest."""
+    """The latest committed round."""
     completed_models: dict[int, str] = dataclasses.field(default_factory=dict)
     """By round, the digest of a model file after the frozen parameters were added to it."""
     created_s: float | None = None
-    """Seconds since 1970."""
+    """Creation as Unix time in seconds."""
     opened_s: dict[int, float] = dataclasses.field(default_factory=dict)
     """When each round was first opened."""
 
     def take(self, record: Record) -> None:
-        """Take one more line into account."""
+        """Process the next journal record."""
         match record.event:
             case events.RunCreated():
                 self.created_s = record.time.timestamp()
@@ -77,35 +77,35 @@ class JournalSummary:
 
 @dataclasses.dataclass(slots=True)
 class _Streak:
-    """A site's errors, one after the other, as far as some lines tell."""
+    """A site's consecutive failures within one batch of journal lines."""
 
     is_new: bool = False
-    """Whether there was a success, so that what came before does not count."""
+    """Whether the batch contains a success, which resets the stored count."""
     count: int = 0
     since_s: float = 0.0
     last: events.ReplyFailed | None = None
 
     def add(self, event: events.ReplyFailed, at_s: float) -> None:
-        """One more."""
+        """Count a failure."""
         self.since_s = self.since_s if self.count else at_s
         self.count, self.last = self.count + 1, event
 
     def end(self) -> None:
-        """A success."""
+        """Reset the count after a success."""
         self.is_new, self.count, self.last = True, 0, None
 
 
 class Ingest:
-    """The tables of one run, kept up with its journal.
+    """Keeps one run's rows up to date with its journal.
 
     Args:
         run: The run's number.
-        journal: Its directory.
-        lines: Lines that stand in the tables already.
-        is_secure: Whether its rounds are secure aggregation.
+        journal: The journal's directory.
+        lines: Number of lines already ingested.
+        is_secure: Whether the run uses secure aggregation.
 
     Attributes:
-        seen: What all lines that were read say.
+        seen: Summary of all lines read so far.
     """
 
     def __init__(self, run: int, journal: Path, lines: int, *, is_secure: bool) -> None:
@@ -121,10 +121,10 @@ class Ingest:
         self._streaks: dict[tuple[str, str], _Streak] = {}
 
     def more(self) -> Sequence[Record]:
-        """Lines that came since, at most ``AT_ONCE``; the same again until ``write`` took them.
+        """Return up to ``BATCH_LINES`` new records. The same records are returned until ``done`` is called.
 
         Raises:
-            JournalError: If the journal is damaged.
+            JournalError: If the journal is corrupt.
         """
         if not self._waiting:
             for record in self._reader.more():
@@ -135,14 +135,14 @@ class Ingest:
         return self._waiting[:AT_ONCE]
 
     def write(self, session: Session, records: Sequence[Record]) -> None:
-        """Bring lines that ``more`` gave into the tables, in this transaction; then ``done`` or ``forget``."""
+        """Write records from ``more`` in this transaction. Then call ``done`` on commit, or ``forget`` on rollback."""
         run = session.get_one(Run, self.run)
-        replies = self._replies = self._known(session) if self._replies is None else self._replies
+        replies = self._replies = self._load_recent_replies(session) if self._replies is None else self._replies
         self._changed.clear()
         self._metrics.clear()
         self._streaks.clear()
         for record in records:
-            self._take(session, run, replies, record)
+            self._handle_event(session, run, replies, record)
         self._write_replies(session, replies)
         self._write_streaks(session)
         unsettle(session, {site for _, _, _, site in self._changed})
@@ -154,29 +154,29 @@ class Ingest:
         session.flush()
 
     def done(self, records: Sequence[Record]) -> None:
-        """The transaction is committed."""
+        """Advance past records whose transaction was committed."""
         self.lines = records[-1].seq + 1
         del self._waiting[: len(records)]
         self._rounds.clear()
         if replies := self._replies:
-            # What is told of a round long committed is told of a late reply; that one is looked up anew.
+            # Only a late reply refers to an older round, and its row is then loaded again.
             newest = max(key[0] for key in replies)
             self._replies = {key: row for key, row in replies.items() if key[0] >= newest - 1}
 
     def forget(self) -> None:
-        """The transaction was undone: what was remembered of it is not so."""
+        """Discard the cached rows after a rollback."""
         self._replies = None
         self._rounds.clear()
 
     # ---- events ----
 
     def _apply(self, record: Record) -> None:
-        """Keep the state that the summary is made of, without the replies of old rounds: those grow with the sites."""
+        """Update the state behind the run summary, dropping old rounds' replies because they grow with the sites."""
         self._state.apply(record)
         if isinstance(record.event, events.RoundCommitted) and (old := self._state.rounds.get(record.event.round - 2)):
             self._state.rounds[old.number] = RoundState(old.number, committed=old.committed, evaluated=old.evaluated)
 
-    def _take(self, session: Session, run: Run, replies: dict[Key, dict[str, Any]], record: Record) -> None:
+    def _handle_event(self, session: Session, run: Run, replies: dict[Key, dict[str, Any]], record: Record) -> None:
         at_s = record.time.timestamp()
         match record.event:
             case events.RunCreated() as event:
@@ -190,11 +190,11 @@ class Ingest:
                     if site not in landed:
                         self._set((event.round, event.attempt, self._phase, site), at_s, outcome="asked")
             case events.UpdateLanded() as event:
-                self._land(session, event, at_s)
+                self._record_update(session, event, at_s)
             case events.StageClosed() as event:
                 self._round(session, event.round).stage = event.stage
             case events.SumLanded() as event:
-                self._land_sum(session, event, at_s)
+                self._record_sum(session, event, at_s)
             case events.UpdateDropped() as event:
                 self._drop(session, event, at_s)
             case events.ReplyFailed() as event:
@@ -209,23 +209,23 @@ class Ingest:
                 self._set(key, at_s, outcome="waits", code="", reason=event.reason, waited_s=0.0, until_s=event.until_s)
             case events.ReplyLate() as event:
                 key = self._newest(session, event.round, event.phase, event.site)
-                if replies.get(key, {}).get("outcome") != "landed":  # else it answered twice
+                if replies.get(key, {}).get("outcome") != "landed":  # otherwise it is a duplicate reply
                     self._set(key, at_s, outcome="late")
             case events.RoundClosed() as event:
                 entry = self._round(session, event.round)
                 entry.state, entry.closed_s, entry.survivors = "closed", at_s, len(event.survivors)
                 entry.because = event.because[:64]
-                self._miss(event.round, event.attempt, {"train", "secagg"}, at_s)
+                self._mark_missing(event.round, event.attempt, {"train", "secagg"}, at_s)
             case events.RoundAbandoned() as event:
                 entry = self._round(session, event.round)
                 entry.state, entry.because = "abandoned", event.because[:64]
-                self._miss(event.round, event.attempt, {"train", "secagg"}, at_s)
+                self._mark_missing(event.round, event.attempt, {"train", "secagg"}, at_s)
             case events.RoundCommitted() as event:
                 entry = self._round(session, event.round)
                 entry.state, entry.committed_s, entry.fold_s = "committed", at_s, event.fold_s
                 entry.model_digest = event.model_digest[:64]
                 run.rounds_done = event.round
-                self._measure("training", event.round, event.metrics)
+                self._record_metrics("training", event.round, event.metrics)
             case events.EvaluationOpened() as event:
                 for site in event.cohort:
                     self._set((event.round, 1, "evaluate", site), at_s, outcome="asked")
@@ -234,9 +234,9 @@ class Ingest:
                 self._streak(event.site, "evaluate").end()
                 self._set(key, at_s, outcome="landed", waited_s=event.waited_s, num_examples=event.num_examples)
             case events.Evaluated() as event:
-                self._measure(event.at, event.round, event.metrics)
+                self._record_metrics(event.at, event.round, event.metrics)
                 if event.at == "sites":
-                    self._miss(event.round, 1, {"evaluate"}, at_s)
+                    self._mark_missing(event.round, 1, {"evaluate"}, at_s)
 
     def _open(self, session: Session, event: events.RoundOpened, at_s: float) -> None:
         entry = session.get(Round, (self.run, event.round))
@@ -248,7 +248,7 @@ class Ingest:
         entry.wanted, entry.quorum, entry.until_s = event.wanted, event.quorum, at_s + event.deadline_s
         self._rounds[event.round] = entry
 
-    def _land(self, session: Session, event: events.UpdateLanded, at_s: float) -> None:
+    def _record_update(self, session: Session, event: events.UpdateLanded, at_s: float) -> None:
         self._round(session, event.round).received_bytes += event.size_bytes
         self._streak(event.site, self._phase).end()
         self._set(
@@ -263,7 +263,7 @@ class Ingest:
             report=json.dumps(event.report) if event.report else "",
         )
 
-    def _land_sum(self, session: Session, event: events.SumLanded, at_s: float) -> None:
+    def _record_sum(self, session: Session, event: events.SumLanded, at_s: float) -> None:
         self._round(session, event.round).received_bytes += event.size_bytes * len(event.survivors)
         for site in event.survivors:
             self._streak(site, self._phase).end()
@@ -283,7 +283,7 @@ class Ingest:
         entry.state, entry.closed_s = "open", None
         self._set(key, at_s, outcome="asked", waited_s=None, size_bytes=0, num_examples=None, report="")
 
-    def _measure(self, place: str, number: int, metrics: Mapping[str, float]) -> None:
+    def _record_metrics(self, place: str, number: int, metrics: Mapping[str, float]) -> None:
         for name, value in metrics.items():
             if not name.startswith(EVALUATION):
                 self._metrics[place[:16], name[:64], number] = float(value)
@@ -296,14 +296,14 @@ class Ingest:
         return self._rounds[number]
 
     def _newest(self, session: Session, number: int, phase: str, site: str) -> Key:
-        """The last attempt in which a site was asked, looked up if it is long ago."""
+        """Return the key of the last attempt in which a site was selected, loading it if it is not cached."""
         assert self._replies is not None
         known = [key for key in self._replies if (key[0], key[2], key[3]) == (number, phase, site)]
         if not known:
             query = select(RoundReply).where(
                 RoundReply.run == self.run, RoundReply.round == number, RoundReply.site == site
             )
-            found = _remembered(session.scalars(query.where(RoundReply.phase == phase)))
+            found = _cache_entries(session.scalars(query.where(RoundReply.phase == phase)))
             self._replies.update(found)
             known = list(found)
         return max(known, default=(number, 1, phase, site))
@@ -316,8 +316,8 @@ class Ingest:
         row.update(values, at_s=at_s)
         self._changed.add(key)
 
-    def _miss(self, number: int, attempt: int, phases: set[str], at_s: float) -> None:
-        """Those of whom nothing came."""
+    def _mark_missing(self, number: int, attempt: int, phases: set[str], at_s: float) -> None:
+        """Mark the requests that got no reply as missing."""
         for key, row in (self._replies or {}).items():
             if key[0] == number and key[1] == attempt and key[2] in phases and row["outcome"] == "asked":
                 row.update(outcome="missing", waited_s=at_s - row["at_s"], at_s=at_s)
@@ -349,7 +349,7 @@ class Ingest:
         return self._streaks.setdefault((site, "evaluate" if phase == "evaluate" else "train"), _Streak())
 
     def _write_streaks(self, session: Session) -> None:
-        """Failures since the last success: one row a site, gone with a success."""
+        """Store the failures since the last success: one row per site and phase, deleted on success."""
         if not self._streaks:
             return
         sites = {site for site, _ in self._streaks}
@@ -369,14 +369,14 @@ class Ingest:
             row.run, row.round = self.run, streak.last.round
             row.code, row.reason = streak.last.code[:32], streak.last.reason
 
-    def _known(self, session: Session) -> dict[Key, dict[str, Any]]:
-        """Replies of the last rounds, as they stand in the tables."""
+    def _load_recent_replies(self, session: Session) -> dict[Key, dict[str, Any]]:
+        """Load the replies of the last two rounds from the store."""
         newest = session.scalar(select(func.max(RoundReply.round)).where(RoundReply.run == self.run)) or 0
         query = select(RoundReply).where(RoundReply.run == self.run, RoundReply.round >= newest - 1)
-        return _remembered(session.scalars(query.order_by(RoundReply.number)))
+        return _cache_entries(session.scalars(query.order_by(RoundReply.number)))
 
 
-def _remembered(rows: Iterable[RoundReply]) -> dict[Key, dict[str, Any]]:
+def _cache_entries(rows: Iterable[RoundReply]) -> dict[Key, dict[str, Any]]:
     return {
         (row.round, row.attempt, row.phase, row.site): {
             "number": row.number,

@@ -1,4 +1,4 @@
-"""Who holds a journal: its lock tells at once whether a ServerApp is alive; Flower needs a minute to notice."""
+"""Use a journal's lock as the run controller's liveness check for a ServerApp. Flower takes a minute to notice."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fl.system.files import Lock
 
 
 def is_held(journal: Path) -> bool:
-    """Whether a process writes this journal now."""
+    """Return whether a process currently holds this journal's lock."""
     try:
         with Lock(journal / "lock"):
             return False
@@ -21,10 +21,10 @@ def is_held(journal: Path) -> bool:
 
 
 def kill_holder(journal: Path) -> bool:
-    """End the process that writes this journal, if it is one of this machine and really has the lock open.
+    """Kill the process that holds this journal, if it is on this machine and really has the lock file open.
 
     Returns:
-        Whether it was sent SIGKILL.
+        Whether SIGKILL was sent.
     """
     lock = (journal / "lock").resolve()
     try:

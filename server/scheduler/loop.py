@@ -1,25 +1,25 @@
-"""The run controller: a reconciliation loop that brings each run to the state that operators want.
+"""The run controller: a reconciliation loop that drives each run to its desired state.
 
-One thread of the control room runs it. API, dashboard and commands never call it: they change a run's state in the
-store (``server.actions.runs``) and wake it. ``states`` has the table of states that both sides follow.
+It runs in one thread of the control plane. The API, the dashboard and commands never call it; they change a run's state
+in the store (``server.actions.runs``) and wake it up. Both sides follow the state machine in ``states``.
 
 Several times a second, ``tick`` does three things:
 
-1. For each active run it copies new lines of the journal into the tables (``ingest``), and learns from them that the
-   run has begun, ended or failed.
-2. It sees what became of the run's ServerApp: stops it if the run is to be paused or stopped; calls the run
-   ``interrupted`` if the ServerApp is gone, which the journal's lock shows at once and SuperLink after a minute.
-3. It gives interrupted runs to SuperLink again, and then, as long as there are places, those that are next in the queue
-   (``queue``). A ServerApp that takes up a journal goes on where the journal ends.
+1. For each active run, it copies new journal lines into the store (``ingest``), which shows whether the run has
+   started, ended or failed.
+2. It checks the run's ServerApp. It stops the ServerApp if the run is being paused or stopped, and marks the run
+   ``interrupted`` if the ServerApp has died, which the journal's lock shows at once and SuperLink after a minute.
+3. It resubmits interrupted runs to SuperLink, then fills the free run slots from the queue (``queue``). A ServerApp
+   resumes from the end of its journal.
 
-Runs of the kind ``app`` have no journal: ``flower_apps`` follows them in SuperLink.
+Runs of kind ``app`` have no journal; ``flower_apps`` tracks them through SuperLink.
 
-What is never true:
+Invariants:
 
-* Two ServerApps write one journal. A run is started only while nobody has its journal's lock.
-* A state depends on what this process remembers. All of it is in the store and the journals, so that the controller can
-  be killed at any instant.
-* A run is given up for a process that died, unless it dies ``MOST_DEATHS`` times without a round in between.
+* At most one ServerApp writes a journal, because a run is started only while its journal's lock is free.
+* No run state exists only in memory. It is all in the store and the journals, so the controller can be killed at any
+  time.
+* A crash fails a run only if it happens ``MAX_CRASHES`` times without a round completing in between.
 """
 
 from __future__ import annotations
@@ -62,41 +62,41 @@ log = logging.getLogger(__name__)
 TICK_S, GLANCE_S = 0.3, 0.02
 LOOK_EVERY_S = 1.0
 KILL_AFTER_S = 30.0
-"""A ServerApp that was told to end, or whose run is over for Flower, gets so long to let go of the journal."""
+"""How long a ServerApp that should exit may keep the journal's lock before it is killed."""
 MOST_DEATHS = 6
-"""Deaths without a round in between, after which a run has failed."""
+"""A run fails after this many crashes without a completed round in between."""
 FIRST_DELAY_S, LONGEST_DELAY_S = 1.0, 60.0
 
 
 @dataclasses.dataclass(slots=True)
 class _Watched:
-    """What is remembered of an active run, for as long as it is."""
+    """The controller's in-memory state for an active run."""
 
     ingest: Ingest
     answer: Path | None = None
-    """Where it will be, if the run is a question."""
-    looked_s: float = 0.0
+    """Path of the result file, if the run is a federated analytics query."""
+    checked_s: float = 0.0
     busy_since_s: float | None = None
-    """Since when its journal is held by somebody who should let go."""
+    """Since when the journal has been locked by a ServerApp that should have exited."""
     asked_to_end: str | None = None
-    deaths: int = 0
+    crashes: int = 0
     rounds: int = -1
-    """Rounds done at the last death."""
-    again_s: float = 0.0
-    """Not started again before then."""
+    """Number of completed rounds at the last crash."""
+    restart_at_s: float = 0.0
+    """Earliest time of the next restart (crash backoff)."""
 
 
 class Controller:
-    """Starts, follows, resumes and ends runs.
+    """Starts, monitors, resumes and stops runs.
 
     Args:
-        store: Where they are.
-        home: The server's home.
-        live: Where events go.
-        runs_at_once: Places for runs.
-        weights: How much each project is due in the queue.
-        connect: Makes a client of SuperLink; the home's by default.
-        traces: Where spans go, if anywhere.
+        store: The database of runs.
+        home: The centre's state directory.
+        live: The hub to publish live events to.
+        runs_at_once: Number of run slots, which limits the concurrent runs.
+        weights: Fair-share weight of each project.
+        connect: Creates a client for SuperLink. Defaults to ``home.connect``.
+        traces: The OpenTelemetry exporter, if tracing is enabled.
         now: The clock, for tests.
     """
 
@@ -124,41 +124,41 @@ class Controller:
         self._traces = traces
         self._watched: dict[int, _Watched] = {}
         self._poked = threading.Event()
-        self._said = ""
+        self._last_warning = ""
 
     def poke(self) -> None:
-        """Look now: something changed. From any thread."""
+        """Wake the loop immediately, because something has changed. Thread-safe."""
         self._poked.set()
 
     def run(self, ended: threading.Event) -> None:
-        """Look again and again, until ``ended``; what goes wrong is said, and tried again."""
+        """Reconcile until ``ended`` is set. Errors are logged, and the next tick retries."""
         while not ended.is_set():
-            self._rest()
+            self._sleep()
             self._poked.clear()
             try:
                 self.tick()
-                self._say("")
-            except FLError as err:  # SuperLink is being started again, the disk is full
-                self._say(err.message)
+                self._warn_once("")
+            except FLError as err:  # for example, SuperLink is restarting or the disk is full
+                self._warn_once(err.message)
             except Exception:
-                log.exception("the controller goes on after")
+                log.exception("unexpected error in the run controller; continuing")
                 time.sleep(1.0)
         self._disconnect()
 
-    def _rest(self) -> None:
-        """Until the next tick is due, somebody pokes, or a question has its answer, for which somebody waits."""
+    def _sleep(self) -> None:
+        """Sleep until the next tick, a ``poke``, or the result of a query, for which a user is waiting."""
         awaited = [it.answer for it in self._watched.values() if it.answer and not os.path.exists(it.answer)]
         until = time.monotonic() + TICK_S
         while not self._poked.wait(GLANCE_S if awaited else TICK_S) and time.monotonic() < until:
             if any(map(os.path.exists, awaited)):
-                self._poked.wait(GLANCE_S)  # the journal's last lines follow it
+                self._poked.wait(GLANCE_S)  # the journal's last lines are written just after the result
                 return
 
     def tick(self) -> None:
-        """One look at everything.
+        """Reconcile all runs once.
 
         Raises:
-            UnreachableError: If SuperLink does not answer; journals were read all the same.
+            UnreachableError: If SuperLink does not respond. Journals are still ingested.
             StorageError: If the store cannot be written.
         """
         self._audit_watch.look()
@@ -196,7 +196,7 @@ class Controller:
             self._end(run, watched)
         elif run.state == "interrupted":
             return
-        elif ended and ended.status == "stopped":  # by somebody at this machine, past the control room
+        elif ended and ended.status == "stopped":  # stopped locally, bypassing the control plane
             if self.transitions.move(run, "stop", ended.reason):
                 self.transitions.move(run, "ended", ended.reason)
         elif ended:
@@ -205,54 +205,56 @@ class Controller:
             has_begun = seen.started_line >= run.from_line
             if has_begun and run.state == "starting":
                 self.transitions.move(run, "began")
-            if self.now() - watched.looked_s >= LOOK_EVERY_S:
-                watched.looked_s = self.now()
-                self._look(run, watched, has_begun)
+            if self.now() - watched.checked_s >= LOOK_EVERY_S:
+                watched.checked_s = self.now()
+                self._check_alive(run, watched, has_begun)
 
-    def _look(self, run: Run, watched: _Watched, has_begun: bool) -> None:
-        """See whether a run's ServerApp lives."""
-        if run.flower_run is None:  # we died while we handed it over
-            found = next(self._lives(run), None)
+    def _check_alive(self, run: Run, watched: _Watched, has_begun: bool) -> None:
+        """Check that a run's ServerApp is alive."""
+        if run.flower_run is None:  # the controller crashed during submission
+            found = next(self._unfinished_flower_runs(run), None)
             if found is None:
-                self._died(run, watched, "the controller was started again")
+                self._handle_crash(run, watched, "the controller was restarted")
             else:
                 self._set(run, flower_run=str(found))
             return
         is_gone = has_begun and not journal_lock.is_held(self._journal(run))
-        why = "its ServerApp is gone" if is_gone else self._why_over(run)
+        why = "its ServerApp exited unexpectedly" if is_gone else self._finished_reason(run)
         if why is None:
             return
-        # The last lines may have come since they were read; they count first.
+        # The ServerApp may have recorded a regular end since the last read, which takes precedence.
         self._ingest(run, watched)
         if watched.ingest.seen.ended_line < run.from_line:
-            self._died(run, watched, why)
+            self._handle_crash(run, watched, why)
 
-    def _why_over(self, run: Run) -> str | None:
-        """Why Flower thinks a run is over; ``None`` while it does not."""
+    def _finished_reason(self, run: Run) -> str | None:
+        """Return why Flower considers a run finished, or ``None`` if it does not."""
         try:
             found = self._superlink().run(int(run.flower_run or 0))
         except UnreachableError:
             raise
-        except (FLError, KeyError):  # a SuperLink with a new database knows nothing of it
-            return "SuperLink does not know it any more"
+        except (FLError, KeyError):  # SuperLink has a new database
+            return "SuperLink no longer has this run"
         return f"its ServerApp {found.details or found.state}" if found.is_finished else None
 
-    def _died(self, run: Run, watched: _Watched, why: str) -> None:
+    def _handle_crash(self, run: Run, watched: _Watched, why: str) -> None:
         done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
-        watched.deaths = 1 if done > watched.rounds else watched.deaths + 1
+        watched.crashes = 1 if done > watched.rounds else watched.crashes + 1
         watched.rounds = done
-        if watched.deaths >= MOST_DEATHS:
-            self.transitions.move(run, "fail", f"died {watched.deaths} times in round {done + 1}, last: {why}")
+        if watched.crashes >= MOST_DEATHS:
+            self.transitions.move(
+                run, "fail", f"crashed {watched.crashes} times in round {done + 1}, last cause: {why}"
+            )
             return
-        delay_s = 0.0 if watched.deaths == 1 else min(FIRST_DELAY_S * 2 ** (watched.deaths - 2), LONGEST_DELAY_S)
-        watched.again_s = self.now() + delay_s
-        log.info("run %s is interrupted: %s", run.name, why)
+        delay_s = 0.0 if watched.crashes == 1 else min(FIRST_DELAY_S * 2 ** (watched.crashes - 2), LONGEST_DELAY_S)
+        watched.restart_at_s = self.now() + delay_s
+        log.info("run %s was interrupted: %s", run.name, why)
         self.transitions.move(run, "died", why)
 
     def _end(self, run: Run, watched: _Watched) -> None:
-        """End a run's ServerApp, and say so in its journal once it has let go of it."""
+        """Stop a run's ServerApp, and record the stop in the journal once the lock is free."""
         if run.flower_run is not None and watched.asked_to_end != run.flower_run:
-            with contextlib.suppress(InputError):  # it is over already
+            with contextlib.suppress(InputError):  # already finished
                 self._superlink().stop(int(run.flower_run))
             watched.asked_to_end = run.flower_run
         try:
@@ -266,20 +268,20 @@ class Controller:
         self.transitions.move(run, "ended", run.reason)
 
     def _complete(self, run: Run, watched: _Watched) -> None:
-        journal, made = self._journal(run), []
+        journal, registered = self._journal(run), []
 
         def register(session: Session, row: Run) -> None:
             row.rounds_done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
             models.audit_vote(session, row, journal)
-            made.append(models.register(session, row, journal, watched.ingest.seen, now_s=self.now()))
+            registered.append(models.register(session, row, journal, watched.ingest.seen, now_s=self.now()))
 
-        if self.transitions.move(run, "complete", then=register) and made[0] is not None:
-            self.live.publish("model", str(made[0].number), project=run.project, run=run.name)
+        if self.transitions.move(run, "complete", then=register) and registered[0] is not None:
+            self.live.publish("model", str(registered[0].number), project=run.project, run=run.name)
 
-    # ---- the next one ----
+    # ---- starting runs ----
 
     def _start_next(self) -> None:
-        """Start again what was interrupted, and what is next in the queue as long as there are places."""
+        """Restart interrupted runs, then start queued runs while slots are free."""
         now_s = self.now()
         with self.store.read() as session:
             active = session.scalars(select(Run).where(Run.state.in_(ACTIVE)).order_by(Run.number)).all()
@@ -294,27 +296,27 @@ class Controller:
                 self._apps.start(run)
                 continue
             watched = self._watch(run)
-            if now_s >= watched.again_s:
+            if now_s >= watched.restart_at_s:
                 try:
                     self._start(run, watched)
                 except JournalError as err:
                     self.transitions.move(run, "fail", err.message)
 
     def _start(self, run: Run, watched: _Watched) -> None:
-        """Hand a run to SuperLink, once nobody else has its journal."""
+        """Submit a run to SuperLink, once its journal's lock is free."""
         journal = self._journal(run)
         if journal_lock.is_held(journal):
             self._wait_for_journal(run, watched)
             return
         watched.busy_since_s = None
         control = self._superlink()
-        for life in self._lives(run):  # Flower may think that it runs, or have it in its own queue
+        for flower_run in self._unfinished_flower_runs(run):  # Flower may still list the run as running or pending
             with contextlib.suppress(InputError):
-                control.stop(life)
+                control.stop(flower_run)
         self._ingest(run, watched)
         ended = watched.ingest.seen.ended
         if ended and ended.status == "completed":
-            self._complete(run, watched)  # the ServerApp that was given up came to its end
+            self._complete(run, watched)  # a ServerApp that was presumed dead finished the run
             return
         lines = watched.ingest.lines
         if not self.transitions.move(run, "start", lives=run.lives + 1, from_line=lines, flower_run=None):
@@ -324,16 +326,16 @@ class Controller:
             started = runs.hand_over(control, journal, app, secagg=self.home.secagg)
         except UnreachableError as err:
             self._disconnect()
-            self._died(run, watched, err.message)
+            self._handle_crash(run, watched, err.message)
             return
         except FLError as err:
             self.transitions.move(run, "fail", err.message)
             return
         self._set(run, flower_run=str(started), app_digest=hashlib.sha256(app).hexdigest())
-        log.info("run %s was handed to SuperLink as %d", run.name, started)
+        log.info("run %s was submitted to SuperLink as %d", run.name, started)
 
-    def _lives(self, run: Run) -> Iterator[int]:
-        """Flower's numbers of what it has of this run and has not finished."""
+    def _unfinished_flower_runs(self, run: Run) -> Iterator[int]:
+        """Return the IDs of the unfinished Flower runs that use this run's journal."""
         journal = str(self._journal(run).resolve())
         found = self._superlink().runs()
         return iter(
@@ -341,15 +343,15 @@ class Controller:
         )
 
     def _wait_for_journal(self, run: Run, watched: _Watched) -> None:
-        """Be patient with a ServerApp that has to end; but not for ever."""
+        """Wait for a ServerApp to release the journal, and kill it after ``KILL_AFTER_S``."""
         if watched.busy_since_s is None:
             watched.busy_since_s = self.now()
         elif self.now() - watched.busy_since_s > KILL_AFTER_S:
             watched.busy_since_s = self.now()
             if journal_lock.kill_holder(self._journal(run)):
-                log.warning("run %s: killed a ServerApp that did not end", run.name)
+                log.warning("run %s: killed a ServerApp that did not exit", run.name)
 
-    # ---- small things ----
+    # ---- utilities ----
 
     def _watch(self, run: Run) -> _Watched:
         watched = self._watched.get(run.number)
@@ -389,12 +391,12 @@ class Controller:
         return self._control
 
     def _disconnect(self) -> None:
-        """A SuperLink of another life has another port and certificate: they are read again."""
+        """Drop the client. After a restart of the centre, SuperLink has a new port and certificate to read."""
         if self._control is not None:
             self._control.close()
             self._control = None
 
-    def _say(self, words: str) -> None:
-        if words and words != self._said:
-            log.warning("%s", words)
-        self._said = words
+    def _warn_once(self, message: str) -> None:
+        if message and message != self._last_warning:
+            log.warning("%s", message)
+        self._last_warning = message

@@ -1,4 +1,4 @@
-"""What is kept of a run that is complete: its last model with where it comes from, or the vote on one."""
+"""Record a completed run's results, for the run controller: its model in the model registry, or its vote's audit."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from server.store.tables import Model, Run
 
 
 def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *, now_s: float) -> Model | None:
-    """Register a run's final model, once; with ``journal.keep_best``, the model of its best round as well.
+    """Register a run's final model, and with ``journal.keep_best`` that of its best round. This is idempotent.
 
     Args:
-        session: A transaction that writes.
+        session: A write transaction.
         run: The run.
-        journal: Its directory.
-        seen: What its journal says.
-        now_s: Seconds since 1970.
+        journal: The journal's directory.
+        seen: Summary of the journal.
+        now_s: Unix time in seconds.
 
     Returns:
-        The final model's row; ``None`` if there is none, or its file is gone.
+        The final model's row; ``None`` if there is none, or its file is missing.
     """
     if seen.committed is None:
         return None
@@ -68,14 +68,14 @@ def _register_round(
 
 
 def audit_vote(session: Session, run: Run, journal: Path) -> None:
-    """If a run was a vote: the model's digest, who voted, how many said yes, and the digest of the receipt."""
+    """If the run was a vote, audit the model's digest, the voters, the approvals and the receipt's digest."""
     if json.loads(run.config).get("measure", {}).get("question") != "vote":
         return
     try:
         found = journals.measured(journal)
-        said: dict[str, object] = {
+        details: dict[str, object] = {
             key: found[key] for key in ("model", "yes", "sites", "votes", "receipt", "warnings") if key in found
         }
     except (FLError, OSError) as err:
-        said = {"unreadable": str(err)}
-    audit.append(session, audit.Actor(who=run.submitted_by, via="controller"), "model.vote", run.name, after=said)
+        details = {"unreadable": str(err)}
+    audit.append(session, audit.Actor(who=run.submitted_by, via="controller"), "model.vote", run.name, after=details)

@@ -1,4 +1,4 @@
-"""New lines of a journal as live events (``server.events.hub``)."""
+"""Publish new journal records as live events (``server.events.hub``). The run controller calls this after ingest."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from fl.journal.state import Record
 from server.events.hub import EventHub
 
 RECENT_S = 60.0
-"""Lines that are older are history: a controller that catches up does not publish it."""
+"""Older records are not published, so that a controller that is catching up does not replay history."""
 
 
 def publish(live: EventHub, name: str, project: str, records: Sequence[Record], *, now_s: float) -> None:
-    """Publish an event a line, on the topics ``round``, ``reply`` and ``metric``."""
+    """Publish an event for each record, on the topics ``round``, ``reply`` and ``metric``."""
     for record in records:
         if record.time.timestamp() < now_s - RECENT_S:
             continue

@@ -1,8 +1,8 @@
-"""Which waiting run starts next: projects share the fleet fairly, and within a project priority and age decide.
+"""The fair-share run queue, from which the run controller picks the next run.
 
-A project's share is what its runs used lately, divided by its weight. Use fades with a half-life, so that a project
-that trained all night does not wait for ever, and one that slept does not hoard (the decayed usage of Slurm's
-multifactor priority and of Kay and Lauder, "A fair share scheduler", CACM 1988).
+Projects share the fleet by recent usage divided by weight. Within a project, priority and then age decide. Usage decays
+with a half-life, so that a heavy user does not wait for ever and an idle project does not accumulate credit (the
+decayed usage of Slurm's multifactor priority and of Kay and Lauder, "A fair share scheduler", CACM 1988).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from server.store import tables
 from server.store.tables import Run
 
 HALF_LIFE_S = 24 * 3600.0
-"""After how long a second of use counts half."""
+"""Half-life of recorded usage."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,28 +31,28 @@ class QueuedRun:
     priority: int
     """Higher starts first, within a project."""
     submitted_s: float
-    """Seconds since 1970."""
+    """Unix time in seconds."""
     start_s: float = 0.0
-    """Not before then; 0 at once."""
+    """Earliest start time; 0 means immediately."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ProjectUse:
-    """What a run of a project used, from one moment to another."""
+    """A period in which a project's run occupied sites."""
 
     project: str
     from_s: float
     to_s: float
     sites: int = 1
-    """How many sites worked for it, in the mean."""
+    """Mean number of sites occupied."""
 
 
 def decayed(uses: Iterable[ProjectUse], now_s: float) -> dict[str, float]:
-    """Site-seconds of use by project, each counted by its age.
+    """Return each project's usage in site-seconds, decayed by age.
 
     Args:
-        uses: Of any age; those in the future count nothing.
-        now_s: Seconds since 1970.
+        uses: Usage periods of any age. Time in the future is ignored.
+        now_s: Unix time in seconds.
 
     Returns:
         By project, the integral of ``sites · 2^(-age / half-life)`` over its uses.
@@ -70,16 +70,16 @@ def decayed(uses: Iterable[ProjectUse], now_s: float) -> dict[str, float]:
 def order(
     waiting: Iterable[QueuedRun], used: Mapping[str, float], now_s: float, *, weights: Mapping[str, float] | None = None
 ) -> list[QueuedRun]:
-    """The runs that may start now, the next one first.
+    """Return the runs that may start now, in starting order.
 
-    Projects take turns: after each run the project is counted as if it had used the median of all projects, so that
-    one project with a hundred runs does not fill every free place.
+    Projects take turns: each selected run adds the median usage of all projects to its own project, so that one project
+    with a hundred runs does not fill every free slot.
 
     Args:
-        waiting: The queue; those whose ``start_s`` has not come are left out.
-        used: Decayed use by project (``decayed``).
-        now_s: Seconds since 1970.
-        weights: How much each project is due, in proportion; 1 for those that are not named.
+        waiting: The queued runs. Those whose ``start_s`` is in the future are omitted.
+        used: Decayed usage by project (``decayed``).
+        now_s: Unix time in seconds.
+        weights: Relative share of each project; 1 for projects that are not listed.
     """
     due = sorted(
         (run for run in waiting if run.start_s <= now_s),
@@ -101,7 +101,7 @@ def order(
 
 
 def asked(runs: Iterable[Run]) -> list[QueuedRun]:
-    """Runs as the queue orders them."""
+    """Convert run rows to queue entries."""
     return [
         QueuedRun(
             run=run.name,
@@ -115,7 +115,7 @@ def asked(runs: Iterable[Run]) -> list[QueuedRun]:
 
 
 def uses(session: Session, now_s: float) -> list[ProjectUse]:
-    """What runs used in the last ten half-lives, by project."""
+    """Load the usage periods of the last ten half-lives."""
     old_s = now_s - 10 * HALF_LIFE_S
     found = session.execute(
         select(Run.project, tables.Use.from_s, tables.Use.to_s, tables.Use.sites)

@@ -1,4 +1,4 @@
-"""Runs that an operator has to resume: those without a row in the store, and those of an earlier ``fl up``."""
+"""Recover runs at startup: adopt journals that are missing from the store, and stop runs of an earlier ``fl up``."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from server.store.tables import Run
 
 
 def adopt(store: Store, folder: Path) -> list[str]:
-    """Give each journal without a row one, and its rounds their tables.
+    """Add each journal that has no row in the store, and ingest its rounds.
 
-    A run that was under way is stopped, not started: whoever brought the journal here decides.
+    An unfinished run is marked as stopped, not started, so that the operator decides whether to resume it.
 
     Returns:
-        The names of the runs that were found.
+        The names of the runs that were adopted.
     """
     with store.read() as session:
         known = set(session.scalars(select(Run.name)))
@@ -34,7 +34,7 @@ def adopt(store: Store, folder: Path) -> list[str]:
         try:
             state, config = load_state(directory), load_config(directory)
         except JournalError:
-            continue  # it is damaged, and stays where it is
+            continue  # a corrupt journal is left untouched
         if state.created is None or state.created_at is None:
             continue
         ended_s = state.updated.timestamp() if state.updated else None
@@ -47,7 +47,7 @@ def adopt(store: Store, folder: Path) -> list[str]:
                 priority=0,
                 kind="run",
                 state=status,
-                reason=state.ended.reason if state.ended else "its journal was found here",
+                reason=state.ended.reason if state.ended else "its journal was imported from the runs directory",
                 config=json.dumps(config, sort_keys=True),
                 submitted_by=BY_ITSELF.who,
                 submitted_s=state.created_at.timestamp(),
@@ -65,9 +65,9 @@ def adopt(store: Store, folder: Path) -> list[str]:
 
 
 def stop_unfinished(store: Store, reason: str, *, now_s: float) -> None:
-    """Stop all runs that wait or are under way, for ``fl up``: its sites have other data in each life.
+    """Stop all queued and active runs, for ``fl up``, whose sites may have different data after each start.
 
-    Whoever resumes one decides that it may go on with them.
+    The operator decides whether a run may resume with the new data.
     """
     with store.write() as session:
         for run in session.scalars(select(Run).where(Run.state.in_(ACTIVE | {"queued"}))):
@@ -78,7 +78,7 @@ def stop_unfinished(store: Store, reason: str, *, now_s: float) -> None:
 
 
 def _fill(store: Store, run: Run, journal: Path) -> None:
-    """Bring all of a journal into the tables."""
+    """Ingest a whole journal into the store."""
     ingest = Ingest(run.number, journal, run.lines, is_secure=bool(json.loads(run.config).get("secagg")))
     while records := ingest.more():
         with store.write() as session:

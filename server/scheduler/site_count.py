@@ -1,4 +1,4 @@
-"""How many sites an active run holds: what its use of the fleet is counted by."""
+"""Count the sites that an active run occupies. ``transitions`` records this as usage for the fair-share queue."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from server.store.tables import Round, Run, Site
 
 
 def asked(session: Session, runs: Collection[int]) -> Mapping[int, int]:
-    """How many sites the newest round of each run asks; runs without a round are left out."""
+    """Return the cohort size of each run's latest round. Runs without a round are omitted."""
     newest = select(Round.run, func.max(Round.number).label("number")).where(Round.run.in_(runs)).group_by(Round.run)
     of = newest.subquery()
     rows = session.execute(
@@ -25,9 +25,9 @@ def asked(session: Session, runs: Collection[int]) -> Mapping[int, int]:
 
 
 def expected(session: Session, run: Run) -> int:
-    """How many sites a run will ask, as its ``[round]`` table and the active sites have it; one at least.
+    """Estimate a run's cohort size from its ``[round]`` table and the active sites; at least 1.
 
-    A Flower app decides by itself whom it asks: it is counted as if it asked all.
+    A Flower app does its own sampling, so it is counted as using all sites.
     """
     active = session.scalars(select(Site.id).where(Site.state == "active").order_by(Site.id)).all()
     if run.kind != "run":

@@ -1,8 +1,7 @@
-"""The states of a run and every transition between them, in one table.
+"""The run state machine: all states and transitions in one table, shared by the run controller and operator actions.
 
-A run is in one state, a trigger comes, and the table has the next state. A trigger that the table doesn't have there is
-refused in words. ``interrupted`` is the state of a run whose processes died: the controller starts it again from its
-journal, by itself.
+``TRANSITIONS`` gives the next state for each state and trigger. A trigger without an entry is rejected with an error.
+A run is ``interrupted`` when its processes have crashed; the controller then resumes it from its journal automatically.
 """
 
 from __future__ import annotations
@@ -65,53 +64,52 @@ TRANSITIONS: dict[State, dict[Trigger, State]] = {
 }
 """The next state, by state and trigger.
 
-``start`` hands the run to SuperLink, ``began`` is the first line of its ServerApp in the journal, ``died`` is a
-ServerApp or SuperLink that is gone, ``ended`` a ServerApp that was asked to end and did. A run that reaches its last
-round while it is being paused or stopped is complete, and so is one whose ServerApp was given up and came to its
-end all the same.
+``start``: the run is submitted to SuperLink. ``began``: its ServerApp wrote its first journal line. ``died``: the
+ServerApp or SuperLink crashed. ``ended``: the ServerApp exited on request. A run that finishes its last round while it
+is being paused or stopped is complete, and so is one whose ServerApp was presumed dead but finished anyway.
 """
 
 FINISHED: frozenset[State] = frozenset({"stopped", "failed", "completed"})
-"""States in which nothing happens by itself."""
+"""States that a run leaves only through an operator's action."""
 
 ACTIVE: frozenset[State] = frozenset({"starting", "running", "interrupted", "pausing", "stopping"})
-"""States in which a run takes one of the places for runs at once."""
+"""States in which a run occupies one of the ``control.runs_at_once`` slots."""
 
 GROUPS: dict[str, frozenset[State]] = {
     "active": ACTIVE,
     "finished": FINISHED,
     "waiting": frozenset({"queued", "paused"}),
 }
-"""Words for several states at once."""
+"""Names for groups of states, for filters."""
 
 ASKED: dict[Trigger, str] = {"pause": "paused", "stop": "stopped", "resume": "resumed"}
-"""What an operator can ask for, as a participle."""
+"""The triggers available to operators, each with its past participle for messages."""
 
 
 def named(word: str) -> frozenset[State]:
-    """The states that somebody asks for: one, or a group of them.
+    """Return the states that a filter selects: one state, or a group of states.
 
     Raises:
-        InputError: If no run is ever that.
+        InputError: If the word is neither a state nor a group.
     """
     for state in TRANSITIONS:
         if state == word:
             return frozenset({state})
     if word not in GROUPS:
-        raise InputError(f"no run is ever {word[:40]!r}", hint=f"one of {', '.join((*GROUPS, *TRANSITIONS))}")
+        raise InputError(f"unknown run state {word[:40]!r}", hint=f"use one of {', '.join((*GROUPS, *TRANSITIONS))}")
     return GROUPS[word]
 
 
 def after(state: State, trigger: Trigger, *, run: str) -> State:
-    """The state after a trigger.
+    """Return the state that follows a trigger.
 
     Args:
-        state: Now.
-        trigger: What happened, or what an operator asks for.
+        state: The current state.
+        trigger: The event, or the operator's request.
         run: The run's name, for the error.
 
     Raises:
-        BusyError: If the table has none.
+        BusyError: If the trigger is not allowed in this state.
 
     Example:
         >>> after("running", "died", run="r"), after("interrupted", "start", run="r")
@@ -119,17 +117,17 @@ def after(state: State, trigger: Trigger, *, run: str) -> State:
     """
     to = TRANSITIONS[state].get(trigger)
     if to is None:
-        words = ASKED.get(trigger, trigger)
-        raise BusyError(f"run {run} is {state} and cannot be {words}", hint=_hint(state, run))
+        participle = ASKED.get(trigger, trigger)
+        raise BusyError(f"run {run} is {state} and cannot be {participle}", hint=_hint(state, run))
     return to
 
 
 def can_be(state: State, *, kind: str = "run") -> list[str]:
-    """What an operator can ask of a run in this state: some of ``pause``, ``stop``, ``resume``.
+    """Return the operator actions that are allowed in a state: any of ``pause``, ``stop`` and ``resume``.
 
     Args:
-        state: Now.
-        kind: ``run``, or ``app``, which cannot be paused: without a journal it would begin anew.
+        state: The current state.
+        kind: ``run`` or ``app``. An app cannot be paused, because without a journal it would restart from scratch.
     """
     return [trigger for trigger in ASKED if trigger in TRANSITIONS[state] and (kind, trigger) != ("app", "pause")]
 

@@ -1,8 +1,8 @@
-"""Runs as OpenTelemetry traces: a run is a trace; its rounds are spans, with what each site and the server did in them.
+"""Export runs as OpenTelemetry traces: one trace per run, with spans for rounds and for the sites' and server's work.
 
-Spans are drawn from the journal's lines when a thing is over. Their ids are digests of what they stand for, so a line
-that is told again after a crash is the same span again. Where they go is said by OpenTelemetry's own environment
-variables (https://opentelemetry.io/docs/specs/otel/protocol/exporter/); without an endpoint there is none of this.
+The run controller passes in journal records, and a span is created when a record marks the end of an activity. Span IDs
+are hashes of what they describe, so a record replayed after a crash yields the same span. Tracing is off unless the
+standard environment variables set an endpoint (https://opentelemetry.io/docs/specs/otel/protocol/exporter/).
 """
 
 from __future__ import annotations
@@ -37,23 +37,23 @@ Attribute = str | int | float | bool
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Span:
-    """Something that took time."""
+    """A finished activity, before conversion to an OpenTelemetry span."""
 
     name: str
     key: str
-    """Tells it from all others of its run; the run's own is empty."""
+    """Unique within the run; empty for the run's root span."""
     parent: str | None
-    """The key of what it was part of; ``None`` for the run."""
+    """Key of the parent span; ``None`` for the root span."""
     start_s: float
-    """Seconds since 1970."""
+    """Unix time in seconds."""
     end_s: float
     attributes: dict[str, Attribute]
     error: str = ""
-    """Why it failed."""
+    """Failure reason; empty on success."""
 
 
 def spans(run: str, project: str, records: Sequence[Record], seen: JournalSummary) -> Iterator[Span]:
-    """What these lines of a run's journal say is over."""
+    """Yield a span for each activity that these journal records end."""
     for record in records:
         end_s, about = record.time.timestamp(), dict[str, Attribute]()
         match record.event:
@@ -88,7 +88,7 @@ def spans(run: str, project: str, records: Sequence[Record], seen: JournalSummar
 
 
 def _part(name: str, record: Record, number: int, took_s: float, about: dict[str, Attribute], error: str = "") -> Span:
-    """A part of a round; its line was written when it was over."""
+    """Build a child span of a round. The record's time is the span's end."""
     end_s = record.time.timestamp()
     about = {"round": number, **about}
     return Span(name, f"{record.seq} {name}", _round(number), end_s - took_s, end_s, about, error)
@@ -99,10 +99,10 @@ def _round(number: int) -> str:
 
 
 class Traces:
-    """Sends spans in the background; a collector that is away costs spans, never a round.
+    """Exports spans in the background, so that an unavailable collector loses spans but never delays a round.
 
     Args:
-        exporter: Where they go; OTLP over HTTP, as the environment says, by default.
+        exporter: Defaults to OTLP over HTTP, configured from the environment.
     """
 
     def __init__(self, exporter: SpanExporter | None = None) -> None:
@@ -119,12 +119,12 @@ class Traces:
         self._processor = BatchSpanProcessor(exporter)
 
     def send(self, run: str, project: str, records: Sequence[Record], seen: JournalSummary) -> None:
-        """Draw what these lines say and queue it; takes microseconds a line."""
+        """Queue the spans of these records for export. This takes microseconds per record."""
         for span in spans(run, project, records, seen):
             self._processor.on_end(self._readable(run, span))
 
     def close(self) -> None:
-        """Send what is queued, for a few seconds at the most."""
+        """Flush the queued spans, waiting a few seconds at most."""
         self._processor.shutdown()  # type: ignore[no-untyped-call]
 
     def _readable(self, run: str, span: Span) -> ReadableSpan:
@@ -148,21 +148,21 @@ class Traces:
 
 
 def from_environment() -> Traces | None:
-    """Traces, if the environment names where they go.
+    """Create the exporter if the environment sets an OTLP endpoint.
 
     Raises:
-        ConfigError: If it does and the library is not installed.
+        ConfigError: If an endpoint is set but the OpenTelemetry SDK is not installed.
     """
     named = next((name for name in ENDPOINTS if os.environ.get(name)), None)
     if named is None or os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true":
         return None
     protocol = next((os.environ[name] for name in PROTOCOLS if os.environ.get(name)), SPOKEN)
     if protocol != SPOKEN:
-        log.warning("traces are sent as %s, not as %s: name the collector's port for HTTP, 4318", SPOKEN, protocol)
+        log.warning("traces are sent as %s, not as %s: use the collector's HTTP port, 4318", SPOKEN, protocol)
     try:
         return Traces()
     except ModuleNotFoundError as err:
-        raise ConfigError(f"{named} is set, and {err.name} is not installed", hint=installing.command("otel")) from err
+        raise ConfigError(f"{named} is set, but {err.name} is not installed", hint=installing.command("otel")) from err
 
 
 def _number(size: int, *parts: str) -> int:

@@ -1,4 +1,4 @@
-"""A run's transitions in the store: its state, its use of the fleet, a row in the audit, and a live event."""
+"""Apply the run controller's state transitions: update the run and its usage, audit it, and publish a live event."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from server.store.tables.runs import ASKED
 
 BY_ITSELF = Actor(who="fl", via="controller")
 QUIET: frozenset[Trigger] = frozenset({"began"})
-"""Transitions that the audit does without: they say nothing that the journal does not."""
+"""Transitions that are not audited, because the journal already records them."""
 
 
 class Transitions:
-    """Makes the transitions that the controller sees, as ``server.actions.runs`` makes those that operators ask for.
+    """Applies the transitions that the controller observes. ``server.actions.runs`` applies those of operators.
 
     Args:
-        store: Where runs are.
-        live: Where events go.
+        store: The database of runs.
+        live: The hub to publish live events to.
         now: The clock, for tests.
     """
 
@@ -44,17 +44,17 @@ class Transitions:
         then: Callable[[Session, Run], object] = lambda session, row: None,
         **changes: Any,
     ) -> bool:
-        """Bring a run into its next state, if the table still has one: an operator may have been faster.
+        """Apply a trigger if the run's stored state still allows it; an operator may have changed the state.
 
         Args:
-            run: The run as it was read.
-            trigger: What happened to it.
-            reason: Why, in words.
-            then: What else belongs into the transaction.
-            changes: Other columns.
+            run: The run as it was read. It is updated in place.
+            trigger: The event.
+            reason: Human-readable cause.
+            then: Further work for the same transaction.
+            changes: Other columns to set.
 
         Returns:
-            Whether the table had one.
+            Whether the transition was applied.
         """
         with self.store.write() as session:
             row = session.get_one(Run, run.number)
@@ -69,7 +69,7 @@ class Transitions:
             if trigger not in QUIET:
                 facts = {"state": to, **({"reason": reason} if reason else {})}
                 audit.append(session, BY_ITSELF, f"run.{trigger}", row.name, before={"state": before}, after=facts)
-            if before in ACTIVE and to not in ACTIVE:  # whom it asked is free
+            if before in ACTIVE and to not in ACTIVE:  # the sites that the run was waiting for are now idle
                 asked = select(RoundReply.site).where(RoundReply.run == row.number, ASKED)
                 unsettle(session, session.scalars(asked).all())
             then(session, row)
@@ -82,16 +82,16 @@ class Transitions:
         return True
 
     def tidy_uses(self) -> None:
-        """Begin a stretch of use for each run that has a place, and end those of runs that have none any more.
+        """Open a usage period for each run that has a slot, and close those of runs that no longer have one.
 
-        A stretch has a number of sites: a run that asks more or fewer of them begins another one.
+        A period has a fixed number of sites, so a change of cohort size starts a new one.
         """
         with self.store.read() as session:
-            has_place = set(session.scalars(select(Run.number).where(Run.state.in_(ACTIVE))))
+            active = set(session.scalars(select(Run.number).where(Run.state.in_(ACTIVE))))
             is_open = dict(session.execute(select(Use.run, Use.sites).where(Use.to_s.is_(None))).all())
-            asked = site_count.asked(session, has_place) if has_place else {}
-        over = {run for run, sites in is_open.items() if run not in has_place or asked.get(run, sites) != sites}
-        begun = {run for run in has_place if run not in is_open or run in over}
+            asked = site_count.asked(session, active) if active else {}
+        over = {run for run, sites in is_open.items() if run not in active or asked.get(run, sites) != sites}
+        begun = {run for run in active if run not in is_open or run in over}
         if not over and not begun:
             return
         now_s = self.now()

@@ -1,1 +1,1 @@
-"""Every table of ``server.toml`` as a dataclass, checked when it is made."""
+"""The tables of ``server.toml`` as dataclasses that validate their values on construction."""

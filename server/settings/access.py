@@ -1,4 +1,4 @@
-"""What ``server.toml`` says of who may sign in, how, and how often they may ask."""
+"""The ``[access]`` and ``[oidc]`` tables of ``server.toml``: authentication and rate limits of the control plane."""
 
 from __future__ import annotations
 
@@ -14,61 +14,61 @@ from fl.system.files import read_secret
 
 Role = Literal["viewer", "operator", "admin"]
 ROLES: tuple[Role, ...] = get_args(Role)
-"""From the one that may least: look; start and end runs; change sites, users and everything else."""
+"""In order of increasing permissions: view; start and stop runs; manage sites, users and everything else."""
 
 
 def check_role(role: str) -> None:
-    """Refuse a word that is no role.
+    """Check that a role exists.
 
     Raises:
-        ConfigError: With the roles.
+        ConfigError: If it does not. The hint lists the roles.
     """
     if role not in ROLES:
         raise unknown("role", role[:40], ROLES)
 
 
 SCOPES = ("openid", "profile", "email", "groups")
-"""Keycloak, Entra ID and Google refuse a sign-in that asks for ``groups``; Dex, Okta and Authelia want it."""
+"""Default scopes. Keycloak, Entra ID and Google reject ``groups``, whereas Dex, Okta and Authelia need it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class OidcConfig:
-    """The ``[oidc]`` table: an identity provider where people sign in (OpenID Connect, code flow with PKCE)."""
+    """The ``[oidc]`` table: single sign-on through OpenID Connect (authorisation code flow with PKCE)."""
 
     issuer: str
-    """Its address, as its tokens name it; ``/.well-known/openid-configuration`` is found below it."""
+    """Issuer URL, exactly as in the provider's tokens; ``/.well-known/openid-configuration`` is appended to it."""
 
     client_id: str
-    """What the control room is called there."""
+    """Client ID of the control plane at the identity provider."""
 
     secret_file: Path | None = None
-    """File (0600) with the client's secret; without it ``FEDFLEET_OIDC_SECRET``, and without both a public client."""
+    """File (mode 0600) with the client secret. Default: ``FEDFLEET_OIDC_SECRET``; without either, a public client."""
 
     scopes: tuple[str, ...] = SCOPES
-    """What is asked for. As long as this is the default, ``groups`` is left out where the provider does not list it, or
-    refuses it."""
+    """Scopes to request. With the default value, ``groups`` is omitted if the provider does not list it or rejects
+    it."""
 
     name_claim: str = "preferred_username"
-    """Claim with a user's name; ``email`` and then ``sub`` where it is missing."""
+    """Claim that holds the user name. If it is missing, ``email`` and then ``sub`` are used."""
 
     groups_claim: str = "groups"
-    """Claim with a user's groups."""
+    """Claim that holds the user's groups."""
 
     roles: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Role by group or verified e-mail address: ``{ fl-admins = "admin", "ada@example.org" = "admin" }``; the highest
-    counts."""
+    """Maps groups or verified e-mail addresses to roles: ``{ fl-admins = "admin", "ada@example.org" = "admin" }``. A
+    user gets the highest matching role."""
 
     projects: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """Projects by the same: ``{ radiology = ["xray", "mri"] }``; all of a user's count together."""
+    """Maps groups or e-mail addresses to projects: ``{ radiology = ["xray", "mri"] }``. A user gets all matches."""
 
     default_role: str = ""
-    """Role of those whose groups have none; empty refuses them."""
+    """Role of users who match no entry in ``roles``. If empty, they cannot sign in."""
 
     ca_file: Path | None = None
-    """Authorities that vouch for the provider's certificate; the system's without it."""
+    """PEM file of the CAs that verify the provider's TLS certificate. Default: the system's trust store."""
 
     title: str = "single sign-on"
-    """What the button says: sign in with …"""
+    """Name of the provider on the sign-in button: "Sign in with …"."""
 
     def __post_init__(self) -> None:
         if not self.issuer.startswith(("https://", "http://127.0.0.1", "http://localhost")):
@@ -80,10 +80,10 @@ class OidcConfig:
                 raise ConfigError(f"oidc.projects.{group} is {projects!r}, must be a list of projects")
 
     def secret(self) -> str:
-        """The client's secret; empty for a public client.
+        """Return the client secret; empty for a public client.
 
         Raises:
-            ConfigError: If the file cannot be read, or others can read it.
+            ConfigError: If the file cannot be read, or is readable by other users.
         """
         if self.secret_file is None:
             return os.environ.get("FEDFLEET_OIDC_SECRET", "")
@@ -92,29 +92,29 @@ class OidcConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AccessConfig:
-    """The ``[access]`` table: who gets in, for how long, and how often they may ask."""
+    """The ``[access]`` table: anonymous access, session lifetime and rate limits of the API and dashboard."""
 
     anonymous_view: bool = False
-    """Whether everybody who reaches the control room may look, without signing in; changes always need it."""
+    """Allow read-only access without signing in. Changes always require authentication."""
 
     session_hours: float = 12.0
-    """How long a browser stays signed in."""
+    """Lifetime of a dashboard session, in hours."""
 
     sign_ins_per_minute: float = 10.0
-    """Tries to sign in, and wrong tokens, from one address."""
+    """Maximum sign-in attempts and invalid tokens per minute from one IP address."""
 
     writes_per_minute: float = 120.0
-    """Changes by one user."""
+    """Maximum write requests per minute from one user."""
 
     viewers: int = 1000
-    """Live views (server-sent events) at once."""
+    """Maximum number of concurrent live views (server-sent event streams)."""
 
     metrics: Literal["token", "loopback", "anonymous"] = "token"
-    """Who may read ``/metrics``: users' tokens and the one in ``metrics_token_file``; also all on this machine;
-    or everybody."""
+    """Who may read ``/metrics``. ``token``: holders of a user's token or of the one in ``metrics_token_file``.
+    ``loopback``: also any client on this machine. ``anonymous``: everyone."""
 
     metrics_token_file: Path | None = None
-    """File (0600) with a token that reads ``/metrics`` and nothing else."""
+    """File (mode 0600) with a token that grants access to ``/metrics`` only."""
 
     def __post_init__(self) -> None:
         check_range("access.session_hours", self.session_hours, above=0, at_most=24 * 30)

@@ -1,4 +1,4 @@
-"""What ``server.toml`` says of the control room: the tables that no other process reads, checked together."""
+"""Load and validate the tables of ``server.toml`` that only the control plane reads."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from server.settings.server import ControlConfig, ServerConfig
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ControlRoomConfig:
-    """The settings of the control room."""
+    """The settings of the control plane."""
 
     server: ServerConfig
     control: ControlConfig
@@ -24,10 +24,10 @@ class ControlRoomConfig:
 
     @classmethod
     def of(cls, server: ServerConfig) -> ControlRoomConfig:
-        """Read the tables of a ``server.toml``.
+        """Build the settings from a loaded ``server.toml``.
 
         Raises:
-            ConfigError: If a key or value cannot be used.
+            ConfigError: If a key or value is invalid.
         """
         control = server.control
         if not control.enabled:

@@ -1,4 +1,4 @@
-"""What the gateway is told: where it listens, and the bounds that hold for each site."""
+"""The ``[gateway]`` table of ``server.toml``: listen addresses, per-site limits and timeouts."""
 
 from __future__ import annotations
 
@@ -12,43 +12,43 @@ MIB = 1024 * 1024
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class GatewayConfig:
-    """The ``[gateway]`` table of ``server.toml``."""
+    """The ``[gateway]`` table: the mTLS endpoint that sites connect to."""
 
     listen: tuple[str, ...] = ("[::]:8443",)
-    """Addresses that sites reach, ``host:port``; ``[::]`` takes IPv4 and IPv6."""
+    """Addresses (``host:port``) on which the gateway listens for sites. ``[::]`` accepts IPv4 and IPv6."""
 
     health: str | None = None
-    """Address of the health endpoint, plain HTTP; without it there is none."""
+    """Address (``host:port``) of the plain HTTP endpoints ``/live`` and ``/ready``. Disabled by default."""
 
     hold_s: float = 25.0
-    """How long a site's question for mail is held; below Flower's client time-out of 30 s."""
+    """Maximum duration of a site's long poll, in seconds. It must stay below Flower's client timeout of 30 s."""
 
     calls_per_s: float = 200.0
-    """Calls that a site may make each second, over time."""
+    """Sustained rate limit per site, in calls per second."""
 
     calls_burst: int = 1000
-    """Calls that a site may make at once after a pause."""
+    """Number of calls that a site may make in a burst before ``calls_per_s`` applies."""
 
     calls_at_once: int = 32
-    """Calls of one site that are answered at the same time."""
+    """Maximum number of concurrent calls per site."""
 
     object_mib: int = 1024
-    """Largest object that a site may push."""
+    """Maximum size of one Flower object that a site uploads, in MiB."""
 
     reply_mib: int = 65536
-    """Largest reply of a site, all its objects together."""
+    """Maximum total size of a site's reply, or of one uploaded file, in MiB."""
 
     polls_per_s: float = 5.0
-    """Questions to SuperLink each second on behalf of sites that wait, where its database can't be read."""
+    """Polls of SuperLink per second for all waiting sites. Used only while SuperLink's database cannot be read."""
 
     busy_polls_per_s: float = 40.0
-    """The same for a minute after mail of which no ServerApp told the gateway."""
+    """Replaces ``polls_per_s`` for a minute after a message that no ServerApp announced to the gateway."""
 
     heartbeats_per_s: float = 2.0
-    """Heartbeats that SuperLink gets each second, for all sites together; leases grow with the number of sites."""
+    """Heartbeats per second sent to SuperLink for all sites together. With more sites, each lease gets longer."""
 
     lost_after_s: float = 45.0
-    """Silence after which a site counts as offline; a SuperNode that works says a word every 21 to 27 s."""
+    """Seconds without a call after which a site counts as offline. A busy SuperNode calls every 21 to 27 s."""
 
     def __post_init__(self) -> None:
         check_range("gateway.hold_s", self.hold_s, at_least=1, at_most=28)

@@ -1,4 +1,4 @@
-"""What ``server.toml`` says of who is told when something happens: webhooks and mailboxes."""
+"""The ``[[notify]]`` tables of ``server.toml``: the recipients of webhook and e-mail notifications."""
 
 from __future__ import annotations
 
@@ -20,51 +20,54 @@ KINDS: tuple[Kind, ...] = get_args(Kind)
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 SECRET_PREFIX, SECRET_BYTES = "whsec_", range(24, 65)
-"""As Standard Webhooks 1.0.0 has it."""
+"""Secret format of Standard Webhooks 1.0.0."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class WebhookConfig:
-    """The ``webhook`` of a ``[[notify]]`` table: a server that is sent JSON, signed as Standard Webhooks says."""
+    """The ``webhook`` of a ``[[notify]]`` table: an endpoint that receives JSON with a Standard Webhooks signature."""
 
     url: str
-    """Where to, ``https://…``; plain HTTP only to this machine. A redirect is not followed."""
+    """Endpoint URL. It must use HTTPS unless the host is this machine. Redirects are not followed."""
 
     secret_file: Path
-    """File (0600) with the secret that signs, ``whsec_`` and 24 to 64 bytes as base64; the server has the same."""
+    """File (mode 0600) with the signing secret shared with the receiver: ``whsec_`` and 24 to 64 bytes in base64."""
 
     ca_file: Path | None = None
-    """Authorities that vouch for the server's certificate; the system's without it."""
+    """PEM file of the CAs that verify the endpoint's TLS certificate. Default: the system's trust store."""
 
     def __post_init__(self) -> None:
         try:
             parts = urlsplit(self.url)
             host, has_port = parts.hostname, parts.port != 0
-        except ValueError:  # a port that is no number, half an IPv6 address
+        except ValueError:  # a non-numeric port, or a malformed IPv6 address
             host, has_port = None, False
         if not host or not has_port or parts.scheme not in ("http", "https") or set(self.url) & set(" \\<>\"'"):
             raise ConfigError(
-                f"notify.webhook.url is {self.url[:100]!r}, which is no address of a server",
+                f"notify.webhook.url is {self.url[:100]!r}, which is not a valid HTTP(S) URL",
                 hint='url = "https://alerts.example.org/fedfleet"',
             )
         if parts.password or parts.username:
             raise ConfigError(
-                f"notify.webhook.url has a user's name or password in it, before {host}",
-                hint="remove it: the server knows us by the signature",
+                f"notify.webhook.url contains a user name or password before {host}",
+                hint="remove it: the receiver authenticates notifications by their signature",
             )
         if parts.scheme == "http" and host not in LOOPBACK:
-            raise ConfigError(f"notify.webhook.url leads to {host} without TLS", hint=f"https://{host}, and ca_file")
+            raise ConfigError(
+                f"notify.webhook.url connects to {host} without TLS",
+                hint=f"use https://{host}, with ca_file for a private CA",
+            )
 
     @property
     def host(self) -> str:
-        """The server's name; the rest of a URL may be a secret."""
+        """The endpoint's host name, for messages. The rest of the URL may be secret."""
         return urlsplit(self.url).hostname or ""
 
     def secret(self) -> bytes:
-        """What signs.
+        """Read the signing secret.
 
         Raises:
-            ConfigError: If the file cannot be read, others can read it, or no such secret is in it.
+            ConfigError: If the file cannot be read, is readable by other users, or has no valid secret.
         """
         text = read_secret(self.secret_file).removeprefix(SECRET_PREFIX)
         try:
@@ -73,7 +76,7 @@ class WebhookConfig:
             secret = b""
         if len(secret) not in SECRET_BYTES:
             raise ConfigError(
-                f"{self.secret_file} has no secret of a webhook",
+                f"{self.secret_file} does not contain a valid webhook secret",
                 hint=f'echo "{SECRET_PREFIX}$(head -c 32 /dev/urandom | base64)" > {self.secret_file}',
             )
         return secret
@@ -81,28 +84,28 @@ class WebhookConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class EmailConfig:
-    """The ``email`` of a ``[[notify]]`` table: mailboxes, and the server that takes mail for them."""
+    """The ``email`` of a ``[[notify]]`` table: the recipients and the SMTP server."""
 
     to: tuple[str, ...]
-    """Whom to write to."""
+    """Recipient addresses."""
 
     sender: str
-    """In whose name."""
+    """Sender (``From``) address."""
 
     server: str
-    """The mail server, ``host:port``."""
+    """SMTP server, ``host:port``."""
 
     encryption: Literal["starttls", "tls", "none"] = "starttls"
-    """``starttls``, as port 587 has it, ``tls`` from the first byte (465), or ``none``, then without a password."""
+    """``starttls`` (usually port 587), ``tls`` (implicit TLS, port 465), or ``none``, which allows no password."""
 
     user: str = ""
-    """Who signs in at the mail server; nobody without it."""
+    """SMTP user name. If empty, no authentication is used."""
 
     password_file: Path | None = None
-    """File (0600) with that user's password."""
+    """File (mode 0600) with the SMTP password."""
 
     ca_file: Path | None = None
-    """Authorities that vouch for the mail server's certificate; the system's without it."""
+    """PEM file of the CAs that verify the SMTP server's TLS certificate. Default: the system's trust store."""
 
     def __post_init__(self) -> None:
         if not self.to:
@@ -114,7 +117,8 @@ class EmailConfig:
                 parts = Address()
             if not parts.domain or not parts.username:
                 raise ConfigError(
-                    f"notify.email.{key} has {address[:100]!r}, which is no address", hint="night@example.org"
+                    f"notify.email.{key} has {address[:100]!r}, which is not an e-mail address",
+                    hint="use the form night@example.org",
                 )
         host, _, port = self.server.rpartition(":")
         if not host or not host.isprintable() or not port.isdigit() or not 0 < int(port) < 65536:
@@ -123,71 +127,73 @@ class EmailConfig:
                 hint='server = "smtp.example.org:587"',
             )
         if bool(self.user) != (self.password_file is not None):
-            raise ConfigError("notify.email.user and notify.email.password_file go together")
+            raise ConfigError("notify.email.user and notify.email.password_file must be set together")
         if self.user and self.encryption == "none":
             raise ConfigError(
-                "notify.email would send a password without encryption", hint='encryption = "starttls", or no user'
+                "notify.email would send a password without encryption",
+                hint='set encryption = "starttls", or remove user',
             )
 
     @property
     def place(self) -> tuple[str, int]:
-        """Host and port of the mail server."""
+        """Host and port of the SMTP server."""
         host, _, port = self.server.rpartition(":")
         return host.strip("[]"), int(port)
 
     def password(self) -> str:
-        """The user's password; empty without a user.
+        """Read the SMTP password; empty if no user is set.
 
         Raises:
-            ConfigError: If the file cannot be read, others can read it, or its letters are not of ASCII.
+            ConfigError: If the file cannot be read, is readable by other users, or contains non-ASCII characters.
         """
         password = read_secret(self.password_file) if self.password_file else ""
-        if not password.isascii():  # smtplib would fail, and say which letter it was
+        if not password.isascii():  # smtplib would fail with a message that reveals the character
             raise ConfigError(
-                f"{self.password_file} has letters beyond ASCII, which cannot be sent", hint="choose another password"
+                f"{self.password_file} contains non-ASCII characters, which cannot be sent",
+                hint="choose another password",
             )
         return password
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class NotifyConfig:
-    """A ``[[notify]]`` table: somebody who is told when something happens."""
+    """A ``[[notify]]`` table: one recipient of notifications."""
 
     name: str = ""
-    """What it is called here; ``webhook`` or ``email`` without it. What is still to be told is kept under the name."""
+    """Unique name, under which undelivered notifications are stored. Default: ``webhook`` or ``email``."""
 
     about: tuple[Kind, ...] = KINDS
-    """What it is told of."""
+    """The kinds of notification to send. Default: all."""
 
     run_waits_minutes: float = 60.0
-    """How long a run waits for sites before that is told; hours that owners don't allow are no such wait."""
+    """Minutes that a run waits for sites before ``run.waits`` is sent. Waits for a training window do not count."""
 
     site_away_minutes: float = 15.0
-    """How long a site is away before that is told."""
+    """Minutes that a site is offline before ``site.away`` is sent."""
 
     webhook: WebhookConfig | None = None
-    """A server that is sent JSON; this or ``email``."""
+    """Webhook settings. Set exactly one of ``webhook`` and ``email``."""
 
     email: EmailConfig | None = None
-    """Mailboxes; this or ``webhook``."""
+    """E-mail settings. Set exactly one of ``webhook`` and ``email``."""
 
     def __post_init__(self) -> None:
         if (self.webhook is None) == (self.email is None):
-            raise ConfigError("notify needs a webhook or an email, one of them", hint="a [[notify]] table for each")
+            raise ConfigError("notify needs exactly one of webhook and email", hint="use a [[notify]] table for each")
         check_range("notify.run_waits_minutes", self.run_waits_minutes, at_least=1)
         check_range("notify.site_away_minutes", self.site_away_minutes, at_least=1)
         if not self.about:
-            raise ConfigError("notify.about is empty", hint=f"some of {', '.join(KINDS)}; or leave it out for all")
+            raise ConfigError("notify.about is empty", hint=f"list any of {', '.join(KINDS)}, or omit it for all")
         if len(self.name) > 64 or not self.name.isprintable():
-            raise ConfigError(f"notify.name is {self.name[:80]!r}, must be up to 64 letters")
+            raise ConfigError(f"notify.name is {self.name[:80]!r}, must be up to 64 printable characters")
         if not self.name:
             object.__setattr__(self, "name", "webhook" if self.webhook else "email")
 
     def check_secret(self) -> None:
-        """Read the secret, to see whether it can be used.
+        """Check that the recipient's secret can be read and is valid.
 
         Raises:
-            ConfigError: If it cannot.
+            ConfigError: If it is not.
         """
         if self.webhook:
             self.webhook.secret()
@@ -196,12 +202,14 @@ class NotifyConfig:
 
 
 def check_names(recipients: tuple[NotifyConfig, ...]) -> None:
-    """Refuse two of one name.
+    """Check that the recipients' names are unique.
 
     Raises:
-        ConfigError: With the name.
+        ConfigError: If two recipients have the same name.
     """
     names = [one.name for one in recipients]
     for name in names:
         if names.count(name) > 1:
-            raise ConfigError(f"two [[notify]] tables have the name {name}", hint='give each one: name = "night shift"')
+            raise ConfigError(
+                f"two [[notify]] tables have the name {name}", hint='give each a unique name: name = "night shift"'
+            )

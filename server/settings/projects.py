@@ -19,7 +19,7 @@ class ProjectConfig:
 
     paths: tuple[Path, ...] = ()
     """Files and directories that the project's run files may name, such as held-out data or a pretrained model. A
-    relative path starts at the server's home. A path that only sites read need not exist at the centre."""
+    relative path starts at the centre's state directory. A path that only sites read need not exist at the centre."""
 
     strategies: tuple[str, ...] = ()
     """Import paths (``package.module:Class``) of installed strategies that the project may use, in addition to the
@@ -43,7 +43,7 @@ def load_projects(tables: Mapping[str, Any]) -> dict[str, ProjectConfig]:
 
 
 def grants_of(tables: Mapping[str, Any], project: str) -> ProjectConfig:
-    """A project's own grants together with those of ``[projects."*"]``."""
+    """Return a project's own grants together with those of ``[projects."*"]``."""
     found = [config for name, config in load_projects(tables).items() if name in (project, ALL_PROJECTS)]
     return ProjectConfig(
         paths=tuple(path for config in found for path in config.paths),

@@ -1,4 +1,4 @@
-"""``server.toml`` as dataclasses: a class a table, checked when it is made."""
+"""The schema of ``server.toml``, one dataclass per table. ``server.home.Home.config`` loads and validates it."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from server.settings.projects import load_projects
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class EnrolmentConfig:
-    """The ``[enrolment]`` table: how sites come in, and how long what they get is good for."""
+    """The ``[enrolment]`` table: approval of new sites, and the lifetimes of tokens, certificates and rosters."""
 
     approval: Literal["automatic", "operator"] = "operator"
-    """Who lets a site in that brings a valid token: ``automatic``, or an ``operator`` who compares its fingerprint."""
+    """How a site with a valid join token is approved: ``automatic``, or by an ``operator`` who checks its keys."""
 
     token_hours: float = 24.0
-    """How long a join token can be used for the first time."""
+    """Hours within which a join token must first be used."""
 
     certificate_days: float = 7.0
-    """How long a certificate of a site or of the gateway lives; it renews itself after two thirds of that."""
+    """Lifetime of site and gateway certificates, in days. They are renewed automatically after two thirds of it."""
 
     roster_days: int = 365
-    """How long a roster is valid that is signed here."""
+    """Validity of a roster, in days, if the roster signing key is at the centre."""
 
     def __post_init__(self) -> None:
         check_range("enrolment.token_hours", self.token_hours, above=0, at_most=720)
@@ -37,31 +37,31 @@ class EnrolmentConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ControlConfig:
-    """The ``[control]`` table: the control room, which starts runs and shows them."""
+    """The ``[control]`` table: the control plane, which runs the scheduler, the API and the dashboard."""
 
     enabled: bool = True
-    """Whether others reach it; without, only commands on this machine do."""
+    """Serve the API and dashboard at ``listen``. If false, they use a free loopback port, for local commands only."""
 
     listen: str = "127.0.0.1:8444"
-    """Where it listens, ``host:port``; port 0 takes a free one."""
+    """Listen address, ``host:port``. Port 0 selects a free port."""
 
     public_url: str = ""
-    """Under which browsers reach it, e.g. ``https://fl.example.org``; for the identity provider."""
+    """The URL at which browsers reach the dashboard, such as ``https://fl.example.org``. Used for single sign-on."""
 
     certificate_file: Path | None = None
-    """Its certificate and those up to the authority, PEM; without it one of this home's transport authority."""
+    """TLS certificate chain in PEM form. Default: a certificate issued by the centre's own CA."""
 
     key_file: Path | None = None
-    """The private key of ``certificate_file``, 0600."""
+    """Private key (mode 0600) of ``certificate_file``."""
 
     insecure_http: bool = False
-    """Serve HTTP without TLS: behind a proxy on this machine only, because tokens travel in it."""
+    """Serve plain HTTP. Use this only behind a TLS proxy on the same machine, because requests carry tokens."""
 
     runs_at_once: int = 4
-    """How many runs have a place; the others wait in the queue."""
+    """Maximum number of concurrent runs. Further runs wait in the queue."""
 
     weights: dict[str, float] = dataclasses.field(default_factory=dict)
-    """How much each project is due, in proportion; 1 for those that are not named."""
+    """Fair-share weight of each project in the run queue. Projects that are not listed have weight 1."""
 
     def __post_init__(self) -> None:
         check_range("control.runs_at_once", self.runs_at_once, at_least=1, at_most=256)
@@ -69,49 +69,49 @@ class ControlConfig:
         if not host or not port.isdigit() or int(port) > 65535:
             raise ConfigError(f"control.listen is {self.listen!r}, must be host:port", hint='listen = "127.0.0.1:8444"')
         if (self.certificate_file is None) != (self.key_file is None):
-            raise ConfigError("control.certificate_file and control.key_file go together")
+            raise ConfigError("control.certificate_file and control.key_file must be set together")
         for project, weight in self.weights.items():
             check_range(f"control.weights.{project}", weight, above=0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class StoreConfig:
-    """The ``[store]`` table: where sites, runs, people and the audit are kept."""
+    """The ``[store]`` table: the database of sites, runs, users and the audit log."""
 
     url_file: Path | None = None
-    """File (0600) with the URL of a PostgreSQL database; without it ``FEDFLEET_STORE_URL``, else SQLite in the home."""
+    """File (mode 0600) with a PostgreSQL URL; ``FEDFLEET_STORE_URL`` overrides it. Without either, SQLite is used."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ServerConfig:
-    """``server.toml``."""
+    """The centre's configuration file, ``server.toml``."""
 
     addresses: tuple[str, ...]
-    """Where sites reach the gateway, ``host:port``, tried in this order; they stand in join tokens."""
+    """Addresses (``host:port``) at which sites reach the gateway, tried in order. Join tokens contain them."""
 
     enrolment: EnrolmentConfig = dataclasses.field(default_factory=EnrolmentConfig)
-    """How sites come in, and how long certificates live."""
+    """Approval of new sites, and certificate lifetimes."""
 
     gateway: GatewayConfig = dataclasses.field(default_factory=GatewayConfig)
-    """Where the gateway listens, and its bounds."""
+    """The gateway's listen addresses and limits."""
 
     control: ControlConfig = dataclasses.field(default_factory=ControlConfig)
-    """The control room: where it listens, and how many runs have a place."""
+    """The control plane's listen address, TLS and number of concurrent runs."""
 
     store: StoreConfig = dataclasses.field(default_factory=StoreConfig)
-    """Where the store is."""
+    """The database: SQLite or PostgreSQL."""
 
     access: dict[str, Any] = dataclasses.field(default_factory=dict)
-    """Who gets into the control room, and how often they may ask (``server.settings.access.AccessConfig``)."""
+    """Access control and rate limits of the control plane (``server.settings.access.AccessConfig``)."""
 
     oidc: dict[str, Any] | None = None
-    """An identity provider where people sign in (``server.settings.access.OidcConfig``)."""
+    """Single sign-on through an OpenID Connect provider (``server.settings.access.OidcConfig``)."""
 
     prices: dict[str, Any] = dataclasses.field(default_factory=dict)
-    """What energy and time cost (``fl.report.prices.Prices``)."""
+    """Unit prices for cost estimates (``fl.report.prices.Prices``)."""
 
     notify: tuple[dict[str, Any], ...] = ()
-    """Who is told when something happens (``server.settings.notify.NotifyConfig``)."""
+    """Recipients of webhook and e-mail notifications (``server.settings.notify.NotifyConfig``)."""
 
     projects: dict[str, Any] = dataclasses.field(default_factory=dict)
     """The files and strategies that each project may use (``server.settings.projects.ProjectConfig``)."""

@@ -1,6 +1,6 @@
-"""What the centre remembers, in one database: sites, their keys and certificates, join tokens, counters, events.
+"""The centre's database, SQLite or PostgreSQL: sites and their credentials, runs, models, users and the audit log.
 
-``models`` has the tables, ``database`` opens the file and brings it up to date, ``migrations/`` has one step a change.
+``tables`` defines the schema, ``database`` opens and migrates the store, and ``migrations`` has the Alembic revisions.
 """
 
 from server.store.database import Store

@@ -1,10 +1,10 @@
-"""The audit: one row for every change of anything, each chained to the one before by a hash.
+"""The tamper-evident audit log: one row per change, each linked to the previous row by a hash.
 
-``append`` writes a row in the same transaction as the change that it tells of, so there is never one without the
-other. ``verify`` computes the chain again and names the first row that was altered, removed or put in between. Who
-can write to the database can also compute a whole new chain; so ``fl audit verify --expect`` takes the last chain
-value that somebody wrote down elsewhere, as ``fl audit export`` prints it (hash chaining as in Schneier and Kelsey,
-"Secure audit logs to support computer forensics", TISSEC 1999, without their forward-secure keys).
+Code that changes the store calls ``append`` in the same transaction, so neither the change nor its row exists without
+the other. ``verify`` recomputes the chain and names the first row that was altered, removed or inserted. Anyone with
+write access to the database can recompute the whole chain, so ``fl audit verify --expect`` takes a chain value that was
+printed by ``fl audit export`` and saved elsewhere (hash chaining as in Schneier and Kelsey, "Secure audit logs to
+support computer forensics", TISSEC 1999, without their forward-secure keys).
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from server.store.tables import Audit
 Via = Literal["cli", "api", "web", "controller", "gateway"]
 
 START = "0" * 64
-"""What stands before the first row."""
+"""The chain value that precedes the first row."""
 
 HIDDEN = ("secret", "password", "token", "private", "key_pem", "cookie")
-"""A field whose name has one of these in it is not written down."""
+"""A field whose name contains one of these words is not recorded."""
 
 
 class AuditError(FLError):
-    """The audit does not hold: a row was altered, removed, or put in between."""
+    """The audit log failed verification: a row was altered, removed or inserted."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Actor:
-    """Who changes something, and from where."""
+    """Who made a change, and through which interface."""
 
     who: str
-    """A user's name, or ``fl`` for what happens by itself."""
+    """A user name, or ``fl`` for automatic changes."""
     via: Via
     address: str = ""
 
@@ -55,16 +55,16 @@ def append(
     after: Mapping[str, Any] | None = None,
     at_s: float | None = None,
 ) -> Audit:
-    """Write down a change, in the transaction that makes it.
+    """Record a change, in the transaction that makes it.
 
     Args:
-        session: A transaction that writes (``Store.write``), so that nobody else appends meanwhile.
-        actor: Who.
-        action: What, such as ``run.stop``.
-        subject: To what, such as the run's name.
-        before: What was there before, as far as it changes; fields that look like secrets are left out.
-        after: What is there now.
-        at_s: Seconds since 1970; now without it.
+        session: A write transaction (``Store.write``), which excludes concurrent appends.
+        actor: Who made the change.
+        action: The action, such as ``run.stop``.
+        subject: The changed object, such as the run's name.
+        before: Old values of the changed fields. Fields that look like secrets are omitted.
+        after: New values, filtered in the same way.
+        at_s: Unix time in seconds. Defaults to now.
     """
     last = session.execute(select(Audit.number, Audit.chain).order_by(Audit.number.desc()).limit(1)).first()
     number, chain = (last.number, last.chain) if last else (0, START)
@@ -87,12 +87,12 @@ def append(
 
 
 def link(row: Audit, before: str) -> str:
-    """The chain value of a row: SHA-256 over all its fields and the chain value of the row before it."""
+    """Compute a row's chain value: the SHA-256 of its fields and the previous row's chain value."""
     return hashlib.sha256(json.dumps([before, as_dict(row)], sort_keys=True).encode()).hexdigest()
 
 
 def as_dict(row: Audit) -> dict[str, Any]:
-    """A row as plain data, without its chain value."""
+    """Convert a row to a dictionary, without its chain value."""
     return {
         "number": row.number,
         "at_s": row.at_s,
@@ -107,7 +107,7 @@ def as_dict(row: Audit) -> dict[str, Any]:
 
 
 def rows(session: Session, *, after: int = 0) -> Iterator[Audit]:
-    """All rows behind a number, in order."""
+    """Yield the rows with a number greater than ``after``, in order."""
     yield from session.scalars(select(Audit).where(Audit.number > after).order_by(Audit.number)).yield_per(1000)
 
 
@@ -116,26 +116,26 @@ def verify(found: Iterable[Audit], *, expect: str | None = None) -> tuple[int, s
 
     Args:
         found: All rows, in order.
-        expect: A chain value that must occur, written down earlier.
+        expect: A previously saved chain value that must occur in the log.
 
     Returns:
-        How many rows there are, and the last chain value.
+        The number of rows, and the last chain value.
 
     Raises:
-        AuditError: Naming the first row that does not hold, or that ``expect`` is not there.
+        AuditError: If a row is invalid, naming the first one, or if ``expect`` does not occur.
     """
     number, chain, has_expected = 0, START, expect in (None, START)
     for row in found:
         number += 1
         if row.number != number:
-            raise AuditError(f"audit row {number} is missing: after row {number - 1} comes row {row.number}")
+            raise AuditError(f"audit row {number} is missing: row {number - 1} is followed by row {row.number}")
         chain_here = link(row, chain)
         if chain_here != row.chain:
             raise AuditError(f"audit row {number} ({row.action} {row.subject}) was altered, or the row before it was")
         chain = chain_here
         has_expected = has_expected or chain == expect
     if not has_expected:
-        raise AuditError(f"the audit has no row with chain value {expect}: rows were removed or all were written anew")
+        raise AuditError(f"the audit log has no row with chain value {expect}: rows were removed or rewritten")
     return number, chain
 
 

@@ -1,7 +1,7 @@
-"""Where a store can be: a SQLite file, or a PostgreSQL database. All that differs between the two.
+"""The store's two database backends, SQLite and PostgreSQL. ``server.store.database`` hides their differences.
 
-On both, transactions that write wait for each other at their beginning, readers see one state and wait for nobody, and
-what was committed survives a power failure.
+On both, write transactions are serialised by a lock taken at their start, readers see a consistent snapshot without
+blocking, and committed data survives a power failure.
 """
 
 from __future__ import annotations
@@ -24,45 +24,45 @@ from fl.system.files import read_secret
 BUSY_MS = 15_000
 VARIABLE = "FEDFLEET_STORE_URL"
 DRIVER = "postgresql+psycopg"
-WRITER = 0x6665_6466_6C74  # any number that nobody else in the database locks
+WRITER = 0x6665_6466_6C74  # an arbitrary advisory lock ID that no other application uses
 CONNECT_S = 10
 
 
 class Watch(Protocol):
-    """Tells whether a store has changed; raises ``StorageError`` if it does not answer."""
+    """Detects changes to a store. Its methods raise ``StorageError`` if the store is unavailable."""
 
     def version(self) -> object:
-        """Differs from the one before if anybody else committed something; it may also differ without."""
+        """Return a value that changes whenever another connection commits, and possibly at other times."""
 
     def revision(self) -> int:
-        """Of who is admitted (``server.store.rows.bump``)."""
+        """Return the revision counter of site admissions (``server.store.rows.bump_revision``)."""
 
 
 class Place(Protocol):
-    """Where a store is."""
+    """A database backend and its location."""
 
     @property
     def words(self) -> str:
-        """For messages; without a password."""
+        """The location for use in messages, without a password."""
 
     @property
     def hint(self) -> str:
-        """What to do when it cannot be used."""
+        """The hint shown when the database is unusable."""
 
     def engine(self) -> sqlalchemy.Engine:
-        """Connections to it.
+        """Create the SQLAlchemy engine.
 
         Raises:
-            StorageError: If it cannot be opened.
+            StorageError: If the database cannot be opened.
         """
 
     def watch(self, engine: sqlalchemy.Engine) -> Watch:
-        """A view of its changes."""
+        """Create a change detector."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SqliteFile:
-    """A file, made if needed, readable by its owner only. Its directory must exist."""
+    """A SQLite file, created with mode 0600 if needed. Its directory must exist."""
 
     path: Path
 
@@ -74,7 +74,7 @@ class SqliteFile:
     @property
     def hint(self) -> str:
         """See ``Place``."""
-        return "is its disk full?"
+        return "check that its disk is not full"
 
     def engine(self) -> sqlalchemy.Engine:
         """See ``Place``."""
@@ -94,7 +94,7 @@ class SqliteFile:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Postgres:
-    """A database of PostgreSQL 13 or newer, owned by who connects."""
+    """A database on PostgreSQL 13 or later, owned by the connecting user."""
 
     url: sqlalchemy.URL = dataclasses.field(repr=False)
 
@@ -107,14 +107,14 @@ class Postgres:
     @property
     def hint(self) -> str:
         """See ``Place``."""
-        return "is it running, and has its disk room?"
+        return "check that PostgreSQL is running and that its disk is not full"
 
     def engine(self) -> sqlalchemy.Engine:
         """See ``Place``."""
         try:
             engine = sqlalchemy.create_engine(
                 self.url,
-                pool_pre_ping=True,  # it may have been started again
+                pool_pre_ping=True,  # the server may have restarted
                 pool_size=10,
                 max_overflow=30,  # as many as the API's threads
                 connect_args={"connect_timeout": CONNECT_S, "application_name": "fedfleet"},
@@ -130,10 +130,10 @@ class Postgres:
 
 
 def place_of(path: Path, url_file: Path | None = None) -> Place:
-    """Where a home's store is: ``FEDFLEET_STORE_URL``, else the URL in a file (0600), else a SQLite file.
+    """Select the backend: ``FEDFLEET_STORE_URL``, else the URL in ``url_file`` (mode 0600), else SQLite at ``path``.
 
     Raises:
-        ConfigError: If the file cannot be used or is open to others, or the URL is none of PostgreSQL.
+        ConfigError: If the file is unreadable or readable by other users, or the URL is not a PostgreSQL URL.
     """
     text, origin = os.environ.get(VARIABLE, ""), VARIABLE
     if not text and url_file is not None:
@@ -142,50 +142,50 @@ def place_of(path: Path, url_file: Path | None = None) -> Place:
 
 
 def from_url(text: str, origin: str) -> Postgres:
-    """A database by its URL. The URL is never said: it may have a password.
+    """Parse a PostgreSQL URL. Error messages never quote the URL, because it may contain a password.
 
     Raises:
-        ConfigError: If it is none of PostgreSQL.
+        ConfigError: If it is not a PostgreSQL URL.
     """
     hint = "postgresql://USER:PASSWORD@HOST/DATABASE"
     try:
         url = sqlalchemy.make_url(text.strip())
     except (ArgumentError, ValueError) as err:
-        raise ConfigError(f"{origin} has no URL of a database", hint=hint) from err
+        raise ConfigError(f"{origin} does not contain a database URL", hint=hint) from err
     if url.drivername not in ("postgresql", "postgres", DRIVER) or not url.database:
-        raise ConfigError(f"{origin}: {url.drivername} is no PostgreSQL, or it names no database", hint=hint)
+        raise ConfigError(f"{origin}: {url.drivername} is not PostgreSQL, or the URL names no database", hint=hint)
     return Postgres(url.set(drivername=DRIVER))
 
 
 def unusable(place: Place, err: Exception | None) -> StorageError:
-    """What to say when a store does not do what it is asked."""
+    """Build the error for a failed database operation."""
     why = str(err).strip().partition("\n")[0]
     return StorageError(f"cannot use {place.words}: {why}", hint=place.hint)
 
 
 class _SqliteWatch:
-    """``PRAGMA data_version`` of a connection of its own changes with each commit of anybody else."""
+    """Uses ``PRAGMA data_version`` on a dedicated connection, which changes whenever another connection commits."""
 
     def __init__(self, place: SqliteFile) -> None:
         self._place = place
         self._db = sqlite3.connect(place.path, isolation_level=None, check_same_thread=False, timeout=BUSY_MS / 1000)
 
     def version(self) -> object:
-        return self._ask("PRAGMA data_version")
+        return self._scalar("PRAGMA data_version")
 
     def revision(self) -> int:
-        return self._ask("SELECT value FROM revision")
+        return self._scalar("SELECT value FROM revision")
 
-    def _ask(self, question: str) -> int:
+    def _scalar(self, query: str) -> int:
         try:
-            found = self._db.execute(question).fetchone()
+            found = self._db.execute(query).fetchone()
         except sqlite3.Error as err:
             raise unusable(self._place, err) from err
         return int(found[0]) if found else 0
 
 
 class _PostgresWatch:
-    """PostgreSQL has no such counter: the revision itself is looked at, over a connection that is kept."""
+    """PostgreSQL has no such counter, so this reads the revision itself over a pooled connection."""
 
     def __init__(self, place: Postgres, engine: sqlalchemy.Engine) -> None:
         self._place, self._engine = place, engine.execution_options(isolation_level="AUTOCOMMIT")
@@ -203,15 +203,15 @@ class _PostgresWatch:
 
 
 def options(place: Place, *, writes: bool) -> dict[str, Any]:
-    """How a transaction is begun."""
+    """Return the execution options for a read or write transaction."""
     if isinstance(place, Postgres):
-        # One that writes takes the lock and then looks, so that it sees what the one before it wrote.
+        # A writer reads after taking the lock, so it needs READ COMMITTED to see the previous writer's changes.
         return {"writes": writes, "isolation_level": "READ COMMITTED" if writes else "REPEATABLE READ"}
     return {"writes": writes}
 
 
 def _set_up(connection: sqlite3.Connection, _: object) -> None:
-    connection.isolation_level = None  # the driver would begin transactions late, and not for a change of tables
+    connection.isolation_level = None  # the driver would begin transactions late, and not at all for DDL
     for pragma in ("journal_mode=WAL", "synchronous=FULL", "foreign_keys=ON", f"busy_timeout={BUSY_MS}"):
         connection.execute(f"PRAGMA {pragma}")
 

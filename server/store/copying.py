@@ -1,4 +1,4 @@
-"""Copies a whole store into another, whichever of SQLite and PostgreSQL the two are."""
+"""Copy a whole store into another, between any combination of SQLite and PostgreSQL. Used by ``server.backup``."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from server.store.database import Store
 from server.store.tables import Base
 
 ROWS = 1_000
-"""Rows that are in memory at a time."""
+"""Number of rows held in memory at a time."""
 
 
 def copy(source: Store, target: Store) -> None:
-    """Copy all rows, as one state of the source: who writes to it meanwhile is neither held up nor half seen.
+    """Copy all rows from one consistent snapshot of the source, without blocking its writers.
 
     Args:
-        source: Stays as it is.
-        target: Must have no rows. It gets all of them or, after an error, none.
+        source: Not modified.
+        target: Must be empty. It receives all rows or, after an error, none.
 
     Raises:
-        ConfigError: If there is a row in the target.
-        StorageError: If one of the two does not answer, or is full.
+        ConfigError: If the target is not empty.
+        StorageError: If either store is unavailable or full.
     """
     tables = Base.metadata.sorted_tables
     with source.read() as old, target.write() as new:
@@ -29,7 +29,7 @@ def copy(source: Store, target: Store) -> None:
             if new.execute(sa.select(sa.literal(1)).select_from(table).limit(1)).first():
                 raise ConfigError(
                     f"{target.place.words} is not empty: there is a row in {table.name}",
-                    hint="name a database without tables",
+                    hint="use a database without tables",
                 )
         for table in tables:
             found = old.execute(sa.select(table), execution_options={"yield_per": ROWS})
@@ -37,6 +37,6 @@ def copy(source: Store, target: Store) -> None:
                 new.execute(table.insert(), [dict(row) for row in rows])
             number = table.autoincrement_column
             if number is not None and new.get_bind().dialect.name == "postgresql":
-                # New rows are numbered behind those that were copied; SQLite looks by itself.
+                # Advance the sequence past the copied rows. SQLite does this automatically.
                 sequence = sa.func.pg_get_serial_sequence(table.name, number.name)
                 new.execute(sa.select(sa.func.setval(sequence, sa.func.max(number))).select_from(table))

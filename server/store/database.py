@@ -1,7 +1,7 @@
-"""Opens the store, brought up to date when it is opened; where it is and how that differs: ``server.store.backends``.
+"""Open and migrate the centre's store, and provide transactions on it. ``server.store.backends`` has the two backends.
 
-Transactions that write take the lock at their beginning, so they queue up instead of failing half-way; readers are not
-held up by a writer. A change that was committed survives a power failure: a revocation is not forgotten.
+Write transactions take the lock at their start, so they queue instead of failing halfway, and writers never block
+readers. Committed changes survive a power failure, so a revocation is never lost.
 """
 
 from __future__ import annotations
@@ -21,40 +21,40 @@ from server.store.backends import Place, SqliteFile, Watch, options, unusable
 from server.store.tables import Base
 
 REVISION = "0006"
-"""The newest step in ``migrations/versions``."""
+"""The latest schema revision in ``migrations/versions``."""
 
 MIGRATIONS = Path(__file__).parent / "migrations"
 
 
 class Store:
-    """An open store. Several processes may have it open; several threads may share this object.
+    """An open store. Several processes may open the same store, and several threads may share this object.
 
     Args:
-        place: Where it is; a path is a SQLite file.
-        upgrade: Whether to bring it up to date.
+        place: The backend; a path means a SQLite file.
+        upgrade: Whether to migrate the schema to the latest revision.
 
     Raises:
-        ConfigError: If it was written by a newer fedfleet, or is no store; without ``upgrade``, by an older one too.
+        ConfigError: If the database is not a store, or its schema is newer or, without ``upgrade``, older.
         StorageError: If it cannot be opened.
     """
 
     def __init__(self, place: Place | Path, *, upgrade: bool = True) -> None:
         self.place = SqliteFile(place) if isinstance(place, Path) else place
-        self._here = threading.local()
+        self._thread_state = threading.local()
         self.engine = self.place.engine()
         try:
-            self._bring_up_to_date(upgrade)
+            self._migrate(upgrade)
         except OperationalError as err:
             raise unusable(self.place, err.orig) from err
         except sqlalchemy.exc.DatabaseError as err:
-            raise ConfigError(f"{self.place.words} is no store of fedfleet: {err.orig}") from err
+            raise ConfigError(f"{self.place.words} is not a fedfleet store: {err.orig}") from err
 
     @contextmanager
     def write(self) -> Iterator[Session]:
-        """A transaction that writes; committed at the end, undone by an error.
+        """Open a write transaction, which commits at the end of the block and rolls back on an error.
 
-        One that is begun within another, in the same thread, is a part of it: so a change and what is said of it in the
-        audit are there together, or neither is.
+        A transaction nested in another one in the same thread joins it, so that a change and its audit row are
+        committed together or not at all.
 
         Raises:
             StorageError: If the disk is full, or another process keeps the store locked.
@@ -64,12 +64,12 @@ class Store:
 
     @contextmanager
     def read(self) -> Iterator[Session]:
-        """A transaction that sees one state of the store and changes nothing."""
+        """Open a read-only transaction on a consistent snapshot."""
         with self._session(writes=False) as session:
             yield session
 
     def watch(self) -> Watch:
-        """Tells whether anybody else changed something."""
+        """Create a detector for changes by other connections."""
         return self.place.watch(self.engine)
 
     def close(self) -> None:
@@ -77,7 +77,7 @@ class Store:
         self.engine.dispose()
 
     def revision(self) -> str | None:
-        """The last step that was applied; ``None`` for an empty file."""
+        """Return the schema revision; ``None`` for an empty database."""
         with self.engine.connect() as connection:
             if not sqlalchemy.inspect(connection).has_table("alembic_version"):
                 return None
@@ -85,36 +85,36 @@ class Store:
 
     @contextmanager
     def _session(self, *, writes: bool) -> Iterator[Session]:
-        outer: Session | None = getattr(self._here, "session", None)
-        if outer is not None:  # SQLite would wait for ourselves
+        outer: Session | None = getattr(self._thread_state, "session", None)
+        if outer is not None:  # a second transaction would deadlock on SQLite
             yield outer
             outer.flush()
             return
         engine = self.engine.execution_options(**options(self.place, writes=writes))
         try:
             with Session(engine, expire_on_commit=False) as session, session.begin():
-                self._here.session = session if writes else None
+                self._thread_state.session = session if writes else None
                 yield session
         except OperationalError as err:
             raise unusable(self.place, err.orig) from err
         finally:
-            self._here.session = None
+            self._thread_state.session = None
 
-    def _bring_up_to_date(self, may: bool) -> None:
+    def _migrate(self, upgrade: bool) -> None:
         found = self.revision()
         if found == REVISION:
             return
         if found is not None and found > REVISION:
             raise ConfigError(
-                f"{self.place.words} is of step {found}, this fl knows steps up to {REVISION}",
+                f"{self.place.words} has schema revision {found}, but this fl supports only up to {REVISION}",
                 hint="install the newer fedfleet that wrote it",
             )
-        if not may:
+        if not upgrade:
             raise ConfigError(
-                f"{self.place.words} is of step {found or 0}, older than this fl, which knows {REVISION}",
+                f"{self.place.words} has schema revision {found or 0}, but this fl needs {REVISION}",
                 hint="use the fedfleet that wrote it, or start the centre once with this one",
             )
-        from alembic import command  # half a second to import, and needed once a release
+        from alembic import command  # takes half a second to import, and is needed once per release
         from alembic.config import Config
 
         config = Config()
@@ -125,7 +125,7 @@ class Store:
 
 
 def compare(store: Store) -> list[Any]:
-    """What differs between the tables in a store and those of ``models``; empty when the steps are complete."""
+    """Return the differences between a store's schema and ``tables``; empty if the migrations are complete."""
     from alembic.autogenerate import compare_metadata
     from alembic.migration import MigrationContext
 

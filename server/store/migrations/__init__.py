@@ -1,1 +1,1 @@
-"""Steps that bring a store up to date; ``server.store.database`` runs them."""
+"""Alembic migrations of the store's schema, which ``server.store.database`` applies when it opens a store."""

@@ -1,4 +1,4 @@
-"""What alembic runs for each command: on the connection that it is given, in that connection's transaction."""
+"""The Alembic environment: runs migrations on the caller's connection, within the caller's transaction."""
 
 from alembic import context
 

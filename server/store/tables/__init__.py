@@ -1,4 +1,4 @@
-"""The tables, a module a subject. A change here needs a step in ``migrations/versions``; a test compares both."""
+"""The store's schema, one module per subject. Each change needs a migration; a test checks that both agree."""
 
 from server.store.tables.audit import Audit
 from server.store.tables.base import Base

@@ -1,4 +1,4 @@
-"""The audit's table."""
+"""The table of the audit log; see ``server.store.audit``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from server.store.tables.base import Base
 
 
 class Audit(Base):
-    """One change of anything, chained to the one before by its hash."""
+    """One recorded change, linked to the previous row by a hash."""
 
     __tablename__ = "audit"
     number: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
@@ -19,13 +19,13 @@ class Audit(Base):
     via: Mapped[str] = mapped_column(String(16))
     """``cli``, ``api``, ``web``, ``controller`` or ``gateway``."""
     address: Mapped[str] = mapped_column(String(64), default="")
-    """From where, for the API and the dashboard."""
+    """The client's address, for changes through the API and the dashboard."""
     action: Mapped[str] = mapped_column(String(64), index=True)
-    """What was done, such as ``run.stop`` or ``site.revoke``."""
+    """The action, such as ``run.stop`` or ``site.revoke``."""
     subject: Mapped[str] = mapped_column(String(128), index=True)
-    """To what: a run's name, a site's id, a user's name."""
+    """The changed object: a run name, site ID or user name."""
     before: Mapped[str] = mapped_column(Text, default="")
     after: Mapped[str] = mapped_column(Text, default="")
-    """What changed, JSON; no secrets."""
+    """The changed fields as JSON, without secrets."""
     chain: Mapped[str] = mapped_column(String(64))
-    """SHA-256 over this row and the chain of the one before (``server.store.audit``)."""
+    """SHA-256 of this row and the previous row's chain value (``server.store.audit``)."""

@@ -1,4 +1,4 @@
-"""What all tables have in common."""
+"""The SQLAlchemy declarative base of all tables."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ NAMES = {
     "fk": "fk_%(table_name)s_%(column_0_name)s",
     "pk": "pk_%(table_name)s",
 }
-"""Constraints need names, or a later step cannot change them on SQLite."""
+"""Constraints need names, because a later migration could not otherwise alter them on SQLite."""
 
 
 class Base(DeclarativeBase):
-    """All tables."""
+    """Base class of all tables."""
 
     metadata = MetaData(naming_convention=NAMES)

@@ -1,4 +1,4 @@
-"""Tables of trained models and their names."""
+"""The tables of the model registry: models and their aliases."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from server.store.tables.base import Base
 
 
 class Model(Base):
-    """A model that somebody may want again: the last of a run, or one that was given a name."""
+    """A registered model: the final or best model of a run, or one that was given an alias."""
 
     __tablename__ = "models"
     number: Mapped[int] = mapped_column(primary_key=True)
@@ -17,17 +17,17 @@ class Model(Base):
     round: Mapped[int]
     digest: Mapped[str] = mapped_column(String(64))
     path: Mapped[str] = mapped_column(Text, default="")
-    """Not used: ``server.views.models.model_file`` knows where the file lies, also after the home was moved."""
+    """Unused: ``server.views.models.model_file`` derives the path, so that the state directory can be moved."""
     size_bytes: Mapped[int] = mapped_column(BigInteger)
     parameters: Mapped[int] = mapped_column(BigInteger)
     schema_digest: Mapped[str] = mapped_column(String(64))
-    """SHA-256 over the task's options, which say what its data looks like."""
+    """SHA-256 of the task's options, which define the data schema."""
     app_digest: Mapped[str] = mapped_column(String(64), default="")
     created_s: Mapped[float]
 
 
 class Alias(Base):
-    """A name for a model, such as ``production``; each move is a row, the newest counts."""
+    """An assignment of an alias such as ``production`` to a model. The latest row of each name is current."""
 
     __tablename__ = "aliases"
     number: Mapped[int] = mapped_column(primary_key=True)

@@ -1,7 +1,7 @@
-"""Tables of runs: what operators asked for, and what the journals say of rounds.
+"""The tables of runs: what operators submitted, and the rounds that the journals record.
 
-A run's journal is the truth about its rounds; ``rounds``, ``replies`` and ``metrics`` are drawn from it
-(``server.scheduler.ingest``) and can be drawn again at any time.
+A run's journal is the source of truth for its rounds. ``rounds``, ``replies`` and ``metrics`` are derived from it by
+``server.scheduler.ingest``, and can be rebuilt at any time.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from sqlalchemy.orm import Mapped, mapped_column
 from server.store.tables.base import Base
 
 ASKED = text("outcome = 'asked'")
-"""Replies that are waited for: few, among all that ever came."""
+"""Selects the outstanding requests, a small fraction of all rows; used for a partial index."""
 
 
 class Run(Base):
-    """A run, over all its lives. Its number and name stay what they are, however often it is resumed."""
+    """A run, across all restarts. Its number and name stay the same however often it is resumed."""
 
     __tablename__ = "runs"
     number: Mapped[int] = mapped_column(primary_key=True)
@@ -31,9 +31,9 @@ class Run(Base):
     state: Mapped[str] = mapped_column(String(16), index=True)
     """See ``server.scheduler.states``."""
     reason: Mapped[str] = mapped_column(Text, default="")
-    """Why it is in this state, in words."""
+    """Human-readable reason for the state."""
     config: Mapped[str] = mapped_column(Text)
-    """The resolved run file, or the app's changed settings; JSON."""
+    """The resolved run file, or the app's run config overrides, as JSON."""
     sites: Mapped[str] = mapped_column(Text, default="{}")
     """Labels that a site must have to take part, JSON; ``{}`` for all sites."""
     app_digest: Mapped[str] = mapped_column(String(64), default="")
@@ -41,26 +41,26 @@ class Run(Base):
     submitted_by: Mapped[str] = mapped_column(String(64))
     submitted_s: Mapped[float]
     start_s: Mapped[float]
-    """Not to start before then; 0 at once. All times are seconds since 1970."""
+    """Earliest start time; 0 means immediately. All times are Unix times in seconds."""
     changed_s: Mapped[float]
-    """When the state changed last."""
+    """When the state last changed."""
     finished_s: Mapped[float | None]
     flower_run: Mapped[str | None] = mapped_column(String(20))
-    """Flower's number of its present or last life; as text, because it goes up to 2**64."""
+    """Flower run ID of the latest submission; text, because the ID goes up to 2**64."""
     lives: Mapped[int] = mapped_column(default=0)
-    """How often it was handed to SuperLink."""
+    """How often the run has been submitted to SuperLink."""
     lines: Mapped[int] = mapped_column(default=0)
-    """How many lines of its journal stand in these tables."""
+    """Number of journal lines ingested into these tables."""
     from_line: Mapped[int] = mapped_column(default=0, server_default="0")
-    """How many lines its journal had when its present or last life began."""
+    """Length of the journal, in lines, at the latest submission."""
     rounds_wanted: Mapped[int] = mapped_column(default=0)
     rounds_done: Mapped[int] = mapped_column(default=0)
     summary: Mapped[str] = mapped_column(Text, default="", server_default="")
-    """``fl.report.summary.RunSummary`` as JSON; empty for a Flower app, and for a run that ended before step 0006."""
+    """``fl.report.summary.RunSummary`` as JSON; empty for a Flower app, and for runs that predate revision 0006."""
 
 
 class Use(Base):
-    """A stretch of time in which a run had a place; what fair shares are computed from."""
+    """A period in which a run occupied a run slot. The fair-share queue computes usage from these rows."""
 
     __tablename__ = "uses"
     number: Mapped[int] = mapped_column(primary_key=True)
@@ -92,14 +92,14 @@ class Round(Base):
     because: Mapped[str] = mapped_column(String(64), default="")
     """Why it was closed or abandoned."""
     until_s: Mapped[float | None]
-    """When its present attempt ends at the latest."""
+    """Deadline of the current attempt."""
     received_bytes: Mapped[int] = mapped_column(BigInteger, default=0)
     fold_s: Mapped[float | None]
     model_digest: Mapped[str] = mapped_column(String(64), default="")
 
 
 class RoundReply(Base):
-    """A site's part in a phase of a round: its update or evaluation, its failure, or its silence."""
+    """A request to one site in one phase of a round, with its outcome."""
 
     __tablename__ = "replies"
     number: Mapped[int] = mapped_column(primary_key=True)
@@ -110,7 +110,7 @@ class RoundReply(Base):
     """``train``, ``evaluate`` or ``secagg``."""
     site: Mapped[str] = mapped_column(String(63))
     outcome: Mapped[str] = mapped_column(String(16))
-    """``asked``, ``landed``, ``failed``, ``late``, ``missing`` or ``waits``: its owner allows no work at that hour."""
+    """``asked``, ``landed`` (received), ``failed``, ``late``, ``missing``, or ``waits`` (for its training window)."""
     code: Mapped[str] = mapped_column(String(32), default="")
     reason: Mapped[str] = mapped_column(Text, default="")
     at_s: Mapped[float]
@@ -118,9 +118,9 @@ class RoundReply(Base):
     size_bytes: Mapped[int] = mapped_column(BigInteger, default=0)
     num_examples: Mapped[int | None]
     report: Mapped[str] = mapped_column(Text, default="")
-    """What the site says of its training: device, memory, samples a second, energy; JSON."""
+    """The site's resource usage as JSON: device, memory, samples per second and energy."""
     until_s: Mapped[float | None]
-    """From when on the site's owner allows it, where that is waited for."""
+    """For outcome ``waits``, when the site's training window opens."""
 
     __table_args__ = (
         Index("ix_replies_run_round", "run", "round"),
@@ -130,16 +130,16 @@ class RoundReply(Base):
 
 
 class Failure(Base):
-    """What a site answered with errors since its last success."""
+    """A site's consecutive failures since its last success."""
 
     __tablename__ = "failures"
     site: Mapped[str] = mapped_column(String(63), primary_key=True)
     phase: Mapped[str] = mapped_column(String(16), primary_key=True)
-    """``train`` or ``evaluate``: who can do the one may fail at the other."""
+    """``train`` or ``evaluate``. They are counted separately, because a site may fail at only one of them."""
     count: Mapped[int]
     since_s: Mapped[float]
     run: Mapped[int] = mapped_column(ForeignKey("runs.number"))
-    """Of the last one, as what follows."""
+    """This and the following columns describe the latest failure."""
     round: Mapped[int]
     code: Mapped[str] = mapped_column(String(32))
     reason: Mapped[str] = mapped_column(Text)

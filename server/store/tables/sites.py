@@ -1,4 +1,4 @@
-"""Tables of sites: who may connect, with which keys and certificates, and what they sent."""
+"""The tables of the site registry: sites, their keys, certificates and join tokens, their traffic and history."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ class Site(Base):
     """Why it is quarantined or revoked."""
     created_s: Mapped[float]
     changed_s: Mapped[float]
-    """When the state changed last. All times are seconds since 1970."""
+    """When the state last changed. All times are Unix times in seconds."""
     seen_s: Mapped[float | None]
     report: Mapped[str] = mapped_column(Text, default="")
-    """The last report, JSON."""
+    """The latest status report, as JSON."""
     labels: Mapped[str] = mapped_column(Text, default="{}", server_default="{}")
-    """What operators say of it, JSON: ``{"region": "north"}``; runs choose sites by it."""
+    """Labels set by operators, as JSON such as ``{"region": "north"}``. Runs select sites by label."""
     standing: Mapped[str] = mapped_column(String(48), default="", server_default="")
-    """State, condition and level, as ``active away bad``: what lists filter by (``server.views.standing``)."""
+    """Cached state, condition and level, such as ``active away bad``, for filters (``server.views.standing``)."""
     said: Mapped[str] = mapped_column(Text, default="", server_default="")
-    """What a search for text looks through: id, words and labels, in small letters."""
+    """Cached text for searches: the ID, status text and labels, in lower case."""
     holds_until_s: Mapped[float] = mapped_column(default=0.0, server_default="0")
-    """When ``standing`` and ``said`` have to be made anew; 0 if something happened to the site since."""
+    """When ``standing`` and ``said`` expire; 0 if a change has invalidated them."""
 
     __table_args__ = (Index("ix_sites_standing", "standing", "id"), Index("ix_sites_holds_until_s", "holds_until_s"))
 
 
 class Tally(Base):
-    """How many sites have a standing, so that nobody has to count them."""
+    """The number of sites with each standing, which saves counting them for each request."""
 
     __tablename__ = "tallies"
     standing: Mapped[str] = mapped_column(String(48), primary_key=True)
@@ -45,7 +45,7 @@ class Tally(Base):
 
 
 class Key(Base):
-    """A public key of a site, of now or of earlier. No key belongs to two sites, ever."""
+    """A current or former public key of a site. No key ever belongs to two sites."""
 
     __tablename__ = "keys"
     sha256: Mapped[str] = mapped_column(String(64), primary_key=True)
@@ -57,11 +57,11 @@ class Key(Base):
     since_s: Mapped[float]
     until_s: Mapped[float | None]
     node_id: Mapped[str | None] = mapped_column(String(20))
-    """Flower's number of a node's key, while it is registered; as text, because it goes up to 2**64."""
+    """Flower's node ID while a node key is registered; text, because the ID goes up to 2**64."""
 
 
 class Certificate(Base):
-    """A client certificate that was issued to a site. One that is not here is not let in, whoever signed it."""
+    """A client certificate issued to a site. A certificate without a row is rejected, whoever signed it."""
 
     __tablename__ = "certificates"
     sha256: Mapped[str] = mapped_column(String(64), primary_key=True)
@@ -77,7 +77,7 @@ class Certificate(Base):
 
 
 class Token(Base):
-    """A join token. Its private key is nowhere at the centre."""
+    """A join token. Its private key is not stored at the centre."""
 
     __tablename__ = "tokens"
     id: Mapped[str] = mapped_column(String(32), primary_key=True)
@@ -91,7 +91,7 @@ class Token(Base):
 
 
 class Request(Base):
-    """What a site asked with a token, and what became of it."""
+    """A site's enrolment request, and the decision on it."""
 
     __tablename__ = "requests"
     token: Mapped[str] = mapped_column(ForeignKey("tokens.id"), primary_key=True)
@@ -111,7 +111,7 @@ class Request(Base):
 
 
 class Counter(Base):
-    """What a site sent and got in a run (``0``: in none)."""
+    """A site's traffic in one run; run ``0`` collects traffic outside any run."""
 
     __tablename__ = "counters"
     site: Mapped[int] = mapped_column(ForeignKey("sites.number"), primary_key=True)
@@ -122,7 +122,7 @@ class Counter(Base):
 
 
 class Event(Base):
-    """Something that happened to a site, for ``fl site show``."""
+    """An entry in a site's history, as shown by ``fl site show``."""
 
     __tablename__ = "events"
     number: Mapped[int] = mapped_column(primary_key=True)
@@ -133,7 +133,7 @@ class Event(Base):
 
 
 class Revision(Base):
-    """One row that counts changes of who is admitted, so that a gateway need not read all of it again."""
+    """A single row that counts admission changes, so that a gateway knows when to drop its certificate cache."""
 
     __tablename__ = "revision"
     number: Mapped[int] = mapped_column(primary_key=True)

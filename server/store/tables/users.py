@@ -1,4 +1,4 @@
-"""Tables of users, and what they sign in with."""
+"""The tables of users and their credentials: access tokens and dashboard sessions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from server.store.tables.base import Base
 
 
 class User(Base):
-    """Somebody who may sign in."""
+    """A user of the API and the dashboard."""
 
     __tablename__ = "users"
     number: Mapped[int] = mapped_column(primary_key=True)
@@ -17,15 +17,15 @@ class User(Base):
     role: Mapped[str] = mapped_column(String(16))
     """``viewer``, ``operator`` or ``admin``."""
     projects: Mapped[str] = mapped_column(Text, default='["*"]')
-    """Projects whose runs this user sees and, as an operator, changes; JSON; ``*`` for all."""
+    """JSON list of the projects whose runs this user can view and, as an operator, change; ``*`` means all."""
     subject: Mapped[str | None] = mapped_column(String(255), unique=True)
-    """Issuer and subject at the identity provider, for those who sign in there."""
+    """Issuer and subject at the identity provider, for single sign-on users."""
     created_s: Mapped[float]
     disabled_s: Mapped[float | None]
 
 
 class AccessToken(Base):
-    """What a program, or a person at the dashboard, signs in with. Only its hash is here."""
+    """A bearer token for the API or for signing in to the dashboard. Only its hash is stored."""
 
     __tablename__ = "access_tokens"
     sha256: Mapped[str] = mapped_column(String(64), primary_key=True)
@@ -38,7 +38,7 @@ class AccessToken(Base):
 
 
 class WebSession(Base):
-    """A browser that is signed in. Only the hash of its cookie is here."""
+    """A signed-in browser session. Only the hash of its cookie is stored."""
 
     __tablename__ = "web_sessions"
     sha256: Mapped[str] = mapped_column(String(64), primary_key=True)

@@ -10,7 +10,7 @@ depends_on = None
 
 
 def upgrade() -> None:
-    """Bring a store up to this step."""
+    """Apply this migration."""
     op.create_table(
         "revision",
         sa.Column("number", sa.Integer(), nullable=False),
@@ -119,7 +119,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Go back to the step before."""
+    """Revert this migration."""
     op.drop_table("requests")
     op.drop_table("certificates")
     op.drop_table("tokens")

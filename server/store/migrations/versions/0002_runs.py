@@ -1,4 +1,4 @@
-"""Runs, their rounds, replies and metrics; models and their names; users, tokens and sessions; the audit."""
+"""Runs, their rounds, replies and metrics; models and aliases; users, tokens and sessions; the audit log."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -10,7 +10,7 @@ depends_on = None
 
 
 def upgrade() -> None:
-    """Bring a store up to this step."""
+    """Apply this migration."""
     op.create_table(
         "audit",
         sa.Column("number", sa.Integer(), autoincrement=False, nullable=False),
@@ -186,7 +186,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Take the step back."""
+    """Revert this migration."""
     op.drop_table("aliases")
     op.drop_table("web_sessions")
     op.drop_table("uses")

@@ -1,4 +1,4 @@
-"""Labels of sites, and the line of its journal at which a run's present life begins."""
+"""Site labels, and the journal line at which a run's latest submission starts."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -10,12 +10,12 @@ depends_on = None
 
 
 def upgrade() -> None:
-    """Take the step."""
+    """Apply this migration."""
     op.add_column("sites", sa.Column("labels", sa.Text(), nullable=False, server_default="{}"))
     op.add_column("runs", sa.Column("from_line", sa.Integer(), nullable=False, server_default="0"))
 
 
 def downgrade() -> None:
-    """Take the step back."""
+    """Revert this migration."""
     op.drop_column("runs", "from_line")
     op.drop_column("sites", "labels")

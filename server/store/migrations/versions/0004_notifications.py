@@ -1,4 +1,4 @@
-"""Who is told when something happens, and what they are still to be told."""
+"""Notification recipients, and the queue of notifications."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -10,7 +10,7 @@ depends_on = None
 
 
 def upgrade() -> None:
-    """Take the step."""
+    """Apply this migration."""
     op.create_table(
         "recipients",
         sa.Column("name", sa.String(length=64), nullable=False),
@@ -39,6 +39,6 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Take the step back."""
+    """Revert this migration."""
     op.drop_table("notifications")
     op.drop_table("recipients")

@@ -1,4 +1,4 @@
-"""What lists of sites filter and count by, failures since the last success, and until when a round waits."""
+"""Cached site standings for filters and counts, failures since the last success, and round deadlines."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -10,7 +10,7 @@ depends_on = None
 
 
 def upgrade() -> None:
-    """Take the step."""
+    """Apply this migration."""
     op.add_column("sites", sa.Column("standing", sa.String(length=48), nullable=False, server_default=""))
     op.add_column("sites", sa.Column("said", sa.Text(), nullable=False, server_default=""))
     op.add_column("sites", sa.Column("holds_until_s", sa.Double(), nullable=False, server_default="0"))
@@ -42,7 +42,7 @@ def upgrade() -> None:
 
 
 def downgrade() -> None:
-    """Take the step back."""
+    """Revert this migration."""
     op.drop_table("failures")
     op.drop_index("ix_replies_asked", "replies")
     op.drop_column("replies", "until_s")

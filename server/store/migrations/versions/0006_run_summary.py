@@ -10,10 +10,10 @@ depends_on = None
 
 
 def upgrade() -> None:
-    """Take the step."""
+    """Apply this migration."""
     op.add_column("runs", sa.Column("summary", sa.Text(), nullable=False, server_default=""))
 
 
 def downgrade() -> None:
-    """Take the step back."""
+    """Revert this migration."""
     op.drop_column("runs", "summary")

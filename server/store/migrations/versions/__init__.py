@@ -1,1 +1,1 @@
-"""Steps that bring a store up to date; ``server.store.database`` runs them."""
+"""One Alembic revision per schema change; ``server.store.database`` applies them."""
