@@ -17,8 +17,8 @@ from fl.errors import ConfigError
 class OwnColumn(str):
     """A column's name in a site's file.
 
-    wanted: The column's name in the run file, which is used in messages to the centre.
-        wanted: Its name in the run file, which is the one that messages to the centre have.
+    Attributes:
+        wanted: The column's name in the run file, which is used in messages to the centre.
     """
 
     wanted: str

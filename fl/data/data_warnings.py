@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DataWarning:
-    """One finding, worded for two readers."""
+    """One warning, in a full form for the site and a redacted form for the centre."""
 
     message: str
     """For the site's owner; may quote values and paths."""

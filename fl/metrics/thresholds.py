@@ -22,7 +22,7 @@ class Interval:
     """Highest value."""
 
     def holds(self, value: float) -> bool:
-        """Whether a value lies in the interval; NaN fails any bound that is set."""
+        """Whether a value is within the interval; NaN fails any bound that is set."""
         return (self.at_least is None or value >= self.at_least) and (self.at_most is None or value <= self.at_most)
 
     def __str__(self) -> str:

@@ -30,9 +30,9 @@ class RunSection:
     """Path of a safetensors file to start from. Unset: one site generates the initial parameters from the seed."""
 
     send_frozen: bool | None = None
-    """Unset: rounds send only trained parameters, and one site sends the frozen ones once, so that the final model
-    file is complete. ``true``: every round sends them, and every checkpoint is complete. ``false``: they are never
-    sent. Tensors that a task's own ``is_shared`` excludes are never sent."""
+    """Whether frozen parameters are sent. Unset: one site sends them once, so that the final model file is complete.
+    ``true``: every round sends them, and every checkpoint is complete. ``false``: they are never sent.
+    Tensors that a task's own ``is_shared`` excludes are never sent."""
 
     def __post_init__(self) -> None:
         check_range("run.rounds", self.rounds, at_least=1, at_most=100_000)

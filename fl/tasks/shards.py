@@ -79,7 +79,7 @@ def divide(
 ) -> I64:
     """Select a site's training or evaluation examples. About a fifth is held out, the same in every round and run.
 
-    With ``keys`` or ``groups``, a hash of each example's identifier decides its side, so the side never changes when
+    With ``keys`` or ``groups``, a hash of each example's identifier decides its set, which never changes when
     other examples are added, deleted or reordered. A very small site may then have no evaluation examples. Without
     either, and for models with the split method ``position``, a fixed permutation of the positions decides, which is
     stable only while the data stays the same.

@@ -54,10 +54,10 @@ def test_a_layout_counts_and_splits_without_copying():
         (LAYOUT.entries[1:], "weight is missing"),
         ((("weight", (4, 3)), *LAYOUT.entries[1:]), "weight has shape [4, 3], expected [3, 4]"),
         ((*LAYOUT.entries, ("more", (1,))), "more is not a parameter of the model"),
-        (LAYOUT.entries[::-1], "the parameters are in another order"),
+        (LAYOUT.entries[::-1], "the parameters are in a different order"),
     ],
 )
-def test_the_first_difference_of_two_layouts_is_said_in_words(entries, words):
+def test_the_first_difference_of_two_layouts_is_described(entries, words):
     assert LAYOUT.difference(Layout(entries)) == words
 
 
@@ -122,7 +122,7 @@ def test_other_types_and_strides_become_flat_float32():
     assert [block.tolist() for block in blocks] == [[0, 3, 1, 4, 2, 5], [1.5], [2]]
 
 
-def test_a_vector_passes_for_its_arrays_and_is_copied_as_a_whole():
+def test_vector_arrays_are_views_and_vector_of_copies_them():
     model = a_model()
     vector = vector_of(model)
     arrays = VectorArrays(LAYOUT, vector)
@@ -194,9 +194,9 @@ def test_a_file_is_replaced_as_a_whole(tmp_path):
 def test_a_writer_left_by_an_exception_leaves_nothing(tmp_path):
     def blocks():
         yield np.zeros(1 << 20, np.float32)
-        raise RuntimeError("the fold failed")
+        raise RuntimeError("the aggregation failed")
 
-    with pytest.raises(RuntimeError, match="the fold failed"):
+    with pytest.raises(RuntimeError, match="the aggregation failed"):
         write_arrays(tmp_path / "m", Layout((("w", (1 << 21,)),)), blocks())
     assert list(tmp_path.iterdir()) == []
     assert hasher_threads() == []
@@ -209,7 +209,7 @@ def test_too_little_and_too_much_are_refused(tmp_path, size):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_full_disk_is_said_and_leaves_nothing(tmp_path):
+def test_a_full_disk_is_reported_and_leaves_nothing(tmp_path):
     (tmp_path / "m.part").symlink_to("/dev/full")  # where the kernel says that there is no room
     with pytest.raises(StorageError, match=r"cannot write .*m: No space left on device, \d+ MiB left") as info:
         write_arrays(tmp_path / "m", LAYOUT, [np.zeros(17)])
@@ -217,7 +217,7 @@ def test_a_full_disk_is_said_and_leaves_nothing(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_disk_that_fills_up_in_the_middle_is_said_and_leaves_nothing(tmp_path):
+def test_a_disk_that_fills_up_mid_write_is_reported_and_leaves_nothing(tmp_path):
     # A limit on the size of files makes the kernel cut a write short and refuse the next, as a full disk does.
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (3 << 20, hard))
@@ -272,19 +272,19 @@ ENTRY = {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]}
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        (b"", "not a whole safetensors file"),
-        (b"short", "not a whole safetensors file"),
-        (struct.pack("<Q", 1 << 60) + b"{}", "the header is cut short"),
-        (header([]), "not a whole safetensors file"),
-        (b"\x04" + b"\0" * 7 + b"nope", "not a whole safetensors file"),
+        (b"", "not a complete safetensors file"),
+        (b"short", "not a complete safetensors file"),
+        (struct.pack("<Q", 1 << 60) + b"{}", "the header is truncated"),
+        (header([]), "not a complete safetensors file"),
+        (b"\x04" + b"\0" * 7 + b"nope", "not a complete safetensors file"),
         (header({"w": ENTRY}, b"\0" * 7), "7 bytes of data, the header describes 8"),
         (header({"w": ENTRY}, b"\0" * 9), "9 bytes of data, the header describes 8"),
         (header({"w": ENTRY | {"dtype": "F16"}}, b"\0" * 8), "w is F16, expected F32"),
         (header({"w": ENTRY | {"shape": [3]}}, b"\0" * 8), "w does not start where the one before it ends"),
         (header({"w": ENTRY | {"data_offsets": [4, 12]}}, b"\0" * 12), "w does not start where"),
-        (header({"w": {}}, b"\0" * 8), "not a whole safetensors file"),
-        (header({"w": 5}, b"\0" * 8), "not a whole safetensors file"),
-        (header({"w": ENTRY | {"data_offsets": "08"}}, b"\0" * 8), "not a whole safetensors file"),
+        (header({"w": {}}, b"\0" * 8), "not a complete safetensors file"),
+        (header({"w": 5}, b"\0" * 8), "not a complete safetensors file"),
+        (header({"w": ENTRY | {"data_offsets": "08"}}, b"\0" * 8), "not a complete safetensors file"),
     ],
 )
 def test_a_file_that_is_not_whole_is_refused_with_its_name(tmp_path, content, words):

@@ -46,7 +46,7 @@ def test_another_purpose_is_another_seed(one, other):
     assert (derive(one[0], *one[1]) == derive(other[0], *other[1])) == same or separators
 
 
-def test_a_number_is_not_its_digits_and_words_are_kept_apart():
+def test_types_and_boundaries_of_purpose_parts_change_the_seed():
     assert len({derive(1, "a", 1), derive(1, "a", "1"), derive(1, "a1"), derive(1, "a", ""), derive(1, 1, "a")}) == 5
 
 

@@ -1,4 +1,4 @@
-"""Journals for tests of the report: whole ones, killed ones that were taken up again, failed ones."""
+"""Journals for tests of the report: completed, resumed and failed runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EVENTS = "events.jsonl"
 
 
 def journal(directory: Path, sites: Mapping[str, SimulatedSite] | SiteSimulator | None = None, **tables: Any) -> Path:
-    """The journal of a run that went on until it was completed or failed; ``rounds`` is 3 unless said."""
+    """Run until the run completes or fails, and return its journal; ``rounds`` defaults to 3."""
     port = sites if isinstance(sites, SiteSimulator) else SiteSimulator(sites or federation())
     config = run_config(**tables)
     Journal.create(directory, config.to_dict(), clock=port.time.clock).close()
@@ -28,7 +28,7 @@ def journal(directory: Path, sites: Mapping[str, SimulatedSite] | SiteSimulator 
 
 
 def resume(directory: Path, port: SiteSimulator, config: RunConfig) -> Path:
-    """Take a run up again, until it is completed or failed."""
+    """Resume a run until it completes or fails."""
     with Journal(directory, clock=port.time.clock) as opened, contextlib.suppress(RunError):
         Engine(opened, config, port, folding_for(config.strategy), evaluate_centre=evaluate_centre).run()
     return directory
@@ -45,15 +45,15 @@ def cut(directory: Path, keep: int) -> None:
 
 
 def after(directory: Path, is_it: Callable[[Record], bool]) -> int:
-    """How many lines there are up to the first that is it, and with it."""
+    """Count the lines up to and including the first that matches."""
     return next(i for i, record in enumerate(read(directory), 1) if is_it(record))
 
 
 def killed_in_round_two(directory: Path, *, spoil: bool = False) -> Path:
-    """Two of four updates of round 2 had landed when the server was killed; then it was taken up again.
+    """Two of four updates of round 2 had been received when the server was killed; the run was then resumed.
 
     Args:
-        directory: Of the journal.
+        directory: The journal's directory.
         spoil: Whether one of them is damaged on disk meanwhile.
     """
     tables: dict[str, Any] = {"rounds": 2, "journal": {"keep_updates": True}}

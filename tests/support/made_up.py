@@ -1,4 +1,4 @@
-"""A task made of whatever model a test is about, and the two ways of training it."""
+"""A synthetic task around any model, and helpers that train it sequentially or vectorised."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class MadeUp(Task):
 
 @dataclasses.dataclass(frozen=True)
 class Counting(MadeUp):
-    """Measures something of its own."""
+    """A task with a custom metric."""
 
     def metrics(self, outputs: Any, targets: torch.Tensor) -> dict[str, float]:
         return {"ones": (targets == 1).float().mean().item()}
@@ -83,7 +83,7 @@ def start_of(task: Task) -> Model:
 
 
 def kept(replies: Any) -> list[Reply]:
-    """Replies whose arrays outlast the next one."""
+    """Copy replies, so that their arrays stay valid after the next reply."""
     return [
         dataclasses.replace(reply, arrays=reply.arrays and {name: array.copy() for name, array in reply.arrays.items()})
         for reply in replies
@@ -103,7 +103,7 @@ def side_by_side(task: Task, training: TrainingConfig, *, width: int = 8, of: Pr
 
 
 def distance(mine: Sequence[Reply], theirs: Sequence[Reply]) -> float:
-    """How far updates are from others at most, as a share of their length."""
+    """Return the largest relative L2 distance between corresponding updates."""
     assert [reply.site for reply in mine] == [reply.site for reply in theirs]
     pairs = [(vector(a), vector(b)) for a, b in zip(mine, theirs, strict=True)]
     return max(float(np.linalg.norm(a - b) / np.linalg.norm(b)) for a, b in pairs)

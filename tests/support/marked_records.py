@@ -1,4 +1,4 @@
-"""Records with a marker in every field that no message may carry, and a task of one's own that raises with them."""
+"""Records with a marker in every field that no message may carry, and a custom task whose errors quote them."""
 
 MARKER = "zqmarkerqz"
 HEAD = "name,born,age,crp,ill\n"

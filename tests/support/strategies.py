@@ -1,4 +1,4 @@
-"""What the tests of strategies share: updates from a matrix, and a whole fold as arrays."""
+"""Helpers for strategy tests: build updates from a matrix, and collect a blockwise aggregation into arrays."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fl.strategies import Strategy, Update, fold
 
 
 def updates_of(updates_NP: F32, num_examples: Sequence[int] | None = None) -> list[Update]:
-    """One update a row, of sites named in the order of the rows; read-only, as a map is."""
+    """Build one read-only update per row, with sites named in row order."""
     updates = []
     for i, vector_P in enumerate(np.asarray(updates_NP, np.float32)):
         vector_P.flags.writeable = False
@@ -29,7 +29,7 @@ def fold_all(
     round: int = 1,
     threads: int = 2,
 ) -> tuple[F32, dict[str, F32]]:
-    """The whole next model and state; checks on the way that blocks follow each other."""
+    """Return the complete next model and state, and check that the blocks are consecutive."""
     model = np.full(model_P.size, np.nan, np.float32)
     after = {name: np.full(model_P.size, np.nan, np.float32) for name in strategy.state_names}
     position = 0
@@ -45,5 +45,5 @@ def fold_all(
 
 
 def folded_update(strategy: Strategy, updates: Sequence[Update], *, round: int = 1) -> F32:
-    """What a stateless strategy makes of the updates: the next model when the model is zero."""
+    """Return a stateless strategy's aggregated update, which is the next model if the model is zero."""
     return fold_all(strategy, np.zeros(updates[0].vector_P.size, np.float32), updates, round=round)[0]

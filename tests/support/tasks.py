@@ -1,4 +1,4 @@
-"""Small tasks for the tests of the loop: made-up data, exact answers."""
+"""Small tasks for the tests of the loop: synthetic data with exact answers."""
 
 import dataclasses
 
@@ -21,7 +21,7 @@ class Largest(Task):
     """Which of three numbers is the largest."""
 
     number: int = 50
-    fits: int = 1_000_000  # more examples at once than this exhaust a pretended memory
+    fits: int = 1_000_000  # more examples at once than this raise a simulated out-of-memory error
     fails_after_forward: bool = True
     normalised: bool = False
     dropout: float = 0.0

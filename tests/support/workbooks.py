@@ -1,4 +1,4 @@
-"""A workbook as spreadsheets save it, in as few parts as they read."""
+"""Writes minimal .xlsx workbooks for tests."""
 
 import datetime
 import zipfile
@@ -11,7 +11,7 @@ TYPES = "http://schemas.openxmlformats.org/package/2006/content-types"
 
 
 def write_workbook(path, **sheets):
-    """Write sheets, each a list of rows of texts, numbers, truths, days and ``None``."""
+    """Write sheets, each a list of rows of texts, numbers, booleans, dates and ``None``."""
     names = list(enumerate(sheets, start=1))
     targets = [("worksheet", f"worksheets/sheet{number}.xml") for number, _ in names] + [("styles", "styles.xml")]
     links = "".join(

@@ -88,7 +88,7 @@ def check_folders(directory: Path, found: folders.Pictures, *, inferred_classes:
                 f"the folder {name} is treated as a class, but is named like a folder of masks; {fix}",
                 public=f"a folder that is named like a folder of masks is treated as a class; {fix}",
             )
-    if found.files and (number := found.passed_over[folders.WITHOUT_CLASS]):
+    if found.files and (number := found.skipped[folders.WITHOUT_CLASS]):
         fix = "move them into one, or name them in task.exclude"
         data_warnings.warn(
             f"{directory}: {number:,} image(s) outside the class folders are skipped; {fix}",

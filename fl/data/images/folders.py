@@ -57,7 +57,7 @@ class Pictures:
     """Each image's path relative to its class folder (with a label table: to the data directory), in Unicode NFC and
     with ``/`` as the separator."""
 
-    passed_over: collections.Counter[str]
+    skipped: collections.Counter[str]
     """The number of skipped files, by kind."""
 
     table: Path | None = None
@@ -85,7 +85,7 @@ class Pictures:
     @property
     def others(self) -> str:
         """A description of the skipped files, for the site's owner."""
-        return ", ".join(f"{number} {kind}" for kind, number in self.passed_over.most_common())
+        return ", ".join(f"{number} {kind}" for kind, number in self.skipped.most_common())
 
     def groups(self, group: str) -> npt.NDArray[np.str_]:
         """Return the patient of each image, shape ``(N,)``.
@@ -124,7 +124,7 @@ def find(directory: Path, classes: Sequence[str], exclude: Sequence[str] = ()) -
     """
     label_of, top = _Labels(classes), directory
     directory, inside = _class_folders(directory, label_of, exclude)
-    passed_over: collections.Counter[str] = collections.Counter()
+    skipped: collections.Counter[str] = collections.Counter()
     found: list[tuple[int, tuple[str, ...], Path]] = []
     for folder in inside:
         label = label_of(folder.name)
@@ -135,26 +135,26 @@ def find(directory: Path, classes: Sequence[str], exclude: Sequence[str] = ()) -
                 public="the data directory has a folder that does not match any class",
             )
         above = folder.relative_to(top).parts
-        for place, file in walk(folder, (), passed_over):
+        for place, file in walk(folder, (), skipped):
             if is_excluded((*above, *place), exclude):
-                passed_over[EXCLUDED] += 1
+                skipped[EXCLUDED] += 1
             else:
                 found.append((label, place, file))
     for entry in os.scandir(directory):
         if entry.is_dir():
             continue
         if _is_system_file(entry.name):
-            passed_over["system file(s)"] += 1
+            skipped["system file(s)"] += 1
         elif Path(entry.name).suffix.lower() in (*decoding.SUFFIXES, *dicom.SUFFIXES):
-            passed_over[EXCLUDED if is_excluded([entry.name], exclude) else WITHOUT_CLASS] += 1
+            skipped[EXCLUDED if is_excluded([entry.name], exclude) else WITHOUT_CLASS] += 1
         else:
-            passed_over["outside the class folders"] += 1
+            skipped["outside the class folders"] += 1
     found.sort()
     return Pictures(
         [file for _, _, file in found],
         np.array([label for label, _, _ in found], np.int64),
         ["/".join(place) for _, place, _ in found],
-        passed_over,
+        skipped,
     )
 
 
@@ -216,15 +216,15 @@ class _Labels:
 
     def __init__(self, classes: Sequence[str]) -> None:
         self._exact = {normal(name): label for label, name in enumerate(classes)}
-        folded = collections.Counter(normal(name).casefold() for name in classes)
+        counts = collections.Counter(normal(name).casefold() for name in classes)
         # Classes that differ only in letter case need an exact match.
-        self._folded = {
-            normal(name).casefold(): label for label, name in enumerate(classes) if folded[normal(name).casefold()] == 1
+        self._casefolded = {
+            normal(name).casefold(): label for label, name in enumerate(classes) if counts[normal(name).casefold()] == 1
         }
 
     def __call__(self, name: str) -> int | None:
         name = normal(name).strip()
-        return self._exact.get(name, self._folded.get(name.casefold()))
+        return self._exact.get(name, self._casefolded.get(name.casefold()))
 
 
 def _is_system_file(name: str) -> bool:

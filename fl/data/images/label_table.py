@@ -118,8 +118,8 @@ def find(
     if named.group:
         table.keys(named.group)  # refuses empty values
         groups = [words.plain(text) for text in _texts(table, named.group)]
-    passed_over: collections.Counter[str] = collections.Counter()
-    files = dict(folders.walk(directory, (), passed_over))
+    skipped: collections.Counter[str] = collections.Counter()
+    files = dict(folders.walk(directory, (), skipped))
     rows: dict[_Place, int] = {}
     missing: list[str] = []
     excluded = {place for place in files if folders.is_excluded(place, exclude)}
@@ -142,13 +142,13 @@ def find(
     _refuse_links_out(directory, (files[place] for _, place in listed))
     unlisted = sorted("/".join(place) for place in wanted if place not in rows)
     _warn_of_mismatches(path, missing, unlisted)
-    passed_over -= collections.Counter([path.suffix.lower()])  # the table itself
-    passed_over += {folders.EXCLUDED: len(excluded), "not in the label table": len(unlisted)}
+    skipped -= collections.Counter([path.suffix.lower()])  # the table itself
+    skipped += {folders.EXCLUDED: len(excluded), "not in the label table": len(unlisted)}
     return Pictures(
         [files[place] for _, place in listed],
         np.array([label for label, _ in listed], np.int64),
         ["/".join(place) for _, place in listed],
-        passed_over,
+        skipped,
         table=path,
         patients=[groups[rows[place]] for _, place in listed] if named.group else None,
     )

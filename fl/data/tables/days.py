@@ -60,7 +60,7 @@ class Parsed(NamedTuple):
     """A date and its time of day."""
 
     day: float
-    """Days since ``EPOCH`` of the date as written; NaN if it is missing, infinite if the text is no date."""
+    """Days since ``EPOCH`` of the date as written; NaN if it is missing, infinite if the text is not a date."""
 
     time_us: float = 0.0
     """Microseconds since midnight, less the UTC offset if there is one; NaN if the time cannot be parsed."""

@@ -110,7 +110,7 @@ class _Parser:
             places, lines_above, encoding = list(self._places.values()), 0, "utf-8"
 
         def parse(source: Any, is_first: bool = True, *, use_threads: bool = False) -> Any:
-            block_bytes = 1 << 20 if use_threads and not has_quotes else 5 << 20  # a piece is one block
+            block_bytes = 1 << 20 if use_threads and not has_quotes else 5 << 20  # a chunk is one block
             return arrow.read_csv(
                 source,
                 read_options=arrow.ReadOptions(

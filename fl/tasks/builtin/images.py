@@ -157,7 +157,7 @@ class Images(Task):
         return self._dataset(found, everything, checked=everything)
 
     def check_private(self) -> None:
-        """Refuse pages as records of files that are split by content: one page would decide the side of the others."""
+        """Refuse pages as records of files that are split by content: one page would decide the set of the others."""
         if self.frames == "all" and not self.group:
             raise TaskError(
                 'task.frames = "all" makes several records of one file, and differential privacy needs their group',
@@ -190,7 +190,7 @@ class Images(Task):
             return summary
         found, mine, _ = self._chosen(site, "training")
         notes = [f"labels from {found.table}"] if found.table else []
-        notes += [f"skipped: {found.others}"] if found.passed_over else []
+        notes += [f"skipped: {found.others}"] if found.skipped else []
         patient_ids = self._patients(found)
         groups = None if patient_ids is None else len(np.unique(patient_ids[mine]))
         return dataclasses.replace(summary, notes=tuple(notes), groups=groups)
@@ -270,7 +270,7 @@ class Images(Task):
         else:
             found = folders.find(directory, classes, exclude)
             checks.check_folders(directory, found, inferred_classes=() if self.classes else classes)
-        if found.passed_over:
+        if found.skipped:
             log.info("%s: %d images; skipped: %s", directory, len(found.files), found.others)
         return found.by_frame() if self.frames == "all" else found
 
@@ -302,7 +302,7 @@ class Images(Task):
         found = self._files(directory, site.task if site.data_dir else None)
         number, patient_ids = len(found.files), self._groups(found)
         mine = np.arange(number) if site.data_dir else shards.partition(number, site, groups=patient_ids)
-        where = f"{directory}, where {found.others} were skipped" if found.passed_over else directory
+        where = f"{directory}, where {found.others} were skipped" if found.skipped else directory
         groups = None if patient_ids is None else patient_ids[mine]
 
         def identify() -> identities.Identities:

@@ -43,7 +43,7 @@ class TabularData(Task):
     """
 
     dates: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
-    """The reference date of each date column, such as ``{ admitted = "2020-01-01" }``; the feature is days since.
+    """Day 0 of each date column, such as ``{ admitted = "2020-01-01" }``. Dates become days since then.
 
     A time of day counts as a fraction of a day.
     """
@@ -66,7 +66,7 @@ class TabularData(Task):
     group: str | None = None
     """A column that identifies related rows, such as ``patient_id``.
 
-    Training and evaluation never share a group, and a row keeps its side when its values are corrected. A column with
+    Training and evaluation never share a group, and a row stays in its set when its values are corrected. A column with
     a unique identifier for each row works too. The column is not an input of the model.
     """
 

@@ -59,7 +59,7 @@ def choose_precision(name: str, device: torch.device) -> Literal["float32", "bfl
     """Resolve the precision of the forward pass; parameters, gradients and updates are always float32.
 
     Args:
-        name: ``float32``, ``bfloat16``, or ``auto``: bfloat16 on a GPU that computes in it natively, else
+        name: ``float32``, ``bfloat16``, or ``auto``: bfloat16 on a GPU that supports it natively, else
             float32 (a CPU emulates it on most machines, slowly).
         device: Where the training runs.
     """

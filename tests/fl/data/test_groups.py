@@ -1,4 +1,4 @@
-"""Examples that belong together stay together, wherever examples are divided."""
+"""No split or partition separates the examples of a group."""
 
 import numpy as np
 import pytest
@@ -17,11 +17,11 @@ people = st.lists(st.integers(0, 30), min_size=2, max_size=120).map(np.array)
 @pytest.mark.variant
 @settings(deadline=None, max_examples=100)
 @given(people, st.sampled_from(["iid", "dirichlet", "quantity"]), st.integers(1, 4), st.integers(0, 99))
-def test_no_division_cuts_a_group(of, kind, sites, seed):
+def test_no_split_separates_a_group(of, kind, sites, seed):
     labels = np.arange(len(of)) % 3
     number = len(np.unique(of))
     if number < sites:
-        with pytest.raises(ConfigError, match=f"{number} groups do not suffice for {sites} sites"):
+        with pytest.raises(ConfigError, match=f"{number} groups are too few for {sites} sites"):
             split(labels, sites, kind, seed, groups=of)
         return
     at_sites = [
@@ -35,7 +35,7 @@ def test_no_division_cuts_a_group(of, kind, sites, seed):
         assert all(np.array_equal(part, np.sort(part)) for part in parts)
 
 
-def test_a_fifth_of_the_people_is_kept_for_evaluation():
+def test_a_fifth_of_the_groups_is_held_out():
     kept = divide(1000, Site("s", split="position"), "evaluation", groups=np.arange(1000) // 10)
     assert len(kept) == 200
 

@@ -1,4 +1,4 @@
-"""Pictures as cameras, scanners and systems save them: the clean folder's result, or a message that names the cause."""
+"""Real-world image files decode like clean ones, or raise an error that names the cause."""
 
 import logging
 import struct
@@ -47,19 +47,19 @@ def refused(action):
         ("eight bits.png", GREY, [0, 4095]),
     ],
 )
-def test_values_of_any_depth_become_those_of_the_same_picture_with_8_bits(tmp_path, name, values, window):
+def test_any_bit_depth_decodes_like_the_8_bit_image(tmp_path, name, values, window):
     assert np.array_equal(grey(saved(tmp_path / name, values), window=window), GREY)
 
 
 @pytest.mark.parametrize("kind", [np.float32, np.int32])
-def test_values_that_could_mean_anything_are_refused_with_their_range(tmp_path, kind):
+def test_values_without_a_defined_window_are_refused_with_their_range(tmp_path, kind):
     path = saved(tmp_path / "a.tif", np.arange(-5, 251).reshape(16, 16).astype(kind))
     assert "from -5 to 250" in refused(lambda: decode(path, SIZE, 1))
     assert "task.window = [LOW, HIGH]" in refused(lambda: decode(path, SIZE, 1))
 
 
 @pytest.mark.parametrize("name", ["a.png", "a.tif", "a.webp"])
-def test_a_picture_is_upright_however_the_camera_was_held(tmp_path, name):
+def test_exif_orientation_is_applied(tmp_path, name):
     turned = {3: COLOUR[::-1, ::-1], 6: np.rot90(COLOUR, 1), 8: np.rot90(COLOUR, -1), 2: COLOUR[:, ::-1]}
     for orientation, values in turned.items():
         exif = Image.Exif()
@@ -70,7 +70,7 @@ def test_a_picture_is_upright_however_the_camera_was_held(tmp_path, name):
         assert np.array_equal(decode(path, SIZE, 3), COLOUR.transpose(2, 0, 1)), orientation
 
 
-def test_what_is_transparent_shows_the_stated_ground(tmp_path):
+def test_transparent_pixels_show_the_configured_background(tmp_path):
     alpha = np.full((SIZE, SIZE, 1), 255, np.uint8)
     opaque = saved(tmp_path / "opaque.png", np.concatenate([COLOUR, alpha], axis=2))
     assert np.array_equal(decode(opaque, SIZE, 3, ground="white"), COLOUR.transpose(2, 0, 1))
@@ -98,18 +98,18 @@ def png_header(width, height):
 
 
 @pytest.mark.parametrize("limit", [Image.MAX_IMAGE_PIXELS, None])
-def test_a_picture_of_ten_thousand_million_pixels_is_refused_before_it_is_decoded(tmp_path, monkeypatch, limit):
+def test_a_ten_gigapixel_image_is_refused_before_it_is_decoded(tmp_path, monkeypatch, limit):
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", limit)
     path = tmp_path / "slide.png"
     path.write_bytes(png_header(100_000, 100_000))
-    assert "slide.png has more than 178 million pixels; cut it into pieces" in refused(lambda: decode(path, 8, 3))
+    assert "slide.png has more than 178 million pixels; split it into tiles" in refused(lambda: decode(path, 8, 3))
 
 
 # ---- folders ----
 
 
 def folders(root, names=CLASSES, number=5):
-    """As many pictures of each class, all different, and their values."""
+    """Write the same number of distinct images for each class."""
     for label, name in enumerate(names):
         for place in range(number):
             saved(root / name / f"{place}.png", np.full((8, 8), 20 * place + 100 * label, np.uint8))
@@ -117,14 +117,14 @@ def folders(root, names=CLASSES, number=5):
 
 
 def values(root, **options):
-    """The pictures of a site with their classes, as training and evaluation see them."""
+    """Return a site's images and classes, for training and for evaluation."""
     task = create("images", {"classes": CLASSES, "size": 8, "channels": 1, **options})
     site = Site("a", data_dir=root)
-    return [[(picture[0, 0, 0].item(), label) for picture, label in data]
+    return [[(image[0, 0, 0].item(), label) for image, label in data]
             for data in (task.train_data(site), task.evaluation_data(site))]  # fmt: skip
 
 
-def test_a_site_has_the_clean_folders_pictures_whatever_its_system_made_of_them(tmp_path, caplog):
+def test_os_specific_names_and_system_files_do_not_change_the_listing(tmp_path, caplog):
     caplog.set_level(logging.INFO)
     clean = values(folders(tmp_path / "clean"))
     for name, names in {
@@ -135,19 +135,19 @@ def test_a_site_has_the_clean_folders_pictures_whatever_its_system_made_of_them(
     }.items():
         folders(tmp_path / name, names)
         assert values((tmp_path / name).parent if "zip" in name else tmp_path / name) == clean, name
-    assert "passed over" not in caplog.text
+    assert "skipped" not in caplog.text
 
     mixed = folders(tmp_path / "mixed")
     for leftover in ("__MACOSX/gutartig/._1.png", "gutartig/._1.png", "gutartig/@eaDir/1.png/SYNOPHOTO_THUMB_M.png",
                      "bösartig/Thumbs.db", ".DS_Store", "#recycle/old.png", "$RECYCLE.BIN/a.png"):  # fmt: skip
         (mixed / leftover).parent.mkdir(parents=True, exist_ok=True)
-        (mixed / leftover).write_text("no picture")
+        (mixed / leftover).write_text("not an image")
     (mixed / "gutartig" / "befunde.docx").write_text("text")
     assert values(mixed) == clean
-    assert "10 pictures; passed over: 4 left by a system, 1 .docx" in caplog.text
+    assert "10 images; skipped: 4 system file(s), 1 .docx" in caplog.text
 
 
-def test_pictures_may_lie_deeper_and_a_shard_keeps_their_place(tmp_path):
+def test_images_may_be_nested_and_a_shard_keeps_their_paths(tmp_path):
     root = folders(tmp_path / "site")
     saved(root / "gutartig" / "P1" / "left" / "0.png", GREY)
     task = create("images", {"classes": CLASSES, "size": 8})
@@ -158,7 +158,7 @@ def test_pictures_may_lie_deeper_and_a_shard_keeps_their_place(tmp_path):
     assert sorted(found) == ["gutartig/0.png", "gutartig/P1/left/0.png"]
 
 
-def test_two_spellings_of_a_class_are_one_class_unless_the_run_tells_them_apart(tmp_path):
+def test_class_folders_ignore_case_unless_the_run_file_distinguishes_them(tmp_path):
     for name in ("Ill", "ill"):
         saved(tmp_path / "site" / name / "0.png", GREY)
     one = create("images", {"classes": ["well", "ill"]})
@@ -169,10 +169,10 @@ def test_two_spellings_of_a_class_are_one_class_unless_the_run_tells_them_apart(
     assert create("images", {"classes": ["Ill", "ill"]}).labels(tmp_path / "site").tolist() == [0, 1]
 
 
-def test_a_site_whose_files_are_no_pictures_is_told_what_they_are(tmp_path):
+def test_the_error_for_a_site_without_images_lists_the_skipped_files(tmp_path):
     (tmp_path / "gutartig").mkdir()
     (tmp_path / "gutartig" / "IMG_0001.HEIC").write_text("of a telephone")
-    assert "where 1 .heic were passed over" in refused(lambda: values(tmp_path))
+    assert "where 1 .heic were skipped" in refused(lambda: values(tmp_path))
 
 
 # ---- people ----
@@ -182,7 +182,7 @@ def test_a_site_whose_files_are_no_pictures_is_told_what_they_are(tmp_path):
     ("group", "name"),
     [("folder", "P{person}/{visit}.png"), ("^P[0-9]+", "P{person}_{visit}.png"), ("_(.+)[.]", "{visit}_{person}.png")],
 )
-def test_a_persons_pictures_are_on_one_side_of_every_split(tmp_path, group, name):
+def test_a_patients_images_stay_together_in_every_split(tmp_path, group, name):
     for person in range(10):
         for visit in range(4):  # the left eye is ill, the right one well
             place = CLASSES[visit % 2] + "/" + name.format(person=person, visit=visit)
@@ -193,15 +193,15 @@ def test_a_persons_pictures_are_on_one_side_of_every_split(tmp_path, group, name
     assert [np.sum(people == person) for person in np.unique(people)] == [4] * 10
 
 
-def test_a_picture_of_nobody_and_options_that_make_no_sense_are_refused(tmp_path):
+def test_an_image_without_a_patient_and_invalid_options_are_refused(tmp_path):
     root = folders(tmp_path)
-    assert "0.png lies in no person's folder" in refused(lambda: values(root, group="folder"))
+    assert "0.png is not in a patient's folder" in refused(lambda: values(root, group="folder"))
     assert "0.png has no '^P' in its name" in refused(lambda: values(root, group="^P"))
     for options, words in [
-        ({"group": "("}, "no regular expression"),
+        ({"group": "("}, "not a regular expression"),
         ({"window": [5, 5]}, "must be a lower and a higher value"),
         ({"window": [1]}, "must be a lower and a higher value"),
-        ({"ground": "green"}, "none of its values"),
+        ({"ground": "green"}, "not an allowed value"),
     ]:
         with pytest.raises(ConfigError, match=words):
             create("images", {"classes": CLASSES, **options})
@@ -226,19 +226,19 @@ DEEP = GREY.astype(np.uint16) * 16
         (255 - GREY, {"PhotometricInterpretation": "MONOCHROME1"}, None),
     ],
 )
-def test_a_scan_looks_as_on_the_screen_of_its_ward(tmp_path, pixels, tags, window):
+def test_the_dicom_greyscale_pipeline_is_applied(tmp_path, pixels, tags, window):
     found = grey(scan(tmp_path / "a.dcm", pixels, **tags), window=window).astype(int)
     assert np.abs(found - GREY).max() <= (0 if pixels.dtype == np.uint8 else 1)
 
 
-def test_scans_are_known_without_a_suffix_and_may_have_colours(tmp_path):
+def test_dicom_files_are_detected_without_a_suffix_and_may_be_in_colour(tmp_path):
     for name in ("IM0001", "1.2.840.10008.17"):
         path = scan(tmp_path / "gutartig" / name, COLOUR)
         assert np.array_equal(decode(path, SIZE, 3), COLOUR.transpose(2, 0, 1))
     assert create("images", {"classes": CLASSES}).labels(tmp_path).tolist() == [0, 0]
 
 
-def test_scans_that_are_no_single_picture_say_what_they_are(tmp_path, monkeypatch):
+def test_unreadable_dicom_files_raise_specific_errors(tmp_path, monkeypatch):
     pytest.importorskip("pydicom")
     from pydicom.uid import JPEGLSLossless
 
@@ -253,7 +253,7 @@ def test_scans_that_are_no_single_picture_say_what_they_are(tmp_path, monkeypatc
     assert "which is JPEG-LS Lossless Image Compression" in compressed
     assert "pip install pylibjpeg" in compressed
     (tmp_path / "gutartig" / "a.dcm").write_bytes(bytes(128) + b"DICM")
-    assert "a DICOM file without a picture" in refused(lambda: decode(tmp_path / "gutartig" / "a.dcm", SIZE, 1))
+    assert "a DICOM file without an image" in refused(lambda: decode(tmp_path / "gutartig" / "a.dcm", SIZE, 1))
 
     monkeypatch.setattr(dicom.importlib.util, "find_spec", lambda name: None if name == "pydicom" else name)
     missing = refused(lambda: values(tmp_path))

@@ -1,4 +1,4 @@
-"""Dividing a data set among sites."""
+"""Partitioning a dataset among sites."""
 
 import dataclasses
 
@@ -28,13 +28,13 @@ label_lists = st.lists(st.integers(0, 4), min_size=1, max_size=200).map(np.array
 @given(config=configs, labels=label_lists, sites=st.integers(1, 12), seed=st.integers(0, 2**62))
 def test_every_example_goes_to_one_site_and_no_site_is_below_the_minimum(config, labels, sites, seed):
     if len(labels) < sites * config.minimum:
-        with pytest.raises(ConfigError, match=f"{len(labels)} examples do not suffice for {sites} sites"):
+        with pytest.raises(ConfigError, match=f"{len(labels)} examples are too few for {sites} sites"):
             config.split(labels, sites, seed)
         return
     try:
         parts = config.split(labels, sites, seed)
     except ConfigError:
-        # Only labels set limits that enough examples alone do not lift.
+        # Only the kind "label" can fail although there are enough examples.
         if config.kind == "label":
             return
         raise
@@ -66,7 +66,7 @@ def test_iid_parts_are_of_equal_size():
 @pytest.mark.variant
 @settings(deadline=None, max_examples=100)
 @given(labels_per_site=st.integers(1, 10), sites=st.integers(10, 30), seed=st.integers(0, 2**62))
-def test_a_site_knows_as_many_labels_as_asked(labels_per_site, sites, seed):
+def test_each_site_gets_labels_per_site_labels(labels_per_site, sites, seed):
     labels = np.arange(3000) % 10
     for part in split(labels, sites, "label", seed, labels_per_site=labels_per_site):
         assert len(np.unique(labels[part])) == labels_per_site
@@ -116,8 +116,8 @@ def test_labels_may_be_texts():
 @pytest.mark.parametrize(
     ("labels", "sites", "shape", "message"),
     [
-        ([0, 1], 3, {"kind": "iid"}, "2 examples do not suffice for 3 sites with at least 1 each"),
-        ([0] * 10, 3, {"kind": "iid", "minimum": 4}, "10 examples do not suffice for 3 sites with at least 4 each"),
+        ([0, 1], 3, {"kind": "iid"}, "2 examples are too few for 3 sites with at least 1 each"),
+        ([0] * 10, 3, {"kind": "iid", "minimum": 4}, "10 examples are too few for 3 sites with at least 4 each"),
         (
             [0, 1, 2] * 9,
             2,
@@ -126,7 +126,7 @@ def test_labels_may_be_texts():
         ),
         ([0, 1, 2] * 9, 2, {"kind": "label", "labels_per_site": 1}, "2 sites with 1 labels each leave some of the 3"),
         ([0, 0, 0, 0, 1], 4, {"kind": "label", "labels_per_site": 1}, "would have 0 examples, at least 1 needed"),
-        ([0.5, 1.5, 2.5], 2, {"kind": "dirichlet"}, "a split of kind dirichlet needs labels"),
+        ([0.5, 1.5, 2.5], 2, {"kind": "dirichlet"}, "a split of kind dirichlet needs class labels"),
         ([0, 1], 0, {"kind": "iid"}, "sites is 0, must be at least 1"),
         ([0, 1], 2, {"kind": "dirichlet", "alpha": 0.0}, "split.alpha is 0.0, must be above 0"),
         ([0, 1], 2, {"kind": "quantity", "exponent": -1.0}, "split.exponent is -1.0, must be at least 0"),
@@ -134,7 +134,7 @@ def test_labels_may_be_texts():
         ([0, 1], 2, {"kind": "dirichlett"}, "unknown split dirichlett"),
     ],
 )
-def test_a_division_that_does_not_exist_is_refused(labels, sites, shape, message):
+def test_an_impossible_partition_is_refused(labels, sites, shape, message):
     with pytest.raises(ConfigError, match=message):
         split(np.array(labels), sites, seed=1, **shape)
 

@@ -1,4 +1,4 @@
-"""Tables as people save them: the clean file's tensors, or a refusal that names the cause."""
+"""Real-world table files give the same tensors as a clean one, or raise an error that names the cause."""
 
 import datetime
 import gzip
@@ -163,7 +163,7 @@ def test_classes_are_known_in_the_spellings_of_programs(clean, save, classes, sp
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "mac_roman", "cp850"])
-def test_a_class_that_the_run_file_names_tells_the_encoding(clean, save, encoding):
+def test_a_class_name_in_the_run_file_determines_the_encoding(clean, save, encoding):
     content = text(rows=sepsis(no="gut", yes="böse")).encode(encoding)
     assert tensors(save(content), classes=["gut", "böse"]) == tensors(clean)
 
@@ -192,7 +192,7 @@ def test_a_parquet_file_and_a_workbook_give_the_same_tensors(clean, tmp_path):
         assert tensors(tmp_path / kind) == tensors(clean), kind
 
 
-def test_a_workbook_may_hold_days_truths_and_gaps(tmp_path):
+def test_a_workbook_may_hold_dates_booleans_and_missing_values(tmp_path):
     day = datetime.date(2024, 3, 1)
     rows = [[number, day + datetime.timedelta(number), number % 2 == 0] for number in range(10)]
     write_workbook(tmp_path / "a.xlsx", Ward=[["age", "since", "ill"], *rows, ["#N/A", day, True], [None] * 3])
@@ -219,10 +219,10 @@ def refused(directory, **options):
     return caught.value
 
 
-def test_a_number_with_two_readings_is_refused_with_both(save):
+def test_an_ambiguous_number_is_refused_with_both_readings(save):
     content = text(";", rows=[(row[0], int(row[1]), f"{row[2]:,}".replace(",", "."), row[3]) for row in ROWS])
     error = refused(save(content))
-    assert "column cells holds '6.250' in row 1, which is 6250 or 6.25" in error.message
+    assert "column cells holds '6.250' in row 1, which could be 6250 or 6.25" in error.message
     assert "6" not in error.public
     whole = text(rows=[(row[0], int(row[1]), *row[2:]) for row in ROWS])
     assert tensors(save(content), decimal=",") == tensors(save(whole))
@@ -231,13 +231,13 @@ def test_a_number_with_two_readings_is_refused_with_both(save):
 
 
 REFUSED = {
-    "a unit": (text(rows=with_value("66.75 kg")), "column weight holds '66.75 kg' in row 3, which is no number"),
-    "a limit": (text(rows=with_value("<5")), "column weight holds '<5' in row 3, which is no number"),
+    "a unit": (text(rows=with_value("66.75 kg")), "column weight holds '66.75 kg' in row 3, which is not a number"),
+    "a limit": (text(rows=with_value("<5")), "column weight holds '<5' in row 3, which is not a number"),
     "a comma among points": (text(";", rows=with_value("66,75")), "column weight holds '66,75' in row 3"),
-    "another class": (text(rows=sepsis(no="0", yes="1")), "column sepsis holds '0' in row 1, which is none of"),
+    "another class": (text(rows=sepsis(no="0", yes="1")), "column sepsis holds '0' in row 1, which is not one of"),
     "a total": (f"{text()}603,602,71050,\n", "column sepsis is empty in row 9"),
-    "a field too many": (text().replace("47,", "47,1,"), "row 3 has 5 fields, and the header 4"),
-    "a field too few": (text().replace("47,", ""), "row 3 has 3 fields, and the header 4"),
+    "a field too many": (text().replace("47,", "47,1,"), "row 3 has 5 fields, but the header has 4"),
+    "a field too few": (text().replace("47,", ""), "row 3 has 3 fields, but the header has 4"),
     "no rows": (text(rows=[]), "site ward-3 has no examples"),
     "only a mark": (b"\xef\xbb\xbf", "is empty"),
     "only zeros": (bytes(5000), "is empty"),
@@ -247,7 +247,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("content", "words"), REFUSED.values(), ids=REFUSED)
-def test_what_does_not_fit_is_refused_by_its_cause(save, content, words):
+def test_an_invalid_table_is_refused_with_the_cause(save, content, words):
     error = refused(save(content))
     assert words in error.message
     assert "\n" not in error.message
@@ -258,10 +258,10 @@ def test_what_does_not_fit_is_refused_by_its_cause(save, content, words):
 @pytest.mark.parametrize(
     ("name", "content", "words"),
     [
-        ("ward.parquet", text(), "is a text, whatever its name says"),
-        ("ward.csv", b"PAR1 and so on", "is a Parquet file, whatever its name says"),
-        ("ward.xls", text("\t"), "is a text, whatever its name says"),
-        ("ward.xls", "<html><table>", "is a web page, whatever its name says"),
+        ("ward.parquet", text(), "is a text file, despite its suffix"),
+        ("ward.csv", b"PAR1 and so on", "is a Parquet file, despite its suffix"),
+        ("ward.xls", text("\t"), "is a text file, despite its suffix"),
+        ("ward.xls", "<html><table>", "is a web page, despite its suffix"),
         ("ward.xlsx", b"PK\x03\x04 and so on", "cannot read"),
     ],
 )
@@ -277,7 +277,7 @@ def test_whole_numbers_beyond_what_a_float_holds_are_refused(tmp_path):
 
 def test_a_million_columns_are_refused(save):
     names = ",".join(f"c{number}" for number in range(1_000_000))
-    assert "columns, and 100,000 are the most" in refused(save(f"{names}\n{names}\n")).message
+    assert "columns, but the limit is 100,000" in refused(save(f"{names}\n{names}\n")).message
 
 
 def test_two_sheets_with_these_columns_are_refused(tmp_path):
@@ -286,7 +286,7 @@ def test_two_sheets_with_these_columns_are_refused(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["._ward.csv", ".~lock.ward.csv#", "~$ward.xlsx", "readme.txt", "ward.csv.bak"])
-def test_what_systems_and_people_leave_beside_a_table_is_passed_over(clean, save, name):
+def test_lock_backup_and_readme_files_are_ignored(clean, save, name):
     save(text())
     assert tensors(save(b"\0\5\26\7", name)) == tensors(clean)
 
@@ -314,8 +314,8 @@ def test_the_deprecated_functions_still_work(save):
 
 
 @pytest.mark.parametrize(("encoding", "end"), [("utf-8-sig", "\r\n"), ("cp1252", "\n"), ("utf-8", "\r")])
-def test_a_file_that_is_parsed_in_pieces_loses_no_row(tmp_path, monkeypatch, encoding, end):
-    """Its first rows are long, so that there are more than these let expect."""
+def test_chunked_parsing_loses_no_row(tmp_path, monkeypatch, encoding, end):
+    """The first rows are long, so the row count that is estimated from them is too low."""
     monkeypatch.setattr("fl.data.tables.pieces.PIECE_BYTES", 200)
     rows = [f"{n},5;{'ä' * (60 if n < 3 else 1)}" for n in range(400)]
     lines = ["Ward 7", "weight;note", *rows[:200], "# a remark", *[""] * 500, ";", "n/a;ä", *rows[200:]]
@@ -328,7 +328,9 @@ def test_a_file_that_is_parsed_in_pieces_loses_no_row(tmp_path, monkeypatch, enc
 
 @pytest.mark.parametrize(("text", "number"), [("7,5", 7.5), ("5000000000", 5e9), ("n/a", np.nan), ("-3", -3)])
 @pytest.mark.parametrize("piece_bytes", [200, 1 << 20])
-def test_a_column_that_begins_with_whole_numbers_may_go_on_otherwise(tmp_path, monkeypatch, text, number, piece_bytes):
+def test_a_column_that_starts_with_integers_may_hold_other_values_later(
+    tmp_path, monkeypatch, text, number, piece_bytes
+):
     monkeypatch.setattr("fl.data.tables.pieces.PIECE_BYTES", piece_bytes)
     (tmp_path / "t.csv").write_text("age;crp\n" + "53;85,2\n" * 500 + f"# a remark\n{text};1,5\n")
     table = tables.open_table(tmp_path / "t.csv", ["age", "crp"], numbers=["age", "crp"])
@@ -342,5 +344,5 @@ def test_columns_may_differ_in_their_decimal_mark_where_no_number_is_in_doubt(tm
     table = tables.open_table(tmp_path / "t.csv", names, numbers=names)
     assert [table.numbers(name).tolist() for name in names[:2]] == [[53, 61], [85.2, 7]]
     assert table.read_as == "semicolon, decimal point or comma by column, utf-8"
-    with pytest.raises(TaskError, match=r"which is 11250 or 11\.25"):
+    with pytest.raises(TaskError, match=r"which could be 11250 or 11\.25"):
         table.numbers("cells")

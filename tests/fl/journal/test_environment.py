@@ -23,7 +23,7 @@ def repository(directory: Path) -> Path:
     return directory
 
 
-def test_a_clean_repository_tells_its_commit(tmp_path: Path) -> None:
+def test_a_clean_repository_reports_its_commit(tmp_path: Path) -> None:
     found = git_state(repository(tmp_path / "work"))
     assert found is not None
     assert len(found["commit"]) == 40
@@ -38,7 +38,7 @@ def test_a_changed_file_makes_it_dirty_and_a_new_one_does_not(tmp_path: Path) ->
     assert git_state(directory)["dirty"] is True
 
 
-def test_a_repository_without_a_commit_and_a_bare_directory_tell_nothing(tmp_path: Path, capfd) -> None:
+def test_there_is_no_git_state_without_a_commit_or_repository(tmp_path: Path, capfd) -> None:
     (tmp_path / "new").mkdir()
     git(tmp_path / "new", "init")
     assert git_state(tmp_path / "new") is None
@@ -47,7 +47,7 @@ def test_a_repository_without_a_commit_and_a_bare_directory_tell_nothing(tmp_pat
     assert capfd.readouterr() == ("", "")
 
 
-def test_an_install_without_git_tells_nothing(tmp_path: Path, monkeypatch) -> None:
+def test_there_is_no_git_state_without_git(tmp_path: Path, monkeypatch) -> None:
     directory = repository(tmp_path / "work")
     monkeypatch.setenv("PATH", "")
     assert git_state(directory) is None

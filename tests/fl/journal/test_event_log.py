@@ -52,7 +52,7 @@ def test_what_is_written_is_read_back(tmp_path: Path) -> None:
     assert isinstance(records[-1].event, events.RunEnded)
 
 
-def test_every_event_stands_in_the_journal_as_json_with_its_name(tmp_path: Path) -> None:
+def test_every_event_is_stored_as_json_with_its_name(tmp_path: Path) -> None:
     lines = [json.loads(line) for line in (make(tmp_path / "run") / EVENTS).read_text().splitlines()]
     assert {line["event"] for line in lines} <= set(events.KINDS)
     assert all({"seq", "time", "clock_s", "check"} <= line.keys() for line in lines)
@@ -60,7 +60,7 @@ def test_every_event_stands_in_the_journal_as_json_with_its_name(tmp_path: Path)
 
 @pytest.fixture(scope="module")
 def copied(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """Copies of journals that were made once: ``whole`` or ``unfinished``."""
+    """Copy one of the journals that are created once per module: ``whole`` or ``unfinished``."""
     home = tmp_path_factory.mktemp("made")
     make(home / "whole")
     unfinished(home / "unfinished")
@@ -69,7 +69,7 @@ def copied(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
 
 @pytest.mark.variant
 @given(cut=st.integers(min_value=1, max_value=60))
-def test_a_torn_tail_is_cut_off_and_said(copied: Callable[[str], Path], cut: int) -> None:
+def test_a_torn_tail_is_truncated_and_recorded(copied: Callable[[str], Path], cut: int) -> None:
     directory = copied("unfinished")
     whole = (directory / EVENTS).read_bytes()
     before = len(read(directory))
@@ -95,7 +95,7 @@ def test_a_bit_flip_anywhere_else_is_refused_with_its_line(copied: Callable[[str
     directory = copied("whole")
     content = bytearray((directory / EVENTS).read_bytes())
     last_line = content[:-1].rfind(b"\n")
-    position = place % last_line  # times stand in the lines, so their lengths differ from run to run
+    position = place % last_line  # lines contain times, so their lengths differ from run to run
     line = content[:position].count(b"\n") + 1
     content[position] ^= 1 << bit
     (directory / EVENTS).write_bytes(content)
@@ -145,7 +145,7 @@ def test_two_writers_on_one_journal_are_refused(tmp_path: Path) -> None:
     Journal(directory).close()
 
 
-def test_the_lock_file_of_a_dead_process_does_not_hold_anybody_up(tmp_path: Path) -> None:
+def test_a_stale_lock_file_does_not_block_a_writer(tmp_path: Path) -> None:
     directory = unfinished(tmp_path / "run")
     (directory / "lock").write_text("999999\n")
     with Journal(directory) as journal:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from fl.metrics import not_finite, weighted_mean
 
 
-def test_examples_weigh_sites():
+def test_sites_are_weighted_by_their_examples():
     assert weighted_mean([(1, {"loss": 1.0}), (3, {"loss": 2.0})]) == {"loss": 1.75}
 
 
@@ -25,7 +25,7 @@ def test_a_value_that_is_not_finite_is_neither_dropped_nor_replaced(value):
     assert not_finite(mean) == ["loss"]
 
 
-def test_a_site_without_examples_says_nothing():
+def test_a_site_without_examples_is_ignored():
     assert weighted_mean([(0, {"loss": 9.0}), (2, {"loss": 1.0})]) == {"loss": 1.0}
     assert weighted_mean([(0, {"loss": 9.0})]) == {}
     assert weighted_mean([]) == {}

@@ -1,4 +1,4 @@
-"""Metrics of sums beside scikit-learn's, which sees all examples at once."""
+"""Pooled metrics computed from sums match scikit-learn on all examples."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RANDOM = np.random.default_rng(7)
 
 
 def examples(classes: int, number: int = 3000, share: float = 0.04, scale: float = 1.0):
-    """Scores that know a little about their classes, of which the last is rare."""
+    """Return weakly informative scores, and labels whose last class is rare."""
     odds = np.array([*[(1 - share) / (classes - 1)] * (classes - 1), share])
     targets = RANDOM.choice(classes, number, p=odds)
     scores = RANDOM.normal(0, 1, (number, classes)) + np.eye(classes)[targets] * 1.5 + np.log(odds)
@@ -24,14 +24,14 @@ def examples(classes: int, number: int = 3000, share: float = 0.04, scale: float
 
 
 def at_sites(scores, targets, names):
-    """As three sites that are nothing alike would give them: the last class is at one of them alone."""
+    """Return the sums of three non-IID sites, only one of which has the last class."""
     place = np.where(targets == scores.shape[1] - 1, 0, RANDOM.integers(0, 3, len(targets)))
     return [pooled.sums_of_classes(names, scores[place == one], targets[place == one]) for one in range(3)]
 
 
 @pytest.mark.parametrize("classes", [2, 5])
 @pytest.mark.parametrize("scale", [0.05, 1.0, 40.0])
-def test_metrics_of_classes_are_those_of_all_examples_together(classes, scale):
+def test_classification_metrics_equal_those_of_the_pooled_examples(classes, scale):
     scores, targets = examples(classes, scale=scale)
     found = pooled.values(pooled.OF_CLASSES, pooled.added(at_sites(scores, targets, pooled.OF_CLASSES)))
     said = scores.argmax(1)
@@ -47,7 +47,7 @@ def test_metrics_of_classes_are_those_of_all_examples_together(classes, scale):
     assert found["auprc"] == pytest.approx(exact, abs=0.005 if scale < 1 else 0.001)
 
 
-def test_metrics_of_numbers_are_those_of_all_examples_together():
+def test_regression_metrics_equal_those_of_the_pooled_examples():
     targets = RANDOM.normal(240, 60, 500)
     outputs = targets + RANDOM.normal(5, 20, 500)
     whole = pooled.added(pooled.sums_of_numbers(outputs[some], targets[some]) for some in (slice(9), slice(9, 500)))
@@ -69,7 +69,7 @@ def test_masked_sums_give_the_same_metrics_and_have_the_names_that_were_agreed()
 
 
 @pytest.mark.parametrize("scale", [1e-3, 1.0, 1e5])
-def test_numbers_of_any_size_travel_in_digits(scale):
+def test_sums_of_any_magnitude_survive_the_digit_encoding(scale):
     targets = scale * RANDOM.normal(1, 1, 50)
     sums = pooled.sums_of_numbers(targets * 1.1, targets)
     masked = pooled.masked(pooled.OF_NUMBERS, 0, sums, 50)
@@ -79,7 +79,7 @@ def test_numbers_of_any_size_travel_in_digits(scale):
     assert pooled.values(pooled.OF_NUMBERS, pooled.unmasked(masked, 50)) == pytest.approx(plain, rel=1e-5)
 
 
-def test_what_cannot_be_said_is_not_a_number():
+def test_an_undefined_metric_is_nan():
     scores, targets = examples(2)
     healthy = pooled.sums_of_classes(["auroc"], scores[targets == 0], targets[targets == 0])
     assert math.isnan(pooled.values(["auroc"], healthy)["auroc"])
@@ -97,8 +97,8 @@ def test_what_cannot_be_said_is_not_a_number():
         (["aurocc"], {"name": "own:Task"}, "unknown metric aurocc"),
         (["dice"], {"name": "digits"}, "unknown metric dice"),
         (["f1", "f1"], {"name": "digits"}, "evaluation.metrics names f1 twice"),
-        (["rmse"], {"name": "images"}, "the task predicts classes, for which there is no rmse"),
-        (["f1"], {"name": "tabular"}, "the task predicts a number, for which there is no f1"),
+        (["rmse"], {"name": "images"}, "the task predicts classes, so rmse does not apply"),
+        (["f1"], {"name": "tabular"}, "the task predicts a number, so f1 does not apply"),
     ],
 )
 def test_metrics_that_a_task_cannot_have_are_refused(names, task, message):

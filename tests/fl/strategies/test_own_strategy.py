@@ -1,4 +1,4 @@
-"""A strategy of one's own, named by import path: in clear, under secure aggregation, and when something is wrong."""
+"""Custom strategies named by import path: unmasked, under secure aggregation, and their errors."""
 
 import sys
 import textwrap
@@ -57,7 +57,7 @@ def folder(tmp_path):
     return tmp_path
 
 
-def test_the_strategies_of_the_example_do_what_they_say():
+def test_the_example_strategies_behave_as_documented():
     shorter = folding_for({"name": "strategies:ShorterSteps", "half_life": 1.0}, EXAMPLE)
     updates = updates_of(np.array([[1.0, 2.0], [3.0, 4.0], [50.0, 60.0]], np.float32))
     assert isinstance(shorter, Streaming)
@@ -67,7 +67,7 @@ def test_the_strategies_of_the_example_do_what_they_say():
     np.testing.assert_allclose(folded_update(without, updates), [2, 3])
 
 
-def test_one_that_needs_the_mean_works_with_secure_aggregation_and_one_that_compares_does_not(tmp_path):
+def test_only_a_strategy_that_needs_the_mean_works_with_secure_aggregation(tmp_path):
     sys.path.insert(0, str(EXAMPLE))
     credentials, sites = secure_simulator(tmp_path / "keys", secure_sites(3))
     config = secure_config(2, strategy={"name": "strategies:ShorterSteps"})
@@ -92,13 +92,13 @@ def test_one_that_needs_the_mean_works_with_secure_aggregation_and_one_that_comp
             "known: Breaks, FedAvg, Loose, Plain, Vague",
         ),
         ({"name": "mine:number"}, "unknown strategy in mine: number", "known: Breaks, FedAvg, Loose, Plain, Vague"),
-        ({"name": "mine:Half"}, "the strategy mine:Half lacks rule", None),
+        ({"name": "mine:Half"}, "the strategy mine:Half does not implement rule", None),
         (
             {"name": "mine:Loose"},
-            "the strategy mine:Loose has options but is no dataclass",
-            "put @dataclass(frozen=True) above it",
+            "the strategy mine:Loose has options but is not a dataclass",
+            "add @dataclass(frozen=True)",
         ),
-        ({"name": "mine:Vague"}, "mine:Vague has needs = 'everything'", 'give it "mean" or "updates"'),
+        ({"name": "mine:Vague"}, "mine:Vague has needs = 'everything'", 'set it to "mean" or "updates"'),
         ({"name": "mine:Breaks", "rate": 1}, "unknown key strategy.rate", "known: none"),
         ({"name": "mine:Plain", "rate": 1}, "unknown key strategy.rate", "known: none"),
         (
@@ -108,25 +108,25 @@ def test_one_that_needs_the_mean_works_with_secure_aggregation_and_one_that_comp
         ),
         (
             {"name": "json:loads"},
-            "json:loads is no strategy, and there is none beside it",
+            "json:loads is not a strategy, and the module has none",
             "derive a class from fl.strategies.Strategy",
         ),
         ({"name": "meridian"}, "unknown strategy meridian", "did you mean median?"),
     ],
 )
-def test_what_is_no_whole_strategy_is_refused_with_what_to_do(folder, table, message, hint):
+def test_an_invalid_custom_strategy_is_refused_with_a_hint(folder, table, message, hint):
     with pytest.raises(ConfigError) as caught:
         folding_for(table, folder)
     assert (caught.value.message, caught.value.hint) == (message, hint and hint.format(folder=folder))
 
 
-def test_an_unknown_name_says_how_ones_own_is_written():
+def test_the_hint_for_an_unknown_name_shows_the_custom_strategy_syntax():
     with pytest.raises(ConfigError) as caught:
         folding_for({"name": "xyz"})
-    assert caught.value.hint.endswith("your own is written my_module:MyStrategy")
+    assert caught.value.hint.endswith("a custom strategy is written as my_module:MyStrategy")
 
 
-def test_a_strategy_that_raises_ends_the_run_with_its_words(folder):
+def test_a_strategy_that_raises_fails_the_run_with_its_error(folder):
     config = run_config(2, strategy={"name": "mine:Breaks"})
     sites = SiteSimulator(federation(3))
     Journal.create(folder / "run", config.to_dict(), clock=sites.time.clock).close()

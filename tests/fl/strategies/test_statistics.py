@@ -1,4 +1,4 @@
-"""Statistics of a normalisation: averaged over the sites under every strategy, whatever its step does."""
+"""Batch normalisation statistics are averaged under every strategy, and bypass its server step."""
 
 import math
 
@@ -12,14 +12,14 @@ from fl.strategies.statistics import statistics
 from tests.support.strategies import updates_of
 
 SIZE = 70_001
-"""More than a tile, so that statistics lie in several."""
+"""More than a tile, so that statistics span several."""
 
 LAYOUT = Layout((("0.weight", (SIZE,)), ("1.running_mean", (SIZE,)), ("1.running_var", (SIZE,)), ("2.bias", (3,))))
 COUNTS = (30, 10, 60)
 
 
-def folded(name, rounds=3):
-    """The models of some rounds, and what averaging alone would make of the statistics."""
+def aggregated(name, rounds=3):
+    """Return the model after some rounds, and the result of plain averaging."""
     random = np.random.default_rng(3)
     size = sum(math.prod(shape) for _, shape in LAYOUT.entries)
     strategy, state = create(name, {}), {}
@@ -37,15 +37,15 @@ def folded(name, rounds=3):
 
 
 @pytest.mark.parametrize("name", ["fedavg", "fedavgm", "fedadam", "fedyogi", "fedadagrad"])
-def test_they_are_averaged_and_everything_else_takes_the_servers_step(name):
-    model_P, expected_P = folded(name)
+def test_running_statistics_are_averaged_and_other_parameters_take_the_server_step(name):
+    model_P, expected_P = aggregated(name)
     kept = slice(SIZE, 3 * SIZE)
     np.testing.assert_allclose(model_P[kept], expected_P[kept], atol=1e-6)
     is_plain = np.allclose(model_P[:SIZE], expected_P[:SIZE], atol=1e-5)
     assert is_plain == (name == "fedavg")
 
 
-def test_a_variance_does_not_fall_below_nothing():
+def test_a_variance_never_becomes_negative():
     layout = Layout((("running_mean", (2,)), ("running_var", (2,))))
     updates = updates_of(np.full((2, 4), -1.0, np.float32), (1, 1))
     (block,) = fold(

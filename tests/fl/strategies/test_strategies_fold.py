@@ -36,7 +36,7 @@ def random_round(seed: int, num_sites: int, size: int):
     rng = np.random.default_rng(seed)
     model_P = rng.standard_normal(size, dtype=np.float32)
     updates_NP = rng.standard_normal((num_sites, size), dtype=np.float32)
-    updates_NP[:, rng.random(size) < 0.2] *= 0  # zeros of both signs, whose order is nobody's promise
+    updates_NP[:, rng.random(size) < 0.2] *= 0  # zeros of both signs, whose order is unspecified
     return model_P, updates_of(updates_NP, rng.integers(1, 1000, num_sites).tolist())
 
 
@@ -60,7 +60,7 @@ def test_the_number_of_threads_does_not_change_a_bit(name, small_blocks):
 
 @pytest.mark.parametrize("name", sorted(set(NAMES) - {"geometric_median"}))
 @pytest.mark.parametrize("size", [1, 1023, 4096, 30_001])
-def test_how_the_vector_is_cut_does_not_change_a_bit(name, size, monkeypatch):
+def test_block_and_tile_sizes_do_not_change_a_bit(name, size, monkeypatch):
     model_P, updates = random_round(5, 9, size)
     whole, _ = fold_all(create(name, {}), model_P, updates)
     monkeypatch.setattr(fold_module, "BLOCK_ELEMENTS", 5000)
@@ -70,7 +70,7 @@ def test_how_the_vector_is_cut_does_not_change_a_bit(name, size, monkeypatch):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_many_rounds_with_state_go_on_from_what_the_last_one_left(name, small_blocks):
+def test_state_carries_over_between_rounds(name, small_blocks):
     model_P, _ = random_round(0, 7, 9000)
     state: dict = {}
     for number in (1, 2, 3):
@@ -81,14 +81,14 @@ def test_many_rounds_with_state_go_on_from_what_the_last_one_left(name, small_bl
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_updates_that_agree_move_the_model_by_what_they_say(name):
+def test_identical_updates_move_the_model_by_that_update(name):
     # A server optimiser's step has its own length, so only its direction is theirs.
     update_P = np.linspace(-1, 1, 1001, dtype=np.float32)
-    folded = folded_update(create(name, {}), updates_of(np.tile(update_P, (6, 1)), [5, 1, 7, 2, 2, 9]))
+    aggregated = folded_update(create(name, {}), updates_of(np.tile(update_P, (6, 1)), [5, 1, 7, 2, 2, 9]))
     if name in ("fedadam", "fedyogi", "fedadagrad"):
-        assert (np.sign(folded) == np.sign(update_P)).all()
+        assert (np.sign(aggregated) == np.sign(update_P)).all()
     else:
-        np.testing.assert_allclose(folded, update_P, rtol=1e-6)
+        np.testing.assert_allclose(aggregated, update_P, rtol=1e-6)
 
 
 def test_inputs_are_left_as_they_were(small_blocks):
@@ -100,7 +100,7 @@ def test_inputs_are_left_as_they_were(small_blocks):
 
 
 @pytest.mark.variant
-def test_mapped_files_fold_like_arrays_and_give_their_pages_back(tmp_path, small_blocks):
+def test_mapped_files_aggregate_like_arrays_and_release_their_pages(tmp_path, small_blocks):
     size = 100_000
     model_P, updates = random_round(3, 5, size)
     with contextlib.ExitStack() as stack:
@@ -119,7 +119,7 @@ def test_mapped_files_fold_like_arrays_and_give_their_pages_back(tmp_path, small
             assert max(resident_kib) == 0
 
 
-def test_an_update_is_given_back_before_the_next_is_read():
+def test_an_update_is_released_before_the_next_is_read():
     touched = []
 
     def update_of(site: str) -> Update:
@@ -144,7 +144,7 @@ def test_a_reader_who_stops_early_leaves_no_thread_behind(small_blocks):
     blocks = fold(create("fedavg", {}), model_P, updates, {}, round=1, threads=2)
     next(blocks)
     blocks.close()
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("fold")]
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("aggregate")]
 
 
 def test_a_block_stays_as_it_is_until_the_next_is_asked_for(small_blocks):
@@ -172,7 +172,7 @@ def test_too_few_updates_are_refused_with_both_numbers():
         ({"site": "site-0000"}, "two updates of site site-0000"),
     ],
 )
-def test_updates_that_do_not_fit_are_our_own_misuse(change, message):
+def test_mismatched_updates_raise_value_error(change, message):
     model_P, (first, second) = random_round(0, 2, 10)
     fields = {"site": second.site, "num_examples": 1, "vector_P": second.vector_P} | change
     with pytest.raises(ValueError, match=message):

@@ -24,7 +24,7 @@ def rounds(seed: int):
 
 @pytest.fixture
 def flower_identity(monkeypatch):
-    """What Flower wants to know about its process before it makes a message."""
+    """Set the process identity that Flower needs to create a message."""
     for part in ("_run_id", "_task_id", "_node_id"):
         monkeypatch.setattr(TaskIdentity, part, 1)
 
@@ -96,7 +96,7 @@ def paper_adagrad(x, m, v, delta, lr, b1, b2, tau):
         ("fedadagrad", {}, paper_adagrad),
     ],
 )
-def test_the_papers_algorithm_can_be_had(name, options, formula):
+def test_options_reproduce_the_papers_algorithm(name, options, formula):
     tau, lr = 0.02, 0.05
     strategy = create(name, {**options, "tau": tau, "server_learning_rate": lr, "second_moment_start": tau**2})
     model_P = np.random.default_rng(1).standard_normal(SIZE, dtype=np.float32)

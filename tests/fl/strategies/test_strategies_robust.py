@@ -34,9 +34,9 @@ matrices = hnp.arrays(
 
 @given(updates_NP=matrices)
 @settings(deadline=None)
-def test_the_median_is_numpys_to_the_bit(updates_NP):
-    folded = folded_update(create("median", {}), updates_of(updates_NP))
-    np.testing.assert_array_equal(folded, np.median(updates_NP, axis=0))
+def test_the_median_is_bit_identical_to_numpys(updates_NP):
+    aggregated = folded_update(create("median", {}), updates_of(updates_NP))
+    np.testing.assert_array_equal(aggregated, np.median(updates_NP, axis=0))
 
 
 @given(updates_NP=matrices, fraction=st.floats(0.05, 0.49))
@@ -48,14 +48,14 @@ def test_the_trimmed_mean_is_scipys(updates_NP, fraction):
             folded_update(strategy, updates_of(updates_NP))
         return
     expected = scipy.stats.trim_mean(updates_NP.astype(np.float64), fraction + 1e-12, axis=0)
-    folded = folded_update(strategy, updates_of(updates_NP))
-    np.testing.assert_allclose(folded, expected, rtol=1e-5, atol=1e-6 * np.abs(updates_NP).max())
+    aggregated = folded_update(strategy, updates_of(updates_NP))
+    np.testing.assert_allclose(aggregated, expected, rtol=1e-5, atol=1e-6 * np.abs(updates_NP).max())
 
 
 def test_a_share_that_is_a_whole_number_of_sites_is_not_rounded_down():
     updates_NP = np.arange(100, dtype=np.float32).reshape(100, 1) ** 2
-    folded = folded_update(create("trimmed_mean", {"trimmed_fraction": 0.29}), updates_of(updates_NP))
-    assert folded[0] == pytest.approx(np.mean(np.arange(29, 71) ** 2.0), rel=1e-6)
+    aggregated = folded_update(create("trimmed_mean", {"trimmed_fraction": 0.29}), updates_of(updates_NP))
+    assert aggregated[0] == pytest.approx(np.mean(np.arange(29, 71) ** 2.0), rel=1e-6)
 
 
 def krum_scores(updates_NP, num_malicious):
@@ -108,18 +108,18 @@ def test_the_geometric_median_has_the_smallest_sum_of_distances(seed, weighted):
     best = scipy.optimize.minimize(objective, start, method="Nelder-Mead", options=options)
     assert best.success
     strategy = create("geometric_median", {"max_iterations": 200, "weighted": weighted})
-    folded = folded_update(strategy, updates_of(updates_NP, examples))
-    assert objective(folded) <= best.fun * (1 + 1e-6)
-    np.testing.assert_allclose(folded, best.x, atol=5e-3)
+    aggregated = folded_update(strategy, updates_of(updates_NP, examples))
+    assert objective(aggregated) <= best.fun * (1 + 1e-6)
+    np.testing.assert_allclose(aggregated, best.x, atol=5e-3)
 
 
 def test_the_geometric_median_may_lie_on_an_update():
     updates_NP = np.float32([[1, 1], [1, 1], [1, 1], [50, -20]])
-    folded = folded_update(create("geometric_median", {"max_iterations": 60}), updates_of(updates_NP))
-    np.testing.assert_allclose(folded, [1, 1], atol=1e-4)
+    aggregated = folded_update(create("geometric_median", {"max_iterations": 60}), updates_of(updates_NP))
+    np.testing.assert_allclose(aggregated, [1, 1], atol=1e-4)
 
 
-# --- against those who do not play by the rules ---
+# --- against malicious sites ---
 
 
 ATTACKS = {
@@ -144,8 +144,8 @@ def test_three_of_ten_sites_do_not_lead_the_model_away(name, attack, first):
     rows = [malicious_NP, honest_NP] if first else [honest_NP, malicious_NP]
     # They also claim to have a billion examples each.
     examples = [10**9] * 3 + [1] * 7 if first else [1] * 7 + [10**9] * 3
-    folded = folded_update(create(name, ROBUST[name]), updates_of(np.concatenate(rows), examples))
-    away = np.linalg.norm(folded - direction_P) / np.linalg.norm(direction_P)
+    aggregated = folded_update(create(name, ROBUST[name]), updates_of(np.concatenate(rows), examples))
+    away = np.linalg.norm(aggregated - direction_P) / np.linalg.norm(direction_P)
     assert away < 0.5  # one honest update alone is 0.3 away
     mean = folded_update(create("fedavg", {}), updates_of(np.concatenate(rows), examples))
     with np.errstate(over="ignore"):

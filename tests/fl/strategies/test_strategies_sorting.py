@@ -58,5 +58,5 @@ def test_network_and_sort_give_the_same_bits(num_sites, cut, monkeypatch):
 
 def test_more_sites_than_the_network_takes_have_the_same_median():
     updates_NP = np.random.default_rng(8).standard_normal((NETWORK_LIMIT + 7, 3001), dtype=np.float32)
-    folded = folded_update(create("median", {}), updates_of(updates_NP))
-    np.testing.assert_array_equal(folded, np.median(updates_NP, axis=0))
+    aggregated = folded_update(create("median", {}), updates_of(updates_NP))
+    np.testing.assert_array_equal(aggregated, np.median(updates_NP, axis=0))

@@ -1,4 +1,4 @@
-"""The train/evaluation split: an example never changes sides because of other examples."""
+"""The train/evaluation split: an example never moves between the sets because of other examples."""
 
 import dataclasses
 import shutil

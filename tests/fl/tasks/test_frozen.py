@@ -1,4 +1,4 @@
-"""Only what is trained travels, and a task may train by itself."""
+"""Only trained tensors are sent, and a task may implement its own training loop."""
 
 import dataclasses
 
@@ -34,7 +34,7 @@ def lean(task, seed=1):
     return initial_arrays(task, seed, with_frozen=False)
 
 
-def test_a_frozen_layer_stays_at_home_and_the_rest_learns_as_if_it_had_come():
+def test_a_frozen_layer_is_not_sent_and_the_rest_trains_identically():
     task = Frozen()
     whole, part = (train(task, it, SITE, CPU, seed=2) for it in (initial_arrays(task, 1), lean(task)))
     assert whole.update.keys() - part.update.keys() == {"0.weight", "0.bias"}
@@ -43,7 +43,7 @@ def test_a_frozen_layer_stays_at_home_and_the_rest_learns_as_if_it_had_come():
     assert part.metrics == whole.metrics
 
 
-def test_a_model_with_nothing_frozen_names_no_base_and_its_buffers_travel():
+def test_a_model_with_nothing_frozen_has_no_base_and_sends_its_buffers():
     class Normalised(Largest):
         def model(self):
             return nn.BatchNorm1d(3)
@@ -56,9 +56,9 @@ def test_a_whole_model_brings_its_frozen_part():
     assert np.array_equal(load_model(Frozen(), whole)[0].weight, whole["0.weight"])
 
 
-def test_one_changed_weight_is_another_base_and_both_digests_are_said():
+def test_one_changed_weight_is_a_base_mismatch_that_reports_both_digests():
     other = Frozen(changed=1e-6)
-    both = f"other base: .* {base_of(lean(other)).digest[:16]} here, and {base_of(lean(Frozen())).digest[:16]} in"
+    both = f"base model mismatch: .* {base_of(lean(other)).digest[:16]} here, but {base_of(lean(Frozen())).digest[:16]}"
     with pytest.raises(OtherBaseError, match=both):
         train(other, lean(Frozen()), SITE, CPU, seed=1)
     with pytest.raises(OtherBaseError, match=both):
@@ -79,12 +79,12 @@ class KeepsFirst(Largest):
         return not name.startswith("0.")
 
 
-def test_what_a_task_keeps_at_home_is_not_given_to_whoever_asks():
+def test_tensors_that_a_task_does_not_share_are_never_returned():
     assert "0.weight" not in initial_arrays(KeepsFirst(), 1, with_frozen=True)
 
 
-def test_what_is_trained_and_does_not_travel_is_not_lost_without_a_word():
-    with pytest.raises(TaskError, match=r"training changed 0\.weight, which does not travel"):
+def test_training_a_tensor_that_is_not_shared_raises():
+    with pytest.raises(TaskError, match=r"training changed 0\.weight, which is not shared"):
         train(KeepsFirst(), lean(KeepsFirst()), SITE, CPU, seed=1)
 
 
@@ -97,7 +97,7 @@ def test_a_model_that_is_all_frozen_is_refused():
         lean(Still())
 
 
-def test_a_task_may_train_by_itself():
+def test_a_task_may_implement_fit():
     class Own(Frozen):
         def fit(self, model, data, training, seed):
             with torch.no_grad():
@@ -110,12 +110,12 @@ def test_a_task_may_train_by_itself():
     assert not result.update["4.weight"].any()
 
 
-def test_a_fit_that_returns_nothing_is_told_what_to_return():
+def test_a_fit_that_returns_nothing_raises():
     class Own(Largest):
         def fit(self, model, data, training, seed):
             pass
 
-    with pytest.raises(TaskError, match="fit gave something else than numbers by name"):
+    with pytest.raises(TaskError, match="fit method did not return a mapping from names to numbers"):
         train(Own(), lean(Own()), SITE, CPU, seed=1)
 
 

@@ -1,4 +1,4 @@
-"""The example of a task of one's own."""
+"""The custom task example."""
 
 import sys
 from pathlib import Path

@@ -78,7 +78,7 @@ def test_train_takes_a_sites_directory(capsys, tmp_path):
         ),
     ],
 )
-def test_what_cannot_be_is_refused(capsys, arguments, lines):
+def test_invalid_arguments_are_refused(capsys, arguments, lines):
     assert cli.run(["task", "train", *arguments]) == 2
     err = capsys.readouterr().err
     assert all(line in err for line in lines)
@@ -152,12 +152,12 @@ def table_run(tmp_path):
     return tmp_path / "table.toml"
 
 
-def test_check_says_what_it_understood(capsys, table_run):
+def test_check_summarises_the_table(capsys, table_run):
     for data in ("ward", "ward/böses.csv"):
         assert cli.run(["task", "check", str(table_run), "--data", str(table_run.parent / data)]) == 0
         out = capsys.readouterr().out
         assert "böses.csv read as: semicolon, decimal comma, utf-8; 1 title row left out" in out
-        assert "of 3 groups" in out
+        assert "in 3 groups" in out
         lines = [" ".join(line.split()) for line in out.splitlines()]
         assert {"no 3", "yes 1", "age number 0 50.5 to 53.5", "since date 0 2024-03-01 to 2024-03-04"} <= set(lines)
         assert "ward category 0 eyes 2, ears 1, other 1" in lines
@@ -190,7 +190,7 @@ def test_check_reads_the_task_of_a_scenario(capsys, table_run):
     assert cli.run(["task", "check", str(table_run), "--data", str(table_run.parent / "ward")]) == 0
 
 
-def test_check_names_the_classes_of_pictures(capsys, tmp_path):
+def test_check_names_the_classes_of_images(capsys, tmp_path):
     for place, name in enumerate(("ill", "well", "well")):
         (tmp_path / name).mkdir(exist_ok=True)
         Image.new("RGB", (9, 9)).save(tmp_path / name / f"{place}.png")

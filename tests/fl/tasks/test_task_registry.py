@@ -65,10 +65,10 @@ def test_a_misspelt_task_names_the_right_one():
     assert caught.value.hint == "did you mean digits?"
 
 
-def test_an_unknown_task_lists_what_there_is_and_how_to_name_ones_own():
+def test_the_hint_for_an_unknown_task_lists_built_in_tasks_and_the_custom_syntax():
     with pytest.raises(ConfigError) as caught:
         create("protein", {})
-    assert caught.value.hint == "known: digits, images, tabular, text; your own is written my_module:MyTask"
+    assert caught.value.hint == "known: digits, images, tabular, text; a custom task is written as my_module:MyTask"
 
 
 @pytest.mark.parametrize(
@@ -76,8 +76,8 @@ def test_an_unknown_task_lists_what_there_is_and_how_to_name_ones_own():
     [
         ("digits", {"hiddenn": 3}, "unknown key task.hiddenn", "did you mean task.hidden?"),
         ("digits", {"hidden": 0}, "task.hidden is 0, must be at least 1", None),
-        ("digits", {"hidden": "many"}, "task.hidden is 'many', must be a whole number", None),
-        ("digits", {"network": "cnnn"}, "task.network is 'cnnn', which is none of its values", "did you mean cnn?"),
+        ("digits", {"hidden": "many"}, "task.hidden is 'many', must be an integer", None),
+        ("digits", {"network": "cnnn"}, "task.network is 'cnnn', which is not an allowed value", "did you mean cnn?"),
         ("tabular", {"columns": ["a"]}, "task.target is missing", "The column to predict"),
         (
             "tabular",
@@ -108,10 +108,10 @@ def test_an_unknown_task_lists_what_there_is_and_how_to_name_ones_own():
             None,
         ),
         ("images", {"size": 4}, "task.size is 4, must be at least 8", None),
-        ("images", {"channels": 2}, "task.channels is 2, which is none of its values", "known: 1, 3"),
+        ("images", {"channels": 2}, "task.channels is 2, which is not an allowed value", "known: 1, 3"),
         ("images", {"width": 12}, "task.width is 12, must be a multiple of 8", None),
         ("images", {"classes": ["a", "a"]}, "task.classes names a class twice", None),
-        ("images", {"classes": ["a"]}, "task.classes names only a", "name two at least"),
+        ("images", {"classes": ["a"]}, "task.classes names only a", "name at least two"),
         ("images", {"classes": ["a", "../b"]}, "task.classes names '../b', which is not the name of a folder", None),
         ("images", {"classes": ["a", ".."]}, "task.classes names '..', which is not the name of a folder", None),
     ],
@@ -122,7 +122,7 @@ def test_options_that_do_not_fit_are_refused_by_their_key(name, options, message
     assert (caught.value.message, caught.value.hint) == (message, hint)
 
 
-def test_ones_own_task_is_found_beside_the_run_file(folder):
+def test_a_custom_task_is_found_next_to_the_run_file(folder):
     task = create("own_task_here:Mine", {"hidden": 8}, search_path=folder)
     assert isinstance(task, Task)
     assert task.hidden == 8
@@ -157,22 +157,22 @@ def test_the_same_module_is_not_imported_twice(folder):
         ),
         ("own_task_here:Nothing", "own_task_here:Nothing is not a class derived from fl.tasks.Task", THERE),
         ("own_task_here:Path", "own_task_here:Path is not a class derived from fl.tasks.Task", THERE),
-        ("own_task_here:Half", "the task own_task_here:Half lacks evaluation_data, train_data", None),
+        ("own_task_here:Half", "the task own_task_here:Half does not implement evaluation_data, train_data", None),
         (
             "own_task_here:Plain",
-            "the task own_task_here:Plain has options but is no dataclass",
-            "put @dataclass(frozen=True) above it",
+            "the task own_task_here:Plain has options but is not a dataclass",
+            "add @dataclass(frozen=True)",
         ),
     ],
 )
-def test_a_class_that_is_no_whole_task_is_refused(folder, name, message, hint):
+def test_a_class_that_is_not_a_complete_task_is_refused(folder, name, message, hint):
     with pytest.raises(TaskError) as caught:
         create(name, {}, search_path=folder)
     assert caught.value.message == message
     assert caught.value.hint == (hint and hint.format(folder=folder))
 
 
-def test_what_a_module_raises_while_it_is_imported_is_told(folder):
+def test_an_import_error_of_the_module_is_reported(folder):
     (folder / "own_task_here.py").write_text("1 / 0")
     with pytest.raises(
         TaskError, match="cannot import the task own_task_here:Mine: ZeroDivisionError: division by zero"
@@ -182,11 +182,11 @@ def test_what_a_module_raises_while_it_is_imported_is_told(folder):
 
 def test_a_file_with_the_name_of_a_python_module_is_refused(folder):
     (folder / "random.py").write_text("")
-    with pytest.raises(TaskError, match="has the name of a module of Python itself"):
+    with pytest.raises(TaskError, match="has the name of a standard library module"):
         create("random:Mine", {}, search_path=folder)
 
 
-def test_a_task_without_a_data_side_says_that_it_cannot_be_divided(folder):
+def test_a_task_without_labels_and_write_shard_cannot_be_partitioned(folder):
     task = create("own_task_here:Mine", {}, search_path=folder)
     for divide in (lambda: task.labels(None), lambda: task.write_shard(None, [], folder)):
         with pytest.raises(TaskError, match="the task Mine cannot divide data among sites"):

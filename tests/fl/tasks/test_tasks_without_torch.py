@@ -1,4 +1,4 @@
-"""A server needs no torch, and what needs it says so."""
+"""The server needs no torch, and code that needs it raises a clear error."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ CODE = """
     import sys
 
     for name in ("torch", "sklearn", "PIL", "pyarrow", "pynvml"):
-        sys.modules[name] = None  # what an import then finds is that there is none
+        sys.modules[name] = None  # makes the import fail
 
     import numpy as np
 

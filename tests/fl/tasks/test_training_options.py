@@ -46,7 +46,7 @@ def test_a_warm_up_rises_in_equal_steps_and_the_schedule_begins_after_it():
     assert rates(warmup_rounds=1) == [0.05] + [0.1] * 9
 
 
-def test_steps_are_a_third_of_the_run_and_a_tenth_high_unless_set():
+def test_step_decays_by_a_factor_of_ten_every_third_of_the_run_by_default():
     assert rates(9, schedule="step") == pytest.approx([0.1] * 3 + [0.01] * 3 + [0.001] * 3)
     many = rates(400, schedule="step", decay_rounds=1)
     assert min(many) > 0
@@ -55,35 +55,35 @@ def test_steps_are_a_third_of_the_run_and_a_tenth_high_unless_set():
 @pytest.mark.parametrize(
     ("training", "words"),
     [
-        ({"schedule": "cosin"}, "training.schedule is 'cosin', which is none of its values"),
-        ({"warmup_rounds": 5}, "training.warmup_rounds is 5, and the run ends after 5"),
+        ({"schedule": "cosin"}, "training.schedule is 'cosin', which is not an allowed value"),
+        ({"warmup_rounds": 5}, "training.warmup_rounds is 5, but run.rounds is only 5"),
         ({"warmup_rounds": -1}, "training.warmup_rounds is -1, must be at least 0"),
         ({"max_gradient_norm": -1.0}, "training.max_gradient_norm is -1.0, must be above 0"),
         ({"max_gradient_norm": math.nan}, "training.max_gradient_norm is nan, must be a finite number"),
-        ({"decay_factor": 0.5}, "training.decay_factor is set, which the schedule of a constant rate has no use for"),
+        ({"decay_factor": 0.5}, "training.decay_factor is set, but the constant schedule does not use it"),
         ({"schedule": "cosine", "final_learning_rate": 1}, "training.final_learning_rate is 1.0, must be at most 0.05"),
         ({"class_weights": "balance"}, "training.class_weights is 'balance', must be 'balanced' or a list"),
         ({"class_weights": {"ill": 3}}, "training.class_weights is {'ill': 3}, must be 'balanced' or a list"),
         ({"class_weights": [1, -2]}, "training.class_weights is -2.0, must be at least 0"),
         ({"class_weights": [0, 0]}, "training.class_weights gives no class a weight"),
-        ({"class_weights": [1, 2, 3]}, "training.class_weights has 3 weights, and task.classes 2 classes"),
-        ({"metrics": ["f1"]}, "training.metrics is no key of a run file"),
+        ({"class_weights": [1, 2, 3]}, "training.class_weights has 3 weights, but task.classes has 2 classes"),
+        ({"metrics": ["f1"]}, "training.metrics is not a run file key"),
     ],
 )
-def test_what_a_run_cannot_train_with_is_refused_in_one_line(training, words):
+def test_invalid_training_options_are_refused_in_one_line(training, words):
     task = {"name": "tabular", "target": "ill", "classes": [0, 1]}
     with pytest.raises(ConfigError) as refused:
         RunConfig.from_dict({"task": task, "run": {"rounds": 5}, "training": training})
     assert refused.value.message == words
 
 
-def test_a_number_has_no_classes_to_weigh():
+def test_regression_refuses_class_weights():
     values = {"task": {"name": "tabular", "target": "age"}, "training": {"class_weights": "balanced"}}
     with pytest.raises(ConfigError, match="the task predicts a number"):
         RunConfig.from_dict(values)
 
 
-def test_a_gradient_is_as_long_as_allowed_at_most():
+def test_gradients_are_clipped_to_max_gradient_norm():
     training = TrainingConfig(
         device="cpu", epochs=1, batch_size=50, momentum=0.0, learning_rate=0.1, max_gradient_norm=0.01
     )
@@ -159,14 +159,14 @@ def test_other_models_train_on_a_batch_of_one_as_ever():
 
 
 @pytest.mark.parametrize(("number", "batch_size", "why"), [(1, 32, "this site has one example"), (9, 1, "is 1")])
-def test_a_model_that_takes_no_batch_of_one_says_so_where_there_is_no_other(number, batch_size, why):
+def test_batch_norm_with_only_single_example_batches_raises(number, batch_size, why):
     task = Largest(number=number, normalised=True)
     with pytest.raises(TaskError, match=why) as refused:
         train(task, initial_arrays(task, 1), SITE, TrainingConfig(device="cpu", batch_size=batch_size), seed=1)
     assert "group normalisation" in refused.value.hint
 
 
-def test_looking_at_one_example_leaves_no_trace():
+def test_the_single_example_check_leaves_buffers_unchanged():
     """Statistics of a normalisation are those of training alone."""
     task = Largest(number=33, normalised=True)
     arrays = initial_arrays(task, 1)

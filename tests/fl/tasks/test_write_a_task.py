@@ -1,4 +1,4 @@
-"""The guide to writing a task says what is true."""
+"""The code and statements in the guide to writing a task are correct."""
 
 import dataclasses
 import re

@@ -87,7 +87,7 @@ def test_a_part_that_does_not_exist_is_refused():
 
 
 def test_another_source_is_refused(tmp_path):
-    with pytest.raises(TaskError, match="the task digits brings its own data"):
+    with pytest.raises(TaskError, match="the task digits has built-in data"):
         DIGITS.labels(tmp_path)
 
 

@@ -354,7 +354,7 @@ def test_a_folder_of_masks_beside_the_classes_is_not_silently_a_class(tmp_path):
     with pytest.raises(TaskError) as caught:
         images().labels(tmp_path)
     assert "task.exclude" in caught.value.hint
-    assert "the folder masks is taken for a class" in warned(tmp_path, classes=[], path=str(tmp_path))[0]
+    assert "the folder masks is treated as a class" in warned(tmp_path, classes=[], path=str(tmp_path))[0]
     assert images(classes=[], path=str(tmp_path), exclude=["masks"]).labels(None).tolist() == [0, 1]
 
 

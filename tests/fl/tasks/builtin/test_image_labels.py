@@ -96,7 +96,7 @@ def test_missing_and_unlisted_files_are_reported_without_their_names(tmp_path):
     ("table", "words"),
     [
         ("file,label\n0.png,benign\n0,malignant\n", "which row 1 gives another label"),
-        ("file,label\n0.png,unsure\n", "none of the classes"),
+        ("file,label\n0.png,unsure\n", "not one of the classes"),
         ("file,label\n0.png,\n", "column label is empty in row 1"),
         ("file,label\n,benign\n", "column file is empty in row 1"),
         ("file,label\nx.png,benign\n", "names no image"),

@@ -58,7 +58,7 @@ def test_dates_of_sas_oracle_hl7_and_people_are_parsed(tmp_path, text, day):
 
 @pytest.mark.parametrize("text", ["30FEB2024", "04XYZ2024", "202403", "03/04/24", "Mar 2024", "45355", "4 jui 2024"])
 def test_an_incomplete_or_impossible_date_is_refused(tmp_path, text):
-    assert "which is no date" in refused(save(tmp_path, f"x,ill\n{text},1\n"), dates={"x": "2024-03-01"}).message
+    assert "which is not a date" in refused(save(tmp_path, f"x,ill\n{text},1\n"), dates={"x": "2024-03-01"}).message
 
 
 def test_redcap_checkboxes_are_yes_no_columns(tmp_path):

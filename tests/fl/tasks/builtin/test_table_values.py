@@ -61,7 +61,7 @@ def test_a_code_matches_as_text_and_a_number_by_value(tmp_path, listed, cells, p
 
 
 def test_a_class_with_other_zeros_is_refused(tmp_path):
-    with pytest.raises(TaskError, match="holds '0042' in row 2, which is none of the classes"):
+    with pytest.raises(TaskError, match="holds '0042' in row 2, which is not one of the classes"):
         task_of(classes=["042", "1882"]).labels(write(tmp_path, [1, 2], ["042", "0042"]))
 
 

@@ -82,7 +82,7 @@ def test_csv_and_parquet_are_read_alike(tmp_path):
         (pa.array(["no", "yes"] * 5, pa.large_string()), ["no", "yes"]),
     ],
 )
-def test_classes_may_be_numbers_texts_and_truths(tmp_path, column, classes):
+def test_classes_may_be_numbers_strings_and_booleans(tmp_path, column, classes):
     write_parquet(tmp_path / "a.parquet", age=range(10), weight=range(10), state=column)
     task = create("tabular", {**OPTIONS, "classes": classes})
     assert task.labels(tmp_path / "a.parquet").tolist() == [0, 1] * 5
@@ -96,7 +96,7 @@ def test_columns_are_standardised_by_the_sites_training_rows(tmp_path):
     assert (len(train), len(evaluation)) == (37, 13)
     assert train[:, 0].mean() == pytest.approx(0, abs=1e-6)
     assert train[:, 0].std() == pytest.approx(1, abs=1e-6)
-    assert not train[:, 1].any()  # a constant column says nothing
+    assert not train[:, 1].any()  # a constant column becomes 0
     # Evaluation rows are moved and scaled as the training rows: one year is the same distance in both.
     years = np.sort(np.concatenate([train[:, 0], evaluation[:, 0]]))
     assert np.allclose(np.diff(years), np.diff(years).mean(), atol=1e-5)
@@ -141,7 +141,7 @@ def test_the_centre_may_have_a_table_of_its_own(tmp_path):
     assert create("tabular", OPTIONS).centre_data() is None
 
 
-def test_a_number_is_divided_by_its_tenths(tmp_path):
+def test_a_regression_target_is_partitioned_by_decile(tmp_path):
     source = write_csv(tmp_path / "a.csv", [[1, 1, number] for number in range(1000)])
     labels = create("tabular", {"target": "state", "columns": ["age"]}).labels(source)
     assert np.bincount(labels).tolist() == [100] * 10
@@ -167,7 +167,7 @@ def test_a_column_that_is_there_twice_is_refused(tmp_path):
 @pytest.mark.parametrize("value", ["thirty", "1,5", "1 2", "0x10"])
 def test_a_value_that_is_no_number_is_named_with_its_row(tmp_path, value):
     path = write_csv(tmp_path / "a.csv", [*ROWS[:4], [value, 70, "ill"], *ROWS[4:]])
-    assert refused(tmp_path).message == f"{path}: column age holds {value!r} in row 5, which is no number"
+    assert refused(tmp_path).message == f"{path}: column age holds {value!r} in row 5, which is not a number"
 
 
 def test_an_infinite_value_is_named_with_its_row(tmp_path):
@@ -186,7 +186,7 @@ def test_an_empty_value_is_named_with_its_row(tmp_path, value):
 def test_an_unknown_class_is_named_with_its_row(tmp_path):
     path = write_csv(tmp_path / "a.csv", [*ROWS[:2], [30, 70, "dead"]])
     error = refused(tmp_path)
-    assert error.message == f"{path}: column state holds 'dead' in row 3, which is none of the classes"
+    assert error.message == f"{path}: column state holds 'dead' in row 3, which is not one of the classes"
     assert error.hint == "task.classes names well, ill; task.value_map maps other values to them"
 
 
@@ -245,7 +245,10 @@ def test_two_tables_are_refused(tmp_path):
     write_csv(tmp_path / "a.csv")
     write_csv(tmp_path / "b.csv")
     error = refused(tmp_path)
-    assert (error.message, error.hint) == (f"site ward-3 has 2 tables in {tmp_path}: a.csv, b.csv", "leave one there")
+    assert (error.message, error.hint) == (
+        f"site ward-3 has 2 tables in {tmp_path}: a.csv, b.csv",
+        "keep only one table in the directory",
+    )
 
 
 def test_a_site_without_any_data_is_named():
@@ -255,7 +258,7 @@ def test_a_site_without_any_data_is_named():
 def test_another_kind_of_file_is_refused(tmp_path):
     path = tmp_path / "a.rds"
     path.touch()
-    assert refused(None, path=str(path)).message == f"{path} is no CSV, Parquet or Excel file"
+    assert refused(None, path=str(path)).message == f"{path} is not a CSV, Parquet or Excel file"
 
 
 def test_a_path_that_does_not_exist_is_refused(tmp_path):
@@ -267,7 +270,7 @@ def test_nothing_to_divide_is_refused():
         create("tabular", OPTIONS).labels(None)
 
 
-def test_the_other_fields_of_a_shape_are_those_of_the_options():
+def test_layer_shapes_follow_the_options():
     model = create("tabular", {**OPTIONS, "hidden": []}).model()
     assert [tuple(parameter.shape) for parameter in model.parameters()] == [(2, 2), (2,)]
     model = create("tabular", {**OPTIONS, "hidden": [5], "classes": []}).model()
@@ -285,7 +288,7 @@ MIXED = [
 MIXED_HEADER = ("age", "ward", "admitted", "fever", "state")
 
 
-def test_texts_dates_and_truths_are_inputs(tmp_path):
+def test_categories_dates_and_booleans_are_inputs(tmp_path):
     write_csv(tmp_path / "a.csv", MIXED, MIXED_HEADER)
     task = create("tabular", {**OPTIONS, **KINDS, "hidden": []})
     site = Site("a", data_dir=tmp_path)
@@ -297,7 +300,7 @@ def test_texts_dates_and_truths_are_inputs(tmp_path):
     assert set(fever) == {0, 1}
 
 
-def test_what_a_column_is_does_not_depend_on_what_a_site_has(tmp_path):
+def test_the_encoding_of_a_column_does_not_depend_on_a_sites_data(tmp_path):
     """A site where every ward is unknown, nobody has fever and all came the same day has the same inputs."""
     write_csv(tmp_path / "a.csv", [(50 + n, "ears", "1.3.2024", "0", "ill") for n in range(10)], MIXED_HEADER)
     inputs = create("tabular", {**OPTIONS, **KINDS}).train_data(Site("a", data_dir=tmp_path)).tensors[0].numpy()
@@ -324,20 +327,20 @@ def test_a_date_with_two_readings_is_refused_with_both(tmp_path):
     rows = [(50, "eyes", "03/04/2024", "yes", "ill")] * 5
     path = write_csv(tmp_path / "a.csv", rows, MIXED_HEADER)
     error = refused(tmp_path, **KINDS)
-    words = f"{path}: column admitted holds '03/04/2024' in row 1, which begins with the day or with the month"
+    words = f"{path}: column admitted holds '03/04/2024' in row 1, which could start with the day or the month"
     assert (error.message, error.hint) == (words, "write dates as 2024-03-01")
 
 
 @pytest.mark.parametrize(
     ("column", "value", "words"),
     [
-        (2, "soon", "column admitted holds 'soon' in row 2, which is no date"),
-        (2, "31.2.2024", "column admitted holds '31.2.2024' in row 2, which is no date"),
+        (2, "soon", "column admitted holds 'soon' in row 2, which is not a date"),
+        (2, "31.2.2024", "column admitted holds '31.2.2024' in row 2, which is not a date"),
         (3, "38.5", "column fever holds '38.5' in row 2, which is neither yes nor no"),
         (1, "", "column ward is empty in row 2"),
     ],
 )
-def test_what_is_no_date_or_truth_is_named_with_its_row(tmp_path, column, value, words):
+def test_an_invalid_date_or_boolean_is_named_with_its_row(tmp_path, column, value, words):
     rows = [list(row) for row in MIXED]
     rows[1][column] = value
     write_csv(tmp_path / "a.csv", rows, MIXED_HEADER)
@@ -347,15 +350,15 @@ def test_what_is_no_date_or_truth_is_named_with_its_row(tmp_path, column, value,
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"categories": {"wrad": ["a"]}}, "task.categories names wrad, which is none of task.columns"),
+        ({"categories": {"wrad": ["a"]}}, "task.categories names wrad, which is not in task.columns"),
         ({"categories": {"age": ["a", "a"]}}, "task.categories.age is ['a', 'a'], must be a list of different values"),
         ({"categories": {"age": "surgery"}}, "task.categories.age is 'surgery', must be a list of different values"),
-        ({"dates": {"age": "01.02.2024"}}, "task.dates.age is '01.02.2024', must be a day"),
-        ({"dates": {"age": "2024-01-01"}, "yes_no": ["age"]}, "column age is of two kinds"),
-        ({"group": "age"}, "task.group is age, which the model would see"),
+        ({"dates": {"age": "01.02.2024"}}, "task.dates.age is '01.02.2024', must be a date"),
+        ({"dates": {"age": "2024-01-01"}, "yes_no": ["age"]}, "column age has two types"),
+        ({"group": "age"}, "task.group is age, which is also a feature or the target"),
     ],
 )
-def test_columns_that_cannot_be_are_refused_before_a_run(options, message):
+def test_invalid_column_options_are_refused_before_a_run(options, message):
     with pytest.raises(ConfigError) as caught:
         create("tabular", {**OPTIONS, **options})
     assert caught.value.message == message
@@ -406,7 +409,7 @@ def test_the_table_of_the_centre_needs_no_people(tmp_path):
     assert len(create("tabular", {**OPTIONS, "group": "patient_id", "centre": str(source)}).centre_data()) == 9
 
 
-def test_a_row_of_nobody_is_refused(tmp_path):
+def test_a_row_without_a_group_is_refused(tmp_path):
     write_csv(tmp_path / "a.csv", [*VISITS, (30, 50, "ill", "")], VISIT_HEADER)
     assert "column patient_id is empty in row 201" in refused(tmp_path, group="patient_id").message
 
@@ -445,7 +448,7 @@ def test_with_a_scale_of_all_sites_a_number_is_the_same_input_everywhere(tmp_pat
         ages = np.array([row[0] for row in (ROWS[10:] if name == "old" else ROWS[:12])])
         assert {round(float(value), 5) for value in inputs[:, 0]} <= {round((age - 30) / 10, 5) for age in ages}
     own = [train_data(tmp_path / name).tensors[0].numpy()[:, 0].mean() for name in ("old", "young")]
-    assert own == pytest.approx([0, 0], abs=1e-6)  # without one, each site is its own middle
+    assert own == pytest.approx([0, 0], abs=1e-6)  # without one, each site centres on its own mean
 
 
 @pytest.mark.parametrize(
@@ -453,10 +456,10 @@ def test_with_a_scale_of_all_sites_a_number_is_the_same_input_everywhere(tmp_pat
     [
         ({"height": [1, 2]}, "task.scale names height"),
         ({"age": [1]}, "task.scale.age is"),
-        ({"age": [1, 0]}, "a deviation above 0"),
+        ({"age": [1, 0]}, "a standard deviation above 0"),
     ],
 )
-def test_a_scale_that_is_none_is_refused(scale, words):
+def test_an_invalid_scale_is_refused(scale, words):
     with pytest.raises(ConfigError, match=words):
         create("tabular", {**OPTIONS, "scale": scale})
 
@@ -491,12 +494,12 @@ def test_a_renamed_column_that_is_missing_has_the_run_files_name_at_the_centre(t
 
 
 @pytest.mark.parametrize("wrong", [3, {"colum": "a"}, {"column": "a", "factor": 0}, {"factor": "2"}, ""])
-def test_a_rename_that_says_nothing_is_refused(wrong):
+def test_a_malformed_rename_is_refused(wrong):
     with pytest.raises(ConfigError, match=r"task\.rename\.age"):
         SiteTask(rename={"age": wrong})
 
 
-def test_a_rename_travels_to_the_apps_of_a_site_as_one_word():
+def test_site_settings_round_trip_through_one_ascii_string():
     own = SiteTask(rename={"age": 'Alter in "Jahren"', "crp": {"column": "c", "factor": 2}})
     assert SiteTask.decode(own.encode()) == own
     assert own.encode().isascii()

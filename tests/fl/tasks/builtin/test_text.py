@@ -1,4 +1,4 @@
-"""The task text, on language models that are made up: a few thousand random parameters."""
+"""The task text, on tiny language models with a few thousand random parameters."""
 
 import csv
 import dataclasses
@@ -67,7 +67,7 @@ def trained(task, training=TRAINING, seed=1):
 
 
 @pytest.mark.parametrize("more", [CLASSIFY, WRITE, CLASSIFY | {"base": "bert"}, CLASSIFY | {"dtype": "bfloat16"}])
-def test_adapters_learn_and_nothing_else_travels(place, more):
+def test_adapters_learn_and_nothing_else_is_sent(place, more):
     task = task_in(place, **more)
     arrays, data = trained(task), task.evaluation_data(SITE)
     assert all(".lora_B." in name or ".modules_to_save." in name for name in list(arrays)[:-1])
@@ -119,9 +119,9 @@ def replaced(path, old, new):
 @pytest.mark.parametrize(
     ("damage", "words"),
     [
-        (lambda it: rewritten(it, lambda weights: weights["model.norm.weight"][3].add_(1e-6)), "other base"),
-        (lambda it: replaced(it / "tokenizer.json", "cough", "laugh"), "other base"),
-        (lambda it: replaced(it / "config.json", "silu", "gelu"), "other base"),
+        (lambda it: rewritten(it, lambda weights: weights["model.norm.weight"][3].add_(1e-6)), "base model mismatch"),
+        (lambda it: replaced(it / "tokenizer.json", "cough", "laugh"), "base model mismatch"),
+        (lambda it: replaced(it / "config.json", "silu", "gelu"), "base model mismatch"),
         (lambda it: rewritten(it, lambda weights: weights.pop("model.norm.weight")), "lacks the weights model.norm"),
         (lambda it: (it / "model.safetensors").write_bytes(b"cut short"), "cannot read the model in"),
         (lambda it: (it / "model.safetensors").rename(it / "pytorch_model.bin"), r"has no \*.safetensors"),
@@ -134,17 +134,17 @@ def test_a_copy_of_the_base_is_taken_until_it_is_damaged(place, tmp_path, damage
     copy = task_in(place, base=shutil.copytree(place / "llama", tmp_path / "copy"))
     load_model(copy, arrays)
     damage(copy.base)
-    with pytest.raises(OtherBaseError if words == "other base" else TaskError, match=words):
+    with pytest.raises(OtherBaseError if words == "base model mismatch" else TaskError, match=words):
         load_model(copy, arrays)
 
 
 @pytest.mark.parametrize(
     ("more", "words"),
     [
-        ({"target_modules": ["q_proj", "vproj"]}, "names vproj, which is no linear layer"),
-        ({"max_tokens": 17}, "the base reads 16 at most"),
-        ({"base": "bert"}, "cannot continue them"),
-        (CLASSIFY | WRITE, "task.prompt is for writing texts"),
+        ({"target_modules": ["q_proj", "vproj"]}, "names vproj, which is not a linear layer"),
+        ({"max_tokens": 17}, "the base model accepts at most 16"),
+        ({"base": "bert"}, "cannot generate text"),
+        (CLASSIFY | WRITE, "task.prompt is for text generation"),
         ({"group": "text"}, "names the column text twice"),
     ],
 )
@@ -181,7 +181,7 @@ def test_the_example_trains_with_a_trainer(place, more):
     assert after["loss"] < before["loss"] / 2
 
 
-def test_a_run_goes_on_to_the_bit_and_is_the_same_under_masks(place, tmp_path):
+def test_a_resumed_run_is_bit_identical_and_a_masked_run_is_close(place, tmp_path):
     def run(name, progress=None, **tables):
         tables |= {"task": {"name": "text", **options(place, **CLASSIFY)}, "run": {"rounds": 2}}
         tables |= {"population": {"sites": 3}, "evaluation": {"sites_every": 0}}

@@ -1,4 +1,4 @@
-"""Which processor trains, and in which precision."""
+"""Selection of the training device and precision."""
 
 import pytest
 import torch
@@ -9,16 +9,18 @@ from fl.tasks.trainer.device import PREFERENCE, available, choose, choose_precis
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 
 
-def test_auto_takes_the_best_that_is_there():
+def test_auto_selects_the_best_available_device():
     assert choose("auto").type == available()[0]
     assert available()[-1] == "cpu"
 
 
-def test_a_device_that_is_not_there_is_refused_with_what_is():
+def test_an_unavailable_device_is_refused_with_the_available_ones():
     absent = next(name for name in PREFERENCE if name not in available())
-    with pytest.raises(ConfigError, match=f"training.device is {absent}, and this machine has none") as caught:
+    with pytest.raises(
+        ConfigError, match=f"training.device is {absent}, but this machine has no such device"
+    ) as caught:
         choose(absent)
-    assert caught.value.hint == f"there is {', '.join(available())}; auto takes {available()[0]}"
+    assert caught.value.hint == f"available: {', '.join(available())}; auto selects {available()[0]}"
 
 
 def test_a_misspelt_device_names_the_right_one():
@@ -52,7 +54,7 @@ def test_a_gpu_trains_in_bfloat16_and_reports_memory_and_energy():
 
 
 @pytest.mark.gpu
-def test_a_gpu_without_room_goes_on_in_smaller_pieces():
+def test_a_gpu_that_runs_out_of_memory_uses_micro_batches():
     digits = create("digits", {"hidden": 4096})
     arrays = initial_arrays(digits, 1)
     training = TrainingConfig(device="cuda", precision="float32", batch_size=1024)

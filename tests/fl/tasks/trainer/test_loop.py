@@ -30,7 +30,7 @@ def length(update):
     return float(np.sqrt(sum((array.astype(np.float64) ** 2).sum() for array in update.values())))
 
 
-def test_initial_parameters_hang_on_the_seed_alone():
+def test_initial_parameters_depend_only_on_the_seed():
     torch.manual_seed(5)
     once = initial_arrays(Largest(), 1)
     torch.manual_seed(6)
@@ -255,7 +255,7 @@ def test_an_epoch_ends_after_max_batches():
 
 
 @pytest.mark.parametrize(("effort", "batches"), [(0.5, 5), (1.25, 13), (0.01, 1), (3.0, 30)])
-def test_so_many_times_the_work_is_so_many_times_the_batches(effort, batches):
+def test_effort_scales_the_number_of_batches(effort, batches):
     seen = []
     training = dataclasses.replace(CPU, epochs=2, batch_size=10)
     result = train(
@@ -271,7 +271,7 @@ def test_so_many_times_the_work_is_so_many_times_the_batches(effort, batches):
     assert result.effort == len(seen) / 10
 
 
-def test_the_report_says_how_it_went():
+def test_the_report_has_the_device_and_resource_use():
     report = train(Largest(), initial_arrays(Largest(), 1), SITE, CPU, seed=1).report
     assert (report.device, report.precision, report.micro_batch_size, report.out_of_memory) == (
         "cpu",
@@ -326,8 +326,8 @@ def test_a_dataset_without_a_length_is_refused():
         evaluate(Largest(), initial_arrays(Largest(), 1), Endless(), CPU)
 
 
-def test_a_dataset_of_something_else_than_pairs_is_refused():
-    with pytest.raises(TaskError, match="something else than"):
+def test_a_dataset_that_does_not_yield_pairs_is_refused():
+    with pytest.raises(TaskError, match="does not yield"):
         evaluate(Largest(), initial_arrays(Largest(), 1), TensorDataset(torch.zeros(4, 6)), CPU)
 
 
@@ -336,7 +336,7 @@ def test_arrays_of_another_model_are_refused():
         def model(self):
             return nn.Linear(6, 3)
 
-    with pytest.raises(TaskError, match="these parameters are not of this model: weight is missing"):
+    with pytest.raises(TaskError, match="these parameters do not match this model: weight is missing"):
         train(Wider(), initial_arrays(Largest(), 1), SITE, CPU, seed=1)
 
 

@@ -1,4 +1,4 @@
-"""What happens when memory runs out: pretended in this process, real in a child with little of it."""
+"""Out-of-memory recovery: simulated in this process, and real in a child process with a memory limit."""
 
 import dataclasses
 import hashlib
@@ -27,7 +27,7 @@ def close(one, other):
 
 
 @pytest.mark.parametrize(("fits", "micro_batch_size", "halvings"), [(31, 16, 1), (16, 16, 1), (5, 4, 3), (1, 1, 5)])
-def test_smaller_pieces_give_the_same_update(fits, micro_batch_size, halvings):
+def test_micro_batches_give_the_same_update(fits, micro_batch_size, halvings):
     task = Largest(number=80)  # batches of 32, 32 and 16
     arrays = initial_arrays(task, 1)
     unhindered = train(task, arrays, SITE, CPU, seed=1)
@@ -37,11 +37,11 @@ def test_smaller_pieces_give_the_same_update(fits, micro_batch_size, halvings):
     assert (hindered.report.micro_batch_size, hindered.report.out_of_memory) == (micro_batch_size, halvings)
 
 
-def test_it_is_said_when_memory_runs_out(caplog):
+def test_running_out_of_memory_is_logged(caplog):
     with caplog.at_level(logging.WARNING, logger="fl.tasks"):
         train(Largest(fits=20), initial_arrays(Largest(), 1), SITE, CPU, seed=1)
     assert [record.getMessage() for record in caplog.records] == [
-        "out of memory on cpu with 32 examples at once: going on with 16, the gradient stays the same"
+        "out of memory on cpu with 32 examples at once: continuing with 16, the gradient stays the same"
     ]
 
 
@@ -53,7 +53,7 @@ def test_a_failed_attempt_leaves_no_trace_in_running_means():
     assert all(np.array_equal(late.update[name], early.update[name]) for name in late.update)
 
 
-def test_pieces_that_went_well_before_memory_ran_out_are_not_counted_twice():
+def test_micro_batches_before_an_out_of_memory_error_are_not_counted_twice():
     calls = []
 
     class Later(Largest):
@@ -72,7 +72,7 @@ def test_pieces_that_went_well_before_memory_ran_out_are_not_counted_twice():
     assert hindered.metrics == pytest.approx(unhindered.metrics, abs=1e-5)
 
 
-def test_evaluation_goes_on_in_smaller_pieces_too():
+def test_evaluation_falls_back_to_micro_batches_too():
     arrays = initial_arrays(Largest(), 1)
     hindered = evaluate(Largest(fits=3), arrays, examples(), CPU)
     unhindered = evaluate(Largest(), arrays, examples(), CPU)
@@ -94,7 +94,7 @@ def test_other_errors_pass_as_they_are():
         train(Broken(), initial_arrays(Largest(), 1), SITE, CPU, seed=1)
 
 
-def test_memory_that_smaller_pieces_cannot_save_is_explained():
+def test_an_out_of_memory_error_outside_micro_batches_is_explained():
     message = "the model, its gradients and its optimiser do not fit into the memory of cpu"
     with pytest.raises(TaskError, match=message), explained(torch.device("cpu")):
         raise MemoryError
@@ -210,7 +210,7 @@ def test_a_real_lack_of_memory_is_survived_with_the_same_update(child):
     assert 1 <= child["report"]["micro_batch_size"] < 256
     assert close({name: np.array(values) for name, values in child["update"].items()}, unhindered.update)
     assert child["metrics"] == pytest.approx(unhindered.metrics, abs=1e-4)
-    assert "out of memory on cpu with 256 examples at once: going on with 128" in child["log"]
+    assert "out of memory on cpu with 256 examples at once: continuing with 128" in child["log"]
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The optimisers of the ``[training]`` table: torch's own, bit for bit, without what torch's classes bring along."""
+"""The optimisers of the ``[training]`` table: bit-identical to torch's, without importing its compiler."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What travels of a model."""
+"""Conversion between models and the arrays that are sent."""
 
 import numpy as np
 import pytest
@@ -13,20 +13,20 @@ def small():
     return nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2))
 
 
-def test_floating_point_tensors_travel_in_the_order_of_the_state_dict():
+def test_floating_point_tensors_are_sent_in_state_dict_order():
     arrays = parameters.get(small())
     assert list(arrays) == ["0.weight", "0.bias", "1.weight", "1.bias", "1.running_mean", "1.running_var"]
     assert all(array.dtype == np.float32 for array in arrays.values())
 
 
-def test_what_was_taken_is_put_back_the_same():
+def test_get_and_set_round_trip():
     mine, other = small(), small()
     parameters.set(other, parameters.get(mine))
     for name, array in parameters.get(other).items():
         assert np.array_equal(array, parameters.get(mine)[name])
 
 
-def test_what_was_taken_does_not_change_with_the_model():
+def test_get_returns_copies():
     model = small()
     arrays = parameters.get(model)
     before = arrays["0.weight"].copy()

@@ -1,4 +1,4 @@
-"""Sums over records that no record moves by more than its share."""
+"""Sums of clipped per-example gradients and metrics have bounded sensitivity."""
 
 import dataclasses
 
@@ -31,7 +31,7 @@ def moved(one, other):
 
 @dataclasses.dataclass(frozen=True)
 class Given(Largest):
-    """Examples that a test brings."""
+    """A task whose examples and layers the test supplies."""
 
     data: TensorDataset | None = dataclasses.field(default=None, hash=False)
     layers: tuple = ()
@@ -43,7 +43,7 @@ class Given(Largest):
         return self.data or examples(self.number)
 
 
-def test_the_sum_is_that_of_single_gradients_each_cut_to_its_length():
+def test_the_sum_equals_the_sum_of_clipped_per_example_gradients():
     task = Given(number=150)  # more than fit into one sum
     arrays, model, expected, lengths = initial_arrays(task, 1), task.model(), 0.0, []
     parameters.set(model, arrays)
@@ -53,7 +53,7 @@ def test_the_sum_is_that_of_single_gradients_each_cut_to_its_length():
         one = torch.cat([parameter.grad.flatten() for parameter in model.parameters()]).double().numpy()
         lengths.append(np.linalg.norm(one))
         expected = expected + per_example.FULL * one / max(lengths[-1], 1.5)
-    assert min(lengths) < 1.5 < max(lengths)  # some are cut, others count in proportion
+    assert min(lengths) < 1.5 < max(lengths)  # some gradients are clipped, others are not
     found = per_example.sum_gradients(task, arrays, SITE, CPU, clip=1.5, seed=1)
     assert found.num_examples == 150
     assert found.vector.dtype == np.float64
@@ -97,7 +97,7 @@ def test_a_table_with_a_public_scale_keeps_its_bound_and_one_with_its_own_mean_d
 
     assert moves(public) <= 2  # one record for another; for an empty one it is 1
     assert moves(own) > 2
-    with pytest.raises(TaskError, match="standardises age by each site's own mean") as refused:
+    with pytest.raises(TaskError, match="standardises age by each site's mean") as refused:
         gradients(Tabular(**options), arrays, site=rows(tmp_path / "rows.csv", ages))
     assert "task.scale" in refused.value.hint
 
@@ -138,10 +138,10 @@ def test_a_frozen_tensor_has_no_place_in_the_sum():
     ("layer", "named"),
     [
         (lambda: nn.BatchNorm1d(8), r"layer 1 \(BatchNorm1d\) mixes records"),
-        (lambda: nn.utils.parametrizations.spectral_norm(nn.Linear(8, 8)), "layer 1.* keeps something of each batch"),
+        (lambda: nn.utils.parametrizations.spectral_norm(nn.Linear(8, 8)), "layer 1.* carries state from one batch"),
     ],
 )
-def test_a_layer_in_which_records_meet_is_named(layer, named):
+def test_a_layer_that_mixes_records_is_named(layer, named):
     with pytest.raises(TaskError, match=named):
         gradients(Given(layers=(layer(),)))
 
@@ -180,12 +180,12 @@ def test_metrics_are_sums_of_single_records_within_their_limits():
     assert cut.vector == pytest.approx([40])
 
 
-def test_a_metric_that_is_none_of_single_records_is_named():
+def test_a_metric_that_is_not_per_example_is_named():
     class Own(Given):
         def metrics(self, outputs, targets):
             return {"spread": outputs.std().item()}
 
-    with pytest.raises(TaskError, match="names accuracy, which the task Own does not measure on single records"):
+    with pytest.raises(TaskError, match="names accuracy, which the task Own does not compute per record"):
         per_example.sum_metrics(Own(), initial_arrays(Own(), 1), SITE, CPU, limits=LIMITS)
 
 
