@@ -1,1 +1,1 @@
-"""Server side: selects cohorts, sends requests, and sums the sites' replies, in the clear or masked."""
+"""Server side: selects cohorts, sends requests, and sums the sites' replies, with or without secure aggregation."""

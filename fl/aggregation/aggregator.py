@@ -1,7 +1,7 @@
-"""Sums of the sites' answers to a query: in clear or masked, with or without noise, as the run file says.
+"""Sums the sites' answers to a query for ``fl.workflows``: masked or unmasked, with or without noise, per the run file.
 
-A masked answer is the vector of a session of its own. Its clip is the largest number that the ring has room for and all
-sites have the same weight, so quantisation leaves integers unchanged and the ring's sum is exact.
+Each masked sum has its own secure aggregation session. Its clipping range is the ring's largest quantised value and all
+sites have the same weight, so quantisation leaves integers unchanged and the sum is exact.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 
 OLD_SITE = "runs an older release of fedfleet, which may not support this query"
 LINGER_S = 20.0
-"""How long the other sites are waited for once half have answered, if a user is waiting for the result."""
+"""How long to wait for stragglers once half of the sites have replied, if a user is waiting for the result."""
 FEW_DROPOUTS = 0.05
-"""What the first attempt of a large cohort allows for: 500 sites then mask with 122 others each, not with 372."""
+"""The dropout fraction of a large cohort's first attempt: 500 sites then have 122 mask neighbours each, not 372."""
 PLACEHOLDER_LAYOUT = Layout((("nothing", (1,)),))
 """The vector of a masked sum that only carries metrics: a single zero."""
 
@@ -52,8 +52,8 @@ class Sum:
     Attributes:
         vector_P: The sum, which is exact unless there is noise.
         survivors: The sites whose answers are in it.
-        excluded: Why other sites are not, in the order in which they were lost.
-        per_site: Each site's answer, if it came in clear and the query ``is_short``.
+        excluded: The other sites with the reasons, in the order in which they were excluded.
+        per_site: Each site's answer, if it was sent unmasked and the query ``is_short``.
         receipt: The signed transcript of a masked sum.
         noise: The standard deviation of the noise, in records.
     """
@@ -79,14 +79,14 @@ class Aggregator:
     """Sends queries to sites and sums the answers.
 
     Args:
-        exchange: With the sites.
-        config: The run's.
-        credentials: The server's part in secure aggregation; without them each site answers in clear.
-        linger_s: How long the other sites are waited for once half have answered; ``None``: until the deadline.
+        exchange: The connection to the sites.
+        config: The run's configuration.
+        credentials: The server's secure aggregation credentials; without them answers are unmasked.
+        linger_s: How long to wait for stragglers once half of the sites have replied; ``None``: until the deadline.
 
     Attributes:
-        quorum: The fewest sites whose answers make a sum.
-        masking: The driver of masked sums; ``None`` if sites answer in clear.
+        quorum: The minimum number of sites in a sum.
+        masking: The driver of masked sums; ``None`` without secure aggregation.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class Aggregator:
         total = (self._masked if self.masking else self._plain)(query, sites, model, excluded)
         self.check_quorum(total.survivors, excluded)
         if not query.can_be(total.vector_P, len(total.survivors)):
-            raise RunError(f"the sum of the {query.kind} cannot be true: one of the sites has lied")
+            raise RunError(f"the sum of the {query.kind} is impossible: a site sent an invalid answer")
         return total
 
     def sum_metrics(
@@ -188,7 +188,7 @@ class Aggregator:
     def check_quorum(self, sites: Collection[str], excluded: Mapping[str, str]) -> None:
         """Raise ``TooFewSitesError`` if these sites are fewer than the quorum."""
         if not sites:
-            hint = "fl data check RUN.toml says what each site lacks"
+            hint = "fl data check RUN.toml lists each site's problems"
             raise TooFewSitesError(f"no site could answer{list_reasons(excluded)}", hint=hint)
         if len(sites) < self.quorum:
             raise TooFewSitesError(f"{len(sites)} of {self.quorum} needed sites can answer{list_reasons(excluded)}")
@@ -196,7 +196,7 @@ class Aggregator:
     def ask(
         self, operation: Operation, sites: Sequence[str], excluded: dict[str, str], model: Path | None = None
     ) -> Iterator[Reply]:
-        """Send an operation in clear, and return the successful replies as they arrive."""
+        """Send an operation without secure aggregation, and return the successful replies as they arrive."""
         request = self._request(operation, 1)
         with _open_model(model) as file:
             self.exchange.sites.ask(sites, request, file)
@@ -214,11 +214,11 @@ class Aggregator:
         for reply in self.ask(RunQuery(query=query.to_options()), sites, excluded, model):
             numbers_P = (reply.arrays or {}).get(query.kind)
             if numbers_P is None or numbers_P.shape != sum_P.shape or not np.isfinite(numbers_P).all():
-                excluded[reply.site] = "answered with something else than numbers"
+                excluded[reply.site] = "sent an answer that is not a finite vector of the expected length"
                 continue
             integers_P = np.rint(numbers_P).astype(np.int64)
             if not query.can_be(integers_P, 1):
-                excluded[reply.site] = "answered what cannot be true"
+                excluded[reply.site] = "sent an impossible answer"
                 continue
             sum_P += integers_P
             if query.is_short:
@@ -251,7 +251,7 @@ class Aggregator:
         return Sum(vector_P=sum_P, survivors=survivors, excluded=dict(excluded), receipt=result.receipt, noise=noise)
 
     def _noise(self, survivors: int, sharing: int) -> float:
-        """The standard deviation of a sum's noise if ``sharing`` sites together add that of a trusted centre."""
+        """Return the standard deviation of a sum's noise, if ``sharing`` sites together add that of central DP."""
         return self.terms.cost.noise_multiplier * math.sqrt(survivors / sharing) if self.terms else 0.0
 
     def _session(self, query: Question, sites: Sequence[str], attempt: int) -> AggregatorSession:
@@ -269,7 +269,7 @@ class Aggregator:
             dataclasses.replace(section, profile="standard", clip=float(largest), l2_clip=0.0, weight_cap=0),
             query.layout,
             np.zeros(query.size, np.float32),
-            # A run asks before its first round and after its last, each time counting from 1.
+            # A run sends queries before its first round and after its last, each time counting from 1.
             run_id=state.session_id(f"measure {state.committed_rounds}.{self._queries}"),
             round=1,
             attempt=attempt,
@@ -285,7 +285,7 @@ class Aggregator:
         return operation.request(round=0, attempt=attempt, seed=seed, stage=stage, privacy=privacy)
 
     def _replies(self, excluded: dict[str, str], request: Request, asked: Collection[str]) -> Iterator[Reply]:
-        """The successful replies as they arrive; the other sites are added to ``excluded``."""
+        """Yield the successful replies as they arrive, and add the other sites to ``excluded``."""
         deadline_s = self._config.round.deadline_s
         longest_s = self._config.round.deadline_max_s if deadline_s == "auto" else deadline_s
         if request.stage not in ("", "mask") and self._config.secagg:
@@ -327,7 +327,7 @@ class Aggregator:
 
 
 def digest_of(table: Mapping[str, Any]) -> str:
-    """The SHA-256 of an encoded query, or of a run file's ``[task]``."""
+    """Return the SHA-256 of an encoded query, or of a run file's ``[task]``."""
     return hashlib.sha256(json.dumps(table, sort_keys=True).encode()).hexdigest()
 
 

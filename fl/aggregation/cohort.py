@@ -1,4 +1,4 @@
-"""Who is asked in a round, how many must answer, and by when: pure functions of the journal and the configuration."""
+"""Cohort selection, quorums, deadlines and work per site: pure functions that the round engine calls."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fl.runfile import RoundConfig
 from fl.tasks.training import TrainingConfig
 
 ROUNDS_REMEMBERED = 5
-"""How many rounds back an automatic deadline looks."""
+"""How many earlier rounds are used to estimate deadlines and site speeds."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,9 +26,9 @@ class Plan:
     """One attempt at a round.
 
     Attributes:
-        cohort: Who is asked, sorted.
-        wanted: The round closes when so many have answered.
-        quorum: With fewer at the deadline it is abandoned.
+        cohort: The selected sites, sorted.
+        wanted: The round closes as soon as this many sites have replied.
+        quorum: The attempt is abandoned if fewer have replied by the deadline.
     """
 
     cohort: tuple[str, ...]
@@ -37,7 +37,7 @@ class Plan:
 
 
 def needed(config: RoundConfig, online: int, *, minimum: int = 1) -> int:
-    """How many sites must be online before a round opens: ``min_online``, and enough for its quorum."""
+    """Return how many sites must be online to open a round: ``min_online``, and enough for the quorum."""
     wanted = share_or_count(config.cohort, max(online, config.min_online))
     return max(minimum, config.min_online, share_or_count(config.quorum, wanted))
 
@@ -47,10 +47,10 @@ def plan(config: RoundConfig, online: Sequence[str], landed: Iterable[str], *, s
 
     Args:
         config: The ``[round]`` table.
-        online: Sites that can be asked, sorted; a sequence of any length, of which only the chosen are looked at.
-        landed: Sites whose update already landed in an earlier attempt; they count, and stay in the cohort.
-        seed: Of the attempt; the same seed and sites give the same cohort.
-        minimum: The fewest updates that the strategy can fold.
+        online: The available sites, sorted. The sequence may be huge; only the selected items are read.
+        landed: Sites whose update was received in an earlier attempt; they count, and stay in the cohort.
+        seed: The attempt's seed; the same seed and sites give the same cohort.
+        minimum: The minimum number of updates that the strategy needs.
     """
     landed = set(landed)
     candidates = sorted(landed | set(online)) if landed else online
@@ -63,9 +63,9 @@ def plan(config: RoundConfig, online: Sequence[str], landed: Iterable[str], *, s
 
 
 def draw(sites: Sequence[str], number: int, *, seed: int) -> tuple[str, ...]:
-    """So many of the sites, at random without replacement, in their order; all of them if there are not more.
+    """Sample ``number`` sites without replacement, keeping their order; all of them if there are not more.
 
-    Time and memory are those of the number drawn, however many sites there are.
+    Time and memory depend on ``number``, not on the total number of sites.
     """
     if number >= len(sites):
         return tuple(sites)
@@ -74,10 +74,10 @@ def draw(sites: Sequence[str], number: int, *, seed: int) -> tuple[str, ...]:
 
 
 def deadline_s(config: RoundConfig, earlier: Iterable[RoundState]) -> float:
-    """How long an attempt may last, given earlier rounds, the newest first.
+    """Return the deadline of an attempt, given the earlier rounds, newest first.
 
-    Fixed by the configuration, or a multiple of the slowest survivor's time in the median of the last rounds. The
-    result is recorded when the round opens, so a resumed round keeps it.
+    It is either configured, or a multiple of the median over recent rounds of the slowest survivor's time. The result
+    is recorded when the round opens, so a resumed round keeps it.
     """
     if config.deadline_s != "auto":
         return float(config.deadline_s)
@@ -92,45 +92,45 @@ def deadline_s(config: RoundConfig, earlier: Iterable[RoundState]) -> float:
 def equal_work(
     training: TrainingConfig, earlier: Iterable[RoundState], sites: Iterable[str]
 ) -> dict[str, tuple[int, int]]:
-    """How much each site does in equal time: epochs, and batches of each.
+    """Return each site's epochs and batches per epoch, such that all sites take the same time.
 
-    The time is what the site in the middle takes for ``training.epochs``. Of each site its last update among the last
-    rounds tells how long its batches took, their way included; a site without one is left out.
+    That time is what the median site needs for ``training.epochs``. A site's speed, including transfer time, is
+    estimated from its latest update in the recent rounds; a site without one is omitted.
 
     Args:
-        training: What all would do otherwise.
+        training: The default hyperparameters.
         earlier: Earlier rounds, the newest first.
-        sites: Of the cohort.
+        sites: The cohort.
     """
     pace: dict[str, tuple[int, float]] = {}
     for entry in itertools.islice(earlier, ROUNDS_REMEMBERED):
         for site, landed in entry.landed.items():
             if site in pace or landed.late_from or landed.waited_s <= 0:
                 continue
-            whole = math.ceil(landed.num_examples / training.batch_size)
-            whole = min(whole, training.max_batches or whole)
-            epochs, batches = entry.opened[landed.attempt - 1].work.get(site, (training.epochs, whole))
-            pace[site] = whole, landed.waited_s / (epochs * batches)
+            epoch_batches = math.ceil(landed.num_examples / training.batch_size)
+            epoch_batches = min(epoch_batches, training.max_batches or epoch_batches)
+            epochs, batches = entry.opened[landed.attempt - 1].work.get(site, (training.epochs, epoch_batches))
+            pace[site] = epoch_batches, landed.waited_s / (epochs * batches)
     known = {site: pace[site] for site in sites if site in pace}
     if not known:
         return {}
-    time_s = statistics.median(training.epochs * whole * batch_s for whole, batch_s in known.values())
+    time_s = statistics.median(training.epochs * epoch_batches * batch_s for epoch_batches, batch_s in known.values())
     work = {}
-    for site, (whole, batch_s) in known.items():
+    for site, (epoch_batches, batch_s) in known.items():
         batches = max(1, round(time_s / batch_s))
-        epochs = min(int(MOST_EFFORT) * training.epochs, max(1, round(batches / whole)))
-        work[site] = epochs, min(batches, whole)
+        epochs = min(int(MOST_EFFORT) * training.epochs, max(1, round(batches / epoch_batches)))
+        work[site] = epochs, min(batches, epoch_batches)
     return work
 
 
 def equal_effort(earlier: Iterable[RoundState], sites: Iterable[str]) -> dict[str, float]:
-    """How many times ``training.epochs`` each site does in equal time, where nothing is known of it but its time.
+    """Return each site's multiple of ``training.epochs``, such that all sites take the same time in a secure round.
 
-    That is how long its last masked update took, with whatever else happened on the way.
+    The server only knows how long each site's last masked update took to arrive, including any other delays.
 
     Args:
         earlier: Earlier rounds, the newest first.
-        sites: Of the cohort.
+        sites: The cohort.
     """
     pace: dict[str, float] = {}
     for entry in itertools.islice(earlier, ROUNDS_REMEMBERED):
@@ -146,9 +146,9 @@ def equal_effort(earlier: Iterable[RoundState], sites: Iterable[str]) -> dict[st
 
 
 def _slowest_s(entry: RoundState, survivors: Sequence[str]) -> float | None:
-    """How long the slowest survivor trained; with secure aggregation, until the last masked update was there.
+    """Return how long the slowest survivor took; with secure aggregation, until the last masked update arrived.
 
-    What took longer than the deadline of a round that stayed open for others had waited for hours, too.
+    Times beyond the deadline are ignored, because they include a wait for the site's training window.
     """
     if entry.sum:
         return next((closed.waited_s for closed in entry.stages if closed.stage == "mask"), None)

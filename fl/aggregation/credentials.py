@@ -1,4 +1,4 @@
-"""The server's part in secure aggregation: its key and the signed roster, and the sessions that it opens with them."""
+"""The server's secure aggregation credentials (its key and the signed roster), and the creation of sessions."""
 
 from __future__ import annotations
 
@@ -25,26 +25,26 @@ from fl.secagg.vectors import vector_digest
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Credentials:
-    """What the server brings to secure aggregation; none of it lets it invent a site or read an update."""
+    """The server's key and roster. They allow it neither to invent a site nor to read an update."""
 
     identity: Identity
     """Signs receipts."""
 
     roster: bytes
-    """Signed by the roster authority, whose key is not here."""
+    """The signed roster. Its private signing key is not part of the credentials."""
 
     authority: bytes
-    """The authority's public key."""
+    """The public half of the roster signing key."""
 
     roster_file: Path | None = dataclasses.field(default=None, compare=False)
-    """Where newer rosters appear."""
+    """The file that is checked for newer rosters."""
 
     @classmethod
     def from_directory(cls, directory: Path) -> Credentials:
-        """``aggregator.key``, ``roster.json`` and ``authority.pub`` of a directory.
+        """Load ``aggregator.key``, ``roster.json`` and ``authority.pub`` from a directory.
 
         Raises:
-            ConfigError: If a file is missing, or the key is open to others.
+            ConfigError: If a file is missing, or the key is accessible to other users.
             RosterError: If the roster cannot be trusted.
         """
         authority = read_public_key(str(directory / AUTHORITY))
@@ -53,9 +53,9 @@ class Credentials:
         return cls(identity=identity, roster=roster, authority=authority, roster_file=directory / ROSTER)
 
     def newest(self) -> Credentials:
-        """With the roster of the file, if the same authority has signed a newer one; else these.
+        """Return credentials with the file's roster if it is newer and signed with the same key; else ``self``.
 
-        Take it before an attempt's sites are chosen: sites join while a run goes on, and one that has seen a newer
+        Call this before selecting an attempt's sites: sites can join during a run, and a site that has seen a newer
         roster in another run refuses the old one.
         """
         with contextlib.suppress(OSError, RosterError):
@@ -66,7 +66,7 @@ class Credentials:
         return self
 
     def sites(self) -> frozenset[str]:
-        """Those that the roster lets take part."""
+        """Return the roster's active sites."""
         return frozenset(read_roster(self.roster, authority=self.authority).active())
 
     def session(
@@ -84,24 +84,23 @@ class Credentials:
         task: str = "",
         terms: Terms | None = None,
     ) -> AggregatorSession:
-        """The session of one attempt at one round.
+        """Create the session for one attempt at one round.
 
         Args:
             section: The ``[secagg]`` table.
             layout: Names and shapes of the model.
             model_P: The model that sites train from.
-            run_id: The run.
-            round: The round's number, as sites count.
-            attempt: The attempt's, from 1.
-            sites: Whom to invite.
-            n_min: The fewest of them that make a sum.
-            metrics: Which metrics the sum reveals, if not those of the table.
+            run_id: The run's id.
+            round: The round number that the sites see.
+            attempt: The attempt number, from 1.
+            sites: The sites to invite.
+            n_min: The minimum number of sites in the session.
+            metrics: The metrics that the sum reveals; by default those of ``section``.
             task: Digest of the task.
-            terms: Of privacy, if the sum is one over records, with noise.
+            terms: The privacy terms, if the sum is differentially private.
 
         Raises:
-            SecAggError, ConfigError: If this federation cannot have such a session, e.g. because the ring has no room
-                for so many sites.
+            SecAggError, ConfigError: If no such session is possible, for example with too many sites for the ring.
         """
         sizes = tuple(int(np.prod(shape)) for _, shape in layout.entries)
         private: dict[str, Any] = {}

@@ -36,7 +36,7 @@ BY_POSITION = (
 
 
 def method_of(model: ArrayFile) -> str:
-    """The split method that a model was trained with.
+    """Return the split method that a model was trained with.
 
     Raises:
         JournalError: If this release does not know the method.
@@ -48,17 +48,17 @@ def method_of(model: ArrayFile) -> str:
 
 
 def as_header(method: str) -> dict[str, str]:
-    """The header fields that record a split method."""
+    """Return the header fields that record a split method."""
     return {} if method == POSITION else {HEADER: method}
 
 
 def effective(method: str, *, is_private: bool) -> str:
-    """The method that sites apply when a run with or without differential privacy asks for ``method``."""
+    """Return the method that sites apply when a run with or without differential privacy requests ``method``."""
     return method if method == POSITION else PRIVATE_HASH if is_private else HASH
 
 
 def mismatch(trained: str, used: str) -> str:
-    """The warning for a model that meets another split method than it was trained with."""
+    """Return the warning for a model that is used with a different split method than it was trained with."""
     return f"the model was trained with the split method {trained} and this run uses {used}, {OVERLAP}"
 
 
@@ -74,7 +74,7 @@ class Lineage:
 
     @classmethod
     def of(cls, model: Path) -> Lineage:
-        """Read it from the model's journal and those of its ancestors, or from the file that ``save`` wrote."""
+        """Load a model's lineage from its journal and its ancestors', or from the file that ``save`` wrote."""
         lineage = cls()
         try:
             for _ in range(MAX_ANCESTORS):
@@ -97,7 +97,7 @@ class Lineage:
         return lineage
 
     def save(self, model: Path) -> None:
-        """Store it next to a copy of the model that lies outside its journal."""
+        """Store the lineage next to a copy of the model outside its journal."""
         write_atomic(_sidecar(model), json.dumps(dataclasses.asdict(self), sort_keys=True))
 
     def _add(self, fingerprints: Mapping[str, list[str]]) -> None:
@@ -106,13 +106,13 @@ class Lineage:
 
 
 def split_warning(site: str, fingerprint: str, method: str, lineage: Lineage | None, earlier: Collection[str]) -> str:
-    """Why a site's evaluation set may contain training examples; empty if it cannot.
+    """Return a warning if a site's evaluation set may contain training examples, else an empty string.
 
     Args:
         site: The site's name.
-        fingerprint: Of the site's data now.
+        fingerprint: The current fingerprint of the site's data.
         method: The split method in use.
-        lineage: Of the model that is evaluated or warm-started; ``None`` for a run from scratch.
+        lineage: That of the evaluated or warm-started model; ``None`` for a run from scratch.
         earlier: The site's fingerprints earlier in this run.
     """
     if fingerprint == OLDER_RELEASE and method != POSITION:
@@ -139,7 +139,7 @@ def split_warning(site: str, fingerprint: str, method: str, lineage: Lineage | N
 
 
 def in_lines(general: Iterable[str], by_site: Mapping[str, Iterable[str]]) -> list[str]:
-    """Warnings for display: one line for each text, with the first sites that it applies to.
+    """Format warnings for display: one line per text, with the first sites that it applies to.
 
     Example:
         >>> in_lines([], {"b": ["check age"], "a": ["check age"]})

@@ -1,4 +1,4 @@
-"""The one driver of masked sums: roster reloading, attempts, ``forget`` messages and receipts.
+"""Runs every masked sum at the server: roster reloading, attempts, ``forget`` messages and receipts.
 
 It depends on neither a journal nor a transport, so that training rounds, queries, class counts and Flower's
 ``SecureGrid`` all use it.
@@ -23,15 +23,15 @@ from fl.system.files import write_atomic
 
 log = logging.getLogger(__name__)
 
-STRANGER = "the roster does not have this site: fl roster add, then fl roster sign"
-NO_SHARES = "dealt no shares, and the sparse mask graph needs every site's"
+STRANGER = "the site is not in the roster; run fl roster add, then fl roster sign"
+NO_SHARES = "sent no shares, and the sparse mask graph needs every site's"
 
 
 class SecureAggregator:
     """Computes masked sums.
 
     Attributes:
-        credentials: With the roster that was loaded last. Open an attempt's session with these.
+        credentials: The credentials with the most recently loaded roster; use these to open a session.
         known: The active sites of that roster.
     """
 
@@ -89,9 +89,10 @@ class SecureAggregator:
             excluded |= {site: STRANGER for site in sites if site not in known}
             left = [site for site in sites if site not in excluded]
             if len(left) < MIN_SITES:
-                few = f"{len(left)} sites can take part, secure aggregation needs {MIN_SITES}"
+                few = f"{len(left)} sites can take part, but secure aggregation needs {MIN_SITES}"
                 raise TooFewSitesError(
-                    few + list_reasons(excluded), hint="bring more sites, or ask in clear if their owners allow it"
+                    few + list_reasons(excluded),
+                    hint="add sites, or run without secure aggregation if the owners allow it",
                 )
             session, transport = begin(attempt, left)
             try:

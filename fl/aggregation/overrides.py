@@ -1,4 +1,4 @@
-"""The keys of ``[training]`` that change from round to round."""
+"""Computes the keys of ``[training]`` that the server overrides in each round's request."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fl.tasks.trainer.class_counts import balanced
 
 
 def site_options(config: RunConfig, state: RunState, number: int) -> dict[str, Any]:
-    """What sites need to know of a round to train as the run file says, besides what the strategy tells them."""
+    """Return a round's scheduled learning rate and class weights, where the run file asks for them."""
     training, options = config.training, dict[str, Any]()
     if training.schedule or training.warmup_rounds:
         options["learning_rate"] = training.learning_rate_in(number, config.run.rounds)

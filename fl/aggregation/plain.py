@@ -1,4 +1,4 @@
-"""Collecting the updates of an attempt: ask who has not answered yet, put on disk what lands."""
+"""Collects the updates of a round without secure aggregation, for ``fl.workflows.training``, and journals each."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ log = logging.getLogger(__name__)
 
 WANTED = "the wanted number of sites had answered"
 MU = 0.01
-"""Holds sites that take more steps than others to the global model."""
+"""The FedProx coefficient that keeps sites close to the global model when they take different numbers of steps."""
 ALLOWED = "the sites whose owners allow work had answered"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Collected:
-    """How an attempt ended: why, in words, and whose updates there are."""
+    """The outcome of an attempt: the reason why it ended, and the sites whose updates were received."""
 
     because: str
     survivors: tuple[str, ...]
 
 
 class Collecting(Protocol):
-    """One way to collect."""
+    """Collects the updates of an attempt, with or without secure aggregation."""
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
-        """Which of these sites are not to be asked in a round, and why."""
+        """Return the sites to exclude from a round, with the reasons."""
         ...
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
@@ -44,19 +44,19 @@ class Collecting(Protocol):
 
         Args:
             opened: The attempt.
-            resumed: Whether an earlier process of the server began it.
+            resumed: Whether the attempt was opened before the server restarted.
         """
         ...
 
 
 def train_operation(opened: events.RoundOpened, overrides: Mapping[str, Any], folding: Folding) -> Train:
-    """The operation of an attempt, with the run file's overrides for its round and those of the strategy."""
+    """Build the operation of an attempt, with the run file's overrides for its round and those of the strategy."""
     proximal = {"proximal_mu": MU} if opened.work or opened.effort else {}
     return Train(overrides={**overrides, **proximal, **folding.site_options()}, work=opened.work, effort=opened.effort)
 
 
 class PlainCollecting:
-    """Each site's update as it is: the server sees it, so that any strategy can fold it."""
+    """Collects unmasked updates. The server sees each one, so any strategy can aggregate them."""
 
     def __init__(
         self,
@@ -68,19 +68,19 @@ class PlainCollecting:
         self.exchange, self.folding, self.journal = exchange, folding, exchange.journal
         self._options, self._privacy = options, privacy
         if exchange.config.count_late:
-            exchange.take_late = self._land_late
+            exchange.take_late = self._store_late
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
-        """None of them."""
+        """Exclude no site."""
         return {}
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
-        """See ``Collecting``."""
+        """See ``Collector``."""
         because = self._collect(opened)
         return Collected(because, tuple(sorted(self.journal.state.round(opened.round).landed)))
 
     def _collect(self, opened: events.RoundOpened) -> str:
-        """Ask whom the journal has no answer of, and return why the attempt is over."""
+        """Request the updates that the journal does not have yet, and return why the attempt ended."""
         entry = self.journal.state.round(opened.round)
         request = train_operation(opened, self._options(opened.round), self.folding).request(
             round=opened.round,
@@ -94,11 +94,11 @@ class PlainCollecting:
         clock, linger_s = self.journal.clock, self.exchange.config.linger_s
         closed = self.exchange.closed()
         due = [site for site in opened.cohort if site not in entry.landed | entry.failed | closed]
-        # Those whose hours begin while the round is open.
+        # The sites whose training window opens while the round is open.
         later = {site for site in opened.cohort if closed.get(site, math.inf) < opened.open_until_s}
 
         def next_s() -> float | None:
-            """When the first of them may be asked."""
+            """Return the time at which the first of those sites becomes available."""
             if not later:
                 return None
             self.exchange.hear_owners()
@@ -115,7 +115,7 @@ class PlainCollecting:
             window = self.exchange.window(opened.deadline_s)
             for reply, _ in self.exchange.replies(request, asked, window, next_s):
                 waited_s = round(clock.monotonic() - asked.pop(reply.site), 3)
-                self.exchange.take(reply, waited_s, partial(self._land, layout, waited_s))
+                self.exchange.take(reply, waited_s, partial(self._store, layout, waited_s))
                 if len(entry.landed) >= opened.wanted:
                     return WANTED
                 waits = self.journal.state.waits.get(reply.site)
@@ -124,7 +124,7 @@ class PlainCollecting:
                 if len(entry.landed) >= opened.quorum and linger_s is not None:
                     window.end_after(linger_s)
                     later.clear()
-            if len(entry.landed) >= opened.wanted:  # with a late one
+            if len(entry.landed) >= opened.wanted:  # reached with a late update
                 return WANTED
             if not later:
                 break
@@ -134,8 +134,8 @@ class PlainCollecting:
             return ALLOWED if self.exchange.closed().keys() & {*opened.cohort} else "every site had answered"
         return "the quorum had answered" if window.shortened else f"the deadline of {opened.deadline_s:g} s had passed"
 
-    def _land_late(self, reply: Reply) -> bool:
-        """Let an update of an earlier round count in the one that is open or next, with less weight the older it is."""
+    def _store_late(self, reply: Reply) -> bool:
+        """Count a straggler's update from an earlier round in the current or next round, discounted by staleness."""
         state, request = self.journal.state, reply.request
         number = state.committed_rounds + 1
         if request.phase != "train" or reply.failure or reply.num_examples <= 0:
@@ -150,7 +150,7 @@ class PlainCollecting:
         try:
             digest = spool.land(self.journal, number, reply.site, reply.arrays or {}, layout)
         except spool.UnusableError as err:
-            log.warning("round %d: the late update of %s is left out: %s", number, reply.site, err.message)
+            log.warning("round %d: the late update of %s is ignored: %s", number, reply.site, err.message)
             return False
         self.journal.append(
             events.UpdateLanded(
@@ -168,11 +168,11 @@ class PlainCollecting:
         )
         return True
 
-    def _land(self, layout: Layout, waited_s: float, reply: Reply) -> None:
-        """Put one update on disk, then into the journal."""
+    def _store(self, layout: Layout, waited_s: float, reply: Reply) -> None:
+        """Write one update to disk, then journal it."""
         request = reply.request
         if reply.num_examples <= 0:
-            raise spool.UnusableError("no_examples", f"{reply.num_examples} examples were trained on")
+            raise spool.UnusableError("no_examples", f"trained on {reply.num_examples} examples")
         digest = spool.land(self.journal, request.round, reply.site, reply.arrays or {}, layout)
         self.journal.append(
             events.UpdateLanded(

@@ -1,8 +1,8 @@
-"""A private round at the centre: the terms that a run file comes to, what it may not ask besides, what a sum says.
+"""The server side of differential privacy: derives a run's privacy terms, and tracks the ε that it has spent.
 
-The sites' part is ``fl.worker.privacy``. What is summed is the gradients of single records and, behind them, metrics of
-those that sites keep for evaluation; the noise is in it already. The step that the model takes is made of that here, or
-at each site where its answer goes in clear.
+``fl.workflows`` and the aggregators call it; the site side is ``fl.worker.privacy``. Sites send already noised sums of
+per-example gradients, followed by evaluation metrics. ``fl.protocol.private_sum`` turns these into a model update, at
+the server for a masked sum and at each site otherwise.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
 
 
 def terms_of(config: RunConfig) -> Terms | None:
-    """The terms that sites are told, if the run is private."""
+    """Return the privacy terms to send to sites; ``None`` if the run is not private."""
     if config.privacy is None:
         return None
-    if config.measure:  # with masks one attempt may fail
+    if config.measure:  # with secure aggregation, budget for one failed attempt
         return config.privacy.question_terms(max(1, len(config.measure.models)) + bool(config.secagg))
     return config.privacy.terms(config.run.rounds)
 
 
 def noisy_among(config: RunConfig, sites: int) -> int:
-    """m: the sum of so many sites has ``√(sites / m)`` times the noise of a trusted centre."""
+    """Return m, such that a sum over this many sites has ``√(sites / m)`` times the noise of central DP."""
     assert config.privacy
     if config.privacy.mode != "distributed":
         return 1 if config.privacy.mode == "local" else sites
@@ -44,28 +44,28 @@ def noisy_among(config: RunConfig, sites: int) -> int:
 
 
 def promise(tables: Mapping[str, Any]) -> str:
-    """What a stored run file promises, in words; empty without ``[privacy]``."""
+    """Describe the privacy guarantee of a stored run file; empty without ``[privacy]``."""
     if not (isinstance(tables.get("privacy"), Mapping) and "task" in tables):
         return ""
     try:
         section = load(PrivacySection, tables["privacy"], table="privacy")
         return (section.question_terms(1) if tables.get("measure") else section.terms(1)).in_words()
-    except ConfigError:  # the table of an app of one's own, or of a later release
+    except ConfigError:  # the table of a custom Flower app, or of a later release
         return ""
 
 
 def option(terms: Terms, run: str) -> dict[str, Any]:
-    """What a request says of the terms: see ``fl.protocol.operations.privacy_terms``."""
+    """Encode the terms as a request option; see ``fl.protocol.operations.privacy_terms``."""
     return {"run": run, "terms": to_dict(terms)}
 
 
 def run_option(terms: Terms | None, state: RunState) -> dict[str, Any] | None:
-    """The ``option`` of a journaled run; ``None`` if the run is not private."""
+    """Return the ``option`` of a journaled run; ``None`` if the run is not private."""
     return option(terms, state.run_id) if terms else None
 
 
 def epsilon_so_far(terms: Terms, state: RunState, number: int) -> float:
-    """What the run has told about a record by the end of a round, at most: each attempt counts."""
+    """Return an upper bound on the ε spent by the end of a round. Every attempt counts."""
     asked = Counter[int]()
     for before in range(1, number + 1):
         asked[terms.turn(before)] += len(state.round(before).opened)
@@ -73,13 +73,13 @@ def epsilon_so_far(terms: Terms, state: RunState, number: int) -> float:
 
 
 def paid(terms: Terms, state: RunState, opened: events.RoundOpened) -> events.PrivacyPaid:
-    """The server's own count, for an attempt that was opened and has asked nobody yet."""
+    """Return the server's accounting event for an attempt that was opened, before any request is sent."""
     epsilon = epsilon_so_far(terms, state, opened.round)
     return events.PrivacyPaid(round=opened.round, attempt=opened.attempt, rho=terms.cost.each, epsilon=epsilon)
 
 
 def resting(terms: Terms | None, number: int, sites: Sequence[str]) -> dict[str, str]:
-    """Where whole sites take turns: those whose turn a round is not. Their names decide, whoever else is online."""
+    """Return the sites that skip a round under site-level ``rounds_each``. This depends only on their names."""
     if not (terms and terms.turns and terms.protects == "site"):
         return {}
     others = (site for site in sites if seeding.derive(0, "turn", site) % terms.turns != terms.turn(number))
@@ -87,7 +87,7 @@ def resting(terms: Terms | None, number: int, sites: Sequence[str]) -> dict[str,
 
 
 def check_deployed(config: RunConfig) -> None:
-    """Refuse what only a simulation does.
+    """Refuse central DP, which is only available in simulations.
 
     Raises:
         ConfigError: If the server would add the noise.

@@ -1,15 +1,15 @@
-"""Collecting the sum of an attempt with secure aggregation, so that the server never sees one site's update.
+"""Collects a training round with secure aggregation, for ``fl.workflows.training``; the server sees only the sum.
 
-``fl.secagg`` is the protocol, without a clock or a disk; this drives the server's side of it. Five stages, each a
-request and a reply a site: keys, shares, masked updates (here the sites train), agreement on the survivors, unmasking.
+This module connects the protocol in ``fl.secagg``, which has no clock or disk, to the journal and the transport. There
+are five stages, each with one request and one reply per site: keys, shares, masked updates (the sites train here),
+agreement on the survivors, and unmasking.
 
-A server that is killed before the masked updates were complete begins a new attempt with fresh keys; nothing was
-revealed. From then on every accepted message is on disk before the next one is waited for, so that a resumed server
-goes on in the middle: sites reveal for an attempt once, and never for two.
+If the server crashes before all masked updates have arrived, it starts a new attempt with fresh keys; nothing was
+revealed. After that point every accepted message is written to disk before the next is read, so that a restarted server
+resumes the same attempt, because sites reveal shares only once per round.
 
-A site that has revealed shares for a round refuses to go through it again. So an attempt that was given up after its
-unmask messages went out is *spent*: the next one is a later round for the sites, with another seed. Receipts number
-rounds as the sites do.
+An attempt that is abandoned after its unmask messages were sent is therefore *spent*: the next attempt uses a later
+round number towards the sites, and a different seed. Receipts use the sites' round numbers.
 """
 
 from __future__ import annotations
@@ -50,27 +50,27 @@ __all__ = ["STRANGER", "Credentials", "SecureCollecting", "check_folding"]
 log = logging.getLogger(__name__)
 
 DURABLE_FROM = "agree"
-"""The stage from which on a killed server goes on instead of beginning anew."""
+"""The first stage in which a restarted server resumes the attempt instead of starting a new one."""
 
 MOST_NAMES = 256
-"""Metrics that a site of the first release agrees to."""
+"""Maximum number of metrics that a site of 0.1.0 accepts."""
 
 
 def check_folding(folding: Folding, name: str) -> None:
     """Refuse a strategy that needs more than the mean of the updates.
 
     Raises:
-        ConfigError: Naming it.
+        ConfigError: With the strategy's name.
     """
     if folding.needs != "mean":
         raise ConfigError(
-            f"strategy {name} looks at each site's update, which secure aggregation hides",
-            hint="use fedavg, fedprox, fedavgm, fedadam, fedyogi or fedadagrad, or leave out [secagg]",
+            f"strategy {name} needs each site's update, which secure aggregation hides",
+            hint="use fedavg, fedprox, fedavgm, fedadam, fedyogi or fedadagrad, or remove [secagg]",
         )
 
 
 class SecureCollecting:
-    """The server's side of secure aggregation, for a strategy that needs no more than the mean."""
+    """Collects the masked sum of a round, for a strategy that only needs the mean update."""
 
     def __init__(
         self, exchange: Exchange, folding: Folding, config: RunConfig, credentials: Credentials | None
@@ -79,8 +79,8 @@ class SecureCollecting:
         check_folding(folding, config.strategy["name"])
         if credentials is None:
             raise ConfigError(
-                "the run file has [secagg], but this server has neither roster nor key for it",
-                hint="fl roster init begins a roster",
+                "the run file has [secagg], but this server has no roster and no aggregator key",
+                hint="create a roster with fl roster init",
             )
         self.exchange, self.folding, self.config, self.section = exchange, folding, config, config.secagg
         self.masking, self.journal = SecureAggregator(credentials), exchange.journal
@@ -88,13 +88,13 @@ class SecureCollecting:
         exchange.minimum = max(exchange.minimum, MIN_SITES)
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
-        """Those that refused an attempt at this round, and those that the newest roster does not have."""
+        """Return the sites that refused an attempt at this round, or are missing from the newest roster."""
         known, refused = self.masking.roster(), self.journal.state.round(number).refused
         reasons = {site: refused[site].reason for site in sites if site in refused}
         return reasons | {site: STRANGER for site in sites if site not in known}
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
-        """See ``Collecting``."""
+        """See ``Collector``."""
         entry = self.journal.state.round(opened.round)
         if entry.sum:
             self._note_evaluation(entry.sum)
@@ -102,7 +102,7 @@ class SecureCollecting:
         if not resumed:
             for site in self.exchange.online():
                 if site not in self.masking.known:
-                    self._out(opened, site, "not_on_roster", STRANGER)
+                    self._exclude(opened, site, "not_on_roster", STRANGER)
         store = SessionStore(self.journal.round_directory(opened.round), opened.attempt)
         if resumed and not store.is_there:
             return Collected("the server was restarted before the sum was masked", ())
@@ -118,20 +118,20 @@ class SecureCollecting:
             result = self.masking.attempt(session, transport, opened.cohort, attempt)
         except SecAggError as err:
             for site in err.missing if isinstance(err, RestartError) else ():
-                self._out(opened, site, "no_shares", NO_SHARES)
+                self._exclude(opened, site, "no_shares", NO_SHARES)
             log.warning("round %d: %s", opened.round, err.message)
             return Collected(err.message, ())
-        self._land(opened, session, result, self.journal.clock.monotonic() - started)
+        self._store_sum(opened, session, result, self.journal.clock.monotonic() - started)
         return Collected("every site had answered", result.survivors)
 
     def _session(self, opened: events.RoundOpened) -> AggregatorSession:
-        """The attempt's session; the same again after a restart.
+        """Create the attempt's session, identically after a restart.
 
         Raises:
-            RunError: If this federation cannot run it at all, e.g. because the ring has no room for so many sites.
+            RunError: If no such session is possible, for example because there are too many sites for the ring.
         """
         state = self.journal.state
-        names = self._names(opened.round)
+        names = self._side_names(opened.round)
         with checkpoint.open_model(self.journal) as model:
             try:
                 return self.masking.credentials.session(
@@ -148,11 +148,11 @@ class SecureCollecting:
                     terms=self.terms,
                 )
             except (SecAggError, ConfigError) as err:
-                words = f"round {opened.round} cannot be aggregated securely: {err.message}"
-                raise RunError(words, hint=err.hint) from err
+                message = f"round {opened.round} cannot be aggregated securely: {err.message}"
+                raise RunError(message, hint=err.hint) from err
 
-    def _out(self, opened: events.RoundOpened, site: str, code: str, reason: str) -> None:
-        """Write down why a site is not in an attempt."""
+    def _exclude(self, opened: events.RoundOpened, site: str, code: str, reason: str) -> None:
+        """Journal the exclusion of a site from an attempt."""
         self.journal.append(
             events.ReplyFailed(
                 round=opened.round,
@@ -166,7 +166,7 @@ class SecureCollecting:
         )
 
     def request(self, opened: events.RoundOpened, stage: str) -> Request:
-        """What sites are asked in a stage of an attempt."""
+        """Build the request for a stage of an attempt."""
         state = self.journal.state
         operation = train_operation(opened, site_options(self.config, state, opened.round), self.folding)
         if self._evaluates(opened.round):
@@ -176,8 +176,10 @@ class SecureCollecting:
             round=opened.round, attempt=opened.attempt, seed=opened.seed, stage=stage, privacy=privacy
         )
 
-    def _land(self, opened: events.RoundOpened, session: AggregatorSession, result: RoundSum, waited_s: float) -> None:
-        """Put the mean and the receipt on disk, then into the journal."""
+    def _store_sum(
+        self, opened: events.RoundOpened, session: AggregatorSession, result: RoundSum, waited_s: float
+    ) -> None:
+        """Write the mean and the receipt to disk, then journal them."""
         directory = self.journal.round_directory(opened.round)
         with checkpoint.open_model(self.journal) as model:
             layout = model.layout
@@ -185,7 +187,7 @@ class SecureCollecting:
             side, rate = result.side, self.config.training.learning_rate_in(opened.round, self.config.run.rounds)
             mean_P, metrics = private_sum.read(self.terms, layout, result.mean_P, side.num_examples, side.metrics, rate)
         else:
-            mean_P, metrics = result.mean_P, self._read(result.side)
+            mean_P, metrics = result.mean_P, self._pooled_metrics(result.side)
         try:
             _, digest = spool.spool(
                 spool.update_path(self.journal.directory, opened.round, spool.SUM), layout.split(mean_P), layout
@@ -209,12 +211,12 @@ class SecureCollecting:
         self.journal.append(landed)
         self._note_evaluation(landed)
 
-    def _names(self, number: int) -> tuple[str, ...]:
-        """What the sites of a round say beside their updates: metrics, and sums behind others."""
+    def _side_names(self, number: int) -> tuple[str, ...]:
+        """Return the names of a round's side values: metrics, non-finite flags, and the sums behind pooled metrics."""
         names, asked = self.section.metrics, self.config.evaluation.metrics
         if self._evaluates(number):
             names += tuple(EVALUATION + name for name in names)
-        flagged = names if 2 * len(names) <= MOST_NAMES else ()  # as many as sites of the first release take
+        flagged = names if 2 * len(names) <= MOST_NAMES else ()  # within the limit of 0.1.0 sites
         names += tuple(NOT_FINITE + name for name in flagged)
         if asked and self._evaluates(number):
             names += tuple(EVALUATION + name for name in pooled.masked_names(asked, self._classes))
@@ -222,13 +224,15 @@ class SecureCollecting:
 
     @property
     def _classes(self) -> int:
-        """How many classes the model tells apart, where that was asked."""
+        """The model's number of classes; 0 if they were not counted."""
         counted = self.journal.state.classes
         return len(counted.counts) if counted else 0
 
-    def _read(self, side: SideSum) -> dict[str, float]:
-        """The metrics of all sites together; one that is not finite at a site is not finite."""
-        lost = {name.removeprefix(NOT_FINITE) for name, share in side.metrics.items() if share and NOT_FINITE in name}
+    def _pooled_metrics(self, side: SideSum) -> dict[str, float]:
+        """Return the metrics pooled over all sites. A metric is NaN if it is not finite at any site."""
+        non_finite = {
+            name.removeprefix(NOT_FINITE) for name, share in side.metrics.items() if share and NOT_FINITE in name
+        }
         asked, sums = self.config.evaluation.metrics or (), dict[str, float]()
         found: dict[str, float] = {}
         for name, value in side.metrics.items():
@@ -237,17 +241,17 @@ class SecureCollecting:
             elif name.startswith(EVALUATION):
                 sums[name.removeprefix(EVALUATION)] = value
         if sums:
-            of_all = pooled.values(asked, pooled.unmasked(sums, side.num_examples))
-            found |= {EVALUATION + name: value for name, value in of_all.items()}
-        return found | dict.fromkeys(sorted(lost), math.nan)
+            pooled_metrics = pooled.values(asked, pooled.unmasked(sums, side.num_examples))
+            found |= {EVALUATION + name: value for name, value in pooled_metrics.items()}
+        return found | dict.fromkeys(sorted(non_finite), math.nan)
 
     def _evaluates(self, number: int) -> bool:
-        """Whether sites evaluate, in the course of a round, the model that it begins with."""
-        every = 0 if self.terms else self.config.evaluation.sites_every  # a private sum always says it
+        """Return whether sites also evaluate the global model that they receive in this round."""
+        every = 0 if self.terms else self.config.evaluation.sites_every  # a private sum always includes this
         return number > 1 and bool(every) and (number - 1) % every == 0
 
     def _note_evaluation(self, landed: events.SumLanded) -> None:
-        """The sites' evaluation of the model that the round began with, as that of the round before."""
+        """Journal the evaluation metrics in a round's sum as the evaluation of the previous round."""
         number = landed.round - 1
         if not self._evaluates(landed.round) or "sites" in self.journal.state.round(number).evaluated:
             return
@@ -269,21 +273,21 @@ class SecureCollecting:
 
 
 class _Attempt(Course):
-    """One attempt of a round: takes the sites' replies, journals their failures, and stores the accepted messages."""
+    """One attempt of a round: reads the sites' replies, journals their failures, and stores the accepted messages."""
 
     def __init__(
         self, collecting: SecureCollecting, opened: events.RoundOpened, session: AggregatorSession, store: SessionStore
     ) -> None:
         self._collecting, self._opened, self._session, self._store = collecting, opened, session, store
         self._reply: tuple[Reply, float] | None = None
-        """The reply that the session looks at now, and after how many seconds it came."""
-        self._took_s: dict[str, float] = {}
-        """After how many seconds each reply came that this stage has taken, in their order."""
+        """The reply that the session is processing, with its latency in seconds."""
+        self._latency_s: dict[str, float] = {}
+        """The latency of each accepted reply of this stage, in order of arrival."""
 
     def replies(self, request: Request, asked: Collection[str]) -> Iterator[Reply]:
-        """A stage's successful replies as they arrive, until all sites have answered or its deadline has passed."""
+        """Yield a stage's successful replies, until all sites have replied or the deadline has passed."""
         opened, exchange, masking = self._opened, self._collecting.exchange, request.stage == "mask"
-        log.info("round %d, %s: asking %d sites", opened.round, request.stage, len(asked))
+        log.info("round %d, %s: sending to %d sites", opened.round, request.stage, len(asked))
         stage_s = self._collecting.section.stage_deadline_s
         window = exchange.window(opened.deadline_s if masking else min(opened.deadline_s, stage_s))
         linger_s = exchange.config.linger_s
@@ -293,29 +297,29 @@ class _Attempt(Course):
             else:
                 self._reply = reply, waited_s
                 yield reply
-            if masking and linger_s is not None and len(self._took_s) >= max(self._session.needed, opened.quorum):
+            if masking and linger_s is not None and len(self._latency_s) >= max(self._session.needed, opened.quorum):
                 window.end_after(linger_s)
         self._reply = None  # its vector is as large as the model
 
     def heard(self, site: str, fault: Fault | None) -> None:
-        """Note who is out, and store the reply before the next one is waited for."""
+        """Journal a rejected reply, and store an accepted one before the next is read."""
         assert self._reply
         reply, waited_s = self._reply
         if fault is None:
-            self._took_s[reply.site] = waited_s
+            self._latency_s[reply.site] = waited_s
         else:
             failure = Failure(code="refused" if fault.refused else fault.error, reason=fault.reason)
             self._collecting.exchange.leave_out(reply, failure, waited_s)
         self._store.keep(self._session)
 
     def closed(self, stage: str) -> None:
-        """Write down that a stage is over.
+        """Journal the end of a stage.
 
         Raises:
             TooFewSurvivorsError: If fewer sites are left than the round's quorum.
         """
         session, opened = self._session, self._opened
-        # Looked at while nothing was revealed: afterwards no second attempt at the same updates is possible.
+        # Checked before any share is revealed, because afterwards the same updates cannot be summed again.
         if session.stage in ("share", "mask", "agree") and len(session.asked) < opened.quorum:
             raise TooFewSurvivorsError(f"{len(session.asked)} sites are left after {stage}, quorum is {opened.quorum}")
         adapts = stage == "mask" and self._collecting.config.round.work == "equal_time"
@@ -325,11 +329,11 @@ class _Attempt(Course):
                 attempt=opened.attempt,
                 stage=stage,
                 sites=session.asked,
-                waited_s=max(self._took_s.values(), default=0.0),
-                each_s=dict(sorted(self._took_s.items())) if adapts else {},
+                waited_s=max(self._latency_s.values(), default=0.0),
+                each_s=dict(sorted(self._latency_s.items())) if adapts else {},
             )
         )
-        self._took_s = {}
+        self._latency_s = {}
         if session.stage == DURABLE_FROM:
             self._store.begin(session)
         self._store.keep(session)

@@ -1,7 +1,7 @@
-"""What a server that is killed in an attempt with secure aggregation finds again: see ``fl.secagg.replay``.
+"""Persists a secure aggregation session, so that ``fl.aggregation.secure`` can resume it after a server crash.
 
-Two files in the round's directory, from the moment when the sum of the masked updates is complete: the sum, and every
-message that was accepted, each durable before the next one is waited for. Neither says anything about one site.
+Once the masked sum is complete, the round's directory holds two files: the sum, and every accepted message, each synced
+before the next is read. Neither reveals an individual site's update. ``fl.secagg.replay`` restores the session.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class SessionStore:
     def __init__(self, directory: Path, attempt: int) -> None:
         self._events = directory / f"secagg-{attempt}.events"
         self._sum = directory / f"secagg-{attempt}.sum"
-        self._kept = 0
+        self._stored_events = 0
 
     @property
     def is_there(self) -> bool:
@@ -34,25 +34,25 @@ class SessionStore:
         """Store a session whose sum has just become complete.
 
         Raises:
-            StorageError: If the disk is full or refuses.
+            StorageError: If writing fails.
         """
         assert session.sum_vector is not None
         write_atomic(self._sum, session.sum_vector.tobytes())
         write_atomic(self._events, session.dump())
-        self._kept = session.events
+        self._stored_events = session.events
 
     def keep(self, session: AggregatorSession) -> None:
-        """Store what was accepted since the last call; nothing happens before ``begin``.
+        """Append the messages accepted since the last call; does nothing before ``begin``.
 
         Raises:
-            StorageError: If the disk is full or refuses.
+            StorageError: If writing fails.
         """
-        if not self._kept:
+        if not self._stored_events:
             return
         try:
             descriptor = os.open(self._events, os.O_WRONLY | os.O_APPEND)
             try:
-                view = memoryview(session.dump(since=self._kept))
+                view = memoryview(session.dump(since=self._stored_events))
                 while view:
                     view = view[os.write(descriptor, view) :]
                 os.fsync(descriptor)
@@ -60,13 +60,13 @@ class SessionStore:
                 os.close(descriptor)
         except OSError as err:
             raise storage_error(self._events, err) from err
-        self._kept = session.events
+        self._stored_events = session.events
 
     def restore(self, session: AggregatorSession) -> None:
-        """Bring a new session to where the stored one stood; a message that a crash tore is cut off.
+        """Restore the stored state into a new session, dropping a last message that a crash left incomplete.
 
         Raises:
-            SecAggError: If the stored session is another one, e.g. because the roster was replaced since.
+            SecAggError: If the stored session does not match, for example because the roster has been replaced.
         """
         events = self._events.read_bytes()
         kept = whole(events)
@@ -74,4 +74,4 @@ class SessionStore:
             os.truncate(self._events, kept)
         vector = np.frombuffer(self._sum.read_bytes(), session.config.ring.dtype).copy()
         replay(session, events[:kept], vector)
-        self._kept = session.events
+        self._stored_events = session.events

@@ -1,4 +1,4 @@
-"""How the messages of one attempt at a masked sum reach the sites."""
+"""The transport interface through which ``fl.aggregation.masking`` sends the messages of one attempt."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ class Transport(Protocol):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PortTransport:
-    """A ``Transport`` over the port to the sites.
+    """A ``Transport`` on top of ``fl.protocol.port.Sites``.
 
     Attributes:
-        port: The port.
+        port: The connection to the sites.
         request: Builds the request of a stage.
         replies: Yields the successful replies to a request until its stage is over.
         open_model: Opens the model that is sent with the stage ``mask``, if there is one.
@@ -54,5 +54,5 @@ class PortTransport:
 
 
 def list_reasons(excluded: Mapping[str, str]) -> str:
-    """The first few excluded sites with their reasons, to be appended to a message."""
+    """Format the first three excluded sites with their reasons, to be appended to a message."""
     return "".join(f"; {site}: {reason}" for site, reason in sorted(excluded.items())[:3])

@@ -1,12 +1,12 @@
-"""Differential privacy, fl-dp/v1: what an answer costs, the noise that it gets, and the site's book of what was paid.
+"""Differential privacy (fl-dp/v1): zCDP accounting, discrete Gaussian noise, and each site's privacy ledger.
 
-* ``section``, ``terms``, ``policy``: what a run file asks for, what sites are told, and what their owners allow.
-* ``plan``, ``audit``: what the noise will cost, and what canaries show of it.
-* ``cost``: between ε, which people say, and ρ, which adds up.
-* ``grid``: the integers on which records are summed and noised.
-* ``noise``: rounding, and the discrete Gaussian.
-* ``ledger``: what a site has paid, kept by the site.
+* ``section``, ``terms``, ``policy``: the run file's table, the parameters sent to sites, and the site owner's limits.
+* ``plan``, ``audit``: the estimated accuracy loss, and the empirical audit with canaries.
+* ``cost``: conversion between (ε, δ) and ρ, which composes by addition.
+* ``quantisation``: the integer scale on which contributions are summed and noised.
+* ``noise``: stochastic rounding and the discrete Gaussian sampler.
+* ``ledger``: the site's durable record of spent privacy budget.
 
-Nothing here knows a protocol, a task or a run. Randomness comes as an argument: a cipher's keystream at a site, so that
-nobody can guess the noise and take it away again.
+This package is independent of protocols, tasks and runs. Callers pass in the randomness. Deployed sites use a cipher's
+keystream, so that nobody can predict the noise and subtract it.
 """

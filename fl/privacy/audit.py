@@ -1,11 +1,11 @@
-"""What canaries show: records that were in a run or not by a coin, and a score that guesses it.
+"""Empirical privacy audit: membership inference on canaries, records that are included in a run by a coin flip.
 
-An audit finds errors; it proves nothing. Two measures are made of the scores:
+``simulations.privacy`` computes a membership score per canary. An audit can find bugs, but proves nothing. It yields:
 
-* μ, by how many standard deviations those that were in stand out. Gaussian noise of cost ρ allows √(2ρ). It is sharp,
-  and assumes that the noise is Gaussian.
-* A lower bound on ε from how many guesses are right (Steinke, Nasr and Jagielski 2023). It is weak, and
-  assumes nothing.
+* μ, the separation of included from excluded canaries in standard deviations. Gaussian noise with zCDP parameter ρ
+  allows √(2ρ). This test is tight, but assumes Gaussian noise.
+* A lower bound on ε from the number of correct guesses (Steinke, Nasr and Jagielski 2023). It is weak, but needs no
+  assumptions.
 
 Shape letters: K canaries.
 """
@@ -20,28 +20,28 @@ import numpy as np
 import numpy.typing as npt
 
 FALSE_ALARM = 1e-6
-"""How often an audit fails a run whose noise is right."""
+"""Probability that a run with correct noise fails the audit."""
 
 GUESSES, BOUND_DELTA, BOUND_ERROR = 50, 1e-9, 0.05
-"""Of the bound: on how many canaries a guess is made, the δ at which it holds, and how often it is too high."""
+"""For the lower bound on ε: the number of canaries guessed, its δ, and the probability that it is too high."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Audit:
-    """The outcome."""
+    """The result of an audit."""
 
     canaries: int
     mu: float
-    """As measured."""
+    """The measured μ."""
     error: float
-    """Its standard error, if the noise is right."""
+    """The standard error of μ if the noise is correct."""
     allowed_mu: float
     right: int
-    """Of ``GUESSES``."""
+    """Correct guesses out of ``GUESSES``."""
 
     @classmethod
     def of(cls, scores_K: npt.NDArray[np.float64], is_in_K: npt.NDArray[np.bool_], allowed_mu: float) -> Audit:
-        """What scores show, which are higher for canaries that were in."""
+        """Compute the audit from membership scores; a higher score means more likely included."""
         inside, outside, number = scores_K[is_in_K], scores_K[~is_in_K], len(scores_K)
         variance = (inside.var() * len(inside) + outside.var() * len(outside)) / (number - 2)
         ranked = is_in_K[np.argsort(scores_K)]
@@ -55,25 +55,25 @@ class Audit:
 
     @property
     def most_mu(self) -> float:
-        """Beyond this the audit fails."""
+        """The largest μ that passes."""
         return self.allowed_mu - statistics.NormalDist().inv_cdf(FALSE_ALARM) * self.error
 
     @property
     def passed(self) -> bool:
-        """Whether the canaries stand out no more than chance explains."""
+        """Whether the measured μ is within sampling error of the allowed μ."""
         return self.mu <= self.most_mu
 
     @property
     def least_epsilon(self) -> float:
-        """The largest ε that the guesses rule out."""
+        """The lower bound on ε: the guesses rule out any smaller value."""
         low, high = 0.0, 20.0
         for _ in range(40):
             middle = (low + high) / 2
-            low, high = (middle, high) if self._chance(middle) < BOUND_ERROR else (low, middle)
+            low, high = (middle, high) if self._p_value(middle) < BOUND_ERROR else (low, middle)
         return low
 
-    def _chance(self, epsilon: float) -> float:
-        """How likely so many right guesses are at most, at this ε."""
+    def _p_value(self, epsilon: float) -> float:
+        """Return an upper bound on the probability of this many correct guesses under this ε."""
         share = 1 / (1 + math.exp(-epsilon))
         each = [math.comb(GUESSES, k) * share**k * (1 - share) ** (GUESSES - k) for k in range(GUESSES + 1)]
         below = max((sum(each[self.right - i : self.right]) / i for i in range(1, self.right + 1)), default=0.0)

@@ -1,8 +1,8 @@
-"""What answers cost: ρ, which adds up, and ε, which people understand.
+"""Privacy accounting with zero-concentrated differential privacy (zCDP; Bun and Steinke 2016).
 
-ρ is zero-concentrated differential privacy (Bun and Steinke 2016). An answer whose noise is z times what a record moves
-costs ``1/(2 z²)``, the costs of all answers add, and ``epsilon_of`` says what their sum means. The conversion is that
-of Canonne, Kamath and Steinke 2020.
+An answer is one noised release by a site. With noise multiplier z it costs ``ρ = 1/(2 z²)``, and the costs of all
+answers add up. ``epsilon_of`` converts the total to (ε, δ) as in Canonne, Kamath and Steinke 2020. Sites and the server
+both use this module, through ``fl.privacy.terms``.
 """
 
 from __future__ import annotations
@@ -13,31 +13,31 @@ import math
 import statistics
 
 ROUNDING_SHARE = 0.001
-"""The part of δ that pays for unlucky rounding: see ``fl.privacy.grid``."""
+"""The fraction of δ reserved for stochastic rounding that exceeds the sensitivity; see ``fl.privacy.quantisation``."""
 
 UNLUCKY = 1e-30
-"""Most that one answer takes of it. A ledger adds ρ alone, at its owner's δ: this stays nothing over any number of
-runs, whatever δ they name, for 0.04 % more noise at ten sites."""
+"""Upper limit of β per answer. The ledger only adds ρ, at the owner's δ, so β must stay negligible over any number of
+runs with any δ. This costs 0.04 % more noise with ten sites."""
 
 _GOLDEN = (math.sqrt(5) - 1) / 2
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Cost:
-    """What a run costs each record, and the noise that this buys."""
+    """A run's privacy cost per record, and the noise multiplier that follows from it."""
 
     rho: float
-    """ρ of the whole run: of all its answers."""
+    """ρ of the whole run, summed over its answers."""
 
     answers: int
-    """How many answers at most hang on a record: rounds that it takes part in, and spare ones."""
+    """Maximum number of answers that depend on one record: its rounds plus the spare rounds."""
 
     delta: float
     """The run's δ, of which ``beta`` is spent on rounding."""
 
     @classmethod
     def of(cls, epsilon: float, delta: float, answers: int) -> Cost:
-        """The cost of a run that may tell ``epsilon`` at ``delta`` about a record, in so many answers.
+        """Return the cost of a run that is (``epsilon``, ``delta``)-DP over this many answers.
 
         Example:
             >>> cost = Cost.of(4.0, 1e-5, 63)
@@ -53,39 +53,39 @@ class Cost:
 
     @property
     def noise_multiplier(self) -> float:
-        """z: the standard deviation of the noise on a sum, in units of the most that one record moves it."""
+        """z: the standard deviation of the noise on a sum, divided by the sum's L2 sensitivity."""
         return math.sqrt(self.answers / (2 * self.rho))
 
     @property
     def beta(self) -> float:
-        """β: how likely the rounding of one answer may be unluckier than the grid allows for."""
+        """β: the probability that rounding one answer exceeds the assumed sensitivity."""
         return min(UNLUCKY, ROUNDING_SHARE * self.delta / self.answers)
 
 
 @functools.lru_cache(maxsize=256)
 def epsilon_of(rho: float, delta: float) -> float:
-    """ε at ``delta`` of answers that cost ``rho`` together.
+    """Convert a total zCDP cost ``rho`` to ε at ``delta``.
 
     Args:
         rho: ρ, at least 0.
         delta: δ, between 0 and 1.
 
     Example:
-        >>> round(epsilon_of(60 / (2 * 9**2), 1e-5), 3)  # 60 answers with 9 times a record's reach as noise
+        >>> round(epsilon_of(60 / (2 * 9**2), 1e-5), 3)  # 60 answers with noise multiplier 9
         3.983
     """
     if not (0 <= rho < math.inf and 0 < delta < 1):
-        raise ValueError(f"no ε for rho {rho} and delta {delta}")
+        raise ValueError(f"cannot compute ε for rho {rho} and delta {delta}")
     if rho == 0:
         return 0.0
     log_delta = math.log(delta)
 
     def at(log_order: float) -> float:
-        above_1 = math.exp(log_order)  # Rényi's order, less one
+        above_1 = math.exp(log_order)  # the Rényi order minus 1
         order = 1 + above_1
         return order * rho + math.log(above_1 / order) - (log_delta + math.log(order)) / above_1
 
-    # The function falls to its one minimum, then rises. Any order gives a true ε, so to miss the best is safe.
+    # Golden-section search for the single minimum. Every order gives a valid ε, so an inexact minimum is safe.
     low, high = -20.0, 60.0
     for _ in range(80):
         left, right = high - _GOLDEN * (high - low), low + _GOLDEN * (high - low)
@@ -97,7 +97,7 @@ def epsilon_of(rho: float, delta: float) -> float:
 
 
 def rho_of(epsilon: float, delta: float) -> float:
-    """The largest ρ that means no more than ``epsilon`` at ``delta``: the inverse of ``epsilon_of``.
+    """Return the largest ρ that satisfies (``epsilon``, ``delta``)-DP; the inverse of ``epsilon_of``.
 
     Args:
         epsilon: ε, above 0.
@@ -108,8 +108,8 @@ def rho_of(epsilon: float, delta: float) -> float:
         0.3731
     """
     if not 0 < epsilon < math.inf:
-        raise ValueError(f"no rho for epsilon {epsilon}")
-    low, high = 0.0, epsilon  # ρ-zCDP says at least ρ
+        raise ValueError(f"cannot compute rho for epsilon {epsilon}")
+    low, high = 0.0, epsilon  # the ε of ρ-zCDP is usually at least ρ
     while epsilon_of(high, delta) <= epsilon:
         high *= 2
     while (middle := (low + high) / 2) not in (low, high):
@@ -118,12 +118,12 @@ def rho_of(epsilon: float, delta: float) -> float:
 
 
 def found_of_100(rho: float) -> float:
-    """How many of 100 records in the data the best guesser names, who wrongly names 1 of 100 that are not in it.
+    """Return the true positive rate, in percent, of the best membership inference attack at 1 % false positives.
 
-    Without noise that can be all 100; somebody who knows nothing names 1.
+    Without noise it can be 100; random guessing achieves 1.
 
     Args:
-        rho: ρ of everything that was told; the noise is taken for Gaussian.
+        rho: The total zCDP cost of all releases, assuming Gaussian noise.
 
     Example:
         >>> [round(found_of_100(rho_of(epsilon, 1e-5))) for epsilon in (1, 2, 4, 8)]

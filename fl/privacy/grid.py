@@ -1,12 +1,12 @@
-"""The integers on which the vectors of a round are summed and noised.
+"""The integer scale on which the vectors of a private round are summed and noised; ``fl.privacy.noise`` applies it.
 
-A record moves the sum by a vector of length 1 at most. On the grid that is ``scale`` steps, and a little more for the
-rounding: ``sensitivity``. Two sums that differ in one record are rounded with the same random numbers, so what differs
-between them is that record's vector, rounded at random. For this the bound of Kairouz, Liu and Steinke 2021 (theorem 1)
-holds with probability 1 - β, without rounding anew where a vector came out long.
+One record changes the sum by a vector of L2 norm at most 1. That is ``scale`` quantisation steps, plus a margin for
+rounding, which gives ``sensitivity``. Two sums that differ in one record can be rounded with the same random numbers,
+so their difference is that record's vector, stochastically rounded. The bound of Kairouz, Liu and Steinke 2021
+(theorem 1) therefore holds with probability 1 - β, without resampling vectors whose norm is too large.
 
-Letters: S ``scale``, q_max ``largest``, D ``sensitivity``, σ ``sigma``, d ``elements``, z noise multiplier, m sites
-whose noise counts.
+Notation: S ``scale``, q_max ``largest``, D ``sensitivity``, σ ``sigma``, d ``elements``, z noise multiplier, m sites
+whose noise is guaranteed to be in the sum.
 """
 
 from __future__ import annotations
@@ -17,36 +17,36 @@ import math
 from fl.errors import ConfigError
 
 RING = 2**31 - 1
-"""The largest sum that survives masking modulo 2**32."""
+"""The largest sum that does not overflow a signed 32-bit integer."""
 
 ALIGNED_RECORDS = 2**15
-"""How many records of one site may point the same way before their sum is cut."""
+"""How many of a site's records may have the same direction before their sum is clipped."""
 
 SMALLEST_SIGMA = 8.0
-"""Below, a sum of discrete Gaussians is measurably not one any more."""
+"""Below this σ, a sum of discrete Gaussians differs measurably from a discrete Gaussian."""
 
 MOST_ROUNDING = 4 / 3
-"""How much longer rounding may make a record's vector: from there on the grid is too coarse for so many elements."""
+"""Largest factor by which rounding may increase a record's L2 norm; beyond it the scale is too coarse."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Grid:
-    """What a site needs to know to encode its vector, and the server to read the sum."""
+    """The parameters with which a site encodes its vector and the server decodes the sum."""
 
     elements: int
     """d: elements of a vector, parameters and metrics together."""
 
     scale: int
-    """S: steps of the grid for the number 1."""
+    """S: quantisation steps per unit."""
 
     largest: int
     """q_max: the largest value of an element before noise, in steps."""
 
     sensitivity: float
-    """D: the most that one record moves the rounded vector, as an L2 norm in steps."""
+    """D: the L2 sensitivity of the rounded vector to one record, in steps."""
 
     sigma: float
-    """σ: of the discrete Gaussian that this site adds to each element, in steps."""
+    """σ of the discrete Gaussian that this site adds to each element, in steps."""
 
     @classmethod
     def of(
@@ -59,34 +59,34 @@ class Grid:
         noisy_sites: int = 1,
         aligned: int = ALIGNED_RECORDS,
     ) -> Grid:
-        """The grid of a round.
+        """Choose the quantisation of a round.
 
         Args:
-            sites: Most sites whose vectors are summed (``n_max`` of the proposal). 1 for a vector that goes in clear.
+            sites: Maximum number of sites in the sum (the proposal's ``n_max``); 1 for an unmasked vector.
             elements: d, parameters and metrics together.
-            noise_multiplier: z, of ``Cost``.
-            beta: β, of ``Cost``.
-            noisy_sites: m, how many sites' noise is in every sum for certain; in mode ``local`` 1: each adds all of it.
-            aligned: Most vectors of length 1 in a site's sum that point the same way; 1 if a whole site is protected.
+            noise_multiplier: z, from ``Cost``.
+            beta: β, from ``Cost``.
+            noisy_sites: m, the number of sites whose noise is guaranteed to be in the sum; 1 in mode ``local``.
+            aligned: Maximum number of parallel unit vectors in a site's sum; 1 for site-level privacy.
 
         Raises:
-            ConfigError: If there are too many sites and parameters for these integers, or too little noise.
+            ConfigError: If there are too many sites and parameters for 32-bit integers, or too little noise.
         """
         if min(sites, elements, noisy_sites, aligned) < 1 or noisy_sites > sites or not noise_multiplier > 0:
-            raise ValueError(f"no grid for {sites} sites, {noisy_sites} of them noisy, and {elements} elements")
+            raise ValueError(f"cannot quantise {elements} elements for {sites} sites, of which {noisy_sites} add noise")
         room = RING // sites
         scale = int(room / (aligned + 16 * noise_multiplier))
         sensitivity = _sensitivity(scale, elements, beta)
         if sensitivity > MOST_ROUNDING * scale:
             raise ConfigError(
                 f"{sites} sites and {elements} trained parameters are too many for [privacy]: "
-                "rounding would hide less than it costs",
-                hint="ask fewer sites a round (round.cohort), or train fewer parameters",
+                "quantisation would increase the sensitivity too much",
+                hint="lower round.cohort, or train fewer parameters",
             )
         sigma = noise_multiplier * sensitivity / math.sqrt(noisy_sites)
         if sigma < SMALLEST_SIGMA:
             raise ConfigError(
-                f"the noise of one site would be {sigma:.1f} steps of the grid, {SMALLEST_SIGMA:g} are needed",
+                f"each site's noise would be {sigma:.1f} quantisation steps, but {SMALLEST_SIGMA:g} are needed",
                 hint="lower privacy.epsilon",
             )
         largest = room - math.ceil(12 * sigma)
@@ -94,7 +94,7 @@ class Grid:
 
 
 def _sensitivity(scale: int, elements: int, beta: float) -> float:
-    """D: how long a vector of ``scale`` steps is after random rounding, but for a probability of β."""
+    """Return D, which bounds a vector of norm ``scale`` after stochastic rounding, with probability 1 - β."""
     root = math.sqrt(elements)
     likely = scale**2 + elements / 4 + math.sqrt(2 * math.log(1 / beta)) * (scale + root / 2)
     return min(scale + root, math.sqrt(likely))

@@ -1,17 +1,17 @@
-"""What a site has paid, for good: ``privacy.jsonl`` in its home, and what the owner lets it pay.
+"""A site's privacy ledger: the durable record of spent privacy budget, and the enforcement of the owner's limit.
 
-A site pays before its answer leaves, and never gets anything back: once a masked vector is out, others can unmask it.
-So whoever kills a site at any instant finds at least as many payments as answers. Each line is on disk before the
-answer that it pays for is given out, and is chained to the line before.
+``fl.worker`` charges the ledger before each private answer is sent. A charge is never refunded, because others can
+unmask a vector once it has been sent. Each line is synced before its answer is released, and is hash-chained to the
+previous line. After a crash at any point there are therefore at least as many charges as answers.
 
-::
+Files in the site's state directory::
 
-    privacy.jsonl              a line for each payment, and one where a ledger for new data begins
-    privacy.head               number and check value of the last line: what shows that lines are missing at the end
-    privacy.lock               held by who pays, for a moment
-    privacy-answers/           the last answer to each of the newest runs that ask in clear
+    privacy.jsonl              one line per charge, and one for each new data set
+    privacy.head               number and checksum of the last line, to detect truncation
+    privacy.lock               held briefly while the ledger is read or written
+    privacy-answers/           the last unmasked answer of each recent run
 
-Costs add up as ρ, over rounds, runs and units: see ``fl.privacy.cost``.
+Costs add up as ρ over rounds, runs and privacy units; see ``fl.privacy.cost``.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ FILE, HEAD, ANSWERS = "privacy.jsonl", "privacy.head", "privacy-answers"
 
 FORMAT = 1
 """Written on every line, because processes of different releases may append to one file. A line without it has format
-1. A later format must keep the hash chain, so that this release can tell a newer ledger from a damaged one."""
+1. A later format must keep the hash chain, so that this release can distinguish a newer ledger from a damaged one."""
 
 KEPT_ANSWERS = 8
-"""Runs whose last answer is kept, the newest ones; another run's server that asks again pays again."""
+"""How many recent runs have their last answer stored. An older run that repeats a request is charged again."""
 
-LOST = "this site's privacy ledger is missing or damaged, so it takes no part in private runs"
+LOST = "this site's privacy ledger is missing or damaged, so the site refuses private runs"
 
 
 class BudgetSpentError(RefusedError):
-    """The owner's budget, or that of the run, has no room for what is asked."""
+    """The request would exceed the owner's privacy budget or the run's."""
 
 
 class NewerLedgerError(RefusedError):
@@ -53,7 +53,7 @@ class NewerLedgerError(RefusedError):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Payment:
-    """What an answer costs, and what it is an answer to."""
+    """The privacy cost of one answer, and the request that it answers."""
 
     run: str
     """The run's id."""
@@ -62,114 +62,115 @@ class Payment:
     """The round, from 1."""
 
     attempt: int = 1
-    """The attempt at it, from 1."""
+    """The attempt within the round, from 1."""
 
     rho: float
     """ρ of this answer: ``Cost.each``."""
 
     answers: int
-    """Most answers that the run may ask for: ``Cost.answers``. So ``answers * rho`` is the whole run's cost."""
+    """Maximum number of answers of the run (``Cost.answers``), so the whole run costs ``answers * rho``."""
 
     protects: str = "record"
-    """Whose data the noise hides."""
+    """The privacy unit: ``record``, ``patient`` or ``site``."""
 
     terms: str
-    """Digest of the run's terms of privacy; they stay the same for a run."""
+    """Digest of the run's privacy terms, which must not change during a run."""
 
     question: str
-    """Digest of all that the answer hangs on: request, model and terms."""
+    """Digest of everything that the answer depends on: request, model and terms."""
 
     turn: int = 0
-    """Which part of the site's records the answer is about, where they take turns."""
+    """The partition of the site's records that the answer uses, if ``privacy.rounds_each`` partitions them."""
 
     division: str = ""
-    """Then a digest of how they are divided, which stays the same for a run; empty while that is not known."""
+    """Digest of that partitioning, which must not change during a run; empty until it is known."""
 
     def __post_init__(self) -> None:
         if not (0 < self.rho < float("inf") and self.answers >= 1):
-            raise ValueError(f"{self.answers} answers of rho {self.rho} cannot be paid")
+            raise ValueError(f"invalid charge: {self.answers} answers with rho {self.rho}")
 
 
 @dataclasses.dataclass(slots=True)
 class RunPaid:
-    """What one run has cost so far."""
+    """The budget that one run has spent so far."""
 
     run: str
     terms: str
     protects: str
     answers: int = 0
-    """How many were paid."""
+    """Number of answers charged."""
 
     rho: float = 0.0
-    """What they cost together the record that was in most of them."""
+    """Their total cost for the record that contributed to the most answers."""
 
     first: str = ""
-    """When the first was paid, in ISO 8601, UTC."""
+    """Time of the first charge, ISO 8601 in UTC."""
 
     last: str = ""
-    """And the last."""
+    """Time of the last charge."""
 
     turns: dict[int, int] = dataclasses.field(default_factory=dict)
-    """How many were paid for each part of the records."""
+    """Number of answers charged per partition of the records."""
 
     division: str = ""
 
 
 @dataclasses.dataclass(slots=True)
 class Book:
-    """What a ledger's file amounts to."""
+    """The state obtained by replaying the ledger file."""
 
     data: str = ""
-    """The name of the data that is paid for now; empty before the first payment."""
+    """The name of the current data set; empty before the first charge."""
 
     runs: dict[str, RunPaid] = dataclasses.field(default_factory=dict)
-    """By run, in the order in which they began to pay for this data."""
+    """Spending on this data set by run id, in the order of the first charge."""
 
     questions: dict[str, str] = dataclasses.field(default_factory=dict)
-    """The last question that was paid, by run."""
+    """Digest of the last charged request, by run id."""
 
     given: dict[str, str] = dataclasses.field(default_factory=dict)
-    """Digest of the answer that it got, where the ledger has one."""
+    """Digest of the answer to that request, if the ledger recorded one."""
 
     names: tuple[str, ...] = ()
-    """All data that was paid for, this included."""
+    """The names of all data sets, including the current one."""
 
     lines: int = 0
     check: str = ""
     whole_bytes: int = 0
-    """Where the last whole line ends."""
+    """Offset of the end of the last complete line."""
 
     @property
     def rho(self) -> float:
-        """What all runs have cost a record of this data."""
+        """The total record-level cost of all runs on this data set."""
         return self.rho_of("record")
 
     def rho_of(self, unit: str) -> float:
-        """What all runs have cost a record, a patient or the site; one that hid less counts as it was paid."""
+        """Return the total cost per ``unit``. A run that protected a smaller unit counts at the cost it was charged."""
         return sum(run.rho * price(run.protects, unit) for run in self.runs.values())
 
 
 def price(protects: str, unit: str) -> int:
-    """How many times its ρ a run costs an owner who counts for ``unit``.
+    """Return the factor on a run's ρ if the run protects ``protects`` and the owner's budget is per ``unit``.
 
-    Without its data a site's update is 0, which is 1 away. Without one record it may point the other way, which is 2
-    away and four times the cost. A patient's records are cut one by one, so there a part never moves more than all.
+    Removing a site changes its update to 0, a distance of 1. Removing one record may reverse the update, a distance of
+    2, which costs four times as much. A patient's records are clipped individually, so a subset of them never changes
+    the sum more than all of them.
     """
     return 4 if protects == "site" and unit != "site" else 1
 
 
 class Ledger:
-    """A site's ledger; any number of processes may have one on the same file.
+    """A site's privacy ledger. Any number of processes may use the same file.
 
     Args:
-        path: ``privacy.jsonl`` in the site's home.
-        epsilon: What all runs together may tell about a record, by the owner's word; ``None`` sets no limit.
-        delta: The δ at which the owner counts.
-        unit: For whom: ``record``, ``patient`` or ``site``.
+        path: ``privacy.jsonl`` in the site's state directory.
+        epsilon: The owner's total budget over all runs; ``None`` for no limit.
+        delta: The δ of that budget.
+        unit: The privacy unit of that budget: ``record``, ``patient`` or ``site``.
 
     Guarantees:
-        When ``pay`` returns, the payment is on disk. All payments for one data together mean no more than ``epsilon``
-        at ``delta``, whoever pays at the same time.
+        When ``charge`` returns, the charge is on disk. The charges for one data set never exceed ``epsilon`` at
+        ``delta`` in total, even with concurrent callers.
     """
 
     def __init__(self, path: Path, *, epsilon: float | None = None, delta: float = 1e-5, unit: str = "record") -> None:
@@ -179,99 +180,99 @@ class Ledger:
         self._answers = path.with_name(f"{path.stem}-answers")
 
     def read(self) -> Book:
-        """What was paid so far.
+        """Return the spending so far.
 
         Raises:
-            RefusedError: If the ledger is damaged, or missing although this site has paid before.
+            RefusedError: If the ledger is damaged, or missing although this site has spent budget before.
         """
-        with self._held():
+        with self._locked():
             return self._read()
 
     def answer_before(self, payment: Payment) -> bytes | None:
-        """The answer that was paid for this question, to be given again, free; ``None`` if there is none.
+        """Return the stored answer to an already charged request, which can be resent for free, or ``None``.
 
         Raises:
             RefusedError: As ``read``.
         """
-        with self._held():
-            return self._kept(self._read(), payment)
+        with self._locked():
+            return self._stored_answer(self._read(), payment)
 
     def check(self, payment: Payment) -> None:
-        """Refuse what ``pay`` would refuse, before the site works for it.
+        """Raise what ``charge`` would raise, so that the site can refuse before it computes anything.
 
         Raises:
-            BudgetSpentError: If the owner's budget has no room: at first for the whole run, later for this answer.
-            RefusedError: If the run has other terms than before, had all its answers, or the ledger is not whole.
+            BudgetSpentError: If the budget cannot cover the whole run (first answer) or this answer (later ones).
+            RefusedError: If the run's terms have changed, it has used all its answers, or the ledger is damaged.
         """
-        with self._held():
+        with self._locked():
             self._check(self._read(), payment)
 
     def pay(self, payment: Payment, answer: bytes | None = None) -> bytes | None:
-        """Pay for an answer; call it when the noise is in, before anything leaves.
+        """Charge an answer to the budget. Call this after adding noise and before sending anything.
 
         Args:
-            payment: What it costs.
-            answer: What will leave, if that goes in clear: it is kept, so that the same question gets the same bytes.
-                ``None`` for a masked vector: each attempt has fresh noise and is paid anew.
+            payment: The cost.
+            answer: An unmasked answer, which is stored so that a repeated request gets the same bytes. ``None`` for a
+                masked vector, because each attempt has fresh noise and is charged separately.
 
         Returns:
-            What may leave: ``answer``, or the one before if this question was paid meanwhile.
+            The bytes to send: ``answer``, or the stored answer if the same request was charged in the meantime.
 
         Raises:
-            BudgetSpentError: As ``check``; then nothing may leave.
+            BudgetSpentError: As ``check``; nothing may be sent.
             RefusedError: As ``check``.
-            StorageError: If the disk is full or refuses; nothing was paid, and nothing may leave.
+            StorageError: If writing fails; nothing was charged, and nothing may be sent.
         """
-        with self._held():
-            book = self._read()
-            if answer is not None and (before := self._kept(book, payment)) is not None:
+        with self._locked():
+            state = self._read()
+            if answer is not None and (before := self._stored_answer(state, payment)) is not None:
                 return before
-            self._check(book, payment)
+            self._check(state, payment)
             if answer is not None:
-                self._keep(book, payment, answer)
-            paid = dataclasses.asdict(payment)
-            del paid["answers"]
+                self._store_answer(state, payment, answer)
+            fields = dataclasses.asdict(payment)
+            del fields["answers"]
             if not payment.division:
-                del paid["turn"], paid["division"]
-            if answer is not None:  # so that no other noise passes as paid: after a crash, or from a second pod
-                paid["given"] = _digest(answer)
-            self._append(book, {"data": book.data or str(_now().year), **paid})
+                del fields["turn"], fields["division"]
+            if answer is not None:  # so that another noise sample, after a crash or from a second pod, is not free
+                fields["given"] = _digest(answer)
+            self._append(state, {"data": state.data or str(_now().year), **fields})
             return answer
 
     def begin(self, data: str, because: str) -> None:
-        """Begin to count anew, for new data; what was paid before stays in the file.
+        """Start a fresh budget for a new data set. Earlier charges stay in the file.
 
-        A file that is damaged is put aside, under a name with the time.
+        A damaged file is renamed with a timestamp.
 
         Args:
-            data: What to call the data, such as a year.
-            because: Why the old payments don't count for it, in the owner's words.
+            data: The name of the data set, such as a year.
+            because: The owner's reason why earlier charges do not apply to it.
 
         Raises:
-            ConfigError: If there was data of that name, or a word is missing.
+            ConfigError: If the name was used before, or the name or the reason is empty.
             NewerLedgerError: If the ledger has a newer format; it is left as it is.
-            StorageError: If the disk is full or refuses.
+            StorageError: If writing fails.
         """
         if not (data.strip() and because.strip()):
             raise ConfigError("new data needs a name and a reason", hint="fl site privacy new NAME --because TEXT")
-        with self._held():
+        with self._locked():
             try:
-                book = self._read()
+                state = self._read()
             except NewerLedgerError:
                 raise
             except RefusedError:
-                book = Book()
+                state = Book()
                 if self.path.exists():
                     self.path.rename(self.path.with_name(f"{self.path.stem}-{_now():%Y%m%d-%H%M%S-%f}.jsonl"))
                 write_atomic(self.path, b"", mode=0o600)
                 self._head.unlink(missing_ok=True)
-            if data in book.names:
-                raise ConfigError(f"the ledger has data {data!r} already", hint="give the new data another name")
-            self._append(book, {"data": data, "because": because})
+            if data in state.names:
+                raise ConfigError(f"the ledger already has a data set {data!r}", hint="choose another name")
+            self._append(state, {"data": data, "because": because})
 
     @contextlib.contextmanager
-    def _held(self) -> Iterator[None]:
-        """Have the ledger alone; others wait for a moment."""
+    def _locked(self) -> Iterator[None]:
+        """Hold the ledger's exclusive lock."""
         try:
             descriptor = os.open(self.path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as err:
@@ -285,10 +286,10 @@ class Ledger:
     def _read(self) -> Book:
         content = self.path.read_bytes() if self.path.exists() else b""
         head = self._head.read_text(encoding="ascii", errors="replace").split() if self._head.exists() else ["0", ""]
-        known, book = {0: ""}, Book()
+        known, state = {0: ""}, Book()
         *lines, _torn = content.split(b"\n")
         for number, line in enumerate(lines):
-            fields = decode_line(line, number, book.check)
+            fields = decode_line(line, number, state.check)
             if fields is None:
                 break
             if (found := fields.get("format", 1)) > FORMAT:
@@ -296,57 +297,57 @@ class Ledger:
                     f"line {number + 1} of {FILE} has format {found}, but this release reads up to {FORMAT}",
                     hint="upgrade fedfleet at the site and in its task pods",
                 )
-            known[number + 1] = book.check = fields["check"]
-            book.lines, book.whole_bytes = number + 1, book.whole_bytes + len(line) + 1
-            _enter(book, fields)
-        # Only the last line can be torn, and then nothing left for it; the head was written after each whole one.
-        is_whole = book.lines >= len(lines) - 1 and len(head) in (1, 2) and head[0].isdecimal()
+            known[number + 1] = state.check = fields["check"]
+            state.lines, state.whole_bytes = number + 1, state.whole_bytes + len(line) + 1
+            _apply_line(state, fields)
+        # Only the last line can be incomplete, and its answer was never sent. The head is written after each line.
+        is_whole = state.lines >= len(lines) - 1 and len(head) in (1, 2) and head[0].isdecimal()
         if not is_whole or known.get(int(head[0])) != "".join(head[1:]):
             raise RefusedError(LOST, hint="restore it from a backup, or: fl site privacy new NAME --because TEXT")
-        return book
+        return state
 
-    def _check(self, book: Book, payment: Payment) -> None:
-        before = book.runs.get(payment.run)
+    def _check(self, state: Book, payment: Payment) -> None:
+        before = state.runs.get(payment.run)
         if before and before.terms != payment.terms:
             raise RefusedError(
-                f"the run {payment.run} began with other terms of [privacy]", hint="start a new run for new terms"
+                f"the [privacy] settings of run {payment.run} have changed", hint="start a new run to change them"
             )
         if before and payment.division not in ("", before.division):
             raise RefusedError(
-                f"this site's records or its key have changed since the run {payment.run} divided them into turns",
+                f"this site's records or key have changed since run {payment.run} partitioned the records",
                 hint="start a new run",
             )
-        had = before.turns.get(payment.turn, 0) if before else 0
-        if had >= payment.answers:
+        charged = before.turns.get(payment.turn, 0) if before else 0
+        if charged >= payment.answers:
             raise BudgetSpentError(
-                f"the run {payment.run} had the {had} answers that its [privacy] allows",
+                f"run {payment.run} has used all {charged} answers that its [privacy] allows",
                 hint="raise privacy.spare_rounds in the next run",
             )
         if self._epsilon is None:
             return
-        more = int(had == max(before.turns.values())) if before else payment.answers
-        spent, asked = book.rho_of(self._unit), payment.rho * more * price(payment.protects, self._unit)
+        more = int(charged == max(before.turns.values())) if before else payment.answers
+        spent, asked = state.rho_of(self._unit), payment.rho * more * price(payment.protects, self._unit)
         if (would_be := epsilon_of(spent + asked, self._delta)) > self._epsilon * (1 + 1e-9):
             what = "another answer" if before else "this run"
             raise BudgetSpentError(
-                f"privacy.epsilon = {self._epsilon:g} and {epsilon_of(spent, self._delta):.2f} are spent; "
-                f"{what} would make it {would_be:.2f}",
+                f"privacy.epsilon = {self._epsilon:g}, of which {epsilon_of(spent, self._delta):.2f} is spent; "
+                f"{what} would raise that to {would_be:.2f}",
                 hint="ask the site's owner, or lower privacy.epsilon",
             )
 
-    def _append(self, book: Book, fields: dict[str, Any]) -> None:
+    def _append(self, state: Book, fields: dict[str, Any]) -> None:
         line, check = encode_line(
-            {"seq": book.lines, "format": FORMAT, "time": _now().isoformat(timespec="seconds"), **fields}, book.check
+            {"seq": state.lines, "format": FORMAT, "time": _now().isoformat(timespec="seconds"), **fields}, state.check
         )
         try:
             is_new = not self.path.exists()
             descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o600)
             try:
-                os.ftruncate(descriptor, book.whole_bytes)  # a line that a crash tore
+                os.ftruncate(descriptor, state.whole_bytes)  # drop a line left incomplete by a crash
                 os.lseek(descriptor, 0, os.SEEK_END)
                 _write(descriptor, line)
             except OSError:
-                os.ftruncate(descriptor, book.whole_bytes)
+                os.ftruncate(descriptor, state.whole_bytes)
                 raise
             finally:
                 os.close(descriptor)
@@ -354,11 +355,11 @@ class Ledger:
                 sync_directory(self.path.parent)
         except OSError as err:
             raise storage_error(self.path, err) from err
-        write_atomic(self._head, f"{book.lines + 1} {check}", mode=0o600)
+        write_atomic(self._head, f"{state.lines + 1} {check}", mode=0o600)
 
-    def _keep(self, book: Book, payment: Payment, answer: bytes) -> None:
-        """Keep an answer before it is paid: without the payment it does not count."""
-        runs = [run for run in book.runs if run != payment.run][1 - KEPT_ANSWERS :]
+    def _store_answer(self, state: Book, payment: Payment, answer: bytes) -> None:
+        """Store an answer before it is charged. It is ignored unless the charge follows."""
+        runs = [run for run in state.runs if run != payment.run][1 - KEPT_ANSWERS :]
         wanted = {self._file_of(run) for run in [*runs, payment.run]}
         try:
             self._answers.mkdir(mode=0o700, exist_ok=True)
@@ -370,40 +371,40 @@ class Ledger:
         head = f"{payment.question} {hashlib.sha256(answer).hexdigest()}\n".encode()
         write_atomic(self._file_of(payment.run), head + answer, mode=0o600)
 
-    def _kept(self, book: Book, payment: Payment) -> bytes | None:
+    def _stored_answer(self, state: Book, payment: Payment) -> bytes | None:
         path = self._file_of(payment.run)
-        if book.questions.get(payment.run) != payment.question or not path.exists():
+        if state.questions.get(payment.run) != payment.question or not path.exists():
             return None
         head, _, answer = path.read_bytes().partition(b"\n")
-        is_it = head.decode("ascii", "replace") == f"{payment.question} {hashlib.sha256(answer).hexdigest()}"
-        return answer if is_it and book.given[payment.run] in ("", _digest(answer)) else None
+        is_intact = head.decode("ascii", "replace") == f"{payment.question} {hashlib.sha256(answer).hexdigest()}"
+        return answer if is_intact and state.given[payment.run] in ("", _digest(answer)) else None
 
     def _file_of(self, run: str) -> Path:
         return self._answers / hashlib.sha256(run.encode()).hexdigest()[:32]
 
 
-def _enter(book: Book, fields: dict[str, Any]) -> None:
-    """Take a line into account."""
-    if fields["data"] not in book.names:
-        book.names = (*book.names, fields["data"])
-        book.data, book.runs, book.questions = fields["data"], {}, {}
+def _apply_line(state: Book, fields: dict[str, Any]) -> None:
+    """Apply one ledger line to the state."""
+    if fields["data"] not in state.names:
+        state.names = (*state.names, fields["data"])
+        state.data, state.runs, state.questions = fields["data"], {}, {}
     if "rho" not in fields:
         return
-    run = book.runs.setdefault(
+    run = state.runs.setdefault(
         fields["run"], RunPaid(fields["run"], fields["terms"], fields["protects"], first=fields["time"])
     )
     turn = fields.get("turn", 0)
-    had = run.turns.get(turn, 0)
-    if had == max(run.turns.values(), default=0):
+    charged = run.turns.get(turn, 0)
+    if charged == max(run.turns.values(), default=0):
         run.rho += fields["rho"]
-    run.turns[turn], run.division = had + 1, fields.get("division", "")
+    run.turns[turn], run.division = charged + 1, fields.get("division", "")
     run.answers, run.last = run.answers + 1, fields["time"]
-    book.given[fields["run"]] = fields.get("given", "")
-    book.questions[fields["run"]] = fields["question"]
+    state.given[fields["run"]] = fields.get("given", "")
+    state.questions[fields["run"]] = fields["question"]
 
 
 def _write(descriptor: int, data: bytes) -> None:
-    """Write all of it, and wait for the disk."""
+    """Write all the data and sync it."""
     while data:
         data = data[os.write(descriptor, data) :]
     os.fsync(descriptor)

@@ -1,9 +1,9 @@
-"""What a run's privacy will cost in accuracy, from a handful of numbers: before anybody trains.
+"""Estimates how much accuracy a run loses to differential privacy, before any training; used by ``fl privacy plan``.
 
-The noise ratio R is the length of the noise on the mean gradient, in units of the longest gradient of one record:
-``R = z √(n/m) √P / N``. What it costs was measured on handwritten digits with small networks.
+The noise ratio ``R = z √(n/m) √P / N`` is the L2 norm of the noise on the mean gradient, relative to the clipping
+norm. The accuracy loss for each R was measured on handwritten digits with small networks.
 
-Letters: n sites, m whose noise counts, P trained parameters, N training records, z noise multiplier.
+Notation: n sites, m sites whose noise is guaranteed, P trained parameters, N training records, z noise multiplier.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from fl.privacy.cost import Cost
 from fl.privacy.grid import ALIGNED_RECORDS, Grid
 
 GOOD_RATIO = 0.3
-"""Up to here the noise costs a point of accuracy at most."""
+"""Up to this R, the noise costs at most one percentage point of accuracy."""
 
 LOSSES = (
     (GOOD_RATIO, "at most a point of accuracy"),
@@ -28,24 +28,24 @@ LOSSES = (
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """A run's noise, and what it does to a model and its metrics."""
+    """A run's noise level, and its estimated effect on the model and the metrics."""
 
     cost: Cost
     sites: int
     noisy_sites: int
-    """m: how many sites' noise is in every sum for certain."""
+    """m: the number of sites whose noise is guaranteed to be in every sum."""
 
     parameters: int
-    """P: how many are trained."""
+    """P: the number of trained parameters."""
 
     examples: int
     """N: training records of all sites together."""
 
     metrics: int
-    """How many metrics are told each round."""
+    """The number of metrics reported per round."""
 
     rounding: float
-    """How much the grid adds to the noise: D/S, 1 or a little more."""
+    """D/S: the factor by which quantisation increases the noise, 1 or slightly more."""
 
     @classmethod
     def of(
@@ -60,20 +60,20 @@ class Plan:
         in_clear: bool,
         aligned: int = ALIGNED_RECORDS,
     ) -> Plan:
-        """The plan of a run.
+        """Compute the plan of a run.
 
         Args:
-            cost: Of the whole run.
+            cost: The cost of the whole run.
             sites: n.
-            noisy_sites: m; 1 if each site adds all noise.
+            noisy_sites: m; 1 if each site adds all of the noise.
             parameters: P.
             examples: N.
-            metrics: How many are told.
-            in_clear: Whether each site's vector goes alone, without masks.
-            aligned: See ``Grid.of``.
+            metrics: The number of reported metrics.
+            in_clear: Whether each site's vector is sent unmasked.
+            aligned: See ``Quantisation.of``.
 
         Raises:
-            ConfigError: If there are too many sites and parameters for the grid.
+            ConfigError: If there are too many sites and parameters to quantise.
         """
         grid = Grid.of(
             sites=1 if in_clear else sites,
@@ -95,7 +95,7 @@ class Plan:
 
     @property
     def over_centre(self) -> float:
-        """How much more noise a sum has than if one trusted centre added it."""
+        """The noise on a sum relative to central DP, where a trusted server adds it."""
         return math.sqrt(self.sites / self.noisy_sites) * self.rounding
 
     @property
@@ -105,24 +105,24 @@ class Plan:
 
     @property
     def ratio(self) -> float:
-        """R."""
+        """The noise ratio R."""
         return self.noise * math.sqrt(self.parameters) / self.examples
 
     @property
     def loss(self) -> str:
-        """What R costs, in words."""
+        """The estimated accuracy loss, as text."""
         return next((words for most, words in LOSSES if self.ratio <= most), "25 points of accuracy and more")
 
     @property
     def enough_examples(self) -> int:
-        """How many records would make R good."""
+        """The number of records that would bring R down to ``GOOD_RATIO``."""
         return math.ceil(self.examples * self.ratio / GOOD_RATIO)
 
     @property
     def few_parameters(self) -> int:
-        """How many parameters would."""
+        """The number of parameters that would bring R down to ``GOOD_RATIO``."""
         return int(self.parameters * (GOOD_RATIO / self.ratio) ** 2)
 
     def metric_error(self, limit: float, evaluated: int) -> float:
-        """Standard deviation of a metric of one round that is told up to ``limit``, over so many records."""
+        """Return the standard deviation of one round's metric, clipped to ``limit``, over ``evaluated`` records."""
         return math.sqrt(self.metrics) * self.noise * limit / max(1, evaluated)

@@ -1,4 +1,4 @@
-"""What a site's owner says about differential privacy: the ``[privacy]`` table of ``policy.toml``."""
+"""A site owner's differential privacy limits (``[privacy]`` in ``policy.toml``), which ``fl.worker`` enforces."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ MODES = ("distributed", "local")
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class PrivacyPolicy:
-    """The ``[privacy]`` table: what may be learned about one record of this site."""
+    """The ``[privacy]`` table: this site's differential privacy requirements and budget."""
 
     required: bool = False
-    """Whether the site trains with differential privacy only; ``secagg.privacy_required`` is another name for it."""
+    """Whether the site refuses runs without differential privacy; ``secagg.privacy_required`` is an alias."""
 
     epsilon: float | None = None
-    """What all runs together may tell about one record; the site counts, and refuses what would be more.
-    Unset it counts only."""
+    """The total privacy budget over all runs. The site refuses requests that would exceed it. If unset, spending is
+    recorded but not limited."""
 
     epsilon_per_run: float | None = None
-    """What one run may tell about one record; unset sets no limit."""
+    """The largest ε of a single run; no limit if unset."""
 
     delta: float = 1e-5
-    """Probability that these bounds do not hold, at which the site counts whatever a run file says."""
+    """The δ at which these limits are evaluated, regardless of the δ in a run file."""
 
     modes: tuple[str, ...] = MODES
-    """Who may add the noise: see ``privacy.mode`` of a run file."""
+    """The allowed values of a run file's ``privacy.mode``."""
 
     protects: Unit = "record"
-    """The least that a private run must hide as a whole, and whom the budget is for."""
+    """The smallest privacy unit that a private run may use, and the unit of the budget."""
 
     group: str | None = None
-    """What ``task.group`` must be in a run that hides patients, such as ``"patient_id"``; unset, the run file alone
-    says who is one person."""
+    """The ``task.group`` that a patient-level run must use, such as ``"patient_id"``. If unset, the run file alone
+    defines which records belong to one person."""
 
     def __post_init__(self) -> None:
         check_range("privacy.epsilon", self.epsilon, above=0)
@@ -52,7 +52,7 @@ class PrivacyPolicy:
 
     @classmethod
     def from_file(cls, path: Path) -> PrivacyPolicy:
-        """The policy of a TOML file; without one nothing is limited.
+        """Load the policy from a TOML file. A missing file means no limits.
 
         Raises:
             ConfigError: On an unknown key, or a value out of its range.
@@ -61,54 +61,56 @@ class PrivacyPolicy:
             return cls()
         tables = read_toml(path)
         found = load(cls, tables.get("privacy", {}), table="privacy")
-        by_other_name = tables.get("secagg", {}).get("privacy_required", False)
-        return dataclasses.replace(found, required=True) if by_other_name else found
+        is_required_by_alias = tables.get("secagg", {}).get("privacy_required", False)
+        return dataclasses.replace(found, required=True) if is_required_by_alias else found
 
     def ledger(self, path: Path) -> Ledger:
-        """The site's ledger, which keeps to the owner's budget."""
+        """Open the site's ledger with the owner's budget."""
         return Ledger(path, epsilon=self.epsilon, delta=self.delta, unit=self.protects)
 
     def check_plain(self) -> None:
         """Refuse to train without differential privacy, if the owner requires it.
 
         Raises:
-            RefusedError: As below.
+            RefusedError: If ``required`` is set.
         """
-        self._need(not self.required, "required = true", "the run has no [privacy]", "add the table to the run file")
+        self._require(not self.required, "required = true", "the run has no [privacy]", "add the table to the run file")
 
     def check(self, cost: Cost, mode: str, protects: Unit = "record", group: str | None = None) -> None:
-        """Refuse a run whose terms are not the owner's.
+        """Refuse a run whose privacy settings violate this policy.
 
         Args:
-            cost: Of the whole run.
-            mode: Who adds the noise.
-            protects: Whose data it hides.
+            cost: The cost of the whole run.
+            mode: The run's ``privacy.mode``.
+            protects: The run's privacy unit.
             group: The run's ``task.group``.
 
         Raises:
-            RefusedError: Naming the key, its value here, and what was asked.
+            RefusedError: With the policy key, its value, and the requested value.
         """
-        self._need(mode in self.modes, f"modes = {list(self.modes)}", f"the run asks for {mode}", "change privacy.mode")
-        self._need(
+        self._require(
+            mode in self.modes, f"modes = {list(self.modes)}", f"the run asks for {mode}", "change privacy.mode"
+        )
+        self._require(
             UNITS.index(protects) >= UNITS.index(self.protects),
             f'protects = "{self.protects}"',
-            f"the run hides a {protects}",
+            f"the run protects a {protects}",
             "change privacy.protects",
         )
-        self._need(
+        self._require(
             protects != "patient" or self.group in (None, group),
             f'group = "{self.group}"',
-            "the run tells patients apart in another way",
+            "the run identifies patients differently",
             "change task.group",
         )
-        would_be, most = epsilon_of(cost.rho * price(protects, self.protects), self.delta), self.epsilon_per_run
-        self._need(
-            most is None or would_be <= most * (1 + 1e-9),
-            f"epsilon_per_run = {most}",
-            f"the run would make it {would_be:.2f} at delta = {self.delta:g}",
+        would_be, limit = epsilon_of(cost.rho * price(protects, self.protects), self.delta), self.epsilon_per_run
+        self._require(
+            limit is None or would_be <= limit * (1 + 1e-9),
+            f"epsilon_per_run = {limit}",
+            f"the run needs {would_be:.2f} at delta = {self.delta:g}",
             "lower privacy.epsilon",
         )
 
-    def _need(self, holds: bool, here: str, asked: str, instead: str) -> None:
+    def _require(self, holds: bool, setting: str, requested: str, fix: str) -> None:
         if not holds:
-            raise RefusedError(f"the site's policy has privacy.{here}; {asked}", hint=f"{instead}, or ask the owner")
+            raise RefusedError(f"the site's policy has privacy.{setting}; {requested}", hint=f"{fix}, or ask the owner")

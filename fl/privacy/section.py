@@ -1,4 +1,4 @@
-"""What a run asks for: the ``[privacy]`` table of a run file, and the terms that it comes to."""
+"""The ``[privacy]`` table of a run file, and its conversion to the ``Terms`` that the server sends to sites."""
 
 from __future__ import annotations
 
@@ -15,37 +15,36 @@ class PrivacySection:
     """The ``[privacy]`` table; a run file that has it trains with differential privacy."""
 
     epsilon: float
-    """What the whole run may tell about one record: 1 is strong, 8 weak."""
+    """The privacy budget ε of the whole run: 1 is strong, 8 is weak."""
 
     delta: float = 1e-5
-    """Probability that this does not hold; below one over the number of records."""
+    """The δ of the (ε, δ) guarantee; choose it below 1 / (number of records)."""
 
     protects: Unit = "record"
-    """Whose data is hidden as a whole: one example; all examples of one person at a site, as ``task.group`` tells
-    them apart; or all that a site has, which takes hundreds of sites."""
+    """The privacy unit: one example; all examples of one person at a site, identified by ``task.group``; or all data
+    of a site, which needs hundreds of sites."""
 
     mode: Mode = "distributed"
-    """Who adds the noise: with ``distributed`` the sites together, inside the masks of ``[secagg]``; with ``local``
-    each site all of it, which trusts nobody and needs more records; with ``central`` the server, in simulations
-    only."""
+    """Who adds the noise. ``distributed``: the sites together, under the masks of ``[secagg]``. ``local``: each site
+    adds all of it, which needs no trust but more records. ``central``: the server, in simulations only."""
 
     clip: float = 0.5
-    """Length from which on a record's gradient, or a site's update, counts as one; a shorter one counts less."""
+    """The L2 norm to which each record's gradient, or each site's update, is clipped. The result is divided by it."""
 
     max_dropouts: int = 1
-    """Sites that a round may lose between the exchange of keys and the sum; each makes all noise larger."""
+    """How many sites may drop out between the key exchange and the sum; each one increases the noise."""
 
     spare_rounds: int = 3
-    """How often a round may be asked for twice within the budget, when an attempt fails."""
+    """How many failed attempts at a round the budget allows to be repeated."""
 
     metric_limits: dict[str, float] = dataclasses.field(default_factory=lambda: {"loss": 5.0, "accuracy": 1.0})
-    """Largest value of each metric that is told, with noise; a record's larger one is cut."""
+    """The metrics that are reported with noise, and the value to which each record's contribution is clipped."""
 
     rounds_each: int | None = None
-    """In how many rounds at most a record, patient or site takes part; unset: in all."""
+    """Maximum number of rounds in which a record, patient or site takes part; all rounds if unset."""
 
     question_epsilon: float | None = None
-    """What one ``fl data describe`` or ``fl model evaluate`` may tell, besides; unset: 1, or a smaller ``epsilon``."""
+    """The additional ε of one ``fl data describe`` or ``fl model evaluate``; if unset, 1 or a smaller ``epsilon``."""
 
     def __post_init__(self) -> None:
         check_range("privacy.epsilon", self.epsilon, above=0, at_most=50)
@@ -61,12 +60,12 @@ class PrivacySection:
         check_range("privacy.question_epsilon", self.question_epsilon, above=0, at_most=50)
 
     def terms(self, rounds: int) -> Terms:
-        """What sites are told of a run of so many rounds."""
+        """Return the terms of a training run with this many rounds."""
         each, turns = min(rounds, self.rounds_each or rounds), None
         if each < rounds:
             turns = math.ceil(rounds / each)
             each = math.ceil(rounds / turns)
-        # A site's update takes all that the site may move a sum; records for evaluation are others than those in it.
+        # At site level the update uses the whole sensitivity, which leaves none for metrics.
         limits = {} if self.protects == "site" else self.metric_limits
         return Terms(
             epsilon=float(self.epsilon),
@@ -81,6 +80,6 @@ class PrivacySection:
         )
 
     def question_terms(self, answers: int) -> Terms:
-        """What sites are told of a run that only asks, so many times."""
+        """Return the terms of a query run with this many answers."""
         epsilon = float(self.question_epsilon or min(1.0, self.epsilon))
         return dataclasses.replace(self.terms(1), epsilon=epsilon, answers=answers, limits={})

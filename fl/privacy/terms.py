@@ -1,4 +1,4 @@
-"""What a run promises about each record, in the same words to every site: what each of them makes its noise from."""
+"""The privacy parameters of a run, which the server sends to every site and from which each derives its noise."""
 
 from __future__ import annotations
 
@@ -15,42 +15,42 @@ from fl.privacy.grid import ALIGNED_RECORDS, Grid
 
 Unit = Literal["record", "patient", "site"]
 UNITS: tuple[Unit, ...] = ("record", "patient", "site")
-"""Whose data can be hidden as a whole, from the least."""
+"""The privacy units, from smallest to largest."""
 
 Mode = Literal["distributed", "local", "central"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Terms:
-    """The terms of a private run. A site computes all else from them itself."""
+    """The parameters of a private run. Each site derives its noise and its cost from them itself."""
 
     epsilon: float
-    """What the whole run may tell about one record."""
+    """ε of the whole run."""
 
     delta: float
-    """Probability that this does not hold."""
+    """δ of the whole run."""
 
     answers: int
-    """Most answers that hang on a record: rounds, and spare ones."""
+    """Maximum number of answers that depend on one record: its rounds plus the spare rounds."""
 
     mode: Mode
-    """``distributed``: the sites' noise hides a record together; ``local``: each site's alone does. No site takes
-    ``central``."""
+    """``distributed``: the sites' noise is sufficient in sum; ``local``: each site's noise is sufficient alone. Sites
+    refuse ``central``."""
 
     clip: float
-    """Length from which on a record's gradient counts as one."""
+    """The L2 norm to which each record's gradient is clipped."""
 
     limits: dict[str, Any]
-    """The largest value of each metric that is told."""
+    """The clipping limit of each reported metric."""
 
     max_dropouts: int = 1
-    """Sites that a sum may lose after keys were exchanged."""
+    """How many sites may drop out after the key exchange."""
 
     protects: Unit = "record"
-    """Whose data is hidden as a whole."""
+    """The privacy unit."""
 
     turns: int | None = None
-    """Into how many parts records, or sites, are divided, of which a round takes one; unset: each takes all."""
+    """The number of partitions of the records or sites, of which each round uses one; unset if it uses all."""
 
     def __post_init__(self) -> None:
         check_range("privacy.epsilon", self.epsilon, above=0, at_most=50)
@@ -60,7 +60,7 @@ class Terms:
         check_range("privacy.max_dropouts", self.max_dropouts, at_least=0)
         check_range("privacy.turns", self.turns, at_least=2, at_most=100_000)
         if self.limits and self.protects == "site":
-            raise ConfigError("a site that is hidden as a whole tells no metrics beside its update")
+            raise ConfigError("a run with site-level privacy cannot report metrics with its updates")
         for name, limit in self.limits.items():
             if not isinstance(limit, int | float):
                 raise ConfigError(f"privacy.metric_limits.{name} is {limit!r}, must be a number")
@@ -68,12 +68,12 @@ class Terms:
 
     @property
     def cost(self) -> Cost:
-        """What the run costs each record."""
+        """The run's privacy cost per record."""
         return _cost(self.epsilon, self.delta, self.answers)
 
     @property
     def metrics(self) -> tuple[str, ...]:
-        """The metrics that are told, in the order in which they stand behind the parameters."""
+        """The reported metrics, in the order in which they follow the parameters in a vector."""
         return tuple(sorted(self.limits))
 
     @property
@@ -83,19 +83,19 @@ class Terms:
 
     @property
     def aligned(self) -> int:
-        """How long a site's sum may be in one element."""
+        """The largest absolute value of one element of a site's sum."""
         return 1 if self.protects == "site" else ALIGNED_RECORDS
 
     def grid(self, elements: int, *, sites: int, noisy_sites: int = 1) -> Grid:
-        """The integers of a round.
+        """Return the quantisation of a round.
 
         Args:
             elements: Parameters and metrics.
-            sites: Most sites in a sum.
-            noisy_sites: How many sites' noise is in every sum for certain; it counts in the mode ``distributed`` only.
+            sites: Maximum number of sites in a sum.
+            noisy_sites: The number of sites whose noise is guaranteed to be in the sum; only for mode ``distributed``.
 
         Raises:
-            ConfigError: If there are too many sites and parameters for them.
+            ConfigError: If there are too many sites and parameters to quantise.
         """
         return Grid.of(
             sites=sites,
@@ -107,16 +107,16 @@ class Terms:
         )
 
     def turn(self, number: int) -> int:
-        """Which part of the records a round takes."""
+        """Return the partition of the records that round ``number`` uses."""
         return (number - 1) % (self.turns or 1)
 
     def in_words(self) -> str:
-        """The promise, with all that belongs to it."""
+        """Describe the guarantee: ε, δ, privacy unit and mode."""
         delta = f"{self.delta:g}".replace("e-0", "e-")
         return f"ε ≤ {self.epsilon:g} at δ = {delta} for each {self.protects}, {self.mode} noise"
 
     def epsilon_after(self, answers: int) -> float:
-        """What so many answers tell about a record."""
+        """Return the ε spent after this many answers."""
         return epsilon_of(answers * self.cost.each, self.delta)
 
 

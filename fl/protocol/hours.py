@@ -1,4 +1,4 @@
-"""When sites' owners allow work at once: for rounds that need them together, as those with secure aggregation do."""
+"""Finds overlaps of sites' training windows, for secure rounds, which need all their sites at the same time."""
 
 from __future__ import annotations
 
@@ -6,45 +6,45 @@ import math
 from collections.abc import Iterable, Mapping
 
 Spans = tuple[tuple[float, float], ...]
-"""From when to when, in seconds since 1970, ascending."""
+"""Training windows as (start, end) in Unix time, ascending."""
 
 
 def first_together(
     hours: Mapping[str, Spans | None], sites: Iterable[str], needed: int, *, least_s: float, now_s: float
 ) -> float | None:
-    """The first moment from ``now_s`` on at which so many sites allow work for ``least_s`` seconds at once.
+    """Return the earliest time from ``now_s`` at which ``needed`` sites are all available for ``least_s`` seconds.
 
     Args:
-        hours: When each site's owner allows work; one without, or with ``None``, does at any hour.
-        sites: Whose count.
-        needed: How many.
-        least_s: For how long.
-        now_s: Seconds since 1970.
+        hours: Each site's training windows; a site that is missing or ``None`` is always available.
+        sites: The sites to consider.
+        needed: The number of sites required.
+        least_s: The required duration.
+        now_s: The current Unix time.
 
     Returns:
-        Seconds since 1970; ``None`` if there is no such moment in the hours that are known.
+        A Unix time, or ``None`` if the known windows have no such overlap.
     """
-    there, steps = 0, list[tuple[float, int]]()
+    available, steps = 0, list[tuple[float, int]]()
     for site in sites:
         spans = hours.get(site)
         if spans is None:
-            there += 1
+            available += 1
             continue
         for begins_s, ends_s in spans:
             first_s, last_s = max(begins_s, now_s), ends_s - least_s
             if first_s <= last_s:
-                steps += [(first_s, -1), (last_s, 1)]  # who comes counts before who leaves
-    if there >= needed:
+                steps += [(first_s, -1), (last_s, 1)]  # at equal times, starts sort before ends
+    if available >= needed:
         return now_s
     for at_s, leaves in sorted(steps):
-        there -= leaves
-        if there >= needed:
+        available -= leaves
+        if available >= needed:
             return at_s
     return None
 
 
 def next_s(spans: Spans | None, *, least_s: float, now_s: float) -> float:
-    """From when on one site allows work for so long; infinite if that is not known."""
+    """Return the earliest time at which one site is available for ``least_s`` seconds; infinity if unknown."""
     if spans is None:
         return now_s
     starts = (max(begins_s, now_s) for begins_s, ends_s in spans if ends_s - least_s >= max(begins_s, now_s))

@@ -1,7 +1,7 @@
-"""The port to the sites: the little that the engine needs of whatever carries its messages.
+"""The interface between the round engine and its transport: ``Sites``, with ``Request`` and ``Reply``.
 
-Behind it stand Flower's Grid (``fl.flower.grid``), sites in this process (``simulations``) and, in tests, sites that
-fall silent and lie. An implementation may deliver replies in any order, late, or never; the engine copes.
+It is implemented over Flower's Grid (``fl.flower.grid``), by in-process sites (``simulations``), and by faulty sites in
+tests. An implementation may deliver replies in any order, late, or never.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from fl.protocol.hours import Spans
 from fl.secagg.vectors import Pieces
 
 NOT_FINITE = "not finite "
-"""Prefix of what says, masked, at which share of the examples a metric is not finite: a sum has no place for that."""
+"""Prefix of the masked metric that gives the fraction of examples with a non-finite value, which a sum cannot hold."""
 
 HASH_SPLIT, FROZEN_BASE, EXACT_QUERIES = "hash-split", "frozen-base", "exact-queries"
 CAPABILITIES = frozenset({HASH_SPLIT, FROZEN_BASE, EXACT_QUERIES})
@@ -24,7 +24,7 @@ CAPABILITIES = frozenset({HASH_SPLIT, FROZEN_BASE, EXACT_QUERIES})
 Phase = Literal["initialise", "train", "evaluate", "secagg", "measure"]
 
 EVALUATION = "evaluation_"
-"""Prefix of the metrics of the model that came to a site, where they travel with those of its training."""
+"""Prefix of the global model's evaluation metrics when they are sent together with training metrics."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,14 +33,14 @@ class Request:
 
     Attributes:
         phase: ``initialise``: initial parameters for the seed; ``train``: an update; ``evaluate``: metrics;
-            ``secagg``: a stage of secure aggregation, in the course of which a site trains; ``measure``: the answer to
-            a question, or without one whether the site's data is ready.
+            ``secagg``: a stage of secure aggregation, one of which includes training; ``measure``: the answer to a
+            query, or a data check if there is no query.
         round: Round number, 0 for ``initialise``.
         attempt: From 1; distinguishes requests of one round.
-        seed: Of the round; a site derives its own from it and its id.
-        options: What the strategy tells sites, e.g. ``{"proximal_mu": 0.1}``.
-        stage: Of secure aggregation, else empty.
-        cohort: How many sites are asked in the round, as the server says; 0 if it does not.
+        seed: The round's seed; a site derives its own from it and its id.
+        options: Settings for the sites, such as ``{"proximal_mu": 0.1}``.
+        stage: The stage of secure aggregation, or empty.
+        cohort: The size of the round's cohort according to the server; 0 if unspecified.
     """
 
     phase: Phase
@@ -54,13 +54,13 @@ class Request:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """Why a site has no answer.
+    """The reason why a site returned no result.
 
     Attributes:
-        code: One word for programs: ``task_failed``, ``site_lost``, ``refused``, ``malformed``, …
-        reason: One line for people.
-        until_s: From when on the site can be asked again, seconds since 1970, if hours that its owner allows or a
-            budget of the day are all that is in the way; it is no failure then.
+        code: Machine-readable: ``task_failed``, ``site_lost``, ``refused``, ``malformed``, …
+        reason: One human-readable line.
+        until_s: The Unix time from which the site is available again, if the only obstacle is its training window or
+            a daily quota. Such a reply does not count as a failure.
     """
 
     code: str
@@ -70,22 +70,22 @@ class Failure:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Reply:
-    """What one site answered to one request: arrays and metrics, or a failure.
+    """One site's reply to one request: arrays and metrics, or a failure.
 
     Attributes:
-        site: Who answers.
-        request: To what.
-        num_examples: How many examples are behind the metrics and the update.
+        site: The site's id.
+        request: The request that is answered.
+        num_examples: The number of examples behind the metrics and the update.
         metrics: Means over those examples.
-        sums: Sums over them, for metrics that are no means: see ``fl.metrics.pooled``.
-        arrays: The update (local minus global), or the initial parameters; ``None`` after ``evaluate``. Valid
-            until the next reply is taken, so that one reply at a time is in memory.
-        report: Facts for people: device, samples per second, …
-        payload: The site's message of this stage of secure aggregation.
-        vector: Its masked vector, whole or in pieces of bytes; used like ``arrays``.
-        failure: Set if there is no answer; then nothing above ``report`` counts.
-        warnings: About the site's data, in words that may leave the site; see ``fl.data.data_warnings``.
-        fingerprint: Of the data that the site read; see ``fl.tasks.fingerprints``.
+        sums: Sums over those examples, for metrics that are not means; see ``fl.metrics.pooled``.
+        arrays: The update (local minus global), or the initial parameters; ``None`` after ``evaluate``. Valid only
+            until the next reply is read, so that one reply is in memory at a time.
+        report: Diagnostics, such as the device and samples per second.
+        payload: The site's message for this stage of secure aggregation.
+        vector: The masked vector, whole or in chunks of bytes; valid as long as ``arrays``.
+        failure: Set if there is no result; the fields before ``report`` are then meaningless.
+        warnings: Data warnings, redacted so that they may leave the site; see ``fl.data.data_warnings``.
+        fingerprint: The fingerprint of the data that the site read; see ``fl.tasks.fingerprints``.
         capabilities: What the site advertises with every reply; empty for a site of 0.1.0.
     """
 
@@ -106,28 +106,28 @@ class Reply:
 
 @runtime_checkable
 class KnowsHours(Protocol):
-    """What carries messages may also know when sites' owners allow work, before they are asked."""
+    """A transport that knows the sites' training windows before any request is sent."""
 
     def hours(self) -> Mapping[str, Spans | None]:
-        """The hours of the next days by site; one that is not there, or has ``None``, allows any."""
+        """Return each site's windows for the next days; a site that is missing or ``None`` is always available."""
         ...
 
 
 @runtime_checkable
 class HearsOwners(Protocol):
-    """What carries messages may also hear of owners who change their hours."""
+    """A transport that can detect changes to the sites' training windows."""
 
     def allowing(self, sites: Collection[str], now_s: float) -> Collection[str]:
-        """Which of these sites say by themselves that their owners allow work now; none if that is not known."""
+        """Return those of ``sites`` that currently report an open training window; none if that is unknown."""
         ...
 
 
 @runtime_checkable
 class Amendable(Protocol):
-    """What brings a run's task to data may also take what sites have agreed on: see ``fl.workflows.shared_scaling``."""
+    """A transport that can override task settings at the sites; see ``fl.workflows.standardisation``."""
 
     def amend(self, agreed: Mapping[str, Any]) -> None:
-        """From now on the task is that of the run file with these keys in place of its own."""
+        """Override these keys of the run file's ``[task]`` in all later requests."""
         ...
 
 
@@ -144,7 +144,7 @@ class Sites(Protocol):
     """The sites of a federation, by id."""
 
     def online(self) -> Sequence[str]:
-        """Sites that could be asked now, sorted."""
+        """Return the sites that are online, sorted."""
         ...
 
     def ask(
@@ -154,12 +154,12 @@ class Sites(Protocol):
         model: ArrayFile | None,
         payloads: Mapping[str, bytes] | None = None,
     ) -> None:
-        """Send a request to sites, each with its payload if there are some, and return without waiting for them.
+        """Send a request to sites, each with its own payload if given, and return without waiting.
 
-        A site that cannot be reached answers with a failure, sooner or later; nothing is raised for it.
+        An unreachable site eventually yields a reply with a failure; no exception is raised for it.
         """
         ...
 
     def replies(self, timeout_s: float) -> Iterable[Reply]:
-        """The replies that landed since the last call, waiting up to ``timeout_s`` for the first, one at a time."""
+        """Yield the replies received since the last call, waiting up to ``timeout_s`` for the first."""
         ...

@@ -12,32 +12,32 @@ from fl.privacy.terms import Terms
 from fl.protocol.port import EVALUATION
 
 EVALUATED = "evaluated"
-"""In a masked sum: the records that a site evaluated on, as a share of those in its gradient."""
+"""Side value of a masked sum: a site's number of evaluation records divided by its number of training records."""
 
 STILL = "still "
-"""Likewise, before the place of a tensor: 1 if it travels and is not trained. What the sum has there is noise alone."""
+"""Prefix of a side value per tensor index: 1 if the tensor is sent but not trained, so that its sum is pure noise."""
 
 BUDGET_SPENT = "budget_spent"
-"""Code of the failure of a site whose owner's budget has no room."""
+"""The failure code of a site whose privacy budget is exhausted."""
 
 
 def side_names(layout: Layout) -> tuple[str, ...]:
-    """What is summed beside the vector, without noise: none of it hangs on what is in a record."""
+    """Return the names of the side values. They get no noise, because none depends on a record's content."""
     return (EVALUATED, *(f"{STILL}{place}" for place in range(len(layout.entries))))
 
 
 def read(
     terms: Terms, layout: Layout, total: F32, num_examples: int, side: Mapping[str, float], learning_rate: float
 ) -> tuple[F32, dict[str, float]]:
-    """What a sum with noise gives: the model's update, and metrics of the model before it.
+    """Convert a noised sum to the model update, and to the metrics of the model before that update.
 
     Args:
-        terms: The run's.
-        layout: The model's.
-        total: The sum, shape ``(P + M,)``.
-        num_examples: Records, patients or sites in it.
-        side: Means of ``side_names``.
-        learning_rate: Of the round; whole sites have trained with it already.
+        terms: The run's privacy terms.
+        layout: The model's layout.
+        total: The sum of P parameters and M metrics, shape ``(P + M,)``.
+        num_examples: The number of records, patients or sites in the sum.
+        side: The means of the values in ``side_names``.
+        learning_rate: The round's learning rate; unused at site level, where sites have already applied it.
     """
     update_P = step(total[: layout.size], num_examples, -terms.clip if terms.protects == "site" else learning_rate)
     for place, part in enumerate(layout.split(update_P).values()):
@@ -47,16 +47,16 @@ def read(
 
 
 def step(sum_P: F32, num_examples: int, learning_rate: float) -> F32:
-    """One step down the mean gradient, shape ``(P,)``."""
+    """Return one gradient descent step on the mean gradient, shape ``(P,)``."""
     return (sum_P * (-learning_rate / num_examples)).astype(np.float32)
 
 
 def metrics_of(terms: Terms, sum_M: F32, evaluated: float) -> dict[str, float]:
-    """The means of metrics of the model that came, with their noise; none if nobody had records for them."""
+    """Return the noised mean metrics of the global model; empty if no site had evaluation records."""
     if evaluated < 0.5:
         return {}
     unit = math.sqrt(len(terms.metrics)) / evaluated
     return {
-        EVALUATION + name: float(told) * unit * terms.limits[name]
-        for name, told in zip(terms.metrics, sum_M, strict=True)
+        EVALUATION + name: float(total) * unit * terms.limits[name]
+        for name, total in zip(terms.metrics, sum_M, strict=True)
     }

@@ -10,7 +10,7 @@ Encoding = Literal["bfloat16", "float16", "packed16"]
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Rounding:
-    """Sent beside a request to train."""
+    """Sent with a training request."""
 
     encoding: Encoding
 

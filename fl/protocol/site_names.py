@@ -1,4 +1,4 @@
-"""Names of sites that nobody has named: numbered, however many there are, in no memory."""
+"""Default site names as a lazy sequence, so that simulations with millions of sites need no memory for them."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ PREFIX = "site-"
 
 
 class Numbered(Sequence[str]):
-    """``site-01``, ``site-02``, …: as many digits as the largest number has, so that sorting keeps their order.
+    """``site-01``, ``site-02``, …, zero-padded to the width of the largest number so that they sort in order.
 
     Args:
-        count: How many.
+        count: The number of sites.
 
     Guarantees:
         Every operation takes the same time and memory whatever the count. Sequences of the same count are equal.
@@ -46,21 +46,21 @@ class Numbered(Sequence[str]):
         return map(self._name, range(self._count))
 
     def __contains__(self, name: object) -> bool:
-        return self._place(name) is not None
+        return self._index_of(name) is not None
 
     def index(self, name: object, start: int = 0, stop: int | None = None) -> int:
-        """The place of a name.
+        """Return the index of a name.
 
         Raises:
-            ValueError: If it is none of them.
+            ValueError: If it is not in the sequence.
         """
-        place = self._place(name)
-        if place is None or place not in range(self._count)[start:stop]:
-            raise ValueError(f"{name!r} is none of {self!r}")
-        return place
+        position = self._index_of(name)
+        if position is None or position not in range(self._count)[start:stop]:
+            raise ValueError(f"{name!r} is not in {self!r}")
+        return position
 
     def count(self, name: object) -> int:
-        """1 for a name that is among them, else 0."""
+        """Return 1 if the name is in the sequence, else 0."""
         return int(name in self)
 
     def __eq__(self, other: object) -> bool:
@@ -72,10 +72,10 @@ class Numbered(Sequence[str]):
     def __repr__(self) -> str:
         return f"Numbered({self._count})"
 
-    def _name(self, place: int) -> str:
-        return f"{PREFIX}{place + 1:0{self._width}d}"
+    def _name(self, position: int) -> str:
+        return f"{PREFIX}{position + 1:0{self._width}d}"
 
-    def _place(self, name: object) -> int | None:
+    def _index_of(self, name: object) -> int | None:
         if not isinstance(name, str) or not name.startswith(PREFIX):
             return None
         digits = name[len(PREFIX) :]

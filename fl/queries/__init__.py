@@ -1,7 +1,7 @@
-"""What sites can be asked for besides updates: each question is a class that knows both ends of its answer.
+"""Federated analytics queries. Each query is a class that both encodes a site's answer and decodes the sum.
 
-At a site it makes whole numbers of the site's data; at the server it reads the sum of all sites' numbers. Whether the
-server sees each site's numbers or their masked sum is nothing that a question knows: see ``fl.aggregation``.
+At a site (``fl.worker``) a query turns local data into integers. At the server (``fl.workflows``) it decodes the sum of
+all sites' integers. A query does not depend on whether that sum is masked; see ``fl.aggregation``.
 """
 
 from fl.queries import legacy  # noqa: F401  # registers the queries of version 1

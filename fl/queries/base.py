@@ -1,4 +1,4 @@
-"""What all questions have in common."""
+"""The base class and the registry of federated analytics queries."""
 
 from __future__ import annotations
 
@@ -21,30 +21,30 @@ VERSION = "version"
 """The key of a query's wire format version; 1 if it is missing. Version 2 needs the capability ``exact-queries``."""
 
 QUERIES: dict[tuple[str, int], type[Question]] = {}
-"""The registry of queries by kind and version. Defining a subclass of ``Question`` registers it."""
+"""The registry of queries by kind and version. Defining a subclass of ``Query`` registers it."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Question(abc.ABC):
-    """Something that sites answer with whole numbers, whose sum is the answer of all of them.
+    """A query that each site answers with a vector of integers; the sum of the vectors is the federation's answer.
 
-    A subclass is a frozen dataclass whose fields are plain data: so it travels to the sites.
+    A subclass is a frozen dataclass with plain data fields, so that it can be serialised and sent to the sites.
     """
 
     kind: ClassVar[str]
-    """Its name."""
+    """The query's name in the wire format."""
 
     counts_people: ClassVar[bool] = True
-    """Whether an answer says how many people it is about, where the run file tells them apart."""
+    """Whether an answer includes the number of people, if the run file identifies them."""
 
     tells_rows: ClassVar[bool] = True
-    """Whether how many rows and people it is about leaves the site, or is only held against the owner's floors."""
+    """Whether the numbers of rows and people leave the site, or are only checked against the owner's thresholds."""
 
     is_short: ClassVar[bool] = False
-    """Whether each site's own answer is shown, too, where it came in clear."""
+    """Whether each site's own answer is shown too, if it was sent unmasked."""
 
     has_follow_up: ClassVar[bool] = False
-    """Whether a second pass may follow, which then counts as part of this question against an owner's daily limit."""
+    """Whether a second pass may follow, which counts as part of this query against an owner's daily limit."""
 
     def __init_subclass__(cls) -> None:
         if hasattr(cls, KIND):
@@ -52,65 +52,65 @@ class Question(abc.ABC):
 
     @property
     def follows(self) -> Question | None:
-        """The question whose second pass this is."""
+        """The first pass, if this query is a second pass."""
         return None
 
     @property
     @abc.abstractmethod
     def size(self) -> int:
-        """P: how many numbers an answer has, the same at all sites."""
+        """P: the length of an answer, the same at all sites."""
 
     @property
     @abc.abstractmethod
     def subjects(self) -> tuple[str, ...]:
-        """What it asks about. Two questions about the same are the same to a site that counts who asked with it."""
+        """The columns or models queried. A site tracks cohorts per subject, to prevent differencing attacks."""
 
     @abc.abstractmethod
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
-        """A site's numbers, shape ``(P,)``; the first are how many rows and people they are of: see ``head``.
+        """Compute a site's answer, shape ``(P,)``. It starts with the numbers of rows and people; see ``head``.
 
         Raises:
-            TaskError: If its data does not fit.
+            TaskError: If the site's data does not match the task.
         """
 
     @abc.abstractmethod
     def read(self, sum_P: I64) -> dict[str, Any]:
-        """What the sum of the sites' numbers says, as plain data."""
+        """Decode the sum of the sites' answers into plain data."""
 
     def under(self, policy: Path | None) -> Question:
-        """The question as it is answered at a site with this policy file."""
+        """Return the query with the settings of a site's policy file applied."""
         return self
 
     def can_be(self, sum_P: I64, sites: int) -> bool:
-        """Whether so many honest sites could have answered this."""
+        """Return whether this many honest sites could have produced the sum."""
         return True
 
     @staticmethod
     def head(rows: int, people: int | None) -> list[int]:
-        """The numbers that every answer begins with."""
+        """Encode the numbers of rows and people, with which every answer starts."""
         return [*digits_of(rows, COUNT), *digits_of(people or 0, COUNT)]
 
     @staticmethod
     def examples(numbers_P: I64) -> tuple[int, int | None]:
-        """Rows and people of an answer, or of a sum of answers; ``None`` where nobody counts people."""
+        """Decode the numbers of rows and people of an answer or a sum; people is ``None`` if they are not counted."""
         return number_of(numbers_P[:COUNT]), number_of(numbers_P[COUNT:HEAD]) or None
 
     @property
     def layout(self) -> Layout:
-        """What an answer looks like where an update is expected."""
+        """The layout of an answer, as a model with a single tensor."""
         return Layout(((self.kind, (self.size,)),))
 
     def as_arrays(self, numbers_P: I64) -> dict[str, F32]:
-        """An answer as it travels in clear. float32 has each number up to 16 million."""
+        """Convert an answer to its unmasked wire format. float32 is exact for integers up to 16 million."""
         return {self.kind: numbers_P.astype("float32")}
 
     def to_options(self) -> dict[str, Any]:
-        """As plain data; ``question_of`` gives the same question back."""
+        """Serialise the query; ``query_of`` is the inverse."""
         return {KIND: self.kind, **to_dict(self)}
 
 
 def question_of(options: Mapping[str, Any]) -> Question:
-    """The question in a request.
+    """Deserialise the query of a request.
 
     Raises:
         ConfigError: If this release does not know it.
@@ -118,4 +118,4 @@ def question_of(options: Mapping[str, Any]) -> Question:
     kind, version = str(options.get(KIND)), options.get(VERSION, 1)
     if isinstance(version, int) and (cls := QUERIES.get((kind, version))):
         return load(cls, {key: value for key, value in options.items() if key != KIND}, table=kind)
-    raise ConfigError(f"unknown question {kind}, version {version}", hint="upgrade fedfleet at this site", public=True)
+    raise ConfigError(f"unknown query {kind}, version {version}", hint="upgrade fedfleet at this site", public=True)

@@ -1,4 +1,4 @@
-"""How good a model is on the data that all sites keep for evaluation: the metrics of their examples together."""
+"""Federated evaluation: a model's metrics, pooled over the evaluation sets of all sites."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ class Evaluation(Question):
     model: str
     """SHA-256 of its parameters, so that all sites evaluate the same one."""
     metrics: tuple[str, ...]
-    """Means over examples; a task that has no such metric says nothing of it."""
+    """The metrics that are means over examples; those that a task does not have are omitted."""
     asked: tuple[str, ...] = ()
-    """Metrics that are no means: see ``fl.metrics.pooled``."""
+    """The metrics that are not means; see ``fl.metrics.pooled``."""
     classes: int = 0
-    """How many classes the model tells apart, where the metrics that are asked for hang on that."""
+    """The model's number of classes, if the ``asked`` metrics depend on it."""
 
     kind: ClassVar[str] = "evaluation"
     counts_people: ClassVar[bool] = False
@@ -45,16 +45,16 @@ class Evaluation(Question):
 
     unit: ClassVar[int] = 30
     digits: ClassVar[int] = 9
-    """A metric's sum over examples is counted in ``2**-unit``, and has so many digits."""
+    """A metric's sum over examples is a fixed-point number in units of ``2**-unit``, with this many digits."""
 
     @property
     def size(self) -> int:
-        """See ``Question``."""
+        """See ``Query``."""
         return HEAD + self._metric_size * len(self.metrics) + self._sums_size
 
     @property
     def subjects(self) -> tuple[str, ...]:
-        """The model: the answers about two models are not each other's difference."""
+        """The model. Answers about different models cannot be used for a differencing attack."""
         return (f"model {self.model[:16]}",)
 
     @property
@@ -63,7 +63,7 @@ class Evaluation(Question):
 
     @property
     def _metric_size(self) -> int:
-        """Numbers of a metric: the examples with a finite value, those without, and the sum."""
+        """Integers per metric: the examples with a finite value, those without, and the sum."""
         return 2 * COUNT + self.digits
 
     @property
@@ -71,7 +71,7 @@ class Evaluation(Question):
         return COUNT * len(self._names)
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
-        """See ``Question``."""
+        """See ``Query``."""
         found = evaluated(task, site, training, model, digest=self.model, asked=self.asked)
         number = found.num_examples
         numbers = self.head(number, None)
@@ -87,7 +87,7 @@ class Evaluation(Question):
         return np.array(numbers, np.int64)
 
     def read(self, sum_P: I64) -> dict[str, Any]:
-        """See ``Question``; a metric that is undefined, or not finite at a site, is ``None``."""
+        """See ``Query``; a metric that is undefined, or not finite at a site, is ``None``."""
         (rows, _), rest = self.examples(sum_P), sum_P[HEAD:]
         metrics: dict[str, float | None] = {}
         for name in self.metrics:
@@ -124,7 +124,7 @@ class ExactEvaluation(Evaluation):
 
     @property
     def _is_count(self) -> dict[str, bool]:
-        """The sums behind the ``asked`` metrics. ``masked_names`` lists each digit of a sum that is no count."""
+        """The sums behind the ``asked`` metrics. ``masked_names`` lists each digit of a sum that is not a count."""
         return {name.partition("~")[0]: "~" not in name for name in self._names}
 
     @property
@@ -161,13 +161,13 @@ def _quotient(total: int, divisor: int, name: str) -> float:
 def evaluated(
     task: Task, site: Site, training: TrainingConfig, model: Arrays | None, *, digest: str, asked: Sequence[str]
 ) -> EvaluationResult:
-    """A model on the examples that a site keeps for that, with the metrics that are ``asked`` for besides the task's.
+    """Evaluate a model on a site's evaluation set, with the task's metrics and the ``asked`` ones.
 
     Raises:
-        TaskError: If it is not the one with this digest, or the site's data does not fit.
+        TaskError: If the model does not have this digest, or the site's data does not match the task.
     """
     from fl.tasks.trainer.loop import evaluate_at_site
 
     if model is None or vector_digest(vector_of(model)).hex() != digest:
-        raise TaskError("the model that came is not the one that the question is about", public=True)
+        raise TaskError("the received model does not match the digest in the query", public=True)
     return evaluate_at_site(task, model, site, dataclasses.replace(training, metrics=tuple(asked)))

@@ -79,7 +79,7 @@ class MomentsV1(StatisticsV1):
         return {key: value for key, value in super().to_options().items() if key not in (VERSION, "omitted")}
 
     def read(self, sum_P: I64) -> dict[str, Any]:
-        """See ``Question``."""
+        """See ``Query``."""
         return self.decode(sum_P).as_dict(self.omitted)
 
     def _decode_numeric(self, column: Column, count: int, numbers: I64) -> Distribution:

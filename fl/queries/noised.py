@@ -1,8 +1,9 @@
-"""Questions that are answered with noise: each is a sum to which a record adds a vector no longer than 1.
+"""Differentially private queries: each is a sum to which one record contributes a vector of L2 norm at most 1.
 
-Where patients are hidden, a row counts as one over the number of its patient's, so that all counts are of patients.
+With patient-level privacy, each row is weighted by 1 / (its patient's number of rows), so all counts are of patients.
+``fl.worker.privacy`` adds the noise.
 
-Shape letters: N rows, K places of a column, P numbers of an answer.
+Shape letters: N rows, K histogram knots of a column, P numbers of an answer.
 """
 
 from __future__ import annotations
@@ -27,58 +28,58 @@ from fl.tasks.survey import Column
 from fl.tasks.training import TrainingConfig
 
 UNIT = 2**12
-"""A sum with noise is read in so many parts of a record."""
+"""A noised sum is represented in units of 1 / ``UNIT`` records."""
 
 SURE, LIKELY = 4.5, 1.0
-"""In standard deviations of the noise: a count that is no noise, and one that is taken for none beside such a one."""
+"""In standard deviations of the noise: the threshold for a significant count, and the lower one for its neighbours."""
 
 COARSEST = 1.25
 """Widest spacing of knots, in standard deviations, at which the standard deviation is still known to about 10 %."""
 
 LEAST_KEPT = 0.8
-"""Smallest share of a column's values that must stand out of the noise for the rest to describe the column."""
+"""Smallest fraction of a column's values that must be in significant counts for its statistics to be reported."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Noised(Question):
-    """A question without an exact answer. The first number says how many records, or patients, it is about."""
+    """A query that is only answered with noise. The first number of an answer counts its records or patients."""
 
     kind: ClassVar[str] = "noised"
 
     @property
     def subjects(self) -> tuple[str, ...]:
-        """None: each sum has fresh noise, so the difference of two tells no more than was paid."""
+        """Empty: each sum has fresh noise, so the difference of two sums reveals no more than was charged."""
         return ()
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
-        """There is none without noise."""
-        raise ConfigError(f"the question {self.kind} is answered on terms of privacy only", public=True)
+        """Refuse, because this query has no exact answer."""
+        raise ConfigError(f"the query {self.kind} is only answered with differential privacy", public=True)
 
     @abc.abstractmethod
     def bounded(
         self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None, protects: str, seed: int
     ) -> tuple[F64, int, int]:
-        """The site's sum, shape ``(P - 1,)``; how many are hidden in it; and how many rows these have."""
+        """Return the site's clipped sum, shape ``(P - 1,)``, its number of privacy units, and its number of rows."""
 
     @staticmethod
     def whole(total_P: F32, number: int) -> I64:
-        """A sum with its noise as whole numbers, as ``read`` takes them."""
+        """Convert a noised sum to the integers that ``read`` expects."""
         return np.concatenate([[number], np.rint(total_P[1:].astype(np.float64) * UNIT)]).astype(np.int64)
 
     def can_be(self, sum_P: I64, sites: int) -> bool:
-        """Each site has a record."""
+        """Return whether the sum has at least one record per site."""
         return bool(sum_P[0] >= sites)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class NoisedEvaluation(Noised):
-    """Means of metrics of one model, over the records that sites keep for evaluation."""
+    """The mean metrics of one model over the sites' evaluation sets."""
 
     model: str
     """SHA-256 of its parameters."""
     metrics: tuple[str, ...]
     limits: tuple[float, ...]
-    """The largest value of each."""
+    """The clipping limit of each metric."""
 
     kind: ClassVar[str] = "noised evaluation"
     counts_people: ClassVar[bool] = False
@@ -93,7 +94,7 @@ class NoisedEvaluation(Noised):
 
     @property
     def size(self) -> int:
-        """See ``Question``."""
+        """See ``Query``."""
         return 1 + len(self.metrics)
 
     def bounded(
@@ -103,7 +104,7 @@ class NoisedEvaluation(Noised):
         from fl.tasks.trainer.per_example import Records, sum_metrics
 
         if model is None or vector_digest(vector_of(model)).hex() != self.model:
-            raise TaskError("the model that came is not the one that the question is about", public=True)
+            raise TaskError("the received model does not match the digest in the query", public=True)
         records, limits = (
             Records.of(task, site, "evaluation", protects),
             dict(zip(self.metrics, self.limits, strict=True)),
@@ -112,7 +113,7 @@ class NoisedEvaluation(Noised):
         return found.vector * (WITHIN / math.sqrt(len(limits))), len(records), len(records.owners_N)
 
     def read(self, sum_P: I64, noise: float = 0.0) -> dict[str, Any]:
-        """The metrics, and the standard deviation that ``noise`` on the sum gives each."""
+        """Return the metrics with their standard deviations, given the standard deviation ``noise`` of the sum."""
         limits = np.array(self.limits)
         units = limits * math.sqrt(len(limits)) / sum_P[0]
         means = np.clip(sum_P[1:] / UNIT * units, 0, limits)
@@ -125,25 +126,25 @@ class NoisedEvaluation(Noised):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class NoisedStatistics(Noised):
-    """A histogram of each column, of which all else is made.
+    """A noised histogram of each column, from which all other statistics are derived.
 
-    A number is shared between the two nearest of some fixed knots, so that their mean is its own.
+    Each value is split linearly between the two nearest fixed knots, which preserves the mean.
     """
 
     columns: tuple[Column, ...]
     scale: dict[str, Any]
-    """Mean and deviation of those columns of which they are roughly known: their knots lie closer."""
+    """Approximate mean and standard deviation by column, where known; these columns get closer knots."""
 
     kind: ClassVar[str] = "noised statistics"
 
     def __post_init__(self) -> None:
-        for column in self.columns:  # among knots out of order, where one value is looked for hangs on the one before
+        for column in self.columns:  # with unsorted knots, the bin of one value would depend on the previous value
             if not (np.diff(self._knots(column)) > 0).all():
-                raise ConfigError(f"task.scale.{column.name} must be a mean and a deviation above 0")
+                raise ConfigError(f"task.scale.{column.name} must be a mean and a positive standard deviation")
 
     @property
     def size(self) -> int:
-        """See ``Question``."""
+        """See ``Query``."""
         return 1 + sum(1 + len(self._knots(column)) for column in self.columns)
 
     def bounded(
@@ -152,11 +153,11 @@ class NoisedStatistics(Noised):
         """See ``Noised``."""
         survey = task.survey(site)
         if survey.unreadable or survey.columns != self.columns:
-            raise TaskError("; ".join(survey.unreadable) or "the columns are others than the question's")
+            raise TaskError("; ".join(survey.unreadable) or "the site's columns differ from the query's")
         if protects == "patient" and survey.groups is None:
             raise TaskError(
-                'privacy.protects is "patient", and the task\'s survey does not say whose each row is',
-                hint="set task.group of a table",
+                'privacy.protects is "patient", but the task\'s survey does not identify the patient of each row',
+                hint="set task.group to the column that identifies patients",
                 public=True,
             )
         owners_N = np.arange(survey.rows)
@@ -164,11 +165,11 @@ class NoisedStatistics(Noised):
             owners_N = np.unique(np.asarray(survey.groups), return_inverse=True)[1]
         rows_of = np.bincount(owners_N)
         weights_N = WITHIN / math.sqrt(max(1, len(self.columns))) / rows_of[owners_N]
-        parts = [_counted(self._knots(column), survey.values[column.name], weights_N) for column in self.columns]
+        parts = [_histogram(self._knots(column), survey.values[column.name], weights_N) for column in self.columns]
         return np.concatenate([np.zeros(0), *parts]), len(rows_of), survey.rows
 
     def read(self, sum_P: I64, noise: float = 0.0) -> dict[str, Any]:
-        """As ``Statistics.read``, with the standard deviation that ``noise`` on the sum gives each count."""
+        """As ``Statistics.read``, with the standard deviation of each count, given that of the sum."""
         rows, root, columns = int(sum_P[0]), math.sqrt(len(self.columns)), []
         rest = sum_P[1:] / UNIT * root
         for column in self.columns:
@@ -190,7 +191,7 @@ class NoisedStatistics(Noised):
         return {"rows": rows, "people": None, "columns": columns, "noise": noise * root}
 
     def _knots(self, column: Column) -> F64:
-        """Ascending, shape ``(K,)``; what lies beyond counts at the ends."""
+        """Return a column's knots, ascending, shape ``(K,)``. Values beyond them are clipped."""
         if column.kind not in ("number", "date"):
             return np.arange(len(column.values) + 1.0)
         if column.name in self.scale:
@@ -201,20 +202,20 @@ class NoisedStatistics(Noised):
 
 
 def noised_question(options: Mapping[str, Any]) -> Noised:
-    """The question in a request on terms of privacy.
+    """Deserialise the query of a private request.
 
     Raises:
-        ConfigError: If it is none that has an answer with noise.
+        ConfigError: If the query has no differentially private form.
     """
     kinds: dict[str, type[Noised]] = {NoisedEvaluation.kind: NoisedEvaluation, NoisedStatistics.kind: NoisedStatistics}
     kind = str(options.get(KIND))
     if kind not in kinds:
-        raise unknown("question", kind, kinds)
+        raise unknown("query", kind, kinds)
     return load(kinds[kind], {key: value for key, value in options.items() if key != KIND}, table=kind)
 
 
-def _counted(knots_K: F64, values_N: F64, weights_N: F64) -> F64:
-    """The weight of missing values, then that at each knot. A row adds its weight once."""
+def _histogram(knots_K: F64, values_N: F64, weights_N: F64) -> F64:
+    """Return the weight of the missing values, followed by the weight at each knot. Each row is counted once."""
     number = len(knots_K)
     place_N = 1 + np.clip(np.interp(values_N, knots_K, np.arange(number)), 0, number - 1)
     place_N[np.isnan(values_N) | np.isnan(place_N)] = 0
@@ -224,7 +225,7 @@ def _counted(knots_K: F64, values_N: F64, weights_N: F64) -> F64:
 
 
 def _above_noise(counts_K: F64, noise: float) -> F64:
-    """Counts with 0 for what may be noise alone: at a far knot it would decide the mean."""
+    """Zero the counts that may be pure noise, because one at a distant knot would dominate the mean."""
     is_likely = counts_K > LIKELY * noise
     stretch_K = np.cumsum(~is_likely)
     return np.where(is_likely & np.isin(stretch_K, stretch_K[counts_K > SURE * noise]), counts_K, 0.0)

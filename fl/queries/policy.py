@@ -1,7 +1,7 @@
-"""What a site's owner lets questions about data learn: the ``[data]`` table of ``policy.toml``.
+"""A site owner's limits on queries (``[data]`` in ``policy.toml``), which ``fl.worker.policy`` enforces.
 
-How often a site was asked, and with which others it answered, stands in its ledger, so that it is remembered from one
-run to the next: exact counts with and without one site tell that site's table.
+The site's secure aggregation ledger records its answers and their cohorts across runs, because exact counts with and
+without one site reveal that site's data.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ if TYPE_CHECKING:
     from fl.queries.base import Question
 
 CREDIT, FOLLOW_UP = "credit ", "follow-up "
-"""Prefixes of ledger entries that do not count as questions: a second pass that is due, and one that was given."""
+"""Prefixes of ledger entries that do not count as queries: a second pass that is due, and one that was answered."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class DataPolicy:
-    """The ``[data]`` table: what questions about the site's data may learn."""
+    """The ``[data]`` table: limits on queries about the site's data."""
 
     min_rows: int = 1
-    """Fewest rows that the site answers questions about; with fewer it says that there are too few."""
+    """Minimum number of rows. With fewer, the site refuses queries and reports only that it has too few."""
 
     min_people: int = 0
-    """Fewest people that these rows are of, as far as the run file says which rows belong together; 0 asks for none."""
+    """Minimum number of distinct people in these rows, as identified by the run file; 0 disables the check."""
 
     secagg_only: bool = False
-    """Whether questions are answered as part of a masked sum only. The site may still train in clear."""
+    """Whether queries are only answered with secure aggregation. The site may still send unmasked updates."""
 
     questions_per_day: int | None = None
-    """Most different questions that are answered in a day, UTC. The same one about the same data counts once; unset
-    sets no limit."""
+    """Maximum number of distinct queries per UTC day. Repeating a query on unchanged data counts once. No limit if
+    unset."""
 
     def __post_init__(self) -> None:
         check_range("data.min_rows", self.min_rows, at_least=1)
@@ -49,7 +49,7 @@ class DataPolicy:
 
     @classmethod
     def from_file(cls, path: Path) -> DataPolicy:
-        """The policy of a TOML file; everything is allowed if there is none.
+        """Load the policy from a TOML file. A missing file means no limits.
 
         Raises:
             ConfigError: On an unknown key, or a value out of its range.
@@ -57,67 +57,67 @@ class DataPolicy:
         return load(cls, read_toml(path).get("data", {}), table="data") if path.exists() else cls()
 
     def check_rows(self, rows: int) -> None:
-        """Refuse to answer about too few.
+        """Refuse to answer about too few rows.
 
         Raises:
-            PolicyError: Naming the key. How many there are is not said.
+            PolicyError: With the policy key, but not the actual number.
         """
         if rows < self.min_rows:
-            raise PolicyError(f"fewer rows than the data.min_rows = {self.min_rows} of the site's policy")
+            raise PolicyError(f"the site has fewer rows than its policy requires (data.min_rows = {self.min_rows})")
 
     def check_people(self, people: int | None) -> None:
-        """Likewise, of people; ``None`` where the run file doesn't say which rows belong together.
+        """Refuse to answer about too few people; ``people`` is ``None`` if the run file does not identify them.
 
         Raises:
-            PolicyError: Likewise.
+            PolicyError: With the policy key, but not the actual number.
         """
         if self.min_people and (people is None or people < self.min_people):
-            what = "the run file names no task.group to count" if people is None else "fewer"
-            raise PolicyError(f"data.min_people = {self.min_people} in the site's policy, and {what} people")
+            cause = "the run file sets no task.group" if people is None else "the site has fewer people"
+            raise PolicyError(f"data.min_people = {self.min_people} in the site's policy, but {cause}")
 
     def check_clear(self) -> None:
-        """Refuse to answer in clear.
+        """Refuse to answer unmasked, if the owner forbids it.
 
         Raises:
             PolicyError: Naming the key.
         """
         if self.secagg_only:
             raise PolicyError(
-                "data.secagg_only in the site's policy: questions are answered as part of a masked sum only",
-                hint="ask with --secagg",
+                "the site's policy sets data.secagg_only: queries are only answered with secure aggregation",
+                hint="repeat the command with --secagg",
             )
 
     def count(self, question: Question, numbers_P: I64, ledger: Path, *, now_s: float | None = None) -> None:
-        """Count an answer before it leaves. An answer that was already given today is free.
+        """Count an answer against the daily limit before it is sent. An answer that was already sent today is free.
 
-        A counted question with a second pass leaves a credit in the ledger, which covers exactly one such pass.
+        A counted query with a second pass leaves a credit in the ledger, which covers exactly one such pass.
 
         Raises:
-            PolicyError: If it is one too many.
+            PolicyError: If the limit is reached.
         """
         if self.questions_per_day is None:
             return
-        from fl.secagg.driver import ledger_turn  # the policy is read by processes that answer nothing
+        from fl.secagg.driver import ledger_turn  # slow import that other readers of the policy avoid
         from fl.secagg.storage import load_ledger, save_ledger
 
         answer = _digest(question, numbers_P.tobytes())
         day = time.strftime("%Y-%m-%d", time.gmtime(now_s))
         with ledger_turn(ledger):
-            memory = load_ledger(ledger)
-            given = memory.answers.get(day, [])
-            if answer in given or FOLLOW_UP + answer in given:
+            state = load_ledger(ledger)
+            entries = state.answers.get(day, [])
+            if answer in entries or FOLLOW_UP + answer in entries:
                 return
-            if question.follows and (credit := CREDIT + _digest(question.follows)) in given:
-                given[given.index(credit)] = FOLLOW_UP + answer
-            elif sum(not entry.startswith((CREDIT, FOLLOW_UP)) for entry in given) < self.questions_per_day:
-                given += [answer, CREDIT + _digest(question)] if question.has_follow_up else [answer]
+            if question.follows and (credit := CREDIT + _digest(question.follows)) in entries:
+                entries[entries.index(credit)] = FOLLOW_UP + answer
+            elif sum(not entry.startswith((CREDIT, FOLLOW_UP)) for entry in entries) < self.questions_per_day:
+                entries += [answer, CREDIT + _digest(question)] if question.has_follow_up else [answer]
             else:
                 raise PolicyError(
-                    f"data.questions_per_day = {self.questions_per_day} in the site's policy: today's are answered",
-                    hint="ask again tomorrow, or ask what was asked today",
+                    f"the site's daily query limit is reached (data.questions_per_day = {self.questions_per_day})",
+                    hint="try again tomorrow, or repeat one of today's queries",
                 )
-            memory.answers = {day: given}
-            save_ledger(ledger, memory)
+            state.answers = {day: entries}
+            save_ledger(ledger, state)
 
 
 def _digest(question: Question, answer: bytes = b"") -> str:

@@ -1,4 +1,4 @@
-"""Whether a site's data is ready for a run. It comes before each other question, and is answered in words."""
+"""The data check that precedes every query: whether a site's data matches the run file. ``fl.worker`` runs it."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from fl.tasks.base import Site, Task
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Readiness:
-    """What a site lacks, in words of the run file. Words have no sum, so this is no ``Question``."""
+    """Reports a site's data problems as text. Text cannot be summed, so this is not a ``Query``."""
 
     with_numbers: bool
-    """Whether the site says how many rows, people and missing values it has, too."""
+    """Whether the site also reports its numbers of rows, people and missing values."""
 
-    def answer(self, task: Task, site: Site, floors: DataPolicy) -> dict[str, Any]:
-        """The columns as the site understands them, which are ``unreadable``, and for what a run is ``refused``."""
+    def answer(self, task: Task, site: Site, policy: DataPolicy) -> dict[str, Any]:
+        """Return the site's columns, the problems that block queries (``unreadable``) and training (``refused``)."""
         survey, too_few = task.survey(site), list[str]()
         try:
             if not survey.unreadable:
-                floors.check_rows(survey.rows)
-                floors.check_people(survey.people)
+                policy.check_rows(survey.rows)
+                policy.check_people(survey.people)
         except PolicyError as err:
             too_few = [err.message]
-        said: dict[str, Any] = {
+        report: dict[str, Any] = {
             "columns": [to_dict(column) for column in survey.columns],
             "unreadable": [*survey.unreadable, *too_few],
             "refused": [*survey.refused, *too_few],
@@ -38,10 +38,10 @@ class Readiness:
         if self.with_numbers and not too_few:
             missing = {name: int(np.isnan(values).sum()) for name, values in survey.values.items()}
             missing = {name: number for name, number in missing.items() if number}
-            said |= {"rows": survey.rows, "people": survey.people, "missing": missing}
-        return said
+            report |= {"rows": survey.rows, "people": survey.people, "missing": missing}
+        return report
 
     @staticmethod
-    def read(said: Mapping[str, Any]) -> dict[str, Any]:
-        """The numbers in the answer of a site that is ready."""
-        return {key: said[key] for key in ("rows", "people", "missing") if said.get(key) is not None}
+    def read(report: Mapping[str, Any]) -> dict[str, Any]:
+        """Extract the counts from the report of a site that is ready."""
+        return {key: report[key] for key in ("rows", "people", "missing") if report.get(key) is not None}

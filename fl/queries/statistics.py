@@ -72,7 +72,7 @@ class Statistics(Question):
         return tuple(column.name for column in self.columns)
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
-        """See ``Question``."""
+        """See ``Query``."""
         survey = _survey(task, site, self.columns)
         parts = [np.array(self.head(survey.rows, survey.people), np.int64)]
         for column in self.columns:
@@ -86,7 +86,7 @@ class Statistics(Question):
         return np.concatenate(parts)
 
     def read(self, sum_P: I64) -> dict[str, Any]:
-        """See ``Question``. Quantiles that need a ``Refinement`` are omitted."""
+        """See ``Query``. Quantiles that need a ``Refinement`` are omitted."""
         return self.decode(sum_P).as_dict()
 
     def decode(self, sum_P: I64) -> Description:
@@ -136,14 +136,14 @@ class Statistics(Question):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Moments(Statistics):
-    """Only counts and moments, as needed for a common scale. The mean of a date column is a number of days."""
+    """Only counts and moments, as needed for global standardisation. The mean of a date column is a number of days."""
 
     kind: ClassVar[str] = "moments"
     grids: ClassVar[tuple[Grid, ...]] = ()
     has_follow_up: ClassVar[bool] = False
 
     def read(self, sum_P: I64) -> dict[str, Any]:
-        """See ``Question``."""
+        """See ``Query``."""
         return self.decode(sum_P).as_dict(omitted="")
 
 
@@ -187,7 +187,7 @@ class Refinement(Question):
 
     @property
     def size(self) -> int:
-        """See ``Question``."""
+        """See ``Query``."""
         return HEAD + sum(window.size for window in self.windows)
 
     @property
@@ -201,7 +201,7 @@ class Refinement(Question):
         return Statistics(columns=self.columns)
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
-        """See ``Question``."""
+        """See ``Query``."""
         survey = _survey(task, site, self.columns)
         parts = [np.array(self.head(survey.rows, survey.people), np.int64)]
         for window in self.windows:

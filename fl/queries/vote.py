@@ -1,4 +1,4 @@
-"""Whether sites' owners accept a model: each judges it on its own data by its own bounds, and says yes or no."""
+"""The vote on a model: each site evaluates it against its owner's thresholds, and answers only yes or no."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ log = logging.getLogger(__name__)
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Vote(Question):
-    """One yes or no a site. Bounds, metrics and the number of rows stay there."""
+    """One vote per site. The thresholds, the metrics and the number of rows do not leave the site."""
 
     model: str
     """SHA-256 of its parameters."""
     bounds: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """At a site: the ``[vote]`` table of its policy. An owner who has none asks nothing of a model."""
+    """At a site: the ``[vote]`` table of its policy. A site without one accepts every model."""
 
     kind: ClassVar[str] = "vote"
     counts_people: ClassVar[bool] = False
@@ -39,7 +39,7 @@ class Vote(Question):
 
     @property
     def size(self) -> int:
-        """See ``Question``."""
+        """See ``Query``."""
         return HEAD + 1
 
     @property
@@ -48,11 +48,11 @@ class Vote(Question):
         return (f"the vote on model {self.model[:16]}",)
 
     def under(self, policy: Path | None) -> Vote:
-        """With the owner's bounds, whatever came with the question."""
+        """Return the query with the owner's thresholds, replacing any that the server sent."""
         return Vote(model=self.model, bounds=read_toml(policy).get("vote", {}) if policy and policy.exists() else {})
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
-        """See ``Question``. A bound on a metric that the model does not have is not reached."""
+        """See ``Query``. A threshold on a metric that the model does not have is not met."""
         bounds = bounds_of(self.bounds, "vote")
         known = pooled.OF_CLASSES if getattr(task, "classes", True) else ()
         asked = [name for name in bounds if name in (*(known or pooled.OF_NUMBERS), *(training.metrics or ()))]
@@ -60,7 +60,7 @@ class Vote(Question):
         if not found.num_examples:
             raise TaskError(f"site {site.id} has no examples for evaluation", public=True)
         missed = [
-            f"{name} is {found.metrics.get(name, 'none of its metrics')}, must be {bound.in_words()}"
+            f"{name} is {found.metrics.get(name, 'not available')}, must be {bound.in_words()}"
             for name, bound in bounds.items()
             if not bound.holds(found.metrics.get(name))
         ]
@@ -68,9 +68,9 @@ class Vote(Question):
         return np.array([*self.head(found.num_examples, None), not missed], np.int64)
 
     def can_be(self, sum_P: I64, sites: int) -> bool:
-        """A site has one vote."""
+        """Return whether the sum has at most one vote per site."""
         return 0 <= int(sum_P[HEAD]) <= sites
 
     def read(self, sum_P: I64) -> dict[str, Any]:
-        """See ``Question``."""
+        """See ``Query``."""
         return {"yes": int(sum_P[HEAD])}

@@ -1,51 +1,51 @@
-"""Secure aggregation ``fl-secagg/v1``: the server learns the sum of the updates and nothing else, even if it lies.
+"""Secure aggregation (``fl-secagg/v1``): even a malicious server learns only the sum of the sites' updates.
 
-Double masking after Bonawitz et al. (CCS 2017) in its form against malicious servers, with the sparse mask graph of
-Bell et al. (CCS 2020) above 256 sites, and identities from a roster that an authority signs which the server is not.
-``docs/secagg`` has the threat model, what is not protected, and a round with its real messages.
+This is the double masking of Bonawitz et al. (CCS 2017) in its variant against malicious servers. Above 256 sites it
+uses the sparse mask graph of Bell et al. (CCS 2020). Site identities come from a roster whose signing key the server
+does not hold. ``docs/secagg`` has the threat model, the limitations, and a walkthrough of one round.
 
-The two state machines do no I/O and know no clock and no global randomness: ``aggregator.AggregatorSession`` and
-``site.SiteSession``. This package imports none of its modules, because whoever needs their types needs no cryptography.
-``driver`` has the loop around each; ``storage`` is the one module that touches a disk.
+The two state machines, ``aggregator.AggregatorSession`` and ``site.SiteSession``, use no I/O, clock or global
+randomness. ``driver`` has the loop around each, and ``storage`` is the only module that accesses files. This file
+imports none of the modules, so that code that only needs their types does not import ``cryptography``.
 
 How a round engine drives it
 ----------------------------
-One attempt at one round is five exchanges, one message to each site and one reply back:
+One attempt at a round has five stages, each with one message to every site and one reply:
 
 =========  ================================  =======================================  ============================
-stage      goes out                          comes back                               the engine adds
+stage      server to site                    site to server                           the engine adds
 =========  ================================  =======================================  ============================
 advertise  configuration, roster             two public keys, a commitment            nothing
-share      everybody's advertisement         encrypted shares (146 bytes a site)      nothing
-mask       headers and shares for this site  digest, side vector; **the vector**      the model and the job, out
+share      all advertisements                encrypted shares (146 bytes per site)    nothing
+mask       headers and shares for this site  digest, side vector; **the vector**      the model and the job
 agree      the survivors' names              one signature                            nothing
-unmask     the survivors' signatures         33 bytes a site                          nothing
+unmask     the survivors' signatures         33 bytes per site                        nothing
 =========  ================================  =======================================  ============================
 
-All payloads are opaque bytes: one ``bytes`` field of a record. Only at ``mask`` do arrays travel: the model out, as in
-a round without secure aggregation, and back one vector, uint32 (uint16 with ``packed16``), shape ``(P + trailer,)``,
-in place of the update; whole, or in pieces of bytes in any cut. Example counts and metrics come back in the masked
-side vector, so the engine's reply carries neither. ``mask`` is the one exchange in which sites train, so it has the
-round's deadline; the others need seconds.
+All payloads are opaque bytes: one ``bytes`` field of a record. Arrays are only sent in ``mask``. The server sends the
+model, as in any round. Each site returns, instead of its update, one uint32 vector (uint16 with ``packed16``) of shape
+``(P + trailer,)``, whole or in arbitrary chunks. Example counts and metrics are in the masked side vector, not in the
+engine's reply. Sites only train in ``mask``, so that stage has the round's deadline; the others take seconds.
 
-At the server, with ``next_requests``, ``receive`` and ``close_stage``, or all of it in ``driver.drive``::
+At the server, call ``next_requests``, ``receive`` and ``close_stage``, or let ``driver.drive`` do so::
 
     config = RoundConfig(run_id=..., round=3, attempt=1, roster=roster_hash(roster).hex(), n_max=len(cohort), ...)
     session = AggregatorSession(config, roster, authority=..., identity=..., sites=cohort, model=digest)
     result = drive(session, exchange, checkpoint)    # exchange(stage, {site: payload}) yields (site, payload, vector)
     result.mean_P, result.side.metrics, result.side.num_examples, result.survivors, result.receipt
 
-``close_stage`` may be called as soon as ``waiting`` is empty, or at a deadline once ``needed`` replies are in. It
-raises ``TooFewSurvivorsError`` or ``RestartError`` (leave out ``err.missing``): begin the next attempt, with a new
-``RoundConfig.attempt``. Why a site is out stands in ``faults``, refusals by its policy among them. Updates of an
-aborted attempt are gone: sites train again. ``mean_P`` is the weighted mean already, so the only rule that fits it is
-averaging; a strategy's server step (momentum, Adam) works on it as on any mean.
+Call ``close_stage`` as soon as ``waiting`` is empty, or at a deadline once ``needed`` replies are in. If it raises
+``TooFewSurvivorsError`` or ``RestartError`` (exclude ``err.missing``), start another attempt with a higher
+``RoundConfig.attempt``. ``faults`` records why each site was excluded, including policy refusals. The updates of an
+aborted attempt are lost, so sites train again. ``mean_P`` is already the weighted mean, so averaging is the only
+possible aggregation rule; server optimisers (momentum, Adam) apply to it as usual.
 
-A server that is killed loses no round: ``checkpoint`` stores ``dump()`` and ``sum_vector`` before each stage's
-messages go out, and ``replay`` brings a new session there. Without them a round whose ``unmask`` messages went out is
-over for good, because no site reveals twice: go on with the next round.
+A server crash loses no round: ``checkpoint`` stores ``dump()`` and ``sum_vector`` before each stage's messages are
+sent, and ``replay`` restores a session from them. Without a checkpoint, a round whose ``unmask`` messages were sent
+cannot be repeated, because no site reveals shares twice; continue with the next round.
 
-At a site, ``driver.answer`` is one call a message, in a process of its own: ``sealed`` state in and out (Flower's
-``Context.state`` holds it), its key from the memory of a process that stays, the ledger on the site's disk. Whether
-the model fits is checked before ``LocalModel.train`` is called. A failed check becomes a signed refusal.
+At a site, call ``driver.answer`` once per message, each time in a new process. It takes and returns the encrypted
+(``sealed``) state, which Flower's ``Context.state`` holds. The state's key comes from a long-lived process, and the
+ledger is on the site's disk. The model is checked before ``LocalModel.train`` is called. A failed check becomes a
+signed refusal.
 """

@@ -1,8 +1,8 @@
-"""The server's side of the protocol: it relays keys and shares, adds masked vectors, and can unmask only their sum.
+"""The server's state machine: it relays keys and shares, adds masked vectors, and can unmask only their sum.
 
-``request_for`` makes a stage's messages, ``receive`` takes one site's reply, ``close_stage`` ends the stage with
-whoever answered. A site whose reply is wrong is named and counts as dropped. Three vectors are held at most: the
-sum, the one that is arriving, and the decoded mean.
+``fl.secagg.driver`` calls it. ``request_for`` builds a stage's messages, ``receive`` accepts one site's reply, and
+``close_stage`` ends the stage with the sites that replied. A site with an invalid reply is recorded in ``faults`` and
+counts as a dropout. At most three vectors are in memory: the sum, the incoming vector, and the decoded mean.
 """
 
 from __future__ import annotations
@@ -69,11 +69,11 @@ class AggregatorSession:
     Args:
         config: The proposal; ``n_max`` is the number of sites invited.
         roster: The signed roster's bytes.
-        authority: Public key of the roster authority.
-        identity: The aggregator's own; its public key stands in the configuration.
-        sites: Whom to invite, all of them active in the roster.
+        authority: The public half of the roster signing key.
+        identity: The aggregator's identity, whose public key is in the configuration.
+        sites: The sites to invite, all active in the roster.
         model: ``vector_digest`` of the global model.
-        threads: How many threads take masks off; one a core if not given.
+        threads: The number of threads for unmasking; one per core by default.
     """
 
     def __init__(
@@ -88,12 +88,12 @@ class AggregatorSession:
         threads: int | None = None,
     ) -> None:
         if len(sites) > config.n_max:
-            raise CohortError(f"{len(sites)} sites are invited, {config.n_max} were announced")
+            raise CohortError(f"{len(sites)} sites are invited, but only {config.n_max} were announced")
         if identity.public.hex() != config.aggregator:
-            raise CohortError("the configuration names another aggregator than the one that runs the round")
+            raise CohortError("the configuration names a different aggregator key than this server's")
         self.config, self.identity = config, identity
         self.faults: dict[str, Fault] = {}
-        """Why sites are out, by id."""
+        """Why sites were excluded, by site id."""
         self._config_bytes, self._roster_bytes = config.encode(), roster
         self._config_hash = config_hash(self._config_bytes)
         self._roster = read_roster(roster, authority=authority)
@@ -115,26 +115,26 @@ class AggregatorSession:
         self._result: RoundSum | None = None
         self._common: bytes | None = None
 
-    # ---- where it stands ----
+    # ---- state ----
 
     @property
     def stage(self) -> str:
-        """The stage that is open: one of ``STAGES``, or ``over``."""
+        """The current stage: one of ``STAGES``, or ``over``."""
         return STAGES[self._stage] if self._stage < len(STAGES) else "over"
 
     @property
     def asked(self) -> tuple[str, ...]:
-        """The sites that this stage asks, sorted."""
+        """The sites in the current stage, sorted."""
         return self._asked
 
     @property
     def waiting(self) -> tuple[str, ...]:
-        """Those that have neither answered nor failed."""
+        """The sites that have neither replied nor failed in this stage."""
         return tuple(site for site in self._asked if site not in self._replies and site not in self.faults)
 
     @property
     def needed(self) -> int:
-        """How many replies this stage needs; fewer end the session."""
+        """The number of replies that this stage needs; with fewer the session fails."""
         if self._cohort is None:
             return self.config.n_min
         limits = self._cohort.thresholds
@@ -143,10 +143,10 @@ class AggregatorSession:
         return limits.threshold
 
     def result(self) -> RoundSum:
-        """What the round revealed, after the last stage was closed.
+        """Return the unmasked sum, after the last stage was closed.
 
         Raises:
-            StageError: If it was not.
+            StageError: If it has not been closed yet.
         """
         if self._result is None:
             raise StageError("the round is not unmasked yet")
@@ -155,14 +155,14 @@ class AggregatorSession:
     # ---- the messages of a stage ----
 
     def next_requests(self) -> dict[str, bytes]:
-        """This stage's message to each site; large sessions better take them one by one with ``request_for``."""
+        """Return this stage's message for each site. For large sessions, ``request_for`` needs less memory."""
         return {site: self.request_for(site) for site in self._asked}
 
     def request_for(self, site: str) -> bytes:
-        """This stage's message to one site.
+        """Return this stage's message for one site.
 
         Raises:
-            StageError: If the session is over, or does not ask this site.
+            StageError: If the session is over, or the site is not in this stage.
         """
         if site not in self._asked or self.stage == "over":
             raise StageError(f"the session has no message for {site}")
@@ -185,31 +185,31 @@ class AggregatorSession:
             return Survivors(survivors=names, sharers=sharers_hash(list(self._dealt)), model=self._model).encode()
         return Agreements(agreements=self._agreements).encode()
 
-    # ---- a reply ----
+    # ---- receiving a reply ----
 
     def receive(self, site: str, payload: bytes, vector: Pieces | None = None) -> bool:
-        """Take one site's reply to this stage.
+        """Validate and accept one site's reply to this stage.
 
         Args:
-            site: Who sent it, as the transport knows.
+            site: The sender, according to the transport.
             payload: The message's bytes.
-            vector: The masked vector, whole or in pieces of bytes; at the mask stage.
+            vector: In the mask stage, the masked vector, whole or in chunks of bytes.
 
         Returns:
             False if the site refused: see ``faults``.
 
         Raises:
             VectorError: If the vector is late, or not the one that was signed.
-            SecAggError: If the reply is wrong in another way. The site is out, and ``faults`` says why, except
-                after ``StageError`` and ``DuplicateError``, which change nothing.
+            SecAggError: If the reply is otherwise invalid. The site is then excluded and recorded in ``faults``,
+                except after ``StageError`` and ``DuplicateError``, which change nothing.
         """
         kind = kind_of(payload)
         if kind == MaskedInput.KIND and self._stage > STAGES.index("mask"):
-            raise VectorError(f"the masked vector of {site} came after the survivors were fixed; it was not read")
+            raise VectorError(f"the masked vector of {site} arrived after the survivors were fixed; it was not read")
         if site not in self._asked or self.stage == "over":
             raise StageError(f"the site {site} was not asked")
         if site in self._replies or site in self.faults:
-            raise DuplicateError(f"the site {site} answered this stage before")
+            raise DuplicateError(f"the site {site} has already replied to this stage")
         try:
             if kind == Refusal.KIND:
                 self._refused(site, Refusal.decode(payload))
@@ -232,7 +232,7 @@ class AggregatorSession:
 
     def _check_sender(self, site: str, message: SignedMessage, context: bytes) -> None:
         if message.site != site:
-            raise MessageError(f"a message of {message.site} came from the site {site}")
+            raise MessageError(f"a message that claims to be from {message.site} came from the site {site}")
         message.check(self._roster.key_of(site), context)
 
     def _accept(self, site: str, payload: bytes, vector: Pieces | None) -> None:
@@ -264,7 +264,7 @@ class AggregatorSession:
     def _accept_vector(self, site: str, message: MaskedInput, vector: Pieces | None) -> None:
         self._check_sender(site, message, self._sid2())
         if message.sharers != sharers_hash(list(self._dealt)):
-            raise ConsistencyError(f"the site {site} masked for other sharers")
+            raise ConsistencyError(f"the site {site} masked for a different set of sharers")
         self._sum.check_side(message.side)
         if vector is None:
             raise VectorError(f"no masked vector came with the message of {site}")
@@ -280,7 +280,7 @@ class AggregatorSession:
             self.faults[site] = Fault(
                 stage=self.stage,
                 error="WrongShare",
-                reason=f"{len(wrong)} shares that are not those dealt by {', '.join(wrong[:3])}; skipped",
+                reason=f"{len(wrong)} shares differ from those dealt by {', '.join(wrong[:3])}; skipped",
             )
         else:
             self._replies[site] = True
@@ -288,12 +288,12 @@ class AggregatorSession:
     # ---- the end of a stage ----
 
     def close_stage(self) -> None:
-        """End the stage with the sites that answered, and open the next; after the last, unmask.
+        """Close the stage with the sites that replied, and open the next one. After the last stage, unmask the sum.
 
         Raises:
-            TooFewSurvivorsError: If too few did; the session is over and can never be unmasked.
-            RestartError: If the sparse mask graph needs an attempt without the sites that dropped.
-            UnmaskError: If secrets cannot be rebuilt, or the sum lacks its check values.
+            TooFewSurvivorsError: If too few sites replied; the session is over and can never be unmasked.
+            RestartError: If the sparse mask graph needs a new attempt without the sites that dropped out.
+            UnmaskError: If secrets cannot be reconstructed, or the sum's check values are wrong.
         """
         answered = sorted(self._replies)
         closings = (self._close_advertise, self._close_share, self._close_mask, self._close_agree, self._close_unmask)
@@ -307,7 +307,7 @@ class AggregatorSession:
         self._events.append(enc("close"))
 
     def abort(self) -> None:
-        """End the session; what was received can never be unmasked, because nobody reveals shares for it."""
+        """End the session. The received vectors can never be unmasked, because no site reveals shares for them."""
         self._stage = len(STAGES)
         self._sum, self._shares, self._dealt = MaskedSum(self.config), None, {}
 
@@ -322,7 +322,7 @@ class AggregatorSession:
         missing = tuple(site for site in cohort.sites if site not in self._replies)
         if missing and self.config.is_sparse(cohort.thresholds.n):
             raise RestartError(
-                f"{len(missing)} of {cohort.thresholds.n} sites dealt no shares, the sparse mask graph needs all",
+                f"{len(missing)} of {cohort.thresholds.n} sites sent no shares, but the sparse mask graph needs all",
                 missing=missing,
                 hint="start the next attempt without them",
             )
@@ -345,7 +345,7 @@ class AggregatorSession:
     def _close_agree(self, answered: list[str]) -> None:
         need = self._session().thresholds.threshold
         if len(answered) < need:
-            raise TooFewSurvivorsError(f"{len(answered)} sites agreed to the survivors, {need} are needed")
+            raise TooFewSurvivorsError(f"{len(answered)} sites agreed to the survivors, but {need} are needed")
         self._agreements = tuple(self._replies[site] for site in answered)
         self._asked = tuple(answered)
 
@@ -372,7 +372,7 @@ class AggregatorSession:
         )
         self._shares = None
 
-    # ---- a server that is killed ----
+    # ---- crash recovery ----
 
     @property
     def sum_vector(self) -> Vector | None:
@@ -385,18 +385,18 @@ class AggregatorSession:
 
     @property
     def events(self) -> int:
-        """How many messages were accepted and stages closed."""
+        """The number of accepted messages and closed stages."""
         return len(self._events)
 
     def dump(self, since: int = 0) -> bytes:
-        """Every message that was accepted and every stage that was closed; nothing in it is secret from the server.
+        """Serialise the accepted messages and closed stages. None of it is secret from the server.
 
         Args:
-            since: Leave out so many that were dumped before; what is left belongs behind them.
+            since: The number of events that were already dumped; append the result to that dump.
         """
         return enc(*self._events[since:])
 
-    # ---- what it derives ----
+    # ---- derived values ----
 
     def _session(self) -> Cohort:
         assert self._cohort is not None

@@ -1,4 +1,4 @@
-"""A site's five stages: what each message must prove before it is answered. ``fl.secagg.site`` calls them in order."""
+"""The site's five stages, and the checks that each message must pass. ``fl.secagg.site`` calls them in order."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ from fl.secagg.vectors import vector_digest
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class Attempt:
-    """A site in one attempt: who it is, what it allows, what it holds."""
+    """A site's identity, policy and state during one attempt."""
 
     identity: Identity
     policy: SitePolicy
@@ -75,13 +75,13 @@ class Attempt:
     _cohort: Cohort | None = None
 
     def continue_from(self, state: SiteState) -> None:
-        """Go on with a state that was sealed; what is derived from it is derived anew."""
+        """Continue from a restored state, discarding the values cached from the previous one."""
         self.state, self._config, self._roster, self._cohort = state, None, None, None
 
-    # ---- R0: check the proposal, make keys ----
+    # ---- R0: check the proposal, generate keys ----
 
     def advertise(self, request: Proposal) -> Reply:
-        """Roster, policy and attempt hold: make fresh keys and sign them for this configuration."""
+        """Check the roster, the policy and the attempt; generate fresh keys and sign them for this configuration."""
         state, site = self.state, self.identity.name
         config = decode_config(request.config)
         roster = _roster_in(request.roster, self.authority)
@@ -89,9 +89,9 @@ class Attempt:
         check_newer(roster, digest, seen_version=self.ledger.roster_version, seen_digest=self.ledger.roster_digest)
         roster.check_time(self.now_s)
         if config.roster != digest.hex():
-            raise RosterError("the configuration names another roster than the one beside it")
+            raise RosterError("the configuration names a different roster than the one sent with it")
         if roster.key_of(site) != self.identity.public:
-            raise RosterError(f"the roster has another key for {site}", hint="the authority must sign this site's key")
+            raise RosterError(f"the roster has a different key for {site}", hint="sign a roster with this site's key")
         self.policy.check_proposal(config)
         self.ledger.open_attempt(config)
         self.ledger.roster_version, self.ledger.roster_digest = roster.version, digest
@@ -109,10 +109,10 @@ class Attempt:
         state.advertisement = message.signed(self.identity, config_hash(state.config)).encode()
         return Reply(payload=state.advertisement)
 
-    # ---- R1: check everybody's keys, deal shares ----
+    # ---- R1: check all sites' keys, deal shares ----
 
     def share(self, request: Keys) -> Reply:
-        """Every key is signed by a site of the roster: deal shares of our two secrets to all of them."""
+        """Check that every key is signed by a site of the roster; deal shares of this site's two secrets to all."""
         state, site = self.state, self.identity.name
         cohort = self._read_cohort(request.advertisements, check=True)
         if site not in cohort.members:
@@ -147,10 +147,10 @@ class Attempt:
         message = Shares(header=header.encode(), ciphertexts=b"".join(ciphertexts), commitments=b"".join(commitments))
         return Reply(payload=message.encode())
 
-    # ---- R2: open the shares dealt to us, train, mask ----
+    # ---- R2: decrypt this site's shares, train, mask ----
 
     def mask(self, request: Masking, model: LocalModel | None) -> Reply:
-        """Enough sites dealt shares, all that are ours open, the model is the announced one: train and mask."""
+        """Check that enough sites dealt shares, that they decrypt, and that the model matches; train and mask."""
         state, site, config = self.state, self.identity.name, self.config
         cohort = self.cohort
         headers = self._read_headers(cohort, request)
@@ -171,11 +171,11 @@ class Attempt:
         if model is None:
             raise ModelMismatchError("no global model came with the request to mask an update")
         if model.schema.hex() != config.schema:
-            raise ModelMismatchError("the global model has another layout than the configuration announced")
+            raise ModelMismatchError("the global model's layout differs from the one in the configuration")
         if model.digest != request.model:
-            raise ModelMismatchError("the global model has another digest than the server announced")
+            raise ModelMismatchError("the global model's digest differs from the one that the server announced")
         if model.terms != config.terms:
-            raise PolicyError("the server asks for an answer on other terms of privacy than all sites were told")
+            raise PolicyError("the request's privacy terms differ from those announced to all sites")
         state.headers, state.model = request.headers, request.model
         self.ledger.concern(config, model.subjects)
         masked, side = self._masked(cohort, neighbours, model.train(), model.noise_key)
@@ -185,7 +185,7 @@ class Attempt:
         return Reply(payload=message.encode(), vector=masked)
 
     def _read_headers(self, cohort: Cohort, request: Masking) -> dict[str, SharesHeader]:
-        """The headers of U2, checked, in order."""
+        """Verify and return the headers of U2, the sites that dealt shares, in order."""
         roster = self.roster
         headers = [SharesHeader.decode(header) for header in request.headers]
         ordered_names([header.site for header in headers], "sharers")
@@ -198,10 +198,10 @@ class Attempt:
     def _masked(
         self, cohort: Cohort, neighbours: frozenset[str], update: LocalUpdate, key: bytes | None = None
     ) -> tuple[Vector, bytes]:
-        """The update and the side vector, quantised and masked."""
+        """Return the update and the side vector, quantised and masked."""
         state, site, config = self.state, self.identity.name, self.config
         if update.num_examples < 1:
-            raise UpdateError(f"the update has {update.num_examples} examples behind it, at least one is needed")
+            raise UpdateError(f"the update has {update.num_examples} examples, but at least one is needed")
         steps = steps_of(config, key or self.random(32), cohort.thresholds)
         sent = masked_form(steps, update, config.ring, config.n_max)
         side = encode_side(
@@ -232,7 +232,7 @@ class Attempt:
     # ---- R3: sign the survivors, once ----
 
     def agree(self, request: Survivors) -> Reply:
-        """The survivors are enough, and were sharers: sign them, once."""
+        """Check that there are enough survivors and that all dealt shares; sign the set, once."""
         state, config = self.state, self.config
         cohort = self.cohort
         sharers = self._sharers()
@@ -241,9 +241,9 @@ class Attempt:
         if self.identity.name not in survivors:
             raise ConsistencyError("this site's own update is not in the sum")
         if request.sharers != sharers_hash(sharers):
-            raise ConsistencyError("the server names other sharers than it named before")
+            raise ConsistencyError("the server names different sharers than before")
         if request.model != state.model:
-            raise ModelMismatchError("the server names another model than this site trained from")
+            raise ModelMismatchError("the server names a different model than this site trained from")
         self.policy.check_survivors(frozenset(survivors), self.ledger.last_survivors(config.run_id))
         self.ledger.check_company(config, survivors)
         state.survivors = survivors
@@ -253,7 +253,7 @@ class Attempt:
     # ---- R4: check that enough others signed the same, reveal one share of each ----
 
     def unmask(self, request: Agreements) -> Reply:
-        """Enough survivors signed what we signed: reveal one share of each sharer, and forget everything."""
+        """Check that enough survivors signed the same set; reveal one share per sharer, and erase all secrets."""
         state, config, roster = self.state, self.config, self.roster
         cohort, sharers = self.cohort, self._sharers()
         context = self._agreement(cohort)
@@ -263,7 +263,7 @@ class Attempt:
             if agreement.site in agreed:
                 raise DuplicateError(f"the site {agreement.site} agreed twice")
             if agreement.site not in state.survivors:
-                raise ConsistencyError(f"the site {agreement.site} agreed but is no survivor")
+                raise ConsistencyError(f"the site {agreement.site} agreed but is not a survivor")
             try:
                 agreement.check(roster.key_of(agreement.site), context)
             except SignatureError as err:
@@ -273,9 +273,9 @@ class Attempt:
             agreed.add(agreement.site)
         need = cohort.thresholds.threshold
         if len(agreed) < need:
-            raise ConsistencyError(f"{len(agreed)} sites agreed to these survivors, {need} are needed")
+            raise ConsistencyError(f"{len(agreed)} sites agreed to these survivors, but {need} are needed")
         self.ledger.reveal(config, state.survivors)
-        # One share of each, chosen by our own view: never both of one site, whatever the server asks.
+        # This site's own view selects the share, so it never reveals both of one site, whatever the server asks.
         survivors = set(state.survivors)
         shares = b"".join(state.share_of(dealer, of_self_mask=dealer in survivors) for dealer in sharers)
         sid2 = session_model_id(cohort.sid, state.model)
@@ -293,7 +293,7 @@ class Attempt:
         state.erase()
         return Reply(payload=message.encode(), receipt=receipt)
 
-    # ---- what the state says ----
+    # ---- values derived from the state ----
 
     @property
     def config(self) -> RoundConfig:
@@ -309,7 +309,7 @@ class Attempt:
 
     @property
     def cohort(self) -> Cohort:
-        """U1, whose signatures were checked when its keys came."""
+        """U1, the sites that advertised keys. Their signatures were verified in the share stage."""
         self._cohort = self._cohort or self._read_cohort(self.state.keys, check=False)
         return self._cohort
 

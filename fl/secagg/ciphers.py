@@ -1,8 +1,8 @@
-"""The suites' stream ciphers, each able to start anywhere, and AES-CTR in the quickest way that this machine has.
+"""Seekable stream ciphers for masks and noise, with the fastest AES-CTR implementation on this machine.
 
-OpenSSL computes GCM with the widest AES instructions of a processor, plain CTR often with narrower ones. GCM encrypts
-in counter mode beside its check sum, so GCM over zeros, begun at the right counter, *is* the CTR stream, to the bit;
-its tag is never asked for. Where that is faster, long streams are made so. Formula: NIST SP 800-38D, section 7.1.
+OpenSSL uses a processor's widest AES instructions for GCM, but often narrower ones for plain CTR. GCM encrypts in
+counter mode, so GCM over zeros, started at the right counter, is bit-identical to the CTR stream; its tag is never
+used. Long streams are generated this way where it is faster. See NIST SP 800-38D, section 7.1.
 """
 
 from __future__ import annotations
@@ -15,26 +15,26 @@ from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algori
 from fl.secagg.profiles import CHACHA_SUITE
 
 BLOCK_BYTES = 128 << 10
-"""What one call makes: this much keystream, and the stretch of the vector under it, stay in the second-level cache."""
+"""Bytes per call: this much keystream and the matching part of the vector fit in the L2 cache."""
 
 LONG_BYTES = 1 << 20
-"""From here on a stream is worth the 50 µs of finding GCM's starting value."""
+"""Minimum stream length that justifies the 50 µs needed to compute GCM's IV."""
 
 GCM_MOST_BYTES = 1 << 35
-"""Longer streams stay with CTR: GCM has a limit of its own, 2**36 - 32 bytes."""
+"""Longer streams use CTR, because GCM is limited to 2**36 - 32 bytes."""
 
 _ZEROS = memoryview(bytes(BLOCK_BYTES))
 _POLYNOMIAL = 1 << 128 | 0x87  # x^128 + x^7 + x^2 + x + 1
 
 
 def cipher(key: bytes, offset_bytes: int, suite: str, *, length_bytes: int = 0) -> CipherContext:
-    """The suite's stream cipher under a 32-byte key.
+    """Return the suite's stream cipher for a key.
 
     Args:
         key: 32 bytes.
-        offset_bytes: Where in the stream it starts, a multiple of 64.
-        suite: Which cipher.
-        length_bytes: How much will be read, if that is known. It decides the way, never the bytes.
+        offset_bytes: The starting position in the stream, a multiple of 64.
+        suite: The cipher suite.
+        length_bytes: How much will be read, if known. It selects the implementation, and never changes the output.
     """
     assert offset_bytes % 64 == 0
     if suite == CHACHA_SUITE:
@@ -48,8 +48,8 @@ def cipher(key: bytes, offset_bytes: int, suite: str, *, length_bytes: int = 0) 
 def fill(context: CipherContext, out: memoryview) -> None:
     """Write the next ``len(out)`` bytes of keystream, at most a block.
 
-    A cipher writes as many bytes as it was given and says nothing about a longer buffer, so what it wrote is
-    checked: a byte left over would be a parameter without its mask.
+    A cipher does not report a buffer that is longer than its input, so the number of written bytes is checked. A byte
+    that is not written would leave a parameter unmasked.
     """
     written = context.update_into(_ZEROS[: len(out)], out)
     if written != len(out):
@@ -58,7 +58,7 @@ def fill(context: CipherContext, out: memoryview) -> None:
 
 @functools.cache
 def gcm_is_faster() -> bool:
-    """Whether GCM makes a stream clearly faster than CTR on this machine, by a trial of a fraction of a millisecond."""
+    """Return whether GCM is clearly faster than CTR on this machine, by a benchmark of under a millisecond."""
     contexts = {"ctr": _counter(bytes(32), 0), "gcm": counter_through_gcm(bytes(32), 0)}
     out, best_s = memoryview(bytearray(BLOCK_BYTES)), dict.fromkeys(contexts, 1.0)
     for _ in range(8):
@@ -70,15 +70,15 @@ def gcm_is_faster() -> bool:
 
 
 def counter_through_gcm(key: bytes, offset_bytes: int) -> CipherContext:
-    """AES-CTR from an offset below ``GCM_MOST_BYTES``, made by GCM.
+    """Return AES-CTR from an offset below ``GCM_MOST_BYTES``, implemented with GCM.
 
     GCM takes its first counter from the IV by ``J0 = (IV * H + L) * H`` in GF(2**128), where ``H`` is the encrypted
     zero block and ``L`` the length of the IV, 128 bits; data begin at the counter after it. Solved for the IV:
     ``IV = (J0 / H + L) / H``.
     """
-    hash_key = Cipher(algorithms.AES(key), modes.ECB()).encryptor().update(bytes(16))  # noqa: S305 - as GCM has it
+    hash_key = Cipher(algorithms.AES(key), modes.ECB()).encryptor().update(bytes(16))  # noqa: S305 - GCM specifies this
     inverse = _inverse(_element(hash_key))
-    before_first = (offset_bytes // 16 - 1) % 2**32  # GCM counts in the last 32 bits; ours need no more
+    before_first = (offset_bytes // 16 - 1) % 2**32  # GCM counts in the last 32 bits; that suffices here
     start = _element(bytes(12) + before_first.to_bytes(4, "big"))
     length = _element((128).to_bytes(16, "big"))
     return Cipher(
@@ -91,7 +91,7 @@ def _counter(key: bytes, offset_bytes: int) -> CipherContext:
 
 
 def _element(block: bytes) -> int:
-    """A block as a polynomial: GCM writes the lowest power first, an integer has it last."""
+    """Convert a block to a polynomial. GCM puts the lowest power first, whereas an integer has it last."""
     return int(f"{int.from_bytes(block, 'big'):0128b}"[::-1], 2)
 
 
@@ -111,7 +111,7 @@ def _product(one: int, other: int) -> int:
 
 
 def _inverse(element: int) -> int:
-    """Euclid's algorithm for polynomials; the element is not zero (a hash key is, once in 2**128 keys)."""
+    """Invert with the extended Euclidean algorithm. The element must not be 0; a hash key is, for 1 in 2**128 keys."""
     one, other, factor, co_factor = element, _POLYNOMIAL, 1, 0
     while one != 1:
         shift = one.bit_length() - other.bit_length()

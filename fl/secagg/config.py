@@ -1,7 +1,7 @@
-"""What the server proposes for one attempt at one round, and what every key of the session hangs on.
+"""The configuration that the server proposes for one attempt at a round, to which all keys of the session are bound.
 
-The configuration travels as canonical JSON; its received bytes are hashed into every signature and derived key. So
-sites that were shown different configurations cannot unmask anything together.
+It is sent as canonical JSON, and the received bytes are hashed into every signature and derived key. Sites that
+received different configurations therefore cannot unmask anything together.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from fl.secagg.profiles import AES_SUITE, SUITES, Profile, profile_named
 
 MAX_BYTES = 4 << 20
 MOST_METRICS = 1 << 17
-"""Metrics of one round; some are histograms, a name a place."""
+"""Maximum number of metrics per round; a histogram has one per bin."""
 
 OWN_APP = "flower app"
-"""The ``task`` of a private round whose sites run an app of their own."""
+"""The ``task`` of a private round whose sites run a custom Flower app."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +31,7 @@ class RoundConfig:
     """The proposal for one attempt."""
 
     run_id: str
-    """The run."""
+    """The run's id."""
 
     round: int
     """The round, from 1."""
@@ -64,16 +64,16 @@ class RoundConfig:
     """Names of the metrics in the side vector."""
 
     weight_cap: int = 0
-    """Examples from which on a site has full weight; 0 gives every site the same weight."""
+    """The number of examples at which a site has full weight; 0 gives every site the same weight."""
 
     l2_clip: float = 0.0
-    """Bound on the L2 norm of a whole update, applied before ``clips``; 0 sets none."""
+    """Bound on the L2 norm of a whole update, applied before ``clips``; 0 disables it."""
 
     max_dropout_fraction: float = 1.0
     """A cap on dropouts after keys were advertised, as a fraction of the sites."""
 
     privacy: Literal["none", "site", "record", "patient"] = "none"
-    """Whose data the noise hides that sites add before they mask, on the terms below; without them there is none."""
+    """The privacy unit of the noise that sites add before masking. Without ``terms`` there is no noise."""
 
     profile: str = "standard"
     """Ring and trailer: see ``fl.secagg.profiles``."""
@@ -82,14 +82,14 @@ class RoundConfig:
     """Ciphers."""
 
     task: str = ""
-    """Digest of the task and its code, as the engine knows it."""
+    """Digest of the task and its code, supplied by the engine."""
 
     protocol: Literal["fl-secagg/v1"] = PROTOCOL  # type: ignore[assignment]
     """This protocol."""
 
     terms: Terms | None = None
-    """Differential privacy: what is summed is then no update but a sum over records, with the terms' metrics behind it
-    as one more tensor."""
+    """The differential privacy parameters. If set, each vector is a sum over records rather than an update, followed
+    by the metrics as one more tensor."""
 
     def __post_init__(self) -> None:
         check_range("round", self.round, at_least=1, below=2**40)
@@ -106,7 +106,7 @@ class RoundConfig:
         if not 1 <= len(self.run_id) <= 128 or not self.run_id.isprintable():
             raise ConfigError("run_id must have 1 to 128 printable characters")
         if len(self.sizes) != len(self.clips) or not self.sizes:
-            raise ConfigError(f"{len(self.sizes)} sizes and {len(self.clips)} clips: one of each a tensor is needed")
+            raise ConfigError(f"{len(self.sizes)} sizes and {len(self.clips)} clips: each tensor needs one of each")
         if min(self.sizes) < 0 or not 0 < self.parameters < 2**40:
             raise ConfigError(f"the model has {self.parameters} parameters, at least one is needed")
         for clip in self.clips:
@@ -114,10 +114,10 @@ class RoundConfig:
         if len(set(self.metrics)) != len(self.metrics) or len(self.metrics) > MOST_METRICS:
             raise ConfigError(f"metrics must be at most {MOST_METRICS} different names")
         if self.privacy not in ((self.terms.protects,) if self.terms else ("none", "site")):
-            raise ConfigError(f"privacy is {self.privacy}, which does not fit its terms")
+            raise ConfigError(f"privacy is {self.privacy}, which does not match the privacy terms")
         if self.terms and (self.weight_cap or self.l2_clip or self.ring.ring_bits != 32):
-            raise ConfigError("a sum with noise has neither weights nor an l2_clip, and a ring of 32 bits")
-        self.ring.q_max(self.n_max)  # more sites than the ring allows are refused before anybody trains
+            raise ConfigError("a private sum needs a 32-bit ring, and allows neither weights nor an l2_clip")
+        self.ring.q_max(self.n_max)  # refuse too many sites before any training
 
     @property
     def ring(self) -> Profile:
@@ -135,29 +135,29 @@ class RoundConfig:
         return self.parameters + self.ring.trailer
 
     def thresholds(self, n: int) -> Thresholds:
-        """The thresholds of a session of ``n`` sites."""
+        """Return the thresholds of a session of ``n`` sites."""
         most = self.terms.max_dropouts if self.terms else None
         return thresholds(n, max_dropout_fraction=self.max_dropout_fraction, most_dropouts=most)
 
     def is_sparse(self, n: int) -> bool:
-        """Whether ``n`` sites mask with their neighbours only."""
+        """Return whether a session of ``n`` sites uses the sparse mask graph."""
         return n > self.ring.sparse_above
 
     def encode(self) -> bytes:
-        """Canonical JSON: sorted keys, no spaces."""
+        """Serialise as canonical JSON: sorted keys, no spaces."""
         return json.dumps(to_dict(self), sort_keys=True, separators=(",", ":"), ensure_ascii=True).encode()
 
 
 def decode_config(data: bytes) -> RoundConfig:
-    """A configuration from its canonical bytes.
+    """Parse a configuration from its canonical bytes.
 
     Raises:
         MessageError: If they are not canonical, or not a configuration.
         ConfigError: If a value is out of its range.
-        RingError: If the ring has no room for ``n_max`` sites.
+        RingError: If the ring is too small for ``n_max`` sites.
     """
     if len(data) > MAX_BYTES:
-        raise MessageError(f"the configuration has {len(data)} bytes, at most {MAX_BYTES} are read")
+        raise MessageError(f"the configuration has {len(data)} bytes, the limit is {MAX_BYTES}")
     try:
         values = json.loads(data)
     except (ValueError, RecursionError) as err:
@@ -171,12 +171,12 @@ def decode_config(data: bytes) -> RoundConfig:
 
 
 def config_hash(data: bytes) -> bytes:
-    """What keys and signatures are bound to: a hash of the configuration's received bytes."""
+    """Hash the configuration's received bytes; keys and signatures are bound to this hash."""
     return H("cfg", data)
 
 
 def schema_hash(entries: tuple[tuple[str, tuple[int, ...]], ...]) -> bytes:
-    """A hash of a model's names and shapes in order: ``fl.arrays.Layout.entries``."""
+    """Hash a model's names and shapes in order, as given by ``fl.arrays.Layout.entries``."""
     return H("schema", *(part for name, shape in entries for part in (name, H("shape", *shape))))
 
 

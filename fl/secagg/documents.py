@@ -1,6 +1,6 @@
-"""Signed JSON documents that people can read: the text, then one line ``signature <hex>``.
+"""Human-readable signed documents, for rosters and receipts: JSON text, then one line ``signature <hex>``.
 
-The signature covers the received bytes before that line, so nothing is ever written again in order to check it.
+The signature covers the received bytes before that line, so verification never serialises anything again.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ SIGNATURE_LINE = b"\nsignature "
 
 
 def sign_document(body: bytes, identity: Identity, label: str) -> bytes:
-    """A document with its signature line."""
+    """Append the signature line to a document."""
     return body + SIGNATURE_LINE + identity.sign(label, body).hex().encode() + b"\n"
 
 
 def text_of(data: bytes) -> bytes:
-    """A document's text without its signature line, if it has one. Nothing is checked."""
+    """Return a document's text without its signature line, if any. Nothing is verified."""
     return data.rpartition(SIGNATURE_LINE)[0] or data
 
 
 def verify_document(data: bytes, public: bytes, who: str, label: str) -> bytes:
-    """The text of a signed document.
+    """Verify a signed document and return its text.
 
     Raises:
-        SignatureError: If it has no signature, bytes behind it, or not that of ``who``.
+        SignatureError: If the signature is missing, is followed by other bytes, or is not that of ``who``.
     """
     body, _, line = data.rpartition(SIGNATURE_LINE)
     if not body:
@@ -35,6 +35,6 @@ def verify_document(data: bytes, public: bytes, who: str, label: str) -> bytes:
     except ValueError as err:
         raise SignatureError("the document's signature is not in hexadecimal") from err
     if line != signature.hex().encode() + b"\n":
-        raise SignatureError("the document has bytes behind its signature")
+        raise SignatureError("the document has extra bytes after its signature")
     verify(public, signature, who, label, body)
     return body

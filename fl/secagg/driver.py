@@ -1,4 +1,4 @@
-"""What plays a session: the server's loop over the five stages, and a site's answer to one message."""
+"""Drives the state machines: ``drive`` for ``fl.aggregation.masking``, and ``answer`` for ``fl.worker.secagg``."""
 
 from __future__ import annotations
 
@@ -27,29 +27,29 @@ from fl.system.files import Lock
 log = logging.getLogger(__name__)
 
 LEDGER_WAIT_S = 30.0
-"""How long a message waits for another one of the same site; neither trains meanwhile."""
+"""How long a message waits for the site's ledger lock, which is never held during training."""
 
 Exchange = Callable[[str, Mapping[str, bytes]], Iterable[tuple[str, bytes, Pieces | None]]]
-"""Sends each site its message of a stage, and yields ``(site, payload, vector)`` as replies land, until the stage is
-closed by quorum or deadline. ``vector`` is the masked vector at the mask stage, valid until the next is taken."""
+"""Sends each site its message of a stage, and yields ``(site, payload, vector)`` as replies arrive, until the quorum or
+deadline closes the stage. ``vector`` is the masked vector in the mask stage, valid until the next reply is read."""
 
 Checkpoint = Callable[[str, bytes, Vector | None], None]
 """Stores ``(stage, dump, sum_vector)`` before the messages of a stage are sent: see ``fl.secagg.replay``."""
 
 
 class Course:
-    """What the server does in the course of a session, beside the protocol: by itself, it logs who is out and why."""
+    """The server's callbacks during a session. The default logs each excluded site with the reason."""
 
     def heard(self, site: str, fault: Fault | None) -> None:
-        """A site's reply was taken; or it was not, and the site is out."""
+        """Called for each reply; ``fault`` is set if it was rejected and the site is excluded."""
         if fault:
-            log.warning("secure aggregation, stage %s: %s is out: %s", fault.stage, site, fault.reason)
+            log.warning("secure aggregation, stage %s: %s is excluded: %s", fault.stage, site, fault.reason)
 
     def closed(self, stage: str) -> None:
-        """A stage is over, and the next one open.
+        """Called after a stage is closed and the next one is opened.
 
         Raises:
-            SecAggError: If the session is to end here.
+            SecAggError: To end the session.
         """
 
 
@@ -60,15 +60,15 @@ def drive(
     *,
     course: Course | None = None,
 ) -> RoundSum:
-    """Play a session's remaining stages; only sites that have not answered yet are asked.
+    """Run a session's remaining stages, sending requests only to sites that have not replied yet.
 
-    A refusal, or a reply that fails a check, counts as a dropout; ``session.faults`` says why.
+    A refusal, or a reply that fails a check, counts as a dropout; ``session.faults`` records why.
 
     Args:
-        session: A new one, or one that was replayed.
-        exchange: Carries a stage's messages.
+        session: A new or replayed session.
+        exchange: Sends a stage's messages and yields the replies.
         checkpoint: Stores the session before each stage.
-        course: Is told what happens.
+        course: Callbacks.
 
     Raises:
         TooFewSurvivorsError: If too few sites are left; the engine may begin another attempt.
@@ -79,21 +79,21 @@ def drive(
     while (stage := session.stage) != "over":
         if checkpoint:
             checkpoint(stage, session.dump(), session.sum_vector)
-        if session.waiting:  # else a server that was killed had all replies
-            _play(session, exchange, course)
+        if session.waiting:  # empty if all replies arrived before a crash
+            _run_stage(session, exchange, course)
         session.close_stage()
         course.closed(stage)
     return session.result()
 
 
-def _play(session: AggregatorSession, exchange: Exchange, course: Course) -> None:
+def _run_stage(session: AggregatorSession, exchange: Exchange, course: Course) -> None:
     requests = {site: session.request_for(site) for site in session.waiting}
     for site, payload, vector in exchange(session.stage, requests):
         course.heard(site, _receive(session, site, payload, vector))
 
 
 def _receive(session: AggregatorSession, site: str, payload: bytes, vector: Pieces | None) -> Fault | None:
-    """Hand a reply to the session; what it refuses, or the site refuses, is the reason why the site is out."""
+    """Pass a reply to the session; return the fault if it is invalid or a refusal."""
     stage = session.stage
     try:
         session.receive(site, payload, vector)
@@ -104,22 +104,22 @@ def _receive(session: AggregatorSession, site: str, payload: bytes, vector: Piec
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SiteFiles:
-    """Where a site keeps what secure aggregation needs."""
+    """A site's files and settings for secure aggregation."""
 
     site: str
-    """Its id in the roster."""
+    """The site's id in the roster."""
 
     key: Path
-    """Its identity key: ``fl secagg key``."""
+    """The identity key, from ``fl secagg key``."""
 
     ledger: Path
-    """Its durable memory; made when it is missing. Its directory must exist."""
+    """The ledger file; created if missing, in an existing directory."""
 
     authority: bytes
-    """The pinned public key of the roster authority."""
+    """The pinned public half of the roster signing key."""
 
     policy: SitePolicy = dataclasses.field(default_factory=SitePolicy)
-    """The site owner's floors."""
+    """The site owner's policy."""
 
 
 def answer(
@@ -132,27 +132,27 @@ def answer(
     random: Random = os.urandom,
     now_s: float | None = None,
 ) -> tuple[Reply, bytes]:
-    """Answer one message in a process of its own: open the sealed session, answer, store the ledger, seal again.
+    """Answer one message: decrypt the stored session, compute the reply, save the ledger, and encrypt the session.
 
-    Messages of several runs may come to a site at once. They take turns at the ledger, and one that trains lets the
-    others go ahead as soon as its own entry is stored.
+    Messages of several runs may reach a site at once. They lock the ledger in turn, and a message that trains releases
+    the lock as soon as its own entry is saved.
 
     Args:
-        files: The site's.
-        payload: The server's message. A proposal begins a new session, whatever the sealed one was.
-        sealed: What the last call returned; ``None`` at first.
-        state_key: 32 bytes from the memory of a process that outlives this one; never on a disk.
-        model: The global model, at the mask stage.
+        files: The site's files and policy.
+        payload: The server's message. A proposal always starts a new session.
+        sealed: The encrypted session from the previous call; ``None`` at first.
+        state_key: 32 bytes from the memory of a long-lived process; never written to disk.
+        model: The global model, in the mask stage.
         random: Secret random bytes.
-        now_s: The site's clock; the machine's by default.
+        now_s: The current Unix time; the system clock by default.
 
     Returns:
         The reply, to be sent only after this returned, and the sealed session.
 
     Raises:
-        SealError: If the sealed session does not open.
+        SealError: If the sealed session cannot be decrypted.
         StorageError: If the ledger cannot be stored; nothing may be sent then.
-        BusyError: If another message holds it for long.
+        BusyError: If another message holds the ledger for longer than ``LEDGER_WAIT_S``.
     """
     with ledger_turn(files.ledger) as end_turn:
         ledger = load_ledger(files.ledger)
@@ -163,7 +163,7 @@ def answer(
             nonlocal trained
             assert model
             trained = True
-            save_ledger(files.ledger, ledger)  # the stage is entered, and changes no more
+            save_ledger(files.ledger, ledger)  # the stage is recorded, and the entry will not change
             end_turn()
             return model.train()
 
@@ -185,8 +185,8 @@ def answer(
 
 @contextlib.contextmanager
 def ledger_turn(ledger: Path) -> Iterator[Callable[[], None]]:
-    """Hold a ledger; what it yields gives it back early."""
-    lock = Lock(ledger.with_name(ledger.name + ".lock"), hint="look what that process of this site is doing")
+    """Lock a ledger, and yield a function that releases the lock early."""
+    lock = Lock(ledger.with_name(ledger.name + ".lock"), hint="check why that process is still running")
     until = time.monotonic() + LEDGER_WAIT_S
     while True:
         try:

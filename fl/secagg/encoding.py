@@ -1,7 +1,7 @@
-"""Bytes that mean one thing: length-prefixed fields, labelled hashes, labelled keys.
+"""The protocol's canonical encoding: length-prefixed fields, and domain-separated hashes and key derivation.
 
-``enc`` is injective, and ``dec`` accepts exactly what ``enc`` makes, so a message has one encoding and its received
-bytes can be hashed. Every hash and every derived key carries a label; none is used for two purposes.
+``enc`` is injective, and ``dec`` accepts exactly its outputs, so a message has one encoding and its received bytes can
+be hashed. Every hash and derived key has a label, and no label is used for two purposes.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ Field = bytes | str | int
 
 
 def as_bytes(field: Field) -> bytes:
-    """A field as bytes: text as UTF-8, an integer from 0 as 8 bytes, most significant first."""
+    """Encode a field: text as UTF-8, a non-negative integer as 8 big-endian bytes."""
     if isinstance(field, str):
         return field.encode()
     return field.to_bytes(8, "big") if isinstance(field, int) else bytes(field)
 
 
 def enc(*fields: Field) -> bytes:
-    """Fields one after the other, each behind its length in 4 bytes, most significant first.
+    """Concatenate fields, each prefixed with its length as 4 big-endian bytes.
 
     Example:
         >>> enc("ab", b"").hex()
@@ -43,23 +43,23 @@ def enc(*fields: Field) -> bytes:
 
 
 def dec(data: bytes) -> list[bytes]:
-    """The fields of ``enc``.
+    """Split the output of ``enc`` into its fields.
 
     Raises:
-        MessageError: If the bytes are cut short or too long.
+        MessageError: If the bytes are truncated or too long.
     """
     fields, position, end = [], 0, len(data)
     while position < end:
         start = position + LENGTH_BYTES
         position = start + int.from_bytes(data[position:start], "big")
         if start > end or position > end:
-            raise MessageError("the message is cut short")
+            raise MessageError("the message is truncated")
         fields.append(data[start:position])
     return fields
 
 
 def whole(data: bytes) -> int:
-    """How many bytes of ``enc`` there are before a field that is cut short."""
+    """Return the length of the longest prefix that consists of complete fields."""
     position, end = 0, len(data)
     while True:
         start = position + LENGTH_BYTES
@@ -70,18 +70,18 @@ def whole(data: bytes) -> int:
 
 
 def pieces(data: bytes, size: int, count: int) -> list[bytes]:
-    """``count`` fields of one size.
+    """Split bytes into ``count`` fields of ``size`` bytes each.
 
     Raises:
-        MessageError: If the bytes are not that many.
+        MessageError: If the length does not match.
     """
     if len(data) != size * count:
-        raise MessageError(f"{count} fields of {size} bytes were expected, {len(data)} bytes came")
+        raise MessageError(f"expected {count} fields of {size} bytes, got {len(data)} bytes")
     return [data[start : start + size] for start in range(0, len(data), size)]
 
 
 def dec_text(data: bytes) -> str:
-    """A text field.
+    """Decode a text field.
 
     Raises:
         MessageError: If it is not UTF-8.
@@ -93,30 +93,30 @@ def dec_text(data: bytes) -> str:
 
 
 def dec_site(data: bytes) -> str:
-    """A site's id; nothing else gets from a message into an error's words.
+    """Decode and validate a site id, the only part of a message that may appear in an error's text.
 
     Raises:
-        MessageError: If it is not one.
+        MessageError: If it is not a valid site id.
     """
     try:
         site = data.decode("ascii")
     except UnicodeDecodeError:
         site = ""
     if not SITE_NAME.fullmatch(site):
-        raise MessageError("a site's id in the message is not one")
+        raise MessageError("the message contains an invalid site id")
     return site
 
 
 def printable(text: str, limit: int) -> str:
-    """Text of others for one line of a terminal or log: without control characters, and cut."""
+    """Make untrusted text safe for one log line: replace control characters, and truncate."""
     return "".join(letter if letter.isprintable() else " " for letter in text)[:limit]
 
 
 def H(label: str, *fields: Field) -> bytes:  # noqa: N802  # the specification's name
-    """SHA-256 of a label and fields, 32 bytes."""
+    """Return the SHA-256 of a label and fields, 32 bytes."""
     return hashlib.sha256(enc(label, *fields)).digest()
 
 
 def kdf(key: bytes, suite: str, salt: bytes, *info: Field) -> bytes:
-    """A 32-byte key for one purpose: HKDF-SHA256 over the protocol's name, the suite and ``info``."""
+    """Derive a 32-byte key for one purpose: HKDF-SHA256 over the protocol's name, the suite and ``info``."""
     return HKDF(SHA256(), 32, salt, enc(PROTOCOL, suite, *info)).derive(key)

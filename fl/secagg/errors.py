@@ -1,34 +1,34 @@
-"""What can go wrong in secure aggregation: one class a check, so that a program can tell them apart.
+"""The exceptions of secure aggregation, one class per check. The number is the command line's exit status.
 
 ::
 
-    SecAggError                     1  a check of the protocol failed; the session that failed is over
-    ├── MessageError                   truncated, foreign, malformed, or not from whom it says
+    SecAggError                     1  a protocol check failed, which ends the session
+    ├── MessageError                   truncated, malformed, of another protocol, or from the wrong sender
     │   ├── StageError                 out of order, or sent twice
-    │   ├── SignatureError             a signature that does not fit
-    │   └── DuplicateError             one site or one key twice
+    │   ├── SignatureError             an invalid signature
+    │   └── DuplicateError             a duplicate site or key
     ├── KeySubstitutionError           the server replaced a key
-    ├── AttemptError                   a round, attempt or session that was used before
-    ├── CohortError                    the sets of sites do not fit each other
-    │   ├── TooFewSurvivorsError       fewer sites left than the sum may cover
-    │   └── NeighboursError            so many sites dropped that one site's mask could be bare
-    ├── ConsistencyError               sites were shown different survivors, models or configurations
-    ├── ModelMismatchError             another model than the one announced
-    ├── ShareError                     an encrypted share that does not open
-    ├── VectorError                    a masked vector of the wrong length or content, or too late
-    ├── UnmaskError                    the sum does not carry its own check values
+    ├── AttemptError                   a round, attempt or session was reused
+    ├── CohortError                    inconsistent sets of sites
+    │   ├── TooFewSurvivorsError       too few sites are left for a sum
+    │   └── NeighboursError            so many dropouts could expose one site's update
+    ├── ConsistencyError               sites received different survivors, models or configurations
+    ├── ModelMismatchError             the model differs from the announced one
+    ├── ShareError                     a share cannot be decrypted
+    ├── VectorError                    a masked vector is late, or has the wrong length or content
+    ├── UnmaskError                    the unmasked sum has the wrong check values
     ├── RestartError                   the sparse mask graph needs a new attempt without some sites
-    ├── SealError                      sealed session state that does not open
-    ├── PolicyError                 2  the site's own policy forbids what the server proposes
-    ├── RingError                   2  more sites than the ring of integers has room for
-    ├── UpdateError                 2  an update that cannot be aggregated: NaN, infinity, weight 0, wrong size
+    ├── SealError                      the stored session state cannot be decrypted
+    ├── PolicyError                 2  the site's policy forbids the server's proposal
+    ├── RingError                   2  the sum of this many sites could overflow
+    ├── UpdateError                 2  an invalid update: NaN, infinity, weight 0, wrong size
     └── RosterError                 2  the roster cannot be used
-        ├── RosterSignatureError       unsigned, or not by the pinned authority
-        ├── RosterExpiredError         too old, or from the future
+        ├── RosterSignatureError       unsigned, or not signed with the pinned key
+        ├── RosterExpiredError         expired, or not valid yet
         ├── RosterRollbackError        older than one that was seen before
-        └── RosterSiteError            a site that is missing, revoked, or has another key
+        └── RosterSiteError            a site is missing or revoked, or has a different key
 
-No message of these classes holds a secret: they name sites, numbers and public digests only.
+The messages contain no secrets, only site ids, numbers and public digests.
 """
 
 from __future__ import annotations
@@ -43,19 +43,19 @@ class SecAggError(FLError):
 
 
 class MessageError(SecAggError):
-    """A message that is truncated, foreign or malformed."""
+    """A message is truncated, malformed, or of another protocol."""
 
 
 class StageError(MessageError):
-    """A message out of order, or sent twice; the session is burnt."""
+    """A message is out of order or was sent twice, which ends the session."""
 
 
 class SignatureError(MessageError):
-    """A signature that does not fit its message and signer."""
+    """A signature does not match its message and signer."""
 
 
 class DuplicateError(MessageError):
-    """One site, or one key, twice."""
+    """A site or a key appears twice."""
 
 
 class KeySubstitutionError(SecAggError):
@@ -67,35 +67,35 @@ class AttemptError(SecAggError):
 
 
 class CohortError(SecAggError):
-    """Sets of sites that do not fit each other: a site outside, ourselves left out."""
+    """The sets of sites are inconsistent: one contains an unknown site, or omits this site."""
 
 
 class TooFewSurvivorsError(CohortError):
-    """Fewer sites are left than the sum may cover."""
+    """Too few sites are left for a sum."""
 
 
 class NeighboursError(CohortError):
-    """More dropouts than the mask graph stands: one site's mask could be bare."""
+    """The mask graph cannot tolerate this many dropouts without risking one site's update."""
 
 
 class ConsistencyError(SecAggError):
-    """Too few sites signed the same survivors, model and configuration as ours."""
+    """Too few sites signed the same survivors, model and configuration as this site."""
 
 
 class ModelMismatchError(SecAggError):
-    """Another model, or another layout, than the one that was announced."""
+    """The model or its layout differs from the announced one."""
 
 
 class ShareError(SecAggError):
-    """An encrypted share that does not open with the keys of its sender and receiver."""
+    """A share cannot be decrypted with the keys of its sender and receiver."""
 
 
 class VectorError(SecAggError):
-    """A masked vector of the wrong length, with another digest than signed, or after the survivors were fixed."""
+    """A masked vector has the wrong length or digest, or arrived after the survivors were fixed."""
 
 
 class UnmaskError(SecAggError):
-    """The sum does not carry its own check values, or a secret could not be rebuilt."""
+    """The unmasked sum has the wrong check values, or a secret could not be reconstructed."""
 
 
 class RestartError(SecAggError):
@@ -111,7 +111,7 @@ class RestartError(SecAggError):
 
 
 class SealError(SecAggError):
-    """Sealed session state that does not open with this key."""
+    """The stored session state cannot be decrypted with this key."""
 
 
 class PolicyError(SecAggError, InputError):
@@ -119,7 +119,7 @@ class PolicyError(SecAggError, InputError):
 
 
 class RingError(SecAggError, InputError):
-    """More sites than the ring of integers has room for."""
+    """The sum of this many sites could overflow the ring of integers."""
 
 
 class UpdateError(SecAggError, InputError):
@@ -131,11 +131,11 @@ class RosterError(SecAggError, InputError):
 
 
 class RosterSignatureError(RosterError):
-    """A roster that is unsigned, changed, or not signed by the pinned authority."""
+    """A roster is unsigned, modified, or not signed with the pinned roster signing key."""
 
 
 class RosterExpiredError(RosterError):
-    """A roster past its date, or from the future."""
+    """A roster has expired, or is not valid yet."""
 
 
 class RosterRollbackError(RosterError):
@@ -143,4 +143,4 @@ class RosterRollbackError(RosterError):
 
 
 class RosterSiteError(RosterError):
-    """A site that the roster lacks, has revoked, or knows under another key."""
+    """A site is missing from the roster, is revoked, or has a different key there."""

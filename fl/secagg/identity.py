@@ -1,6 +1,6 @@
-"""Who signs: a site's long-term Ed25519 key, and the checks of signatures.
+"""Long-term Ed25519 identity keys, which sign protocol messages, rosters and receipts.
 
-The key says *who* takes part; it never encrypts anything, so losing it later reveals no earlier update.
+An identity key only authenticates. It never encrypts a message, so a later compromise reveals no earlier update.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ SIGNATURE_BYTES = 64
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Identity:
-    """A name and the private key that speaks for it: a site's, the aggregator's, the roster authority's."""
+    """A name with its private key: that of a site or the aggregator, or the roster signing key."""
 
     name: str
     key: Ed25519PrivateKey = dataclasses.field(repr=False)
 
     @classmethod
     def from_seed(cls, name: str, seed: bytes) -> Identity:
-        """The identity whose private key is these 32 bytes."""
+        """Create an identity from a 32-byte private key."""
         return cls(name, Ed25519PrivateKey.from_private_bytes(seed))
 
     @property
@@ -36,7 +36,7 @@ class Identity:
         return self.key.public_key().public_bytes_raw()
 
     def sign(self, label: str, *fields: Field) -> bytes:
-        """A signature over labelled fields, 64 bytes."""
+        """Sign labelled fields; the signature has 64 bytes."""
         return self.key.sign(enc(label, *fields))
 
 
@@ -44,16 +44,16 @@ def verify(public: bytes, signature: bytes, who: str, label: str, *fields: Field
     """Check a signature over labelled fields.
 
     Raises:
-        SignatureError: If it does not fit, naming ``who``.
+        SignatureError: If it is invalid; the message names ``who``.
     """
     try:
         Ed25519PublicKey.from_public_bytes(public).verify(signature, enc(label, *fields))
     except (InvalidSignature, ValueError) as err:
-        raise SignatureError(f"the signature of {who} does not fit its {label} message") from err
+        raise SignatureError(f"the signature of {who} on its {label} message is invalid") from err
 
 
 def fingerprint(public: bytes) -> str:
-    """A public key for people: the first 16 bytes of its SHA-256, in groups of four.
+    """Format a public key for display: the first 16 bytes of its SHA-256, in groups of four digits.
 
     Example:
         >>> fingerprint(bytes(32))

@@ -1,4 +1,4 @@
-"""Keys of one attempt: X25519 pairs, the seeds that two sites share, and the encryption of shares."""
+"""The ephemeral keys of one attempt: X25519 key agreement, mask seeds, and the encryption of Shamir shares."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ NONCE = bytes(12)
 
 
 def public_key(private: bytes | bytearray) -> bytes:
-    """The X25519 public key of 32 private bytes."""
+    """Return the X25519 public key for a 32-byte private key."""
     return private_key(private).public_key().public_bytes_raw()
 
 
 def private_key(private: bytes | bytearray) -> X25519PrivateKey:
-    """The X25519 private key of 32 bytes."""
+    """Load a 32-byte X25519 private key."""
     return X25519PrivateKey.from_private_bytes(bytes(private))
 
 
 def exchange(private: X25519PrivateKey, public: bytes, who: str) -> bytes:
-    """The X25519 secret of two sites.
+    """Compute the X25519 shared secret of two sites.
 
     Raises:
         KeySubstitutionError: If the public key is of small order, so that the secret would be known to all.
@@ -39,19 +39,19 @@ def exchange(private: X25519PrivateKey, public: bytes, who: str) -> bytes:
 
 
 def pair_seed(secret: bytes, suite: str, sid2: bytes, one: str, other: str) -> bytes:
-    """The seed of the mask that two sites add and subtract."""
+    """Derive the seed of the pairwise mask that one site adds and the other subtracts."""
     return kdf(secret, suite, sid2, "pair", min(one, other), max(one, other))
 
 
 def self_seed(secret: bytes, suite: str, sid2: bytes, site: str) -> bytes:
-    """The seed of a site's own mask."""
+    """Derive the seed of a site's self mask."""
     return kdf(secret, suite, sid2, "self", site)
 
 
 def seal_share(
     secret: bytes, suite: str, sid: bytes, sender: str, receiver: str, self_share: bytes, key_share: bytes
 ) -> bytes:
-    """Two shares for one receiver, encrypted and bound to session, sender and receiver."""
+    """Encrypt two shares for one receiver, bound to the session, the sender and the receiver."""
     key = kdf(secret, suite, sid, "share", sender, receiver)
     return AESGCM(key).encrypt(NONCE, self_share + key_share, enc(sid, sender, receiver))
 
@@ -59,7 +59,7 @@ def seal_share(
 def open_share(
     secret: bytes, suite: str, sid: bytes, sender: str, receiver: str, ciphertext: bytes
 ) -> tuple[bytes, bytes]:
-    """The shares of the self mask and of the mask key that a sender dealt.
+    """Decrypt a sender's shares of its self mask and of its mask key.
 
     Raises:
         ShareError: If the ciphertext was changed, swapped, or is of another session.
@@ -68,17 +68,17 @@ def open_share(
     try:
         plain = AESGCM(key).decrypt(NONCE, ciphertext, enc(sid, sender, receiver))
     except (InvalidTag, ValueError) as err:
-        raise ShareError(f"the share that {sender} dealt to {receiver} does not open") from err
+        raise ShareError(f"the share that {sender} dealt to {receiver} cannot be decrypted") from err
     if len(plain) != 2 * SHARE_BYTES:
         raise ShareError(f"the share that {sender} dealt to {receiver} has {len(plain)} bytes")
     return plain[:SHARE_BYTES], plain[SHARE_BYTES:]
 
 
 def share_commitment(sid: bytes, kind: str, dealer: str, holder: str, share: bytes) -> bytes:
-    """What a dealer publishes about each share, so that a wrong one can be told from a right one."""
+    """Return a dealer's public commitment to a share, with which the server detects a wrong share."""
     return H("commit", sid, kind, dealer, holder, share)
 
 
 def self_hash(sid: bytes, site: str, secret: bytes) -> bytes:
-    """What a site publishes about its self mask's secret."""
+    """Return a site's public commitment to the secret of its self mask."""
     return H("self", sid, site, secret)

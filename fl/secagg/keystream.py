@@ -1,9 +1,9 @@
-"""The mask stream: AES-256-CTR (or ChaCha20) read as little-endian integers, added to vectors block by block.
+"""Generates masks and adds them to vectors: AES-256-CTR (or ChaCha20) keystreams read as little-endian integers.
 
-Every stream has a key of its own, derived from a seed and a label, so the initial counter is zero; a key serves at
-most 2**28 bytes (a segment), which keeps a cipher's block permutation indistinguishable from random by far. A block
-of 128 KiB stays in the processor's second-level cache while all streams are added to it. Nothing is allocated in
-the loop, and several threads each take a stretch of the vector: both ciphers can start anywhere.
+Sites use it to mask, and the server to unmask. Every stream has its own key, derived from a seed and a label, so the
+initial counter is zero. A key is used for at most 2**28 bytes (a segment), far below the birthday bound of the block
+cipher. Each 128 KiB block stays in the L2 cache while all streams are added to it, and the loop allocates nothing.
+Both ciphers are seekable, so each thread processes its own range of the vector.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from fl.secagg.profiles import AES_SUITE, Vector
 
 SEGMENT_BYTES = 1 << 28
 STREAMS_AT_ONCE = 64
-"""How many cipher states are alive in a thread; more are added in a further pass."""
+"""Maximum number of cipher states per thread; further streams are added in another pass."""
 
 Masked = Vector | npt.NDArray[np.uint64]
 
@@ -33,8 +33,8 @@ class Stream:
 
     Args:
         seed: 32 bytes, for this stream only.
-        label: ``vector`` or ``aux``; streams of one seed with different labels have nothing in common.
-        suite: Which cipher.
+        label: ``vector`` or ``aux``; streams with the same seed and different labels are independent.
+        suite: The cipher suite.
     """
 
     __slots__ = ("_label", "_seed", "_suite")
@@ -43,14 +43,14 @@ class Stream:
         self._seed, self._label, self._suite = seed, label, suite
 
     def context(self, offset_bytes: int, length_bytes: int) -> CipherContext:
-        """A cipher that continues at an offset, a multiple of 64, for a length within its segment."""
+        """Return a cipher positioned at an offset, a multiple of 64; the length must stay within one segment."""
         segment, start = divmod(offset_bytes, SEGMENT_BYTES)
         key = kdf(self._seed, self._suite, b"", "segment", self._label, segment)
         return cipher(key, start, self._suite, length_bytes=length_bytes)
 
 
 def keystream(seed: bytes, label: str, count: int, dtype: npt.DTypeLike, suite: str = AES_SUITE) -> Masked:
-    """The first ``count`` integers of a stream."""
+    """Return the first ``count`` integers of a stream."""
     out: Masked = np.zeros(count, dtype)
     add_streams(out, [Stream(seed, label, suite)], [])
     return out
@@ -65,26 +65,26 @@ def add_streams(
         vector_P: Unsigned integers, contiguous.
         plus: Streams to add.
         minus: Streams to subtract.
-        threads: How many; by default one a core, and one for short vectors.
+        threads: The number of threads; by default one per core, or one for short vectors.
     """
     assert vector_P.flags.c_contiguous
     assert vector_P.dtype.kind == "u"
     blocks = -(-vector_P.nbytes // BLOCK_BYTES)
     threads = min(threads or _cores(), max(1, blocks // 8))
     work = [(stream, np.add) for stream in plus] + [(stream, np.subtract) for stream in minus]
-    # Cut between blocks, so that each thread starts where a cipher can start.
+    # Split at block boundaries, where a cipher can seek to.
     cuts = [min(vector_P.nbytes, blocks * part // threads * BLOCK_BYTES) for part in range(threads + 1)]
-    stretches = list(itertools.pairwise(cuts))
+    ranges = list(itertools.pairwise(cuts))
     if threads == 1:
-        _add_stretch(vector_P, 0, vector_P.nbytes, work)
+        _add_range(vector_P, 0, vector_P.nbytes, work)
         return
     with concurrent.futures.ThreadPoolExecutor(threads) as pool:
-        for job in [pool.submit(_add_stretch, vector_P, start, stop, work) for start, stop in stretches]:
+        for job in [pool.submit(_add_range, vector_P, start, stop, work) for start, stop in ranges]:
             job.result()
 
 
-def _add_stretch(vector_P: Masked, start: int, stop: int, work: Sequence[tuple[Stream, np.ufunc]]) -> None:
-    """Streams over the bytes from ``start`` to ``stop`` of a vector."""
+def _add_range(vector_P: Masked, start: int, stop: int, work: Sequence[tuple[Stream, np.ufunc]]) -> None:
+    """Apply the streams to the bytes from ``start`` to ``stop`` of a vector."""
     width = vector_P.itemsize
     buffer = bytearray(BLOCK_BYTES)
     view = memoryview(buffer)

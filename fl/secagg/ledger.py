@@ -1,7 +1,7 @@
-"""What a site remembers for good: which attempts it took part in, what it revealed, which roster it saw.
+"""A site's durable secure aggregation record: its attempts, the shares it revealed, and the newest roster it saw.
 
-A session is memory and dies with its process; the ledger outlives it. The caller stores it *before* it sends the
-reply that the entry is about, so that a site which is killed at any instant reveals shares for a round at most once.
+A session exists only in memory; the ledger persists. The caller (``fl.secagg.driver``) saves it *before* sending the
+corresponding reply, so that a site reveals shares for a round at most once, even if it crashes at any point.
 """
 
 from __future__ import annotations
@@ -18,51 +18,51 @@ FORMAT = "fl-secagg-ledger/v1"
 
 @dataclasses.dataclass(slots=True)
 class RunEntry:
-    """A site's memory of one run."""
+    """A site's record of one run."""
 
     round: int = 0
-    """The latest round that it was in."""
+    """The latest round that the site took part in."""
 
     attempt: int = 0
-    """The latest attempt at it."""
+    """The latest attempt at that round."""
 
     stage: int = 0
-    """The latest stage of that attempt that it was asked for."""
+    """The latest stage of that attempt that was requested."""
 
     revealed: bool = False
-    """Whether shares were revealed for it; then no other attempt at this round is answered."""
+    """Whether shares were revealed for the round; if so, further attempts at it are refused."""
 
     survivors: tuple[str, ...] = ()
-    """Sites of the last sum that it helped to unmask."""
+    """The sites in the last sum that this site helped to unmask."""
 
     subjects: tuple[str, ...] = ()
-    """What the sum is about, if it answers a question about data."""
+    """``Query.subjects``, if the sum answers a query."""
 
 
 @dataclasses.dataclass(slots=True)
 class Ledger:
-    """A site's durable memory."""
+    """A site's durable secure aggregation record."""
 
     roster_version: int = 0
     """Newest roster seen."""
 
     roster_digest: bytes = b""
-    """And its hash."""
+    """The hash of that roster."""
 
     runs: dict[str, RunEntry] = dataclasses.field(default_factory=dict)
     """By run id."""
 
     together: dict[str, list[tuple[str, ...]]] = dataclasses.field(default_factory=dict)
-    """With which sites it answered questions, over all runs, by what they were about."""
+    """The cohorts with which the site has answered queries, over all runs, by subject."""
 
     answers: dict[str, list[str]] = dataclasses.field(default_factory=dict)
-    """Digests of the answers that it gave on a day."""
+    """Digests of the site's answers to queries, by day."""
 
     def open_attempt(self, config: RoundConfig) -> None:
-        """Enter an attempt.
+        """Record the start of an attempt.
 
         Raises:
-            AttemptError: If it, or a later one, was entered before, or shares of this round were revealed.
+            AttemptError: If this or a later attempt has already started, or shares of this round were revealed.
         """
         entry = self.runs.setdefault(config.run_id, RunEntry())
         where = f"round {config.round} of run {config.run_id}"
@@ -70,13 +70,13 @@ class Ledger:
             raise AttemptError(f"{where} is over: this site is in round {entry.round}")
         if config.round == entry.round:
             if entry.revealed:
-                raise AttemptError(f"{where} was unmasked before; its update is summed once")
+                raise AttemptError(f"{where} was already unmasked; an update is summed only once")
             if config.attempt <= entry.attempt:
-                raise AttemptError(f"attempt {config.attempt} at {where} was used before")
+                raise AttemptError(f"attempt {config.attempt} at {where} was already used")
         entry.round, entry.attempt, entry.stage, entry.revealed = config.round, config.attempt, 0, False
 
     def enter(self, config: RoundConfig, stage: int) -> None:
-        """Enter a later stage of an attempt, so that an older copy of its session cannot answer the stage again.
+        """Record a later stage of an attempt, so that an old copy of the session cannot answer that stage again.
 
         Raises:
             AttemptError: If that stage was entered before, or a later attempt has begun.
@@ -84,37 +84,37 @@ class Ledger:
         entry = self.runs.get(config.run_id, RunEntry())
         if (entry.round, entry.attempt) != (config.round, config.attempt) or stage <= entry.stage:
             raise AttemptError(
-                f"stage {stage} of attempt {config.attempt} at round {config.round} was answered, or given up, before"
+                f"stage {stage} of attempt {config.attempt} at round {config.round} was already answered or aborted"
             )
         entry.stage = stage
 
     def concern(self, config: RoundConfig, subjects: tuple[str, ...]) -> None:
-        """Note what the sum of an attempt will be about."""
+        """Record the subjects of an attempt's sum."""
         self.runs[config.run_id].subjects = subjects
 
     def check_company(self, config: RoundConfig, survivors: tuple[str, ...]) -> None:
-        """Refuse a sum about what was summed before, with one site more or less: the difference is that site's answer.
+        """Prevent a differencing attack: refuse a cohort that differs by one site from an earlier one on a subject.
 
         Raises:
-            PolicyError: Naming what it is about.
+            PolicyError: With the subject.
         """
         for subject in self.runs.get(config.run_id, RunEntry()).subjects:
             for before in self.together.get(subject, ()):
                 if len({*before} ^ {*survivors}) == 1:
                     raise PolicyError(
-                        f"{subject} was answered before with one site more or less, whose answer is the difference",
-                        hint="ask the same sites as then, or wait until two more have joined",
+                        f"{subject} was already queried with one site more or less; the difference would reveal it",
+                        hint="query the same sites as before, or wait until two more have joined",
                     )
 
     def reveal(self, config: RoundConfig, survivors: tuple[str, ...]) -> None:
-        """Note that shares of an attempt are about to be revealed.
+        """Record that the shares of an attempt are about to be revealed.
 
         Raises:
-            AttemptError: If they were before, or a later attempt has begun.
+            AttemptError: If they were already revealed, or a later attempt has begun.
         """
         entry = self.runs.get(config.run_id, RunEntry())
         if (entry.round, entry.attempt) != (config.round, config.attempt) or entry.revealed:
-            raise AttemptError(f"round {config.round} of run {config.run_id} was unmasked, or begun anew, before")
+            raise AttemptError(f"round {config.round} of run {config.run_id} was already unmasked or restarted")
         entry.revealed, entry.survivors = True, survivors
         for subject in entry.subjects:
             known = self.together.setdefault(subject, [])
@@ -122,11 +122,11 @@ class Ledger:
                 known.append(survivors)
 
     def last_survivors(self, run_id: str) -> frozenset[str]:
-        """Sites of the last sum of a run that this site helped to unmask."""
+        """Return the sites in the last sum of a run that this site helped to unmask."""
         return frozenset(self.runs.get(run_id, RunEntry()).survivors)
 
     def encode(self) -> bytes:
-        """The ledger as JSON."""
+        """Serialise the ledger as JSON."""
         document = {
             "format": FORMAT,
             "roster_version": self.roster_version,
@@ -139,10 +139,10 @@ class Ledger:
 
     @classmethod
     def decode(cls, data: bytes) -> Ledger:
-        """The ledger of ``encode``.
+        """Parse the output of ``encode``.
 
         Raises:
-            SecAggError: If it is damaged; a site that lost its memory must not go on as if it were new.
+            SecAggError: If it is damaged. A site must not continue with an empty ledger instead.
         """
         try:
             document: dict[str, Any] = json.loads(data)

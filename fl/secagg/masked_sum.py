@@ -1,6 +1,6 @@
-"""The server's running sum of masked vectors, and what a round reveals in the end.
+"""The running sum of masked vectors that ``AggregatorSession`` keeps, and the result of a round.
 
-Three vectors are held at most, for any number of sites: the sum, the one that is arriving, the decoded mean.
+For any number of sites, at most three vectors are in memory: the sum, the incoming vector, and the decoded mean.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from fl.secagg.vectors import Pieces, gather, vector_digest
 from fl.updates import at_server
 
 IN_SUM: Pieces = ()
-"""Stands for a vector that a restored sum holds already."""
+"""Placeholder for a vector that is already included in a restored sum."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RoundSum:
-    """What a round revealed.
+    """The unmasked result of a round.
 
     Attributes:
         mean_P: Weighted mean of the survivors' updates, float32, shape ``(P,)``.
         side: Examples, weight and metrics of all survivors together.
-        survivors: Whose updates are in it.
-        dropped: Sites of the cohort whose updates are not.
+        survivors: The sites whose updates are in the sum.
+        dropped: The other sites of the cohort.
         receipt: The signed transcript.
         integers_P: The exact sum, if the session's quantisation leaves integers unchanged.
     """
@@ -48,11 +48,11 @@ class RoundSum:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """Why a site is out of a session, or which of its shares were skipped.
+    """Why a site was excluded from a session, or which of its shares were skipped.
 
     Attributes:
-        stage: Where.
-        error: The class of the failed check; of a refusal, the one that the site names.
+        stage: The stage in which it happened.
+        error: The exception class of the failed check; for a refusal, the class that the site reports.
         reason: One line.
         refused: Whether the site itself refused.
     """
@@ -77,37 +77,37 @@ class MaskedSum:
         self._buffer: Vector | None = None
 
     def check_side(self, side: bytes) -> None:
-        """Refuse a side vector of another length.
+        """Refuse a side vector of the wrong length.
 
         Raises:
-            MessageError: If it is not as long as the configuration says.
+            MessageError: If its length does not match the configuration.
         """
         pieces(side, 8, self._side.size)
 
     def add(self, vector: Pieces, digest: bytes, site: str) -> None:
-        """Add a site's masked vector once all of it is there and is the one that was signed.
+        """Add a site's masked vector, once it is complete and matches the signed digest.
 
         Raises:
-            VectorError: If it is not; the sum is as it was.
+            VectorError: If it does not; the sum is unchanged.
         """
         if vector is IN_SUM:
             return
         length, dtype = self._config.length, self._config.ring.dtype
-        came = gather(vector, length, dtype, self._buffer)
-        self._buffer = None if came is vector else came
-        if vector_digest(came) != digest:
+        received = gather(vector, length, dtype, self._buffer)
+        self._buffer = None if received is vector else received
+        if vector_digest(received) != digest:
             raise VectorError(f"the masked vector of {site} is not the one that it signed")
         if self.vector is None:
-            self.vector = came.copy()
+            self.vector = received.copy()
         else:
-            np.add(self.vector, came, out=self.vector)
+            np.add(self.vector, received, out=self.vector)
 
     def add_side(self, side: bytes) -> None:
         """Add a site's side vector."""
         self._side += np.frombuffer(side, "<u8")
 
     def finish(self) -> None:
-        """No further vector comes: forget the buffer."""
+        """Release the receive buffer after the last vector."""
         self._buffer = None
 
     def unmask(
@@ -119,7 +119,7 @@ class MaskedSum:
             ``mean_P``, ``side`` and ``integers_P`` of a ``RoundSum``.
 
         Raises:
-            UnmaskError: If the sum does not carry its check values.
+            UnmaskError: If the sum has the wrong check values.
         """
         config, vector = self._config, self.vector
         if vector is None:

@@ -1,4 +1,4 @@
-"""The messages of the five stages, as bytes with one encoding, and what their signatures cover.
+"""The messages of the five stages, their canonical encoding, and what their signatures cover.
 
 A message is ``enc(protocol, kind, field, ...)``; ``decode`` accepts exactly the fields of its kind. Every reply ends
 with the sender's signature over the fields before it and over the session it belongs to (``context``: the
@@ -9,7 +9,7 @@ stage           server to site                           site to server
 ==============  =======================================  =================================================
 R0 advertise    ``Proposal``                             ``Advertisement``
 R1 share        ``Keys``                                 ``Shares``
-R2 mask         ``Masking``                              ``MaskedInput`` (and the masked vector beside it)
+R2 mask         ``Masking``                              ``MaskedInput`` (and, separately, the vector)
 R3 agree        ``Survivors``                            ``Agreement``
 R4 unmask       ``Agreements``                           ``Reveal``
 any                                                      ``Refusal``
@@ -39,7 +39,7 @@ MAX_BYTES = 64 << 20
 """Largest message: 4096 sites' shares with room to spare. The masked vector is not part of one."""
 
 REMEMBERED = 3 * 4096
-"""Public messages of the largest session."""
+"""Cache size: the number of public messages in the largest session."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class Message:
     """Exact sizes of fields of bytes."""
 
     def encode(self) -> bytes:
-        """The message's bytes."""
+        """Serialise the message."""
         return enc(PROTOCOL, self.KIND, *self._fields())
 
     def _fields(self) -> list[bytes]:
@@ -60,10 +60,10 @@ class Message:
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """The message in these bytes.
+        """Parse a message.
 
         Raises:
-            MessageError: If they are not a whole message of this kind.
+            MessageError: If they are not a complete message of this kind.
         """
         if not isinstance(data, bytes) or len(data) > MAX_BYTES:
             raise MessageError(f"a {cls.KIND} message has at most {MAX_BYTES} bytes")
@@ -71,10 +71,10 @@ class Message:
         if parts[:1] != [PROTOCOL.encode()]:
             raise MessageError(f"not a message of {PROTOCOL}")
         if parts[1:2] != [cls.KIND.encode()]:
-            raise MessageError(f"another message where {cls.KIND} was expected")
+            raise MessageError(f"expected a {cls.KIND} message, got another kind")
         types = _types(typing.cast(Any, cls))
         if len(parts) != 2 + len(types):
-            raise MessageError(f"a {cls.KIND} message has {len(types)} fields, {len(parts) - 2} came")
+            raise MessageError(f"a {cls.KIND} message has {len(types)} fields, got {len(parts) - 2}")
         values: dict[str, Any] = {}
         for (name, kind), part in zip(types, parts[2:], strict=True):
             if kind is str:
@@ -95,7 +95,7 @@ def _types(cls: Any) -> list[tuple[str, Any]]:
 
 
 def kind_of(data: bytes) -> str:
-    """The kind of a message, unchecked otherwise; empty if it has none, which decoding it then explains."""
+    """Return a message's kind without validating it; empty if it has none, in which case ``decode`` reports why."""
     try:
         parts = dec(data) if len(data) <= MAX_BYTES else []
         return dec_text(parts[1]) if len(parts) > 1 and parts[0] == PROTOCOL.encode() else ""
@@ -113,14 +113,14 @@ class SignedMessage(Message):
     signature: bytes = b""
 
     def signed(self, identity: Identity, context: bytes) -> Self:
-        """The same message with its signature."""
+        """Return a signed copy of the message."""
         return dataclasses.replace(self, signature=identity.sign(self.KIND, *self._covered(context)))
 
     def check(self, public: bytes, context: bytes) -> None:
         """Check the signature.
 
         Raises:
-            SignatureError: If it is not this site's over this message in this context.
+            SignatureError: If it is not this site's signature over this message in this context.
         """
         verify(public, self.signature, f"site {self.site}", self.KIND, *self._covered(context))
 
@@ -131,10 +131,10 @@ class SignedMessage(Message):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class PublicMessage(SignedMessage):
-    """A reply that the server shows to every site; it holds no secret.
+    """A reply that the server forwards to every site; it contains no secret.
 
-    A process reads and checks the same bytes once: n simulated sites would do it n times. Only what has passed is
-    remembered, with all that the check hangs on.
+    Parsing and verification are cached per process, because n simulated sites would otherwise repeat them n times.
+    Only successful results are cached, keyed by all inputs of the check.
     """
 
     @classmethod
@@ -148,18 +148,18 @@ class PublicMessage(SignedMessage):
         _checked(self, public, context)
 
 
-_forgetters: list[Callable[[], None]] = []
+_cache_clearers: list[Callable[[], None]] = []
 
 
-def remembered(most: int) -> Callable[[Callable[..., T]], functools._lru_cache_wrapper[T]]:
-    """Keep so many results of a function of public bytes, until ``forget_public``."""
+def remembered(maxsize: int) -> Callable[[Callable[..., T]], functools._lru_cache_wrapper[T]]:
+    """Cache this many results of a function of public bytes, until ``clear_public_caches``."""
 
-    def keep(function: Callable[..., T]) -> functools._lru_cache_wrapper[T]:
-        kept = functools.lru_cache(maxsize=most)(function)
-        _forgetters.append(kept.cache_clear)
-        return kept
+    def decorate(function: Callable[..., T]) -> functools._lru_cache_wrapper[T]:
+        cached = functools.lru_cache(maxsize=maxsize)(function)
+        _cache_clearers.append(cached.cache_clear)
+        return cached
 
-    return keep
+    return decorate
 
 
 @remembered(REMEMBERED)
@@ -171,9 +171,9 @@ _checked = remembered(REMEMBERED)(SignedMessage.check)
 
 
 def forget_public() -> None:
-    """Have the next site in this process read and check everything itself, as one that has its own does."""
-    for forget in _forgetters:
-        forget()
+    """Clear the caches, so that the next site in this process verifies everything itself, as a deployed site does."""
+    for clear in _cache_clearers:
+        clear()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -208,7 +208,7 @@ class Keys(Message):
 class Shares(Message):
     """R1, from a site: its header, the encrypted shares for the others, and a commitment to every share.
 
-    ``ciphertexts`` (82 bytes each) and ``commitments`` (64 each: self mask, mask key) stand in the order of the
+    ``ciphertexts`` (82 bytes each) and ``commitments`` (64 each: self mask, mask key) are in the order of the
     session's sites; a site's ciphertext for itself is zeros. The header's signature covers a hash of the commitments.
     """
 
@@ -220,7 +220,7 @@ class Shares(Message):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SharesHeader(PublicMessage):
-    """The signed part of R1: what the others need to know besides their own share."""
+    """The signed part of R1, which every other site receives together with its share."""
 
     KIND: ClassVar[str] = "share"
     SIZES: ClassVar[dict[str, int]] = {"signature": 64, "root": 32, "self_hash": 32, "nonce": 32}
@@ -242,7 +242,7 @@ class Masking(Message):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class MaskedInput(SignedMessage):
-    """R2, from a site: the digest of its masked vector (which travels beside it) and its masked side vector."""
+    """R2, from a site: the digest of its masked vector (which is sent separately) and its masked side vector."""
 
     KIND: ClassVar[str] = "mask"
     SIZES: ClassVar[dict[str, int]] = {"signature": 64, "digest": 32, "sharers": 32}
@@ -253,7 +253,7 @@ class MaskedInput(SignedMessage):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Survivors(Message):
-    """R3, to all survivors: who they are, what was hashed of the sharers, and the model."""
+    """R3, to all survivors: their ids, the hash of the sharers, and the model's digest."""
 
     KIND: ClassVar[str] = "survivors"
     SIZES: ClassVar[dict[str, int]] = {"sharers": 32, "model": 32}
@@ -287,7 +287,7 @@ class Reveal(SignedMessage):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Refusal(SignedMessage):
-    """From a site, at any stage: which check failed, in words. Signed over the request that it refuses."""
+    """From a site, at any stage: the check that failed. Signed over the request that it refuses."""
 
     KIND: ClassVar[str] = "refusal"
     error: str
@@ -296,30 +296,30 @@ class Refusal(SignedMessage):
 
 
 def refusal_context(request: bytes) -> bytes:
-    """What a refusal is bound to: the request's bytes."""
+    """Return the signature context of a refusal: a hash of the request's bytes."""
     return H("request", request)
 
 
 def agreement_context(sid2: bytes, config: bytes, model: bytes, sharers: bytes, survivors: Sequence[str]) -> bytes:
-    """What an agreement covers: session and model (``sid2``), configuration, model, sharers, survivors."""
+    """Return the signature context of an agreement: ``sid2``, configuration, model, sharers and survivors."""
     return enc(sid2, config, model, sharers, names_hash("survivors", survivors))
 
 
 def names_hash(label: str, sites: Sequence[str]) -> bytes:
-    """A hash of a set of sites, in the order of their ids."""
+    """Hash a set of sites, in the order of their ids."""
     return H(label, *sorted(sites))
 
 
 def ordered_names(names: Sequence[str], what: str) -> tuple[str, ...]:
-    """Names that must come sorted and once each.
+    """Check that names are sorted and unique, and return them.
 
     Raises:
-        DuplicateError: If one comes twice.
+        DuplicateError: If one appears twice.
         MessageError: If they are out of order.
     """
     for before, after in itertools.pairwise(names):
         if before == after:
-            raise DuplicateError(f"the site {before} stands twice among the {what}")
+            raise DuplicateError(f"the site {before} appears twice among the {what}")
         if before > after:
             raise MessageError(f"the {what} are not in the order of their ids")
     return tuple(names)

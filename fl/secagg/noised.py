@@ -1,4 +1,4 @@
-"""A private round in the ring of a masked sum: each site's vector as integers, with its share of the noise."""
+"""Distributed differential privacy in a masked sum: the step that quantises a site's vector and adds its noise."""
 
 from __future__ import annotations
 
@@ -20,42 +20,42 @@ from fl.updates.base import Vector
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Noise(Step):
-    """Rounds a sum over records to the round's grid, and adds noise. Every site counts the same."""
+    """Quantises a sum over records, and adds noise. All sites have the same weight."""
 
     grid: Grid
-    """The round's."""
+    """The round's quantisation."""
 
     behind: int = 0
-    """How many elements the vector has behind them, for whoever sends it to fill."""
+    """Extra elements to reserve at the end of the vector, for the sender to fill."""
 
     key: bytes | None = dataclasses.field(default=None, repr=False)
-    """32 secret random bytes for the noise of one vector; at the site."""
+    """At a site: 32 secret random bytes for the noise of one vector."""
 
     def at_site(self, update: LocalUpdate) -> LocalUpdate:
-        """The sum as integers, shape ``(d + behind,)``.
+        """Return the noised sum as integers, shape ``(d + behind,)``.
 
         Raises:
-            UnfitUpdateError: If it has another size than the round's.
+            InvalidUpdateError: If it has the wrong size.
         """
         if update.vector_P.shape != (self.grid.elements,):
-            raise UnfitUpdateError(f"the sum has {update.vector_P.size} elements, the round {self.grid.elements}")
+            raise UnfitUpdateError(f"the sum has {update.vector_P.size} elements, expected {self.grid.elements}")
         sent = np.zeros(self.grid.elements + self.behind, np.uint32)
         sent[: self.grid.elements] = noised(update.vector_P, self.grid, self.key or b"")
         return dataclasses.replace(update, vector_P=sent, weight=1.0, clipped=0)
 
     def at_server(self, sum_P: Vector, weight: float) -> F32:
-        """The sum over all sites' records, with its noise."""
+        """Return the noised sum over all sites' records."""
         return noise.decode(sum_P[: self.grid.elements], self.grid)
 
 
 def noised(vector: Vector, grid: Grid, key: bytes) -> noise.U32:
-    """A site's vector as integers with noise, which hangs on a key of 32 secret bytes that is used once."""
+    """Quantise a site's vector and add noise generated from ``key``, 32 secret bytes that are used only once."""
     stream = cipher(key, 0, AES_SUITE, length_bytes=noise.keystream_bytes(grid.elements))
     return noise.encode(vector, grid, partial(fill, stream))
 
 
 def noisy_sites(terms: Terms, limits: Thresholds) -> int:
-    """How many sites' noise is in every sum of a session: all but the dropouts, and those that may add none.
+    """Return how many sites' noise is guaranteed to be in a sum: all except dropouts and possibly corrupt sites.
 
     Example:
         >>> from fl.secagg.parameters import thresholds

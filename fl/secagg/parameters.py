@@ -1,7 +1,7 @@
-"""Thresholds as functions of the number of sites, which every site computes itself.
+"""The protocol's thresholds as functions of the number of sites. The server and every site compute them separately.
 
-Letters: n sites that advertised keys, n_c of them possibly corrupt, t shares needed to unmask, D_max dropouts
-allowed after keys were advertised, min_agg inputs that a sum must cover at least.
+Notation: n sites that advertised keys, n_c of them possibly corrupt, t shares needed to unmask, D_max dropouts
+allowed after keys were advertised, min_agg the minimum number of inputs in a sum.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ MIN_SITES = 3
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Thresholds:
-    """What holds for a session of ``n`` sites."""
+    """The thresholds of a session of ``n`` sites."""
 
     n: int
     """Sites that advertised keys: |U1|."""
@@ -26,27 +26,27 @@ class Thresholds:
     """n_c: how many may collude with the server."""
 
     threshold: int
-    """t: shares, and signatures, that unmasking takes."""
+    """t: the number of shares, and of signatures, needed to unmask."""
 
     max_dropouts: int
-    """D_max: how many sites may drop after keys were advertised."""
+    """D_max: how many sites may drop out after keys were advertised."""
 
     min_aggregate: int
-    """min_agg: how many inputs a sum covers at least."""
+    """min_agg: the minimum number of inputs in a sum."""
 
     @property
     def honest_survivors(self) -> int:
-        """How many honest sites are in a sum at least: all that drop may be honest ones."""
+        """The minimum number of honest sites in a sum, assuming that all dropouts are honest."""
         return self.n - self.corrupt - self.max_dropouts
 
 
 def thresholds(n: int, *, max_dropout_fraction: float = 1.0, most_dropouts: int | None = None) -> Thresholds:
-    """The thresholds of a session.
+    """Compute the thresholds of a session.
 
     Args:
         n: |U1|, at least 3.
         max_dropout_fraction: A cap on dropouts as a fraction of ``n``, besides ``n - t``.
-        most_dropouts: Another, as a number.
+        most_dropouts: A further cap on dropouts, as a number of sites.
 
     Raises:
         TooFewSurvivorsError: If ``n`` is below 3.

@@ -1,7 +1,7 @@
-"""The site's own floors: a file at the site that the server's proposal is checked against.
+"""A site owner's secure aggregation requirements: the ``[secagg]`` table of ``policy.toml``.
 
-The server chooses cohort, profile and clips; the site owner says what is acceptable. What is below a floor is
-refused with a signed reply that says which key forbids it, and nothing is trained.
+The server chooses the cohort, profile and clipping ranges, and ``fl.secagg.attempt`` checks them against this policy.
+A proposal that violates it gets a signed refusal that names the key, and nothing is trained.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from fl.secagg.parameters import MIN_SITES, Thresholds
 from fl.secagg.profiles import AES_SUITE, CHACHA_SUITE
 
 POLICY = "policy.toml"
-"""The policy file's name, beside the site's keys."""
+"""The name of the policy file, in the directory of the site's keys."""
 
 TABLES = ("secagg", "apps", "hours", "limits", "data", "privacy", "vote")
-"""Tables of a site's policy file; all but the first are the link's and the runner's (``edge.policy``)."""
+"""The valid tables of a site's policy file. Only the first is read here; see also ``edge.policy``."""
 
-WHOLE = "write it again, or remove it: without a file everything is allowed"
-"""The hint for a policy file of which something is missing."""
+WHOLE = "restore the file, or delete it to allow everything"
+"""The hint for a truncated policy file."""
 
 
 def is_blank(text: str) -> bool:
-    """Whether a policy file has not one key and not one comment: a disk was full, or a copy broke off."""
+    """Return whether a policy file has no key and no comment, as after a full disk or an interrupted copy."""
     return all(not line.strip() or (line.lstrip().startswith("[") and "#" not in line) for line in text.split("\n"))
 
 
@@ -41,17 +41,17 @@ class SitePolicy:
     """Whether the site refuses to train or evaluate without secure aggregation."""
 
     min_cohort: int = 1
-    """Fewest sites that are asked in a round in clear. The server says how many, and could lie; with secure aggregation
-    ``min_sites`` holds instead, which it cannot get around."""
+    """Minimum cohort size of an unmasked round. The server reports the size and could lie. With secure aggregation
+    ``min_sites`` applies instead, which the protocol enforces."""
 
     min_sites: int = MIN_SITES
-    """Fewest sites whose keys are in a session."""
+    """Minimum number of sites that advertise keys in a session."""
 
     min_aggregate: int = MIN_SITES
-    """Fewest updates in a sum that may be unmasked."""
+    """Minimum number of updates in a sum that may be unmasked."""
 
     max_dropout_fraction: float = 1.0
-    """Most sites that may drop during a session, as a fraction."""
+    """Maximum fraction of the sites that may drop out during a session."""
 
     profiles: tuple[str, ...] = ("standard", "packed16")
     """Acceptable profiles."""
@@ -63,17 +63,17 @@ class SitePolicy:
     """Largest acceptable bound on an element of the update."""
 
     max_parameters: int = 2**33
-    """Largest acceptable model."""
+    """Maximum number of model parameters."""
 
     max_attempts: int = 8
-    """Attempts at one round that the site takes part in."""
+    """Maximum number of attempts at one round."""
 
     min_difference: int = 0
-    """Refuse survivors that differ from the last round's in fewer sites than this, unless they are the same; 0 allows
-    any. Two sums over nearly the same sites differ by nearly one site's update."""
+    """Refuse a set of survivors that differs from the last round's in fewer sites than this, unless it is identical; 0
+    allows any. The difference of two sums over nearly the same sites approximates one site's update."""
 
     privacy_required: bool = False
-    """Whether a round without noise at the sites is refused; ``privacy.required`` is another name for it."""
+    """Whether the site refuses rounds without differential privacy; ``privacy.required`` is an alias."""
 
     aggregator: str = ""
     """Public key of the only acceptable aggregator, in hexadecimal; any if empty."""
@@ -90,7 +90,7 @@ class SitePolicy:
 
     @classmethod
     def from_file(cls, path: Path) -> SitePolicy:
-        """The policy of a TOML file; its ``[secagg]`` table.
+        """Load the ``[secagg]`` table of a TOML file.
 
         Raises:
             ConfigError: On a missing file, an unknown table or key, or a value out of its range.
@@ -98,72 +98,72 @@ class SitePolicy:
         text = read_text(path)
         tables = parse_toml(text, str(path))
         for table in tables:
-            if table not in TABLES:  # a misspelt table would otherwise be a site without floors
+            if table not in TABLES:  # a misspelt table would otherwise disable its restrictions
                 raise unknown("table", table, TABLES)
         if is_blank(text):
-            raise ConfigError(f"{path} is empty: what it forbids is unknown", hint=WHOLE)
+            raise ConfigError(f"{path} is empty, so the site's restrictions are unknown", hint=WHOLE)
         found = load(cls, tables.get("secagg", {}), table="secagg")
-        by_other_name = tables.get("privacy", {}).get("required", False)
-        return dataclasses.replace(found, privacy_required=True) if by_other_name else found
+        is_required_by_alias = tables.get("privacy", {}).get("required", False)
+        return dataclasses.replace(found, privacy_required=True) if is_required_by_alias else found
 
     def check_clear(self, phase: str) -> None:
-        """Refuse to ``train`` or ``evaluate`` in clear, if secure aggregation is required here.
+        """Refuse to ``train`` or ``evaluate`` unmasked, if the site requires secure aggregation.
 
         Raises:
-            PolicyError: As below.
+            PolicyError: If ``required`` is set.
         """
-        self._need(not self.required, "required", f"to {phase} in clear")
+        self._require(not self.required, "required", f"to {phase} without secure aggregation")
 
     def check_cohort(self, cohort: int) -> None:
-        """Refuse to train in clear with too few others.
+        """Refuse to send an unmasked update in too small a cohort.
 
         Raises:
-            PolicyError: As below.
+            PolicyError: If the cohort is smaller than ``min_cohort``.
         """
         if cohort < self.min_cohort:
-            asks = f"asks {cohort} sites" if cohort else "does not say how many sites it asks"
+            actual = f"the cohort has {cohort} sites" if cohort else "the server does not report the cohort size"
             raise PolicyError(
-                f"the site's policy has secagg.min_cohort = {self.min_cohort}, the server {asks}",
-                hint="ask more sites in round.cohort and round.min_online, or the site owner about secagg.min_cohort",
+                f"the site's policy has secagg.min_cohort = {self.min_cohort}, but {actual}",
+                hint="raise round.cohort and round.min_online, or ask the site owner about secagg.min_cohort",
             )
 
     def check_proposal(self, config: RoundConfig) -> None:
-        """Refuse a configuration below a floor.
+        """Refuse a configuration that violates the policy.
 
         Raises:
-            PolicyError: Naming the key, its value here, and what was proposed.
+            PolicyError: With the policy key, its value, and the proposed value.
         """
-        self._need(config.profile in self.profiles, "profiles", config.profile)
-        self._need(config.suite in self.suites, "suites", config.suite)
-        self._need(max(config.clips) <= self.max_clip, "max_clip", max(config.clips))
-        self._need(config.parameters <= self.max_parameters, "max_parameters", config.parameters)
-        self._need(config.n_max >= self.min_sites, "min_sites", config.n_max)
-        self._need(config.attempt <= self.max_attempts, "max_attempts", config.attempt)
-        self._need(not self.privacy_required or config.terms is not None, "privacy_required", config.privacy)
-        self._need(self.aggregator in ("", config.aggregator), "aggregator", config.aggregator)
+        self._require(config.profile in self.profiles, "profiles", config.profile)
+        self._require(config.suite in self.suites, "suites", config.suite)
+        self._require(max(config.clips) <= self.max_clip, "max_clip", max(config.clips))
+        self._require(config.parameters <= self.max_parameters, "max_parameters", config.parameters)
+        self._require(config.n_max >= self.min_sites, "min_sites", config.n_max)
+        self._require(config.attempt <= self.max_attempts, "max_attempts", config.attempt)
+        self._require(not self.privacy_required or config.terms is not None, "privacy_required", config.privacy)
+        self._require(self.aggregator in ("", config.aggregator), "aggregator", config.aggregator)
 
     def check_session(self, actual: Thresholds) -> None:
-        """Refuse a session whose actual size is below a floor.
+        """Refuse a session whose actual size or dropout limit violates the policy.
 
         Raises:
             PolicyError: As above.
         """
-        self._need(actual.n >= self.min_sites, "min_sites", actual.n)
+        self._require(actual.n >= self.min_sites, "min_sites", actual.n)
         allowed = math.floor(self.max_dropout_fraction * actual.n)
-        self._need(actual.max_dropouts <= allowed, "max_dropout_fraction", f"{actual.max_dropouts} of {actual.n}")
+        self._require(actual.max_dropouts <= allowed, "max_dropout_fraction", f"{actual.max_dropouts} of {actual.n}")
 
     def check_survivors(self, survivors: frozenset[str], before: frozenset[str]) -> None:
-        """Refuse survivors that are too few, or too like the last round's.
+        """Refuse a set of survivors that is too small, or too similar to the last round's.
 
         Raises:
             PolicyError: As above.
         """
-        self._need(len(survivors) >= self.min_aggregate, "min_aggregate", len(survivors))
+        self._require(len(survivors) >= self.min_aggregate, "min_aggregate", len(survivors))
         difference = len(survivors ^ before)
         alike = bool(before) and 0 < difference < self.min_difference
-        self._need(not alike, "min_difference", difference)
+        self._require(not alike, "min_difference", difference)
 
-    def _need(self, holds: bool, key: str, proposed: object) -> None:
+    def _require(self, holds: bool, key: str, proposed: object) -> None:
         if not holds:
             raise PolicyError(
                 f"the site's policy has secagg.{key} = {getattr(self, key)!r}, the server proposes {proposed}",

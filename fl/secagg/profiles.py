@@ -1,9 +1,9 @@
-"""Named parameter sets and cipher suites. A profile is chosen by name; its numbers are not options.
+"""Named parameter sets and cipher suites. ``secagg.profile`` selects a set; its values are not configurable.
 
-``standard`` has 32-bit integers: 4 bytes a parameter, error far below float32's own. ``packed16`` has 16-bit ones:
-half the bytes, for up to 128 sites, with a rounding error that training tolerates (docs/secagg). ``tests_only``
-switches to the sparse mask graph at a dozen sites with a bound of 2**-6, so that tests reach that code; a site
-refuses it unless its policy says otherwise.
+``standard`` uses 32-bit integers: 4 bytes per parameter, with an error far below float32's own. ``packed16`` uses
+16-bit integers: half the bytes, for up to 128 sites, with a rounding error that training tolerates (docs/secagg).
+``tests_only`` switches to the sparse mask graph at 12 sites with a failure bound of 2**-6, so that tests reach that
+code; a site refuses it unless its policy allows it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SUITES = (AES_SUITE, CHACHA_SUITE)
 """Cipher suites; they differ in the mask stream only. ChaCha20 is for processors without AES instructions."""
 
 MAX_SITES = 4096
-"""Largest cohort: shares are dense, so the key plane grows with its square."""
+"""Largest cohort. Every site deals shares to every other, so key traffic grows quadratically."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,10 +34,10 @@ class Profile:
     """One parameter set.
 
     Attributes:
-        name: What configuration files call it.
+        name: The name used in configuration files.
         ring_bits: b; the sum is taken modulo ``2**ring_bits``.
-        q_min: The smallest largest quantised value that still carries an update.
-        canaries: How many check values stand at the end of the vector.
+        q_min: The smallest ``q_max`` that still represents an update accurately enough.
+        canaries: The number of constant check values at the end of the vector.
         sparse_above: Above this many sites the mask graph is sparse.
         graph_bits: The sparse graph fails with probability at most ``2**-graph_bits``.
     """
@@ -61,29 +61,29 @@ class Profile:
 
     @property
     def trailer(self) -> int:
-        """Elements behind the parameters: weight, count, canaries."""
+        """The number of elements after the parameters: weight, count, canaries."""
         return 2 + self.canaries
 
     @property
     def max_sites(self) -> int:
-        """How many sites the ring has room for."""
+        """The largest number of sites whose sum cannot overflow."""
         return min(MAX_SITES, self.largest // self.q_min)
 
     def q_max(self, n_max: int) -> int:
-        """The largest quantised value of one site, such that ``n_max`` of them cannot overflow.
+        """Return the largest quantised value of one site, such that ``n_max`` of them cannot overflow.
 
         Raises:
             RingError: If that many sites do not fit, naming the limit.
         """
         if n_max > self.max_sites:
             raise RingError(
-                f"{n_max} sites, the profile {self.name} has room for {self.max_sites}",
-                hint='invite fewer sites a round, or use profile = "standard"',
+                f"the round has {n_max} sites, but the profile {self.name} supports at most {self.max_sites}",
+                hint='lower round.cohort, or use profile = "standard"',
             )
         return self.largest // n_max
 
     def check_values(self, count: int) -> tuple[int, ...]:
-        """What the trailer behind the weight must hold in a sum of ``count`` sites: the count and the canaries."""
+        """Return the expected trailer after the weight in a sum of ``count`` sites: the count and the canaries."""
         modulus = 2**self.ring_bits
         return (count % modulus, *(CANARY * (1 + k) * count % modulus for k in range(self.canaries)))
 
@@ -99,10 +99,10 @@ PROFILES = {
 
 
 def profile_named(name: str) -> Profile:
-    """The profile of that name.
+    """Look up a profile by name.
 
     Raises:
-        ConfigError: If there is none, naming the nearest.
+        ConfigError: If it is unknown; the message suggests the closest name.
     """
     if name not in PROFILES:
         raise unknown("profile", name, PROFILES)

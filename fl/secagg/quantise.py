@@ -1,4 +1,4 @@
-"""Updates in the ring of a masked sum: the steps that they go through, and the check values behind them."""
+"""Builds a session's ``fl.updates`` steps, and the trailer whose check values show that the masks cancelled."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Quantised:
 
     Attributes:
         vector: Shape ``(P + trailer,)``: signed integers in two's complement, then the trailer.
-        clipped: How many elements lay outside their bound.
+        clipped: The number of elements that were clipped.
     """
 
     vector: Vector
@@ -37,12 +37,12 @@ class Quantised:
 def steps_of(
     config: RoundConfig, dither_key: bytes | None = None, limits: Thresholds | None = None
 ) -> tuple[Step, ...]:
-    """What happens to an update of a session; both ends make it from the proposal.
+    """Return the steps applied to each update of a session. Sites and server both derive them from the proposal.
 
     Args:
         config: The proposal.
-        dither_key: 32 secret random bytes, used for one update only; at the site.
-        limits: Of the session: how much noise a site adds hangs on them; at the site.
+        dither_key: At a site: 32 secret random bytes, used for one update only.
+        limits: At a site: the session's thresholds, which determine how much noise it adds.
     """
     if config.terms:
         noisy = noisy_sites(config.terms, limits) if limits else 1
@@ -53,10 +53,10 @@ def steps_of(
 
 
 def masked_form(steps: Sequence[Step], update: LocalUpdate, profile: Profile, n_max: int) -> LocalUpdate:
-    """An update as it is masked: after all steps, with the trailer behind it.
+    """Apply all steps to an update and append the trailer, so that it is ready to be masked.
 
     Raises:
-        UpdateError: If a step cannot take it.
+        UpdateError: If the update is invalid.
     """
     try:
         sent = at_site(steps, update)
@@ -79,22 +79,21 @@ def quantise(
     dither_key: bytes,
     out: Vector | None = None,
 ) -> Quantised:
-    """Turn one site's update into the integers that are summed, without the steps before.
+    """Quantise one site's update for summation, without L2 clipping or weighting by examples.
 
     Args:
         update_P: Local minus global parameters, float32, shape ``(P,)``.
         sizes_T: Elements of each tensor; they add up to P.
-        clips_T: Largest absolute value of each tensor; what lies outside is clipped to it.
+        clips_T: The clipping range of each tensor, as an absolute value.
         weight: w, in (0, 1].
         profile: Ring and trailer.
-        n_max: Most sites that can take part: a sum of that many cannot overflow.
+        n_max: Maximum number of sites; a sum of that many cannot overflow.
         dither_key: 32 secret random bytes, used for this update only.
-        out: Memory for the vector, to be used again from round to round; made if not given.
+        out: An output buffer to reuse across rounds; allocated if not given.
 
     Raises:
-        UpdateError: If the update holds NaN or infinity, is empty, has another size, or the weight is outside
-            (0, 1].
-        RingError: If the ring has no room for ``n_max`` sites.
+        UpdateError: If the update is not finite, is empty, has the wrong size, or has a weight outside (0, 1].
+        RingError: If the ring is too small for ``n_max`` sites.
     """
     step = dataclasses.replace(_ring_step(sizes_T, clips_T, profile, n_max, dither_key), out=out)
     update = LocalUpdate(vector_P=update_P, num_examples=1, weight=weight)
@@ -103,14 +102,14 @@ def quantise(
 
 
 def check_trailer(sum_V: Vector, count: int, profile: Profile, n_max: int) -> int:
-    """Check an unmasked sum's trailer; returns the sum of the rounded weights.
+    """Check an unmasked sum's trailer, and return the sum of the rounded weights.
 
     Raises:
         UnmaskError: If it is not that of a sum of ``count`` sites: the masks did not cancel.
     """
     weight, *values = (int(value) for value in sum_V[-profile.trailer :])
     if tuple(values) != profile.check_values(count):
-        raise UnmaskError(f"the sum does not carry the check values of {count} sites: its masks did not cancel")
+        raise UnmaskError(f"the sum does not have the check values of {count} sites: its masks did not cancel")
     if not 0 < weight <= count * profile.q_max(n_max):
         raise UnmaskError(f"the sum's weight {weight} cannot come from {count} sites")
     return weight
@@ -125,7 +124,7 @@ def decode_mean(
     profile: Profile,
     n_max: int,
 ) -> F32:
-    """The weighted mean of quantised updates from their integer sum with its trailer, float32, shape ``(P,)``."""
+    """Decode an integer sum with its trailer into the weighted mean of the updates, float32, shape ``(P,)``."""
     return _ring_step(sizes_T, clips_T, profile, n_max, None).at_server(sum_V, total_weight)
 
 

@@ -1,7 +1,7 @@
-"""Receipts: what a round leaves behind at the server and at every site, to be checked offline, years later.
+"""Receipts: the signed records of a round that the server and every site keep, and that can be verified offline.
 
-A receipt holds the configuration, every site's signed keys, who shared and who survived, and the survivors' agreement
-signatures. It proves who agreed to what; it says nothing about the honesty of the updates.
+A receipt contains the configuration, every site's signed keys, the sharers, the survivors, and the survivors'
+agreement signatures. It proves which sites agreed to which sum, but not that their updates were honest.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ LABEL = "receipt"
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Findings:
-    """What a receipt that was checked says.
+    """The contents of a verified receipt.
 
     Attributes:
         role: ``site`` or ``server``.
-        signer: Whose receipt it is.
-        config: Of the round.
-        thresholds: Of the session.
+        signer: The name of the party that signed it.
+        config: The round's configuration.
+        thresholds: The session's thresholds.
         sid: The session's id.
         cohort: Sites whose keys were in the session.
         survivors: Sites whose updates are in the sum.
@@ -54,7 +54,7 @@ class Findings:
     result: bytes | None
 
     def in_words(self) -> list[str]:
-        """What was checked, what it proves, and what it does not, one sentence each."""
+        """Return sentences that state what the receipt proves and what it does not."""
         limits, config = self.thresholds, self.config
         whose = "The server's receipt" if self.role == "server" else f"The receipt of site {self.signer}"
         key = f"key {fingerprint(bytes.fromhex(config.aggregator))}" if self.role == "server" else "its roster key"
@@ -69,24 +69,24 @@ class Findings:
             "so no other set of sites can have collected enough.",
             f"Proved: they trained from the model with digest {self.model.hex()}.",
             f"It follows that each honest site's update was revealed only inside a sum with at least {honest} honest "
-            f"updates, as long as at most {limits.corrupt} of the {limits.n} sites worked with the server.",
+            f"updates, as long as at most {limits.corrupt} of the {limits.n} sites colluded with the server.",
         ]
         if terms := config.terms:
             sentences.append(f"Proved: these sites agreed to noise for {terms.in_words()}, over the whole run.")
             if config.task == OWN_APP and terms.protects != "site":
                 sentences.append(
-                    f"Not proved: that their app gave each {terms.protects} to clipped_sum once, on which that rests."
+                    f"Not proved: that their app passed each {terms.protects} to clipped_sum only once, as required."
                 )
         if self.result is not None:
             sentences.append(f"Claimed by the server alone: the mean update has digest {self.result.hex()}.")
         sentences.append(
             "Not proved: that the updates were honest, that the server used the sum as agreed, or what the sum "
-            "itself says about the data."
+            "itself reveals about the data."
         )
         return sentences
 
     def as_dict(self) -> dict[str, Any]:
-        """The same facts for a program."""
+        """Return the findings as plain data."""
         return {
             "role": self.role,
             "signer": self.signer,
@@ -118,7 +118,7 @@ def make_receipt(
     role: str = "site",
     result: bytes | None = None,
 ) -> bytes:
-    """A receipt, signed by a site, or by the server with the digest of its result."""
+    """Create a receipt signed by a site, or by the server with the digest of its result."""
     document = {
         "format": FORMAT,
         "role": role,
@@ -139,9 +139,9 @@ def verify_receipt(data: bytes, roster: Roster, roster_data: bytes) -> Findings:
     """Check a receipt against a roster whose own signature was checked before (``read_roster``).
 
     Raises:
-        MessageError: If it is no receipt.
-        ConsistencyError: If it is about another roster, or its agreements are too few.
-        SecAggError: If anything else in it does not hold, by class as in the protocol.
+        MessageError: If the data is not a receipt.
+        ConsistencyError: If it refers to a different roster, or has too few agreements.
+        SecAggError: If any other check fails, with the same subclass as in the protocol.
     """
     try:
         document: Mapping[str, Any] = json.loads(text_of(data))
@@ -159,9 +159,7 @@ def verify_receipt(data: bytes, roster: Roster, roster_data: bytes) -> Findings:
     public = bytes.fromhex(config.aggregator) if role == "server" else roster.key_of(signer)
     verify_document(data, public, f"the {role} {signer}", LABEL)
     if not named_roster == config.roster == roster_hash(roster_data).hex():
-        raise ConsistencyError(
-            "the receipt is about another roster than this one", hint="pass the roster file of that round"
-        )
+        raise ConsistencyError("the receipt refers to a different roster", hint="pass the roster file of that round")
     digest = config_hash(config_bytes)
     cohort = read_cohort(config, digest, roster, keys)
     check_sharers(cohort, sharers)
@@ -171,11 +169,11 @@ def verify_receipt(data: bytes, roster: Roster, roster_data: bytes) -> Findings:
     for message in agreements:
         agreement = Agreement.decode(message)
         if agreement.site not in survivors or agreement.site in agreed:
-            raise ConsistencyError(f"the site {agreement.site} agreed twice, or is no survivor")
+            raise ConsistencyError(f"the site {agreement.site} agreed twice, or is not a survivor")
         agreement.check(roster.key_of(agreement.site), context)
         agreed.append(agreement.site)
     if len(agreed) < cohort.thresholds.threshold:
-        raise ConsistencyError(f"{len(agreed)} sites agreed, {cohort.thresholds.threshold} are needed")
+        raise ConsistencyError(f"{len(agreed)} sites agreed, but {cohort.thresholds.threshold} are needed")
     return Findings(
         role=role,
         signer=signer,

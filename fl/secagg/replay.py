@@ -1,8 +1,7 @@
-"""A server that is killed in a session goes on with it: it replays what it had accepted.
+"""Resumes a secure aggregation session after a server crash, by replaying the messages that it had accepted.
 
-The store of a server that dies between two stages holds ``AggregatorSession.dump()`` and ``sum_vector``, written
-together. Sites never answer a stage twice, so the sites that had answered the open stage before the crash, but whose
-replies were not stored, count as dropped.
+The server stores ``AggregatorSession.dump()`` and ``sum_vector`` together (``fl.aggregation.secure_store``). A site
+never answers a stage twice, so it counts as a dropout if its reply to the open stage was not stored before the crash.
 """
 
 from __future__ import annotations
@@ -15,15 +14,15 @@ from fl.secagg.profiles import Vector
 
 
 def replay(session: AggregatorSession, events: bytes, vector: Vector | None) -> None:
-    """Bring a new session, made with the same arguments, to where another one stood.
+    """Restore the state of an earlier session into a new one that was created with the same arguments.
 
     Args:
-        session: The new one.
-        events: ``dump`` of the other.
-        vector: Its ``sum_vector`` at that moment.
+        session: The new session.
+        events: The earlier session's ``dump``.
+        vector: Its ``sum_vector`` at the same moment.
 
     Raises:
-        SecAggError: If the events are not those of such a session.
+        SecAggError: If the events do not belong to such a session.
     """
     session.sum_vector = vector
     for event in dec(events):
@@ -33,4 +32,4 @@ def replay(session: AggregatorSession, events: bytes, vector: Vector | None) -> 
         elif kind == b"reply" and len(rest) == 2:
             session.receive(dec_text(rest[0]), rest[1], IN_SUM)
         else:
-            raise MessageError("not the events of a session")
+            raise MessageError("the stored data is not a session's event log")

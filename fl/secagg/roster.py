@@ -1,8 +1,8 @@
-"""The roster: which sites take part, with which identity keys, signed by an authority that the server is not.
+"""The roster: the signed list of sites and their identity keys. The server must not hold the roster signing key.
 
 A roster is a JSON document followed by one line ``signature <hex>``; the signature covers the received bytes before
-that line. Sites pin the authority's public key and refuse an older version than they have seen, so a server can
-neither invent a site nor bring a revoked one back.
+that line. Sites pin the public half of the signing key (called ``authority`` in code and files) and refuse a version
+older than one they have seen, so a server can neither invent a site nor restore a revoked one.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ LABEL = "roster"
 MAX_BYTES = 4 << 20
 
 CLOCK_TOLERANCE_S = 86_400
-"""Clocks of authority, server and sites may differ by a day."""
+"""The clocks of the signer, the server and the sites may differ by a day."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -53,29 +53,29 @@ class Roster:
     """A roster's content."""
 
     version: int
-    """Counts up with every signature."""
+    """Incremented each time the roster is signed."""
 
     authority: bytes
-    """Public key of who signs it, 32 bytes."""
+    """The public half of the roster signing key, 32 bytes."""
 
     issued_s: int
-    """When it was signed, in seconds since 1970."""
+    """The Unix time at which it was signed."""
 
     expires_s: int
-    """Until when it may be used."""
+    """The Unix time at which it expires."""
 
     sites: Mapping[str, Entry]
     """By site id."""
 
     def active(self) -> list[str]:
-        """Sites that may take part, sorted."""
+        """Return the sites that are not revoked, sorted."""
         return sorted(site for site, entry in self.sites.items() if not entry.revoked)
 
     def key_of(self, site: str) -> bytes:
-        """The identity key of a site.
+        """Return the identity key of a site.
 
         Raises:
-            RosterSiteError: If the roster lacks it or has revoked it.
+            RosterSiteError: If the site is missing or revoked.
         """
         entry = self.sites.get(site)
         if entry is None:
@@ -94,15 +94,16 @@ class Roster:
         """
         if now_s > self.expires_s + CLOCK_TOLERANCE_S:
             raise RosterExpiredError(
-                f"the roster expired on {iso(self.expires_s)}", hint="fl roster sign, with the authority's key"
+                f"the roster expired on {iso(self.expires_s)}", hint="fl roster sign, with the roster signing key"
             )
         if now_s < self.issued_s - CLOCK_TOLERANCE_S:
             raise RosterExpiredError(
-                f"the roster was signed on {iso(self.issued_s)}, which is not yet here", hint="set this machine's clock"
+                f"the roster was signed on {iso(self.issued_s)}, which is in the future",
+                hint="set this machine's clock",
             )
 
     def body(self) -> bytes:
-        """The JSON document, without a signature."""
+        """Serialise the roster as JSON, without a signature."""
         sites = {
             site: {"key": entry.key.hex(), "epoch": entry.epoch, "revoked": entry.revoked}
             for site, entry in sorted(self.sites.items())
@@ -119,64 +120,62 @@ class Roster:
 
 
 def roster_hash(data: bytes) -> bytes:
-    """What a session binds itself to: a hash of the roster's received bytes."""
+    """Hash the roster's received bytes; a session is bound to this hash."""
     return H("roster", data)
 
 
 def sign_roster(roster: Roster, authority: Identity) -> bytes:
-    """The roster's bytes with the authority's signature.
+    """Serialise and sign a roster.
 
     Raises:
         RosterSignatureError: If the key is not the one that the roster names.
     """
     if authority.public != roster.authority:
         raise RosterSignatureError(
-            f"the roster names the authority {fingerprint(roster.authority)}, "
-            f"this key is {fingerprint(authority.public)}"
+            f"the roster names the signing key {fingerprint(roster.authority)}, "
+            f"but this key is {fingerprint(authority.public)}"
         )
     return sign_document(roster.body(), authority, LABEL)
 
 
 def read_roster(data: bytes, *, authority: bytes) -> Roster:
-    """A signed roster.
+    """Verify and parse a signed roster.
 
     Args:
         data: Its bytes as received.
         authority: The pinned public key.
 
     Raises:
-        RosterSignatureError: If it is unsigned, changed, or signed by another authority.
-        RosterError: If it is no roster.
+        RosterSignatureError: If it is unsigned, modified, or signed with a different key.
+        RosterError: If it is malformed.
     """
     if text_of(data) == data:
-        raise RosterSignatureError("the roster is not signed", hint="fl roster sign, with the authority's key")
+        raise RosterSignatureError("the roster is not signed", hint="fl roster sign, with the roster signing key")
     try:
-        body = verify_document(data, authority, "the roster authority", LABEL)
+        body = verify_document(data, authority, "the roster signing key", LABEL)
     except SignatureError as err:
-        raise RosterSignatureError(
-            f"the roster is not signed by the pinned authority {fingerprint(authority)}"
-        ) from err
+        raise RosterSignatureError(f"the roster is not signed with the pinned key {fingerprint(authority)}") from err
     roster = parse_roster(body)
     if roster.authority != authority:
-        raise RosterSignatureError("the roster names another authority than the one that signed it")
+        raise RosterSignatureError("the roster names a different signing key than the one that signed it")
     return roster
 
 
 def parse_roster(data: bytes) -> Roster:
-    """A roster's content, whether it is signed or not (a draft).
+    """Parse a roster or an unsigned draft, without verifying a signature.
 
     Raises:
-        RosterError: If it is no roster.
+        RosterError: If it is malformed.
     """
     body = text_of(data)
     if len(body) > MAX_BYTES:
-        raise RosterError(f"the roster has {len(body)} bytes, at most {MAX_BYTES} are read")
+        raise RosterError(f"the roster has {len(body)} bytes, the limit is {MAX_BYTES}")
     try:
         document = json.loads(body)
         if document.pop("format") != FORMAT:
             raise ValueError("another format")
         roster = Roster(
-            version=_whole(document.pop("version")),
+            version=_natural(document.pop("version")),
             authority=_key(document.pop("authority")),
             issued_s=_seconds(document.pop("issued")),
             expires_s=_seconds(document.pop("expires")),
@@ -188,7 +187,7 @@ def parse_roster(data: bytes) -> Roster:
         raise RosterError(f"not a roster of the format {FORMAT}: {_short(err)}") from err
     keys = [entry.key for entry in roster.sites.values()]
     if len(set(keys)) != len(keys):
-        raise RosterError("two sites of the roster have one key")
+        raise RosterError("two sites of the roster have the same key")
     return roster
 
 
@@ -199,13 +198,15 @@ def check_newer(roster: Roster, digest: bytes, *, seen_version: int, seen_digest
         RosterRollbackError: If a newer version was seen, or another roster under this version.
     """
     if roster.version < seen_version:
-        raise RosterRollbackError(f"the roster has version {roster.version}, version {seen_version} was seen before")
+        raise RosterRollbackError(
+            f"the roster has version {roster.version}, but version {seen_version} was seen before"
+        )
     if roster.version == seen_version and seen_digest and digest != seen_digest:
-        raise RosterRollbackError(f"another roster of version {roster.version} was seen before")
+        raise RosterRollbackError(f"a different roster with version {roster.version} was seen before")
 
 
 def iso(seconds: float) -> str:
-    """A time as text, in UTC."""
+    """Format a Unix time as ISO 8601 in UTC."""
     return datetime.datetime.fromtimestamp(seconds, datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
@@ -222,9 +223,9 @@ def _key(text: Any) -> bytes:
     return key
 
 
-def _whole(value: Any) -> int:
+def _natural(value: Any) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-        raise ValueError("not a whole number")
+        raise ValueError("not a non-negative integer")
     return value
 
 
@@ -233,7 +234,7 @@ def _entry(name: str, entry: Any) -> Entry:
         raise ValueError("a site's id has letters, digits, dots, dashes and underscores")
     if not isinstance(entry["revoked"], bool):
         raise ValueError("revoked is true or false")
-    return Entry(_key(entry["key"]), _whole(entry["epoch"]), entry["revoked"])
+    return Entry(_key(entry["key"]), _natural(entry["epoch"]), entry["revoked"])
 
 
 def _short(err: Exception) -> str:

@@ -1,4 +1,4 @@
-"""What both ends of a session compute from the same messages: who is in it, its ids, thresholds and mask graph."""
+"""Values that the server and the sites each derive from the same messages: cohort, ids, thresholds and mask graph."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ class Cohort:
     """U1: the sites whose keys are in a session.
 
     Attributes:
-        sites: Their ids, sorted; a site's share index is its place here, from 1.
+        sites: Their ids, sorted; a site's share index is its position here, from 1.
         members: Their advertisements.
         sid: The session's id: a hash of the configuration and of all their keys.
-        thresholds: For their number.
+        thresholds: The thresholds for this number of sites.
     """
 
     sites: tuple[str, ...]
@@ -31,7 +31,7 @@ class Cohort:
     thresholds: Thresholds
 
     def index(self, site: str) -> int:
-        """A site's share index, from 1."""
+        """Return a site's share index, from 1."""
         return self.sites.index(site) + 1
 
 
@@ -43,21 +43,21 @@ def read_cohort(
     Args:
         config: The proposal.
         config_digest: ``config_hash`` of its bytes.
-        roster: Says which key is whose.
+        roster: Maps sites to identity keys.
         messages: The advertisements, in the order of ids.
-        check: Whether signatures are checked; only the server, which checked them one by one before, says no.
+        check: Whether to verify signatures; false only if they were verified before.
 
     Raises:
         SignatureError: If one is not signed by its site's roster key over this configuration.
         RosterSiteError: If a site is not in the roster.
-        DuplicateError: If a site or a key comes twice.
+        DuplicateError: If a site or a key appears twice.
         CohortError: If there are more sites than were invited.
         TooFewSurvivorsError: If there are too few.
     """
     if len(messages) > config.n_max:
-        raise CohortError(f"{len(messages)} sites advertised keys, {config.n_max} were announced")
+        raise CohortError(f"{len(messages)} sites advertised keys, but only {config.n_max} were announced")
     if len(messages) < config.n_min:
-        raise TooFewSurvivorsError(f"{len(messages)} sites advertised keys, {config.n_min} are needed")
+        raise TooFewSurvivorsError(f"{len(messages)} sites advertised keys, but {config.n_min} are needed")
     members = [Advertisement.decode(message) for message in messages]
     sites = ordered_names([member.site for member in members], "advertisements")
     keys = [key for member in members for key in (member.mask_key, member.channel_key)]
@@ -79,8 +79,8 @@ def check_sharers(cohort: Cohort, sharers: Sequence[str]) -> tuple[str, ...]:
     """Check U2, the sites that dealt shares: a subset of the cohort, large enough.
 
     Raises:
-        CohortError: If a site is not of the cohort.
-        TooFewSurvivorsError: If too many dropped.
+        CohortError: If a site is not in the cohort.
+        TooFewSurvivorsError: If too many dropped out.
     """
     return check_remaining(cohort, ordered_names(sharers, "sharers"), set(cohort.sites), "sharers")
 
@@ -89,30 +89,30 @@ def check_remaining(cohort: Cohort, names: tuple[str, ...], allowed: set[str], w
     """Check that sites are among ``allowed`` and enough are left of the cohort.
 
     Raises:
-        CohortError: If one is not.
-        TooFewSurvivorsError: If there are too few, or more dropped than the session allows.
+        CohortError: If a site is not allowed.
+        TooFewSurvivorsError: If there are too few, or more dropped out than the session allows.
     """
     foreign = sorted(set(names) - allowed)
     if foreign:
-        raise CohortError(f"the site {foreign[0]} is among the {what} but was not before")
+        raise CohortError(f"the site {foreign[0]} is among the {what} but was not in the previous stage")
     limits = cohort.thresholds
     need = max(limits.threshold, limits.min_aggregate)
     if len(names) < need:
-        raise TooFewSurvivorsError(f"{len(names)} {what} of {limits.n} sites, {need} are needed")
+        raise TooFewSurvivorsError(f"{len(names)} {what} of {limits.n} sites, but {need} are needed")
     if limits.n - len(names) > limits.max_dropouts:
         raise TooFewSurvivorsError(
-            f"{limits.n - len(names)} of {limits.n} sites dropped, at most {limits.max_dropouts} may"
+            f"{limits.n - len(names)} of {limits.n} sites dropped out, but the limit is {limits.max_dropouts}"
         )
     return names
 
 
 def session_model_id(sid: bytes, model: bytes) -> bytes:
-    """sid2: the session with the model that its updates are relative to."""
+    """Return sid2, which binds the session id to the model that the updates are relative to."""
     return H("sid2", sid, model)
 
 
 def sharers_hash(sharers: Sequence[str]) -> bytes:
-    """H(U2)."""
+    """Return H(U2), the hash of the sites that dealt shares."""
     return names_hash("sharers", sharers)
 
 
@@ -123,14 +123,14 @@ def check_nonce(member: Advertisement, header: SharesHeader) -> None:
         MessageError: If not.
     """
     if H("nonce", member.site, header.nonce) != member.commitment:
-        raise MessageError(f"the site {member.site} revealed another nonce than it committed to")
+        raise MessageError(f"the site {member.site} revealed a different nonce than it committed to")
 
 
 def check_graph(config: RoundConfig, cohort: Cohort) -> int:
-    """How many sites each one masks with; refused before anybody trains if no sparse graph stands the dropouts.
+    """Return the degree of the mask graph. Called before training, so that an impossible session fails early.
 
     Raises:
-        NeighboursError: If none does.
+        NeighboursError: If no sparse graph tolerates the allowed dropouts.
     """
     limits = cohort.thresholds
     if not config.is_sparse(limits.n):
@@ -139,12 +139,12 @@ def check_graph(config: RoundConfig, cohort: Cohort) -> int:
 
 
 class Neighbours:
-    """Who masks with whom in a session.
+    """The mask graph of a session: the pairs of sites that share a mask.
 
     Args:
         config: The proposal.
         cohort: U1.
-        headers: Of the sites that shared, by id; with a sparse graph these must be all of them.
+        headers: The headers of the sites that dealt shares, by id; a sparse graph needs those of all sites.
     """
 
     def __init__(self, config: RoundConfig, cohort: Cohort, headers: Mapping[str, SharesHeader]) -> None:
@@ -159,7 +159,7 @@ class Neighbours:
             self._circle = graph.order(sorted(headers), seed)
 
     def of(self, site: str) -> frozenset[str]:
-        """The sites that a site masks with."""
+        """Return the sites with which a site shares masks."""
         if self._circle is None:
             return self._sites - {site}
         return graph.ring_neighbours(self._circle, site, self._half)

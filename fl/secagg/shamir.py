@@ -1,8 +1,8 @@
 """Shamir's secret sharing of 32-byte secrets over the prime 2**256 + 297.
 
-The one piece of arithmetic of our own; everything else comes from ``cryptography``. Python's integers do not run in
-constant time: a share is made and used on the machine that owns the secret, or by the server after it was revealed,
-so what leaks is timing to a process on the same machine, which docs/secagg names as out of scope.
+This is the only primitive implemented here; all others come from ``cryptography``. Python's integers are not
+constant-time. Shares are computed on the machine that owns the secret, and combined by the server after they are
+revealed, so timing only leaks to a process on the same machine, which is outside the threat model (docs/secagg).
 
 Shamir, How to share a secret, CACM 1979.
 """
@@ -21,14 +21,14 @@ REDUCE_EVERY = 16
 """Horner steps between reductions: x has at most 13 bits, so numbers stay below 500 bits."""
 
 MANY = 64
-"""Above this threshold shares are tabulated, which is faster; the protocol's test vectors have powers of x."""
+"""Above this threshold, shares are computed faster by forward differences. The test vectors use powers of x."""
 
 Random = Callable[[int], bytes]
 """A source of secret random bytes with the signature of ``os.urandom``."""
 
 
 def split(secret: bytes, threshold: int, count: int, random: Random) -> list[bytes]:
-    """Shares of a secret, of which any ``threshold`` rebuild it and fewer say nothing.
+    """Split a secret into shares, of which any ``threshold`` reconstruct it and fewer reveal nothing.
 
     Args:
         secret: 32 bytes.
@@ -55,7 +55,7 @@ def split(secret: bytes, threshold: int, count: int, random: Random) -> list[byt
 
 
 def tabulate(differences: Sequence[int], count: int, prime: int) -> list[int]:
-    """A polynomial at 1 to ``count`` from its forward differences at 0, highest first, by additions alone.
+    """Evaluate a polynomial at 1 to ``count`` from its forward differences at 0, highest first, using only additions.
 
     It is the sum of ``d_k * comb(x, k)``. These are a basis of the polynomials as the powers of x are, so uniform
     differences give a uniform polynomial whose value at 0 is ``d_0``.
@@ -69,7 +69,7 @@ def tabulate(differences: Sequence[int], count: int, prime: int) -> list[int]:
 
 
 def evaluate(coefficients: Sequence[int], x: int, prime: int) -> int:
-    """A polynomial at ``x``, highest coefficient first, modulo a prime."""
+    """Evaluate a polynomial at ``x``, highest coefficient first, modulo a prime."""
     value = 0
     for start in range(0, len(coefficients), REDUCE_EVERY):
         for coefficient in coefficients[start : start + REDUCE_EVERY]:
@@ -79,7 +79,7 @@ def evaluate(coefficients: Sequence[int], x: int, prime: int) -> int:
 
 
 def lagrange_at_zero(points: Sequence[int], prime: int = PRIME) -> list[int]:
-    """The factor of each share in the secret, for shares at these distinct points from 1."""
+    """Return the Lagrange coefficients at 0 for shares at these distinct positive points."""
     if len(set(points)) != len(points) or min(points) < 1:
         raise ValueError("shares need distinct positive points")
     factors = []
@@ -94,7 +94,7 @@ def lagrange_at_zero(points: Sequence[int], prime: int = PRIME) -> list[int]:
 
 
 def combine(shares: Mapping[int, bytes], factors: Mapping[int, int]) -> int:
-    """The secret as a number below the prime.
+    """Reconstruct the secret as an integer below the prime.
 
     Args:
         shares: By point, exactly threshold of them.
@@ -104,5 +104,5 @@ def combine(shares: Mapping[int, bytes], factors: Mapping[int, int]) -> int:
 
 
 def secret_bytes(number: int) -> bytes | None:
-    """A combined secret as 32 bytes; ``None`` if shares were wrong and it does not fit."""
+    """Convert a reconstructed secret to 32 bytes; ``None`` if it is too large because shares were wrong."""
     return number.to_bytes(32, "big") if number < 2**256 else None

@@ -1,8 +1,8 @@
 """The side vector: example counts, metrics and clip counts, masked like the update and summed with it.
 
 Each number is a 64-bit integer modulo 2**64: ``[num_examples, weight, clipped, metric and its count, ...]``. Metrics
-are weighted with the site's examples in fixed point; one that a site lacks or that is not finite counts nothing, as
-in ``fl.metrics``.
+are in fixed point, weighted by the site's number of examples. A missing or non-finite metric has weight 0, as in
+``fl.metrics``.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ U64 = npt.NDArray[np.uint64]
 
 METRIC_UNIT = 2**20
 METRIC_LIMIT = 2.0**12
-"""Metrics are clipped to this absolute value, and carried to about one millionth."""
+"""Metrics are clipped to this absolute value, and have a resolution of about 1e-6."""
 
 MAX_EXAMPLES = 2**31
-"""Sum of the examples by which metrics are weighted; with the two above it fits 63 bits."""
+"""Limit on the total weight of a metric; its product with the two constants above fits in 63 bits."""
 
 HEAD = 3
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SideSum:
-    """What the side vector's sum says about all survivors together.
+    """The decoded sum of all survivors' side vectors.
 
     Attributes:
-        num_examples: Examples behind the update.
+        num_examples: The total number of training examples.
         weight: Sum of the sites' weights.
-        clipped: Elements that lay outside their clip.
-        metrics: Mean of each metric over the examples behind it.
+        clipped: The number of elements that were clipped.
+        metrics: The example-weighted mean of each metric.
     """
 
     num_examples: int
@@ -49,7 +49,7 @@ class SideSum:
 
 
 def side_length(metrics: Sequence[str]) -> int:
-    """Elements of the side vector."""
+    """Return the number of elements of the side vector."""
     return HEAD + 2 * len(metrics)
 
 
@@ -62,7 +62,7 @@ def encode_side(
     clipped: int,
     n_max: int,
 ) -> U64:
-    """One site's side vector, shape ``(3 + 2 * len(names),)``."""
+    """Encode one site's side vector, shape ``(3 + 2 * len(names),)``."""
     values = [num_examples, round(weight * WEIGHT_UNIT), clipped]
     count = min(num_examples, MAX_EXAMPLES // n_max)
     for name in names:
@@ -76,7 +76,7 @@ def encode_side(
 
 
 def decode_side(names: Sequence[str], total: U64, *, count: int) -> SideSum:
-    """The sum of ``count`` sites' side vectors.
+    """Decode the sum of ``count`` sites' side vectors.
 
     Raises:
         UnmaskError: If its weight cannot come from that many sites.

@@ -1,7 +1,7 @@
-"""The site's side of the protocol: five messages in, five replies out, no I/O, no clock, no randomness of its own.
+"""The site's state machine: five messages in, five replies out, without I/O, a clock or its own randomness.
 
-The stage moves on *before* a message is looked at, and any failed check ends the session and overwrites its keys. So
-no order of messages, and no wrong one, makes a site answer a stage twice. Replies are the only thing that leaves it.
+``fl.secagg.driver`` calls it. The stage advances *before* a message is read, and any failed check ends the session and
+overwrites its keys. No sequence of messages, valid or not, can therefore make a site answer a stage twice.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ class SiteSession:
 
     Args:
         identity: The site's name and long-term key.
-        policy: The site owner's floors.
-        ledger: The site's durable memory; changed by ``handle``, to be stored before a reply is sent.
-        authority: The pinned public key of the roster authority.
-        now_s: The site's clock, seconds since 1970; it is compared with the roster's dates only.
+        policy: The site owner's policy.
+        ledger: The site's durable record; ``handle`` modifies it, and the caller must save it before replying.
+        authority: The pinned public half of the roster signing key.
+        now_s: The current Unix time, used only to check the roster's dates.
         random: Secret random bytes, e.g. ``os.urandom``.
-        threads: How many threads mask; one a core if not given.
+        threads: The number of threads for masking; one per core by default.
     """
 
     def __init__(
@@ -79,14 +79,14 @@ class SiteSession:
         return STAGES[number] if number < len(STAGES) else "over"
 
     def seal(self, key: bytes) -> bytes:
-        """The session encrypted under a 32-byte key that is kept elsewhere."""
+        """Serialise the session and encrypt it with a 32-byte key that is stored elsewhere."""
         return seal(self._attempt.state, key, self._attempt.random)
 
     def open(self, key: bytes, sealed: bytes) -> None:
-        """Continue a sealed session.
+        """Restore a session from the output of ``seal``.
 
         Raises:
-            SealError: If the key is another or the bytes were changed.
+            SealError: If the key is wrong or the bytes were modified.
         """
         self._attempt.continue_from(open_sealed(key, sealed))
 
@@ -95,7 +95,7 @@ class SiteSession:
         self._attempt.state.erase()
 
     def answer(self, payload: bytes, *, model: LocalModel | None = None) -> Reply:
-        """``handle``, with a failed check as a signed refusal instead of an exception."""
+        """Call ``handle``, and turn a failed check into a signed refusal instead of an exception."""
         try:
             return self.handle(payload, model=model)
         except SecAggError as err:
@@ -113,7 +113,7 @@ class SiteSession:
             model: The global model, at the mask stage.
 
         Raises:
-            SecAggError: If a check fails; the session is then over. The class says which check.
+            SecAggError: If a check fails; the session is then over. The subclass identifies the check.
         """
         attempt, state = self._attempt, self._attempt.state
         number = state.stage
@@ -123,7 +123,7 @@ class SiteSession:
                 raise StageError("the session is over: it ended, failed, or was erased")
             kind, expected = kind_of(payload), REQUESTS[number]
             if kind != expected.KIND and kind in {request.KIND for request in REQUESTS}:
-                raise StageError(f"a {kind} message where {expected.KIND} comes next")
+                raise StageError(f"expected a {expected.KIND} message, got {kind}")
             if number:
                 self.ledger.enter(attempt.config, number)
             request: Any = expected.decode(payload)

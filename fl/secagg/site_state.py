@@ -1,7 +1,7 @@
-"""A site's session between two messages: what it holds, how that is sealed, and how it is erased.
+"""The state of a ``SiteSession`` between two messages, with its encryption (sealing) and erasure.
 
-Flower runs every message in a process of its own, so the state leaves the process; it does so only encrypted, under
-a key that is kept elsewhere in the site's memory (``SiteSession.seal``).
+Flower handles every message in a separate process, so the state must leave the process. It only does so encrypted,
+with a key that is kept elsewhere in the site's memory (``SiteSession.seal``).
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ NONCE_BYTES = 12
 
 @dataclasses.dataclass(slots=True)
 class SiteState:
-    """Everything that a session remembers.
+    """The complete state of a session.
 
     Secrets are bytearrays, so that they can be overwritten; copies that Python or a library made in passing cannot.
     """
 
     stage: int = 0
-    """The next message's place in ``STAGES``; ``OVER`` after the last or a failed one."""
+    """The next message's index in ``STAGES``; ``OVER`` after the last or a failed one."""
 
     config: bytes = b""
     roster: bytes = b""
@@ -40,7 +40,7 @@ class SiteState:
     """All advertisements, as received."""
 
     headers: tuple[bytes, ...] = ()
-    """Of the sites that shared, as received."""
+    """The headers of the sites that dealt shares, as received."""
 
     model: bytes = b""
     survivors: tuple[str, ...] = ()
@@ -49,9 +49,9 @@ class SiteState:
     self_secret: bytearray = dataclasses.field(default_factory=bytearray, repr=False)
     nonce: bytearray = dataclasses.field(default_factory=bytearray, repr=False)
     shares: dict[str, bytearray] = dataclasses.field(default_factory=dict, repr=False)
-    """What each dealer dealt to this site: share of the self mask, then of the mask key."""
+    """This site's shares by dealer: that of the self mask, then that of the mask key."""
     channels: dict[str, bytearray] = dataclasses.field(default_factory=dict, repr=False)
-    """The secret that ``channel_private`` has with each site, from sealing its shares until its own are opened."""
+    """The channel secret shared with each site, cached from the share stage until the mask stage."""
 
     def erase(self) -> None:
         """Overwrite the secrets and end the session."""
@@ -62,7 +62,7 @@ class SiteState:
         self.stage = OVER
 
     def encode(self) -> bytes:
-        """The state as bytes, secrets and all."""
+        """Serialise the state, including its secrets."""
         document: dict[str, Any] = {}
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
@@ -77,7 +77,7 @@ class SiteState:
 
     @classmethod
     def decode(cls, data: bytes) -> SiteState:
-        """The state of ``encode``."""
+        """Parse the output of ``encode``."""
         document = json.loads(data)
         secrets = ("mask_private", "channel_private", "self_secret", "nonce")
         values: dict[str, Any] = {"stage": document["stage"], "survivors": tuple(document["survivors"])}
@@ -89,26 +89,26 @@ class SiteState:
         return cls(**values)
 
     def share_of(self, dealer: str, *, of_self_mask: bool) -> bytes:
-        """One of a dealer's two shares."""
+        """Return one of a dealer's two shares."""
         both = self.shares[dealer]
         return bytes(both[:SHARE_BYTES] if of_self_mask else both[SHARE_BYTES:])
 
 
 def seal(state: SiteState, key: bytes, random: Random) -> bytes:
-    """A state encrypted with AES-256-GCM under a random nonce."""
+    """Encrypt a state with AES-256-GCM and a random nonce."""
     nonce = random(NONCE_BYTES)
     return nonce + AESGCM(key).encrypt(nonce, state.encode(), LABEL)
 
 
 def open_sealed(key: bytes, data: bytes) -> SiteState:
-    """The state of ``seal``.
+    """Decrypt the output of ``seal``.
 
     Raises:
-        SealError: If the key is another or the bytes were changed.
+        SealError: If the key is wrong or the bytes were modified.
     """
     try:
         return SiteState.decode(AESGCM(key).decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], LABEL))
     except (InvalidTag, ValueError) as err:
         raise SealError(
-            "the sealed session does not open with this key", hint="the site waits for the next attempt"
+            "the stored session cannot be decrypted with this key", hint="the site waits for the next attempt"
         ) from err

@@ -1,6 +1,6 @@
-"""Files of secure aggregation: private keys (only their owner may read them), public keys, rosters, ledgers.
+"""Reads and writes the files of secure aggregation: private keys (mode 0600), public keys, rosters and ledgers.
 
-The only module of the package that touches a disk.
+This is the only module of the package that accesses files.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from fl.secagg.roster import Roster, read_roster
 from fl.system.files import write_atomic
 
 AGGREGATOR_KEY, IDENTITY, ROSTER, AUTHORITY = "aggregator.key", "identity.key", "roster.json", "authority.pub"
-"""Files of a part's directory: the private key of the centre or of a site, the signed roster, who signs that."""
+"""File names: the centre's private key, a site's private key, the signed roster, and its public signing key."""
 
 
 def write_private_key(path: Path, key: Ed25519PrivateKey, password: bytes | None = None) -> None:
@@ -38,28 +38,28 @@ def write_private_key(path: Path, key: Ed25519PrivateKey, password: bytes | None
 
 
 def read_identity(path: Path, name: str, password: bytes | None = None) -> Identity:
-    """The identity whose private key is in a file.
+    """Load an identity from a private key file.
 
     Raises:
-        ConfigError: If it is missing, open to others, no Ed25519 key, or the password does not fit.
+        ConfigError: If the file is missing, readable by other users or not an Ed25519 key, or the password is wrong.
     """
     data = _read(path)
     if os.name == "posix" and stat.S_IMODE(path.stat().st_mode) & 0o077:
-        raise ConfigError(f"the private key {path} is open to other users", hint=f"chmod 600 {path}")
+        raise ConfigError(f"the private key {path} is accessible to other users", hint=f"chmod 600 {path}")
     try:
         key = serialization.load_pem_private_key(data, password)
-    except TypeError as err:  # cryptography's word for a password too many or too few
+    except TypeError as err:  # raised for a missing or superfluous password
         words = "needs no password" if password else "is encrypted and needs its password"
         raise ConfigError(f"the private key {path} {words}", hint="--password-file FILE") from err
     except (ValueError, InvalidKey) as err:
-        raise ConfigError(f"{path} is not a private key that opens with this password") from err
+        raise ConfigError(f"{path} is not a private key that this password decrypts") from err
     if not isinstance(key, Ed25519PrivateKey):
-        raise ConfigError(f"{path} is not an Ed25519 key", hint="fl secagg key makes one")
+        raise ConfigError(f"{path} is not an Ed25519 key", hint="create one with fl secagg key")
     return Identity(name, key)
 
 
 def read_public_key(text: str) -> bytes:
-    """A public key from 64 hexadecimal digits, or from a file that holds them.
+    """Parse a public key given as 64 hexadecimal digits, or as the path of a file that contains them.
 
     Raises:
         ConfigError: If it is neither.
@@ -77,7 +77,7 @@ def read_public_key(text: str) -> bytes:
 
 
 def load_roster(path: Path, authority: bytes) -> tuple[Roster, bytes]:
-    """A signed roster and its bytes.
+    """Load and verify a roster; return it with its bytes.
 
     Raises:
         RosterError: If it is missing, or cannot be trusted.
@@ -87,7 +87,7 @@ def load_roster(path: Path, authority: bytes) -> tuple[Roster, bytes]:
 
 
 def read_roster_file(path: Path) -> bytes:
-    """A roster's bytes.
+    """Read a roster's bytes.
 
     Raises:
         RosterError: If the file is missing.
@@ -95,11 +95,11 @@ def read_roster_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as err:
-        raise RosterError(f"cannot read the roster {path}: {err.strerror}", hint="fl roster init makes one") from err
+        raise RosterError(f"cannot read the roster {path}: {err.strerror}", hint="run fl roster init") from err
 
 
 def load_ledger(path: Path) -> Ledger:
-    """A site's ledger; an empty one if there is no file yet.
+    """Load a site's ledger; an empty one if there is no file yet.
 
     Raises:
         SecAggError: If it is damaged.
@@ -108,10 +108,10 @@ def load_ledger(path: Path) -> Ledger:
 
 
 def save_ledger(path: Path, ledger: Ledger) -> None:
-    """Store a site's ledger, durably: before the reply that it is about leaves the site.
+    """Save a site's ledger durably. Call this before sending the corresponding reply.
 
     Raises:
-        StorageError: If the disk is full or refuses.
+        StorageError: If writing fails.
     """
     write_atomic(path, ledger.encode(), mode=0o600)
 

@@ -1,4 +1,4 @@
-"""The server's last step: rebuild the secrets that the survivors revealed shares of, and take the masks off the sum."""
+"""The server's last stage: reconstructs secrets from the revealed shares, and derives the masks to remove."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Shares:
     Args:
         cohort: U1.
         sharers: U2, in order.
-        survivors: U3: their self masks are rebuilt, of the other sharers the mask keys.
+        survivors: U3. Their self masks are reconstructed; for the other sharers, the mask keys are.
         commitments: For each sharer, its commitments: 64 bytes for each site of the cohort.
     """
 
@@ -31,7 +31,7 @@ class Shares:
         self._factors: dict[tuple[int, ...], dict[int, int]] = {}
 
     def add(self, holder: str, revealed: Iterable[bytes]) -> list[str]:
-        """Take a holder's shares; returns the dealers whose share was not the one that they committed to."""
+        """Add a holder's shares, and return the dealers whose share does not match their commitment."""
         wrong, point = [], self._points[holder]
         for dealer, share in zip(self._sharers, revealed, strict=True):
             kind, offset = ("self", 0) if dealer in self._survivors else ("key", 32)
@@ -44,14 +44,14 @@ class Shares:
         return wrong
 
     def secret(self, dealer: str, header: SharesHeader) -> bytes:
-        """A dealer's secret: of its self mask if it survived, else its mask key.
+        """Reconstruct a dealer's secret: that of its self mask if it survived, else its mask key.
 
         Raises:
-            UnmaskError: If too few good shares came, or they do not rebuild what the dealer published.
+            UnmaskError: If there are too few valid shares, or the result does not match the dealer's commitment.
         """
         need, good = self._cohort.thresholds.threshold, self._by_dealer[dealer]
         if len(good) < need:
-            raise UnmaskError(f"{len(good)} good shares of site {dealer}, {need} are needed")
+            raise UnmaskError(f"{len(good)} valid shares of site {dealer}, but {need} are needed")
         points = tuple(sorted(good)[:need])
         if points not in self._factors:
             self._factors[points] = dict(zip(points, shamir.lagrange_at_zero(points), strict=True))
@@ -62,8 +62,8 @@ class Shares:
             right = secret is not None and keys.public_key(secret) == self._cohort.members[dealer].mask_key
         if secret is None or not right:
             raise UnmaskError(
-                f"the site {dealer} dealt shares that do not rebuild its secret",
-                hint="the next attempt goes without that site",
+                f"the site {dealer} dealt shares that do not reconstruct its secret",
+                hint="the next attempt excludes that site",
             )
         return secret
 
@@ -76,10 +76,10 @@ def masks_of_sum(
     shares: Shares,
     sid2: bytes,
 ) -> tuple[list[bytes], list[bytes]]:
-    """Seeds of the streams to add to the sum, and of those to subtract from it.
+    """Return the seeds of the streams to add to the sum, and of those to subtract from it.
 
     Raises:
-        UnmaskError: If a secret cannot be rebuilt.
+        UnmaskError: If a secret cannot be reconstructed.
     """
     plus: list[bytes] = []
     minus: list[bytes] = []

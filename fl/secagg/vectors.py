@@ -1,4 +1,4 @@
-"""Masked vectors on their way: their digest, and their arrival in pieces.
+"""Hashes vectors, and reassembles masked vectors that arrive in chunks.
 
 A digest is SHA-256 of the vector's little-endian bytes; the model's is that of its float32 vector.
 """
@@ -19,22 +19,22 @@ Pieces = npt.NDArray[Any] | Iterable[bytes | memoryview]
 
 
 def vector_digest(vector: npt.NDArray[Any]) -> bytes:
-    """SHA-256 of a vector's bytes, little-endian, 32 bytes."""
+    """Return the 32-byte SHA-256 of a vector's little-endian bytes."""
     little = np.ascontiguousarray(vector, dtype=vector.dtype.newbyteorder("<"))
     return hashlib.sha256(little.reshape(-1).view(np.uint8).data).digest()
 
 
 def gather(pieces: Pieces, length: int, dtype: np.dtype[Any], buffer: Vector | None) -> Vector:
-    """A vector that came whole or in pieces.
+    """Return a vector that arrived whole or in chunks.
 
     Args:
-        pieces: An array of the right type, which is returned as it is, or its bytes in any cut.
-        length: How many elements it must have.
-        dtype: Their type.
-        buffer: Where pieces are put together; made if it is missing.
+        pieces: An array of the right type, which is returned unchanged, or its bytes in arbitrary chunks.
+        length: The expected number of elements.
+        dtype: Their expected type.
+        buffer: The buffer for reassembly; allocated if ``None``.
 
     Raises:
-        VectorError: If it has another length or type.
+        VectorError: If the length or type is wrong.
     """
     if isinstance(pieces, np.ndarray):
         if pieces.shape != (length,) or pieces.dtype.newbyteorder("<") != dtype:

@@ -1,20 +1,19 @@
-"""What happens to an update between a site's training and the strategy that folds it.
+"""Post-processing of model updates between local training and aggregation.
 
-An update is a vector on its way: local minus global parameters. Each thing that happens to it is a ``Step`` with two
-ends. ``at_site`` makes of the update what leaves the site; ``at_server`` makes of the sum of what left the sites what
-is folded. Steps stand in a tuple, which is gone through forwards at the site and backwards at the server::
+An update is a flat vector of local minus global parameters. Each transformation is a ``Step``: ``at_site`` transforms
+one update before it is sent, and ``at_server`` transforms the sum of the updates. A tuple of steps is applied forwards
+at the site and backwards at the server::
 
-    training ──► clip ──► weigh ──► quantise ──► (mask) ──wire──► (sum, unmask) ──► quantise ──► weigh ──► clip ──► fold
-                         at_site                                                at_server
+    train ─► clip ─► weigh ─► quantise ─► (mask) ─wire─► (sum, unmask) ─► quantise ─► weigh ─► clip ─► aggregate
+                    at_site                                                        at_server
 
-* With secure aggregation the steps are those of ``fl.secagg.quantise.steps_of``: both ends make them from the proposal
-  that every site has signed, so that nobody can be shown other ones.
-* In clear a ``fl.worker.worker.Worker`` goes through its ``steps``, of which a run file names none: the server sees
-  each
-  update as it left the site, and the strategy weighs it.
+* With secure aggregation, both sides derive the steps from the proposal that every site has signed
+  (``fl.secagg.quantise.steps_of``), so the server cannot give sites different ones.
+* Without it, ``fl.worker.worker.Worker`` applies its ``steps``. A run file sets none: the server receives each update
+  unchanged, and the strategy weights it.
 
-A step knows no protocol, no file and no clock. Randomness comes to it as an argument: a cipher's stream where others
-must not guess it. ``docs/notation.md`` has the letters.
+Steps use no protocol, file or clock. Callers pass in the randomness, a cipher's keystream where it must be
+unpredictable. ``docs/notation.md`` defines the notation.
 """
 
 from fl.updates.base import LocalUpdate, Step, UnfitUpdateError, at_server, at_site

@@ -1,4 +1,4 @@
-"""An update on its way, and a step that it goes through."""
+"""``LocalUpdate`` and ``Step``, the interface of update post-processing; see ``fl.updates``."""
 
 from __future__ import annotations
 
@@ -14,66 +14,66 @@ Vector = npt.NDArray[Any]
 
 
 class UnfitUpdateError(InputError):
-    """An update that a step cannot take: NaN, infinity, another size than the model's."""
+    """An update is invalid: it contains NaN or infinity, or its size differs from the model's."""
 
     is_public = True
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class LocalUpdate:
-    """What a site's training made, and what became of it on the way out."""
+    """The result of a site's local training, as it passes through the steps."""
 
     vector_P: Vector
-    """Local minus global parameters, shape ``(P,)``: float32 until a step makes something else of it."""
+    """Local minus global parameters, shape ``(P,)``; float32 unless a step has converted it."""
 
     num_examples: int
-    """Examples behind it."""
+    """The number of training examples."""
 
     metrics: Mapping[str, float] = dataclasses.field(default_factory=dict)
     """Means over those examples."""
 
     weight: float = 1.0
-    """What it counts in the sum."""
+    """The update's weight in the sum."""
 
     clipped: int = 0
-    """How many elements were cut to their bound."""
+    """The number of elements that were clipped."""
 
     keep_error: Callable[[Vector], None] | None = dataclasses.field(default=None, repr=False, compare=False)
-    """Is given what rounding took away, float32, shape ``(P,)``, for the site's next update."""
+    """Called with the rounding error, float32, shape ``(P,)``, to store it for error feedback."""
 
 
 class Step:
-    """One thing that happens to every update: a frozen dataclass of its settings. By itself it changes nothing."""
+    """A transformation of updates. Subclasses are frozen dataclasses of settings; the defaults change nothing."""
 
     __slots__ = ()
 
     def at_site(self, update: LocalUpdate) -> LocalUpdate:
-        """What leaves the site in place of an update; the one that came is left as it was.
+        """Return the transformed update, without modifying the argument.
 
         Raises:
-            UnfitUpdateError: If it cannot be taken.
+            InvalidUpdateError: If the update is invalid.
         """
         return update
 
     def at_server(self, sum_P: Vector, weight: float) -> Vector:
-        """What is folded in place of the sum of what left the sites.
+        """Return the transformed sum of the sites' updates.
 
         Args:
-            sum_P: The sum, or what the steps behind this one made of it.
+            sum_P: The sum, after ``at_server`` of the later steps.
             weight: The sum of the updates' weights.
         """
         return sum_P
 
 
 def at_site(steps: Sequence[Step], update: LocalUpdate) -> LocalUpdate:
-    """An update after all steps."""
+    """Apply all steps to an update, in order."""
     for step in steps:
         update = step.at_site(update)
     return update
 
 
 def at_server(steps: Sequence[Step], sum_P: Vector, weight: float) -> Vector:
-    """A sum after all steps, from the last to the first."""
+    """Apply all steps to a sum, in reverse order."""
     for step in reversed(steps):
         sum_P = step.at_server(sum_P, weight)
     return sum_P

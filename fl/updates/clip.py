@@ -1,4 +1,4 @@
-"""A bound on how far one site can move the model."""
+"""L2 norm clipping of an update, which bounds the influence of one site on the model."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from fl.updates.base import LocalUpdate, Step
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ClipNorm(Step):
-    """Scales an update down so that its L2 norm is at most ``bound``; 0 sets none."""
+    """Scales an update down so that its L2 norm is at most ``bound``; 0 disables clipping."""
 
     bound: float
 
     def at_site(self, update: LocalUpdate) -> LocalUpdate:
-        """The update, or as much of it as the bound allows."""
+        """Return the clipped update."""
         if not self.bound:
             return update
         norm = float(np.sqrt(np.sum(np.square(update.vector_P, dtype=np.float64))))

@@ -1,6 +1,6 @@
-"""Updates of 16 bits a parameter; in a file they are safetensors of that type.
+"""Compression of updates to 16 bits per parameter; in a file they are safetensors of that type.
 
-``bfloat16`` has float32's range and 8 bits of precision, ``float16`` has 11 and ends at 65,504.
+``bfloat16`` has float32's range and 8 bits of precision; ``float16`` has 11 bits and a maximum of 65,504.
 Shape letters: P parameters, B elements of a block.
 """
 
@@ -18,13 +18,13 @@ U16 = npt.NDArray[np.uint16]
 Half = Literal["bfloat16", "float16"]
 
 DTYPES: Mapping[Half, str] = {"bfloat16": "BF16", "float16": "F16"}
-"""What safetensors calls them."""
+"""The safetensors name of each type."""
 
 LARGEST: Mapping[Half, float] = {"bfloat16": (2 - 2**-7) * 2.0**127, "float16": 65504.0}
 
 
 def narrow(values_B: F32, kind: Half) -> U16:
-    """The bits of the nearest numbers, ties to even. What is finite stays so, and all else becomes NaN."""
+    """Round to 16-bit patterns, ties to even. Finite values saturate; all others become NaN."""
     largest = LARGEST[kind]
     if not (values_B.max(initial=0) <= largest and values_B.min(initial=0) >= -largest):  # true for NaN too
         values_B = np.where(np.isfinite(values_B), np.clip(values_B, -largest, largest), np.float32("nan"))
@@ -35,20 +35,20 @@ def narrow(values_B: F32, kind: Half) -> U16:
 
 
 def widen(bits_B: U16, kind: Half) -> F32:
-    """The same numbers as float32, exactly."""
+    """Convert 16-bit patterns to float32, exactly."""
     if kind == "float16":
         return bits_B.view(np.float16).astype(np.float32)
     return (bits_B.astype(np.uint32) << 16).view(np.float32)
 
 
 class HalfArrays(LazyArrays):
-    """Named arrays that are kept in 16 bits, and are float32 for whoever looks one up.
+    """Named arrays that are stored in 16 bits and converted to float32 on access.
 
     Args:
         layout: Names and shapes.
-        bits_P: All of them, shape ``(P,)``.
-        kind: Of the numbers.
-        release: Gives back the pages of ``bits_P``, if it is mapped.
+        bits_P: The bit patterns of all arrays, shape ``(P,)``.
+        kind: The 16-bit type.
+        release: Releases the pages of ``bits_P``, if it is memory-mapped.
     """
 
     def __init__(self, layout: Layout, bits_P: U16, kind: Half, release: Callable[[], None] = lambda: None) -> None:

@@ -1,8 +1,8 @@
-r"""Real numbers as integers, whose sum over many sites is exact.
+r"""Quantises updates to integers, so that their sum under secure aggregation is exact.
 
-An update becomes :math:`q_j = SR(w\, clip(\Delta_j, c_j)\, q_{max} / c_j)`, where SR rounds up or down at random so
-that the mean is exact, from a cipher's stream and not from a statistics generator: whoever predicts the rounding
-learns digits of the update. Shape letters: P parameters, T tensors, B elements of a block.
+An update becomes :math:`q_j = SR(w\, clip(\Delta_j, c_j)\, q_{max} / c_j)`, where SR is unbiased stochastic rounding.
+It uses a cipher's keystream rather than an ordinary generator, because predictable rounding would leak digits of the
+update. Shape letters: P parameters, T tensors, B elements of a block.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from fl.arrays import F32
 from fl.updates.base import LocalUpdate, Step, UnfitUpdateError, Vector
 
 BLOCK = 1 << 15
-"""Elements at a time: two float64 scratch blocks and the dither stay in the second-level cache."""
+"""Elements per block, chosen so that two float64 scratch blocks and the dither fit in the L2 cache."""
 
 DITHER = 2.0**-16
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Quantise(Step):
-    """Clips each element of an update, weighs it, and rounds it at random to an integer.
+    """Clips each element of an update, weights it, and rounds it stochastically to an integer.
 
     Guarantees:
         The expected value of each element is ``weight * clip(update) * largest / clip`` to 2**-17, and it differs by
@@ -38,32 +38,32 @@ class Quantise(Step):
     """Elements of each tensor; they add up to P."""
 
     clips_T: Sequence[float]
-    """Largest absolute value of each tensor; what lies outside is clipped to it."""
+    """The clipping range of each tensor, as an absolute value."""
 
     largest: int
-    """The integer that stands for a clip at full weight."""
+    """The integer that represents the clipping limit at weight 1."""
 
     dtype: np.dtype[Any]
     """The unsigned integers of the sum; values are in two's complement."""
 
     dither: Callable[[memoryview], None] | None = None
-    """Writes the next bytes of a secret random stream, of which one update is rounded; at the site."""
+    """At a site: fills a buffer with secret random bytes for rounding one update."""
 
     behind: int = 0
-    """How many elements the vector has behind the parameters, for whoever sends it to fill."""
+    """Extra elements to reserve after the parameters, for the sender to fill."""
 
     out: Vector | None = dataclasses.field(default=None, repr=False)
-    """Memory for the vector, to be used again from round to round; made if not given."""
+    """An output buffer to reuse across rounds; allocated if not given."""
 
     def at_site(self, update: LocalUpdate) -> LocalUpdate:
-        """The update as integers, shape ``(P + behind,)``.
+        """Return the update as integers, shape ``(P + behind,)``.
 
         Raises:
-            UnfitUpdateError: If it holds NaN or infinity, is empty, has another size, or a weight outside (0, 1].
+            InvalidUpdateError: If it is not finite, is empty, has the wrong size, or has a weight outside (0, 1].
         """
         vector_P, size = update.vector_P, sum(self.sizes_T)
         if not vector_P.size or vector_P.shape != (size,):
-            raise UnfitUpdateError(f"the update has {vector_P.size} parameters, the round's model {size}")
+            raise UnfitUpdateError(f"the update has {vector_P.size} parameters, but the model has {size}")
         if not 0 < update.weight <= 1:
             raise UnfitUpdateError(f"the update's weight is {update.weight:g}, must be above 0 and at most 1")
         out = np.empty(size + self.behind, self.dtype) if self.out is None else self.out
@@ -77,7 +77,7 @@ class Quantise(Step):
             for here in range(start, start + tensor, BLOCK):
                 stop = min(here + BLOCK, start + tensor)
                 worker.block(vector_P[here:stop], clip, signed[here:stop])
-                if update.keep_error:  # not what was clipped, which would pile up
+                if update.keep_error:  # without the clipping error, which would accumulate
                     sent_B = signed[here:stop] * (clip / (update.weight * self.largest))
                     error_P[here:stop] = np.clip(vector_P[here:stop], -clip, clip) - sent_B
             start += tensor
@@ -86,7 +86,7 @@ class Quantise(Step):
         return dataclasses.replace(update, vector_P=out, clipped=update.clipped + worker.clipped)
 
     def at_server(self, sum_P: Vector, weight: float) -> F32:
-        """The weighted mean of the updates from their integer sum, float32, shape ``(P,)``."""
+        """Return the weighted mean of the updates from their integer sum, float32, shape ``(P,)``."""
         signed, mean_P, start = _signed(sum_P), np.empty(sum(self.sizes_T), np.float32), 0
         for tensor, clip in _merged(self.sizes_T, self.clips_T):
             step = clip / (self.largest * weight)
@@ -118,8 +118,8 @@ class _Quantiser:
         if not (update_B.max() <= clip and update_B.min() >= -clip):  # true for NaN too
             if not np.isfinite(update_B).all():
                 raise UnfitUpdateError(
-                    "the update holds NaN or infinity",
-                    hint="lower training.learning_rate, or look at the site's data",
+                    "the update contains NaN or infinity",
+                    hint="lower training.learning_rate, or check the site's data",
                 )
             self.clipped += int(np.count_nonzero(np.abs(update_B) > clip))
             np.clip(scaled, -self._limit, self._limit, out=scaled)
@@ -132,12 +132,12 @@ class _Quantiser:
 
 
 def _signed(vector: Vector) -> Vector:
-    """The same bytes as signed integers."""
+    """Reinterpret the bytes as signed integers."""
     return vector.view(np.int32 if vector.itemsize == 4 else np.int16)
 
 
 def _merged(sizes_T: Sequence[int], clips_T: Sequence[float]) -> list[tuple[int, float]]:
-    """Neighbouring tensors with one clip as one."""
+    """Merge adjacent tensors that have the same clipping range."""
     merged: list[tuple[int, float]] = []
     for size, clip in zip(sizes_T, clips_T, strict=True):
         if merged and merged[-1][1] == clip:

@@ -1,4 +1,4 @@
-"""How much a site's update counts in a sum."""
+"""Weights a site's update by its number of examples, before it is quantised for a masked sum."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ import math
 from fl.updates.base import LocalUpdate, Step
 
 WEIGHT_UNIT = 2**32
-"""A site's weight, in (0, 1], is a multiple of one over this."""
+"""A site's weight, in (0, 1], is a multiple of ``1 / WEIGHT_UNIT``."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Weigh(Step):
-    """Weighs an update by its examples over ``cap``, at most 1; all the same if the cap is 0."""
+    """Sets an update's weight to ``min(num_examples / cap, 1)``, or to 1 if ``cap`` is 0."""
 
     cap: int
 
     def at_site(self, update: LocalUpdate) -> LocalUpdate:
-        """The update with its weight."""
+        """Return the update with its weight set."""
         return dataclasses.replace(update, weight=site_weight(update.num_examples, self.cap))
 
 
 def site_weight(num_examples: int, cap: int) -> float:
-    """A site's weight, rounded up to ``WEIGHT_UNIT``."""
+    """Return a site's weight, rounded up to a multiple of ``1 / WEIGHT_UNIT``."""
     if not cap:
         return 1.0
     return math.ceil(min(num_examples, cap) / cap * WEIGHT_UNIT) / WEIGHT_UNIT

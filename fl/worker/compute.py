@@ -22,7 +22,7 @@ from fl.tasks.training import TrainingConfig
 from fl.worker import policy
 from fl.worker.job import Job, Result
 
-UNFIT = "the site's data does not fit the run file; its owner sees why with fl task check"
+UNFIT = "the site's data does not match the run file; its owner can run `fl task check` for details"
 
 
 def training_in(request: Request, training: TrainingConfig, site: str = "") -> TrainingConfig:

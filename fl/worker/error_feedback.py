@@ -1,11 +1,11 @@
-"""Updates of 16 bits with error feedback: what a site has rounded away goes into its update of the next round.
+"""16-bit compression of updates with error feedback: a site adds each round's rounding error to its next update.
 
-So the sum of what it sends in consecutive rounds is off by one rounding, however many they are. In clear the site
-rounds to ``round.encoding``; under masks ``packed16`` rounds (``fl.updates.quantise``).
+The sum of its updates over any number of consecutive rounds is therefore off by only one rounding. Unmasked updates are
+rounded to ``round.encoding`` here; masked ones are rounded by the ``packed16`` profile (``fl.updates.quantise``).
 
-A site keeps each round's error as ``<run>/<round>.safetensors``, and reads only that of the round before, and only if
-the centre says that that update was folded. So it answers the same when it is asked again, and a simulation knows from
-the journal what it did. An error that is lost counts as none.
+``fl.worker.worker`` calls this module. A site stores each round's error as ``<run>/<round>.safetensors``. It reads only
+the previous round's, and only if the centre reports that this update was aggregated. A repeated request thus gets the
+same reply, and a simulation can reproduce it from the journal. A missing file counts as zero error.
 
 Shape letters: P parameters, B elements of a block.
 """
@@ -30,72 +30,74 @@ from fl.updates.halves import HalfArrays, narrow, widen
 
 DIRECTORY = "rounding"
 KEPT_S = 8 * 86_400.0
-"""How long the errors of a run stay that asks for nothing more: as long as a round may be open."""
+"""How long the error files of an idle run are kept: the longest time that a round can stay open."""
 
 
 def sweep(directory: Path) -> None:
-    """Remove the errors of runs that have long asked for nothing."""
+    """Delete the error files of runs that have been idle for ``KEPT_S``."""
     for run in directory.glob("*"):
         if run.stat().st_mtime < time.time() - KEPT_S:
             shutil.rmtree(run, ignore_errors=True)
 
 
 class Rounder:
-    """A site's part in one round.
+    """Applies error feedback to one site's update in one round.
 
     Args:
-        rounding: What it was told.
-        directory: Where it keeps errors.
+        rounding: The centre's instruction.
+        directory: The directory of the error files.
 
     Raises:
-        StorageError: If the disk refuses, in every method.
+        StorageError: From any method, if writing fails.
     """
 
     def __init__(self, rounding: Rounding, directory: Path) -> None:
         self._rounding = rounding
-        run = directory / hashlib.sha256(rounding.run.encode()).hexdigest()[:32]  # the centre names no path
-        self._before, self._now = (run / f"{number}.safetensors" for number in (rounding.round - 1, rounding.round))
+        run = directory / hashlib.sha256(rounding.run.encode()).hexdigest()[:32]  # hashed against path traversal
+        self._previous_path, self._path = (
+            run / f"{number}.safetensors" for number in (rounding.round - 1, rounding.round)
+        )
 
     def halved(self, update: Arrays) -> Arrays:
-        """An update as it leaves in clear."""
+        """Round an unmasked update to 16 bits, and store the rounding error."""
         kind, layout = self._rounding.encoding, Layout.of(update)
         if kind == "packed16":
             return update
         bits_P, start = np.empty(layout.size, np.uint16), 0
-        carried = self._carried(layout.size)
+        previous = self._previous_error(layout.size)
         with self._writer(layout.size) as errors, np.errstate(invalid="ignore", over="ignore"):
             for _, update_B in named_blocks(update):
                 where = slice(start, start := start + update_B.size)
-                owed_B = update_B + carried.vector_P[where] if carried else update_B
-                bits_P[where] = narrow(owed_B, kind)
-                errors.write(owed_B - widen(bits_P[where], kind))
-                if carried:
-                    carried.release()
+                corrected_B = update_B + previous.vector_P[where] if previous else update_B
+                bits_P[where] = narrow(corrected_B, kind)
+                errors.write(corrected_B - widen(bits_P[where], kind))
+                if previous:
+                    previous.release()
             errors.finish()
         return HalfArrays(layout, bits_P, kind)
 
     def fed_back(self, update: LocalUpdate) -> LocalUpdate:
-        """An update as it goes to be clipped, rounded and masked."""
-        carried = self._carried(update.vector_P.size)
-        vector_P = update.vector_P + carried.vector_P if carried else update.vector_P
-        return dataclasses.replace(update, vector_P=vector_P, keep_error=self._keep)
+        """Add the previous error to an update that will be masked; quantisation then stores the new error."""
+        previous = self._previous_error(update.vector_P.size)
+        vector_P = update.vector_P + previous.vector_P if previous else update.vector_P
+        return dataclasses.replace(update, vector_P=vector_P, keep_error=self._store_error)
 
-    def _keep(self, error_P: F32) -> None:
+    def _store_error(self, error_P: F32) -> None:
         with self._writer(error_P.size) as errors:
             errors.write(error_P)
             errors.finish()
 
-    def _carried(self, size: int) -> ArrayFile | None:
+    def _previous_error(self, size: int) -> ArrayFile | None:
         with contextlib.suppress(JournalError):
-            if self._rounding.carries and (file := ArrayFile(self._before)).layout.size == size:
+            if self._rounding.carries and (file := ArrayFile(self._previous_path)).layout.size == size:
                 return file
         return None
 
     def _writer(self, size: int) -> ArrayWriter:
         try:
-            self._now.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            for old in set(self._now.parent.iterdir()) - {self._before}:
+            self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            for old in set(self._path.parent.iterdir()) - {self._previous_path}:
                 old.unlink()
         except OSError as err:
-            raise storage_error(self._now, err) from err
-        return ArrayWriter(self._now, Layout((("error", (size,)),)), durable=False, algorithm="crc32")
+            raise storage_error(self._path, err) from err
+        return ArrayWriter(self._path, Layout((("error", (size,)),)), durable=False, algorithm="crc32")

@@ -80,13 +80,13 @@ class Job:
 
     @functools.cached_property
     def paid_answer(self) -> bytes | None:
-        """The stored answer, if the same private request was already answered in the clear."""
+        """The stored answer, if the same private request was already answered unmasked."""
         return self.private.ledger.answer_before(self.payment) if self.private and not self.is_masked else None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """What a job computed. The first five fields become those of a ``Reply`` in the clear."""
+    """What a job computed. The first five fields become those of an unmasked ``Reply``."""
 
     num_examples: int = 0
     metrics: Mapping[str, float] = dataclasses.field(default_factory=dict)
@@ -104,4 +104,4 @@ class Result:
     division: str = ""
     """See ``Payment.division``."""
     noised: bytes | None = None
-    """A private answer in the clear, with its noise, as the ledger stores it."""
+    """An unmasked private answer with its noise, as the ledger stores it."""

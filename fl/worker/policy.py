@@ -44,7 +44,7 @@ RULES: Mapping[type[Operation], Rule] = {
     operations.CountClasses: Rule(releases="evaluate"),
     operations.Evaluate: Rule(releases="evaluate"),
     operations.Train: Rule(releases="train", can_be_private=True, is_update=True),
-    operations.RunQuery: Rule(releases="answer questions", can_be_private=True, is_query=True),
+    operations.RunQuery: Rule(releases="answer queries", can_be_private=True, is_query=True),
 }
 
 
@@ -53,7 +53,7 @@ def authorise(job: Job) -> Rule:
 
     Raises:
         PolicyError: Naming the key of the policy that forbids it.
-        RefusedError: If the privacy budget has no room for it.
+        RefusedError: If the privacy budget cannot cover it.
         ConfigError: If the site cannot answer it in the way that it is asked.
     """
     rule = RULES.get(type(job.operation))
@@ -62,11 +62,11 @@ def authorise(job: Job) -> Rule:
     if job.is_masked and job.secure is None:
         raise ConfigError(NO_KEYS, public=True)
     if job.private and not rule.can_be_private:
-        raise ConfigError(f"this site has no private answer in the phase {job.request.phase}", public=True)
+        raise ConfigError(f"the phase {job.request.phase} does not support differential privacy", public=True)
     if not rule.releases:
         return rule
     if not job.is_masked:
-        _authorise_in_clear(job, rule)
+        _authorise_unmasked(job, rule)
     if job.private and (job.request.stage == "advertise" or not (job.is_masked or job.paid_answer)):
         job.private.ledger.check(job.payment)
     return rule
@@ -94,7 +94,7 @@ def allows_counts(job: Job) -> bool:
     return not (hides_records(job) or job.data_policy.secagg_only or (job.secure and job.secure.policy().required))
 
 
-def _authorise_in_clear(job: Job, rule: Rule) -> None:
+def _authorise_unmasked(job: Job, rule: Rule) -> None:
     if job.secure:
         job.secure.check_clear(rule.releases, is_private=job.private is not None)
         if rule.is_update:
@@ -102,4 +102,4 @@ def _authorise_in_clear(job: Job, rule: Rule) -> None:
     if rule.is_query:
         job.data_policy.check_clear()
     if job.private and job.private.terms.mode != "local":
-        raise ConfigError("one site's share of the noise hides nobody without secure aggregation", public=True)
+        raise ConfigError("distributed noise requires secure aggregation: one site's share is too small", public=True)

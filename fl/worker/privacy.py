@@ -1,10 +1,10 @@
-"""A site's answer on terms of privacy: a sum over its records, paid for before it leaves.
+"""The site side of differential privacy: clipped sums over the site's records, their noise and their cost.
 
-``fl.worker.worker`` calls these steps for every request that has terms, so none can be turned into an exact answer.
+``fl.worker.worker`` calls these steps for every request that has privacy terms, so none can yield an exact answer.
 
-With secure aggregation the noise is added to what is masked (``fl.secagg.noised``), and each attempt is paid. In clear
-the site adds all of the noise itself; the answer is kept, and whoever asks the same again gets the same bytes, because
-a second noise on the same sum could be averaged away.
+With secure aggregation the noise is added just before masking (``fl.secagg.noised``), and each attempt is charged.
+Without it the site adds all of the noise itself and stores the answer. A repeated request gets the same bytes, because
+independent noise on the same sum could be averaged away.
 """
 
 from __future__ import annotations
@@ -46,21 +46,21 @@ from fl.updates import LocalUpdate
 if TYPE_CHECKING:
     from fl.tasks.trainer.per_example import Records
 
-SECRET = "privacy.key"  # noqa: S105  # a file's name
-"""In the home of a site that has no identity key."""
+SECRET = "privacy.key"  # noqa: S105  # a file name
+"""The site's secret, in the state directory of a site that has no identity key."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PrivateSite:
-    """A site that is asked on terms of privacy.
+    """A site that answers a request with differential privacy.
 
     Attributes:
-        task: What is learned.
-        training: Device and threads, and the learning rate of an answer in clear.
-        site: Whose records.
-        terms: The run's.
-        run: Its id.
-        ledger: Where the site keeps what it paid.
+        task: The model, data and loss.
+        training: Device and threads, and the learning rate for an unmasked answer.
+        site: The site's name and data directory.
+        terms: The run's privacy terms.
+        run: The run's id.
+        ledger: The site's privacy ledger.
     """
 
     task: Task
@@ -75,16 +75,16 @@ class PrivateSite:
         """Accept the terms of a request.
 
         Raises:
-            ConfigError: If its terms are none, or the site has no place for a ledger.
-            RefusedError: If the site's owner has others.
+            ConfigError: If the terms are invalid, or the site has no directory for a ledger.
+            RefusedError: If the terms violate the owner's policy.
         """
         if home is None:
-            raise ConfigError("this site has no home to keep a privacy ledger in", public=True)
+            raise ConfigError("this site has no state directory for a privacy ledger", public=True)
         terms, run, ledger = accept(privacy_terms(request) or {}, home, getattr(task, "group", None))
         return cls(task, training, dataclasses.replace(site, secret=cls._secret(home)), terms, run, ledger)
 
     def payment(self, request: Request, operation: Operation, arrays: Arrays | None) -> Payment:
-        """What a result costs. Each masked attempt is paid; in the clear, the same request is paid once."""
+        """Return the cost of a result. Each masked attempt is charged; an unmasked request is charged only once."""
         if request.phase == "secagg":
             asked = os.urandom(16)
         elif isinstance(operation, RunQuery):
@@ -100,18 +100,18 @@ class PrivateSite:
             ConfigError: If the terms are for training, or the query has no private form.
         """
         if self.terms.turns or self.terms.protects == "site" or self.terms.limits:
-            raise ConfigError("these terms of privacy are for training, and do not cover a question", public=True)
+            raise ConfigError("these privacy terms are for training, and do not cover queries", public=True)
         return noised_question(operation.query)
 
     def sum_query(self, request: Request, query: Question, arrays: Arrays | None) -> tuple[F64, int, int]:
-        """The bounded answer to a query, without noise; how many records or patients, and how many rows, are in it."""
+        """Return a query's clipped answer without noise, its number of records or patients, and its number of rows."""
         assert isinstance(query, Noised)
         seed = self._seed(request)
         vector, number, rows = query.bounded(self.task, self.site, self.training, arrays, self.terms.protects, seed)
         return np.concatenate([[0.0], vector]), number, rows
 
     def sum_gradients(self, request: Request, arrays: Arrays) -> tuple[LocalUpdate, str]:
-        """The sum of clipped gradients, or the clipped update, without noise; and ``Payment.division``."""
+        """Return the sum of clipped gradients, or the clipped update, without noise; and ``Charge.division``."""
         from fl.tasks.trainer import per_example
 
         task, terms, site, seed = self.task, self.terms, self.site, self._seed(request)
@@ -122,17 +122,17 @@ class PrivateSite:
         return summed_over(task, arrays, site, self.training, terms, (trained, evaluated), seed), division
 
     def noise_key(self, request: Request) -> bytes:
-        """The secret from which a request's noise is drawn."""
+        """Return the secret key from which a request's noise is generated."""
         return self._random(request, "noise")
 
     def add_noise(self, request: Request, summed: LocalUpdate) -> bytes:
-        """A sum with all of the noise, in the form that the ledger stores."""
+        """Add all of the noise to a sum, and serialise it for the ledger."""
         grid = self.terms.grid(summed.vector_P.size, sites=1)
         integers = noised(summed.vector_P, grid, self.noise_key(request)).astype("<u4").tobytes()
         return json.dumps([summed.num_examples, summed.metrics]).encode() + b"\n" + integers
 
     def reply(self, request: Request, operation: Operation, arrays: Arrays | None, answer: bytes) -> Reply:
-        """The reply for a stored answer: the model update and its metrics, or the answer to the query."""
+        """Build the reply for a stored answer: the model update and its metrics, or the answer to the query."""
         head, _, integers = answer.partition(b"\n")
         num_examples, side = json.loads(head)
         if isinstance(side, int):  # stored by an earlier release
@@ -153,12 +153,12 @@ class PrivateSite:
         return int.from_bytes(self._random(request, "model")[:7])
 
     def _random(self, request: Request, purpose: str) -> bytes:
-        """32 bytes that nobody can guess."""
+        """Return 32 unpredictable bytes."""
         return os.urandom(32)
 
     @staticmethod
     def _secret(home: Path) -> int:
-        """``Site.secret``: the same in every run, so that no private run evaluates on what another trained on."""
+        """Return ``Site.secret``. It never changes, so that no private run evaluates on another's training data."""
         path = home / (IDENTITY if (home / IDENTITY).exists() else SECRET)
         if not path.exists():
             write_atomic(path, os.urandom(32), mode=0o600)
@@ -166,11 +166,11 @@ class PrivateSite:
 
 
 def accept(asked: Mapping[str, Any], home: Path, group: str | None = None) -> tuple[Terms, str, Ledger]:
-    """The terms of a request, the run's id, and the ledger to pay from.
+    """Check a request's terms against the owner's policy; return the terms, the run's id and the ledger.
 
     Raises:
-        ConfigError: If they are no terms.
-        RefusedError: If the site's owner has others.
+        ConfigError: If the terms are invalid.
+        RefusedError: If they violate the owner's policy.
     """
     terms = load(Terms, asked["terms"], table="privacy")
     policy = PrivacyPolicy.from_file(home / POLICY)
@@ -179,7 +179,7 @@ def accept(asked: Mapping[str, Any], home: Path, group: str | None = None) -> tu
 
 
 def payment(terms: Terms, run: str, request: Request, question: bytes, division: str = "") -> Payment:
-    """What one answer costs."""
+    """Return the charge for one answer."""
     return Payment(
         run=run,
         round=request.round,
@@ -189,16 +189,16 @@ def payment(terms: Terms, run: str, request: Request, question: bytes, division:
         protects=terms.protects,
         terms=terms.digest,
         question=hashlib.sha256(f"{request.round} {terms.digest} ".encode() + question).hexdigest(),
-        turn=0 if terms.protects == "site" else terms.turn(request.round),  # a site is in each of its answers
+        turn=0 if terms.protects == "site" else terms.turn(request.round),  # a site is in all its answers
         division=division,
     )
 
 
 def records_in(task: Task, site: Site, terms: Terms, number: int) -> tuple[Records, Records, str]:
-    """A site's records of a round, for training and for evaluation, and ``Payment.division``.
+    """Return a site's training and evaluation records for a round, and ``Charge.division``.
 
     Raises:
-        TaskError: As ``Records.of`` does, and if a turn would be without records.
+        TaskError: As ``Records.of`` does, and if a partition would be empty.
     """
     from fl.tasks.trainer.per_example import Records
 
@@ -208,12 +208,12 @@ def records_in(task: Task, site: Site, terms: Terms, number: int) -> tuple[Recor
         return trained, evaluated, ""
     if len(trained) < terms.turns:
         raise TaskError(
-            f"site {site.id} has fewer {terms.protects}s than the {terms.turns} turns that they are to take",
+            f"site {site.id} has too few {terms.protects}s for {terms.turns} partitions",
             hint="raise privacy.rounds_each",
             public=True,
         )
     turn = terms.turn(number), terms.turns, seeding.derive(site.secret, "turns", site.id)
-    # The task's options come with each request, and decide which record stands where.
+    # The task's options come with each request, and determine the order of the records.
     options = json.dumps([type(task).__name__, to_dict(task)], default=repr)
     division = seeding.derive(site.secret, "division", len(trained), len(evaluated), options)
     return trained.in_turn(*turn), evaluated.in_turn(*turn), f"{division:x}"
@@ -222,20 +222,20 @@ def records_in(task: Task, site: Site, terms: Terms, number: int) -> tuple[Recor
 def summed_over(
     task: Task, arrays: Arrays, site: Site, training: TrainingConfig, terms: Terms, parts: Sequence[Records], seed: int
 ) -> LocalUpdate:
-    """The sum of gradients of the records for training, and behind it that of metrics of those for evaluation."""
+    """Return the sum of the training records' gradients, followed by the sum of the evaluation records' metrics."""
     from fl.tasks.trainer import per_example
 
     where, limits = (task, arrays, site, training), {name: terms.limits[name] for name in terms.metrics}
     gradients = per_example.sum_gradients(*where, clip=terms.clip, seed=seed, records=parts[0])
     metrics = per_example.sum_metrics(*where, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1])
     summed = laid_out(arrays, gradients.names, gradients.vector, gradients.num_examples)
-    behind = metrics.vector * (noise.WITHIN / math.sqrt(max(1, len(limits))))
+    metrics_M = metrics.vector * (noise.WITHIN / math.sqrt(max(1, len(limits))))
     side = {**summed.metrics, private_sum.EVALUATED: metrics.num_examples / gradients.num_examples}
-    return dataclasses.replace(summed, vector_P=np.concatenate([summed.vector_P, behind]), metrics=side)
+    return dataclasses.replace(summed, vector_P=np.concatenate([summed.vector_P, metrics_M]), metrics=side)
 
 
 def laid_out(arrays: Arrays, names: Sequence[str], vector: F64, num_examples: int) -> LocalUpdate:
-    """A sum over the named tensors in the model's layout; the others are 0, and flagged with ``private_sum.STILL``."""
+    """Expand a sum over the named tensors to the model's layout; other tensors are 0 and flagged as untrained."""
     is_trained = [name in names for name in arrays]
     places = np.repeat(is_trained, [array.size for array in arrays.values()])
     whole = np.zeros(places.size)
@@ -245,9 +245,9 @@ def laid_out(arrays: Arrays, names: Sequence[str], vector: F64, num_examples: in
 
 
 def failure_of(err: Exception, failure: Failure, site: str) -> Failure:
-    """What the centre may know of a failure in a private run: refusals, and what is wrong with the run file.
+    """Redact a failure in a private run, keeping only the text of refusals and of errors in the run file.
 
-    The words of all else could hang on a record.
+    Any other text could depend on a record.
     """
     if isinstance(err, BudgetSpentError):
         return Failure(code=private_sum.BUDGET_SPENT, reason=f"refused by the policy of site {site}: {failure.reason}")
@@ -255,4 +255,4 @@ def failure_of(err: Exception, failure: Failure, site: str) -> Failure:
         return dataclasses.replace(failure, code="refused")
     if isinstance(err, ConfigError) or (isinstance(err, TaskError) and err.public == err.message):
         return failure
-    return dataclasses.replace(failure, reason="the task failed; the site's log says why")
+    return dataclasses.replace(failure, reason="the task failed; see the site's log for the cause")

@@ -1,10 +1,9 @@
-"""A site's side of secure aggregation: drives ``fl.secagg.site`` with the site's keys, policy, ledger and training.
+"""The site side of secure aggregation: runs ``fl.secagg.site`` with the site's keys, policy, ledger and training.
 
-Flower runs each message in a process of its own, so the session lives between messages as a sealed blob in the
-SuperNode's memory; the key that opens it is derived from the site's identity key, which is a file that only its
-owner may read. The ledger is stored before a reply leaves. A request that was answered before, byte for byte, gets
-the same answer again: it teaches nobody anything, and a server that was killed while replies were on their way
-needs it.
+``fl.worker.worker`` calls it for each stage. Flower handles each message in a separate process, so between messages the
+session is stored as an encrypted blob in the SuperNode's memory. Its key is derived from the site's identity key, a
+file that only its owner can read. The ledger is written before a reply is sent. A byte-identical repeated request gets
+the same reply again. That reveals nothing new, and a server that crashed while replies were in flight depends on it.
 """
 
 from __future__ import annotations
@@ -39,12 +38,12 @@ RECEIPTS_KEPT = 100
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SecureSite:
-    """What a site needs to take part.
+    """A site's files and session state for secure aggregation.
 
     Attributes:
-        directory: With ``identity.key``, ``authority.pub`` (the pinned roster authority), optionally
-            ``policy.toml``, and, made here, ``ledger.json`` and ``receipts/``.
-        memory: Survives from one message to the next, and no longer than the site's SuperNode.
+        directory: Contains ``identity.key``, ``authority.pub`` (the pinned roster signing key) and optionally
+            ``policy.toml``. ``ledger.json`` and ``receipts/`` are created in it.
+        memory: Persists between messages, but not across a restart of the SuperNode.
     """
 
     directory: Path
@@ -52,11 +51,11 @@ class SecureSite:
 
     @property
     def ledger(self) -> Path:
-        """What it remembers for good."""
+        """The path of the secure aggregation ledger."""
         return self.directory / LEDGER
 
     def policy(self) -> SitePolicy:
-        """The site owner's floors.
+        """Load the owner's secure aggregation policy.
 
         Raises:
             ConfigError: If the file has an unknown key, or a value out of its range.
@@ -67,15 +66,15 @@ class SecureSite:
         return dataclasses.replace(found, privacy_required=True) if needs_noise else found
 
     def privacy_policy(self) -> PrivacyPolicy:
-        """What the owner lets runs learn about one record.
+        """Load the owner's differential privacy policy.
 
         Raises:
-            ConfigError: Likewise.
+            ConfigError: If the table is invalid.
         """
         return PrivacyPolicy.from_file(self.directory / POLICY)
 
     def check_clear(self, phase: str, *, is_private: bool = False) -> None:
-        """Refuse to ``train``, ``evaluate`` or ``answer questions`` in clear, or without noise, if the owner does.
+        """Refuse to ``train``, ``evaluate`` or ``answer queries`` unmasked or without noise, if the owner forbids it.
 
         Raises:
             PolicyError: Naming the key.
@@ -88,10 +87,10 @@ class SecureSite:
                 raise PolicyError(err.message, hint=err.hint) from err
 
     def data_policy(self) -> DataPolicy:
-        """What the owner lets questions about data learn.
+        """Load the owner's policy for queries.
 
         Raises:
-            ConfigError: Likewise.
+            ConfigError: If the table is invalid.
         """
         return DataPolicy.from_file(self.directory / POLICY)
 
@@ -111,17 +110,17 @@ def answer_securely(
 
     Args:
         site: This site's id.
-        secure: Its keys and memory.
-        request: What is asked.
+        secure: The site's keys and session state.
+        request: The request.
         payload: The server's message.
-        arrays: The global model, at the mask stage.
-        train: Trains from it, once, after all checks have passed.
-        subjects: What the sum will be about, if it answers a question about data.
-        terms: Of privacy, on which ``train`` answers.
+        arrays: The global model, in the mask stage.
+        train: Computes the update from the model; called once, after all checks have passed.
+        subjects: ``Query.subjects``, if the sum answers a query.
+        terms: The privacy terms, if ``train`` returns a private sum.
         noise_key: See ``LocalModel``.
 
     Raises:
-        FLError: If files are missing or the training fails; then nothing was answered.
+        FLError: If a file is missing or training fails; no reply was produced.
     """
     memory = secure.memory
     if request.stage == "forget":
@@ -131,7 +130,7 @@ def answer_securely(
     if memory.get("asked") == asked:
         return Reply(site=site, request=request, payload=memory["answer"])
     if request.stage != "advertise" and "session" not in memory:
-        failure = Failure(code="session_lost", reason="this site was restarted since the round began")
+        failure = Failure(code="session_lost", reason="the site has restarted since the round began")
         return Reply(site=site, request=request, failure=failure)
     directory = secure.directory
     files = SiteFiles(
@@ -142,7 +141,7 @@ def answer_securely(
         policy=secure.policy(),
     )
     sealed = memory.get("session")
-    memory.clear()  # whatever happens now, this stage is not answered from the same session again
+    memory.clear()  # even if it fails, this stage is never answered twice from the same session
     reply, session = answer(
         files,
         payload,
@@ -181,13 +180,13 @@ def _local_model(
 
 
 def _sealing_key(files: SiteFiles) -> bytes:
-    """The key under which sessions of this site are sealed; whoever has it has the identity key."""
+    """Derive the key that encrypts this site's stored sessions from its identity key."""
     secret = read_identity(files.key, files.site).key.private_bytes_raw()
     return HKDF(algorithm=SHA256(), length=32, salt=None, info=b"fedfleet sealed session").derive(secret)
 
 
 def _keep_receipt(directory: Path, request: Request, receipt: bytes) -> None:
-    """Store a receipt under the time it came, and forget the oldest beyond the last hundred."""
+    """Store a receipt under the current time, and delete all but the newest ``RECEIPTS_KEPT``."""
     directory.mkdir(exist_ok=True)
     write_atomic(directory / f"{time.time_ns()}-round-{request.round}.json", receipt)
     for old in sorted(directory.glob("*.json"))[:-RECEIPTS_KEPT]:

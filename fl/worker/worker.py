@@ -52,7 +52,7 @@ class Worker:
         training: Local training hyperparameters.
         site: The site's name and data directory.
         secure: The site's keys, policy and session state; needed for secure aggregation.
-        steps: Applied to an update that is sent in the clear; see ``fl.updates``.
+        steps: Applied to an update that is sent unmasked; see ``fl.updates``.
         home: The directory of the privacy ledger; by default that of ``secure``.
         rounder: Returns the 16-bit encoder for a request's update, if the run has one.
         fingerprint_key: Returns the secret that the fingerprints of a deployed site's data are keyed with.
@@ -85,7 +85,9 @@ class Worker:
             try:
                 job = self._decode(request, arrays)
                 rule = policy.authorise(job)
-                reply = self._mask(job, rule, payload) if job.is_masked else _in_clear(job, self._release(job, rule))
+                reply = (
+                    self._mask(job, rule, payload) if job.is_masked else _unmasked_reply(job, self._release(job, rule))
+                )
             except Exception as err:  # a user's task may raise anything
                 reply = Reply(site=self.site.id, request=request, failure=self._failure(request, err))
         return self._with_findings(job, reply, warnings, recording) if job and (warnings or recording) else reply
@@ -104,13 +106,13 @@ class Worker:
         )
 
     def _private(self, request: Request) -> PrivateSite:
-        from fl.worker.privacy import PrivateSite  # cryptography, which other runs do without
+        from fl.worker.privacy import PrivateSite  # imports cryptography, which other runs do not need
 
         home = self.home or (self.secure.directory if self.secure else None)
         return PrivateSite.of(self.task, training_in(request, self.training), self.site, request, home)
 
     def _release(self, job: Job, rule: Rule) -> Result:
-        """The result that may leave the site. A private answer that was already paid for is not computed again."""
+        """The result that may leave the site. A private answer that was already charged is not computed again."""
         if rule.releases and job.paid_answer:
             return Result(noised=job.paid_answer)
         result = compute(job)
@@ -143,7 +145,7 @@ class Worker:
 
     def _mask(self, job: Job, rule: Rule, payload: bytes) -> Reply:
         """Answer one stage of secure aggregation."""
-        from fl.worker.secagg import answer_securely  # cryptography, which other runs do without
+        from fl.worker.secagg import answer_securely  # imports cryptography, which other runs do not need
 
         def release(_: Arrays) -> LocalUpdate:
             update = _as_update(self._release(job, rule))
@@ -196,7 +198,7 @@ class Worker:
 
 
 def _charge(job: Job, rule: Rule, exact: Result, result: Result) -> Result:
-    """Count a query against the daily limit, and pay for a private result. Both are on disk before it leaves."""
+    """Count a query against the daily limit, and charge a private result. Both are on disk before it is sent."""
     if rule.is_query and job.directory and job.data_policy.questions_per_day is not None:
         from fl.worker.secagg import LEDGER
 
@@ -210,7 +212,7 @@ def _charge(job: Job, rule: Rule, exact: Result, result: Result) -> Result:
     return result if job.is_masked else Result(noised=stored)
 
 
-def _in_clear(job: Job, result: Result) -> Reply:
+def _unmasked_reply(job: Job, result: Result) -> Reply:
     if job.private and result.noised:
         return job.private.reply(job.request, job.operation, job.arrays, result.noised)
     return Reply(

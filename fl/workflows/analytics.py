@@ -1,7 +1,7 @@
-"""Federated analytics: runs that query the sites' data, and the measurement that ``[data]`` asks for before training.
+"""Federated analytics: runs that query the sites' data, and the statistics that ``[data]`` needs before training.
 
-Each site is first asked whether its data fits the run file. A workflow then runs on the sites that are ready. A site
-that fails or does not answer is named in the result, and does not end the run.
+``fl.workflows.training`` calls it. Each site first checks whether its data matches the run file. A workflow then runs
+on the sites that are ready. A site that fails or does not reply is listed in the result, and does not end the run.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ RESULT, RECEIPT = "measured.json", "vote-receipt.json"
 
 @dataclasses.dataclass(slots=True)
 class Answers:
-    """The sites of a measurement.
+    """The sites of a query run.
 
     Attributes:
         ready: The reports of the sites that are ready.
         without: Why the other sites are excluded.
         sites: The sites that the result describes.
-        capabilities: Of the sites that are ready.
+        capabilities: The capabilities of each site that is ready.
     """
 
     ready: dict[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict)
@@ -65,15 +65,15 @@ class Answers:
     capabilities: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
 
     def outdated(self) -> list[str]:
-        """The ready sites that answer only version 1 of questions."""
+        """Return the ready sites that only support version 1 of the queries."""
         return [site for site in self.ready if EXACT_QUERIES not in self.capabilities[site]]
 
 
 def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
-    """Ask what a run's ``[measure]`` says, and write the answer into its journal.
+    """Run the query of a run file's ``[measure]``, and journal the result.
 
     Raises:
-        TooFewSitesError: If nobody can answer, or too few for secure aggregation.
+        TooFewSitesError: If no site can answer, or too few for secure aggregation.
     """
     section = config.measure
     assert section
@@ -86,7 +86,7 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     result: dict[str, Any]
     if section.question == "readiness":
         answers.sites = tuple(sorted(answers.ready))
-        result = {"ready": {site: Readiness.read(said) for site, said in sorted(answers.ready.items())}}
+        result = {"ready": {site: Readiness.read(report) for site, report in sorted(answers.ready.items())}}
     elif section.question == "evaluation":
         models = measuring.compare([Path(file) for file in section.models], section.metrics, answers)
         result = {"rows": models[0]["rows"], "models": models}
@@ -98,14 +98,14 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
 
 
 def agree(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
-    """Measure what a run's ``[data]`` asks for. Sites are waited for as for a round, their owners' hours too.
+    """Compute the statistics that ``[data]`` needs. As for a round, wait for sites and their training windows.
 
     Raises:
-        RunError: If fewer than the quorum answer in ``round.attempts`` attempts, or nothing can be learned.
+        RunError: If fewer than the quorum answer in ``round.attempts`` attempts, or fewer than two classes occur.
     """
     assert config.data
     measuring = Measuring(exchange, config, credentials, linger_s=config.round.linger_s)
-    purpose, cohort_size = "measuring the data", config.data.cohort
+    purpose, cohort_size = "computing data statistics", config.data.cohort
 
     def draw() -> Sequence[str]:
         return measuring.draw(exchange.await_sites(purpose, ahead_s=config.round.open_for_s or 0.0), cohort_size)
@@ -121,7 +121,12 @@ def agree(exchange: Exchange, config: RunConfig, credentials: Credentials | None
 
     result, answers = measuring.runner.retry(purpose, draw, attempt)
     result["agreed"] = shared_scaling.from_moments(config.data, config.task, result["columns"])
-    log.info("measured %d rows of %d sites%s", result["rows"], len(answers.sites), list_reasons(answers.without))
+    log.info(
+        "computed statistics of %d rows at %d sites%s",
+        result["rows"],
+        len(answers.sites),
+        list_reasons(answers.without),
+    )
     return measuring.write(Moments.kind, result, answers)
 
 
@@ -138,7 +143,7 @@ class Measuring:
     ) -> None:
         self._exchange, self._config, self._journal = exchange, config, exchange.journal
         self.aggregator = Aggregator(exchange, config, credentials, linger_s)
-        # A training run measures before its first round and after its last.
+        # A training run sends queries before its first round and after its last.
         self.runner = Runner(self.aggregator, "evaluation" if self._journal.state.initialised else "measure")
 
     def run(self, workflow: Workflow[Any], answers: Answers) -> Result:
@@ -148,12 +153,12 @@ class Measuring:
         return result
 
     def draw(self, online: Sequence[str], how_many: int | float) -> Sequence[str]:
-        """A share or a count of these sites, by the run's seed."""
+        """Sample a fraction or a number of these sites, using the run's seed."""
         seed = seeding.derive(self._config.run.seed, "measure cohort")
         return cohort.draw(online, share_or_count(how_many, len(online)), seed=seed)
 
     def write(self, kind: str, found: Mapping[str, Any], answers: Answers) -> events.Measured:
-        """Put a result into the journal: its file, then its event."""
+        """Journal a result: first its file, then its event."""
         result = {"question": kind, "secure": self.aggregator.masking is not None, **found}
         if (terms := self.aggregator.terms) and kind != "readiness":
             result |= {"privacy": terms.in_words(), "protects": terms.protects}
@@ -177,9 +182,9 @@ class Measuring:
 
         Args:
             answers: Receives the sites that are ready, and the reasons of the others.
-            needs: What a site must have nothing of: columns that are ``unreadable``, or anything for which a run would
-                have ``refused`` it. ``None`` asks only whether it knows questions.
-            asked: Whom; all that are online, if not.
+            needs: The kind of problem that excludes a site: ``unreadable`` columns, or anything for which training
+                would be ``refused``. ``None`` only checks that the site supports queries.
+            asked: The sites to check; by default all that are online.
         """
         online = self._exchange.online()
         asked = sorted(online) if asked is None else asked
@@ -194,27 +199,27 @@ class Measuring:
                 answers.ready[reply.site], answers.capabilities[reply.site] = reply.report, reply.capabilities
 
     def agree_on_columns(self, answers: Answers) -> tuple[Column, ...]:
-        """The columns as most sites understand them; they are those of the run file, so others are of another release.
+        """Return the columns that most sites report, and exclude the other sites, which must run another release.
 
         Raises:
             TooFewSitesError: If no site is ready.
         """
         found: dict[str, list[str]] = {}
-        for site, said in sorted(answers.ready.items()):
-            found.setdefault(json.dumps(said.get("columns", [])), []).append(site)
+        for site, report in sorted(answers.ready.items()):
+            found.setdefault(json.dumps(report.get("columns", [])), []).append(site)
         if not found:
             self.aggregator.check_quorum((), answers.without)
-        most = max(found, key=lambda columns: len(found[columns]))
-        for site in [site for columns, sites in found.items() if columns != most for site in sites]:
-            answers.without[site] = "understands the columns of the run file in another way: another release?"
+        majority = max(found, key=lambda columns: len(found[columns]))
+        for site in [site for columns, sites in found.items() if columns != majority for site in sites]:
+            answers.without[site] = "interprets the run file's columns differently; it may run another release"
             del answers.ready[site]
         try:
-            return tuple(load(Column, column, table="column") for column in json.loads(most))
+            return tuple(load(Column, column, table="column") for column in json.loads(majority))
         except (FLError, AssertionError, AttributeError, TypeError) as err:
-            raise TooFewSitesError("the sites described their columns in a way that cannot be read") from err
+            raise TooFewSitesError("the sites' column descriptions cannot be parsed") from err
 
     def describe(self, answers: Answers) -> dict[str, Any]:
-        """The statistics of all columns."""
+        """Compute the statistics of all columns."""
         if self._config.privacy:
             task = self._config.task
             scale = dict(task.get("scale", {})) if task["name"] == "tabular" else {}
@@ -252,7 +257,7 @@ class Measuring:
     def _evaluation_query(
         self, metrics: Sequence[str], classes: int, outdated: set[str], file: Path, last: Sum | None
     ) -> Question:
-        digest = self._take_up(file)
+        digest = self._prepare_model(file)
         if self._config.privacy:
             limits = self._config.privacy.metric_limits
             return NoisedEvaluation(model=digest, metrics=tuple(limits), limits=tuple(limits.values()))
@@ -263,8 +268,8 @@ class Measuring:
         return version(model=digest, metrics=tuple(metrics), asked=tuple(asked), classes=classes)
 
     def vote(self, file: Path, answers: Answers) -> dict[str, Any]:
-        """Ask how many owners accept a model. The receipt of a masked vote is kept in the journal."""
-        query = Vote(model=self._take_up(file))
+        """Count the sites that accept a model. The receipt of a masked vote is kept in the journal."""
+        query = Vote(model=self._prepare_model(file))
         result = self.run(SingleQuery(Step(query, file)), answers)
         votes = {site: bool(query.read(vote_P)["yes"]) for site, vote_P in result.basis.per_site.items()}
         found = {"model": query.model, **result.value, "votes": votes}
@@ -273,8 +278,8 @@ class Measuring:
             found["receipt"] = hashlib.sha256(receipt).hexdigest()
         return found
 
-    def _take_up(self, file: Path) -> str:
-        """Have sites read their data as a model expects it. Returns the digest of its parameters."""
+    def _prepare_model(self, file: Path) -> str:
+        """Apply a model's standardisation and split method at the sites, and return the digest of its parameters."""
         with ArrayFile(file) as model:
             self._exchange.amend(shared_scaling.of_model(model))
             if self._config.measure:  # a run that evaluates its own model has chosen the split already

@@ -1,4 +1,4 @@
-"""Evaluation at the centre, on the task's own held-out data; torch is imported when it first happens."""
+"""Centralised evaluation on the task's held-out data, for the round engine. torch is imported on first use."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ PRIVATE_LOG = "centre-data.log"
 def centre_evaluation(
     config: RunConfig, task: Task | None = None, *, private_log: Path | None = None
 ) -> CentreEvaluation | None:
-    """How the centre evaluates, if the run file asks for it; a run with ``[measure]`` never does.
+    """Return the centralised evaluation function, if the run file enables it; never for a run with ``[measure]``.
 
     Args:
-        config: The run's.
-        task: Its task, if that is made already.
+        config: The run's configuration.
+        task: The run's task, if it has already been created.
         private_log: Set it if the run's users must not see the centre's data. Errors and warnings are then redacted
             as at a site (``fl.disclosure``), and their full text is written to this file.
 

@@ -47,10 +47,10 @@ INCOMPLETE = (
 
 
 def fetch_base(exchange: Exchange, trained: Layout, seed: int, deadline_s: float, *, first: str = "") -> None:
-    """Store a site's copy of all tensors in the journal, unless the task's own ``travels`` keeps them at the sites.
+    """Store a site's copy of all tensors in the journal, unless the task's ``is_shared`` keeps them at the sites.
 
     Args:
-        exchange: With the sites.
+        exchange: The connection to the sites.
         trained: The layout of the run's model.
         seed: The seed of the run's request for initial parameters.
         deadline_s: How long to wait for each site.
@@ -65,7 +65,7 @@ def fetch_base(exchange: Exchange, trained: Layout, seed: int, deadline_s: float
 
     def store(reply: Reply) -> bool:
         if not reply.arrays or base_of(reply.arrays):
-            return True  # the task has its own ``travels``
+            return True  # the task overrides ``is_shared``
         if FROZEN_BASE not in reply.capabilities and not (is_from_seed and reply.site == first):
             return False  # the site has not verified that this is the base of the run
         shapes = dict(Layout.of(reply.arrays).entries)
@@ -87,7 +87,7 @@ def complete(journal: Journal, rounds: Iterable[int]) -> None:
     """Add the frozen tensors to the model files of these rounds, if the journal has them. Safe to repeat after a crash.
 
     Raises:
-        StorageError: If the disk is full or refuses.
+        StorageError: If writing fails.
     """
     base_path = journal.directory / BASE_FILE
     if not base_path.is_file():
@@ -121,7 +121,7 @@ def install_pending(journal: Journal) -> None:
 
 
 def trained_arrays(model: ArrayFile) -> Arrays | None:
-    """The part of a complete file that rounds exchange; ``None`` for any other file.
+    """Return the part of a complete file that rounds exchange; ``None`` for any other file.
 
     Raises:
         JournalError: If the header names tensors that the file lacks.
@@ -141,7 +141,7 @@ def trained_arrays(model: ArrayFile) -> Arrays | None:
 
 @contextlib.contextmanager
 def trained_file(path: Path, directory: Path) -> Iterator[Path]:
-    """A model file to send to sites: the file itself, or a temporary one in ``directory`` without frozen tensors."""
+    """Yield a model file to send to sites: the original, or a temporary one in ``directory`` without frozen tensors."""
     with ArrayFile(path) as model, contextlib.ExitStack() as stack:
         if (arrays := trained_arrays(model)) is not None:
             path = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)), checkpoint.MODEL)

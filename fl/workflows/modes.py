@@ -27,10 +27,10 @@ LeftOut = Callable[[Sequence[str]], Mapping[str, str]]
 
 
 class Mode:
-    """Updates travel in clear and without noise. The other modes override what differs."""
+    """Updates are sent unmasked and without noise. The other modes override what differs."""
 
     evaluates_separately = True
-    """Whether sites are asked to evaluate after a round; otherwise their metrics travel with the next update."""
+    """Whether sites are asked to evaluate after a round; otherwise their metrics are sent with the next update."""
 
     evaluates_last_model = False
     """Whether the last model, which no update follows, is evaluated with a masked query."""
@@ -40,35 +40,35 @@ class Mode:
         self.journal, self.terms = exchange.journal, private.terms_of(config)
 
     def collector(self, folding: Folding) -> Collecting:
-        """What collects the updates of a round."""
+        """Create the collector of each round's updates."""
         privacy = private.run_option(self.terms, self.journal.state)
         options = partial(site_options, self.config, self.journal.state)
         return PlainCollecting(self.exchange, folding, options, privacy)
 
     def split(self, wanted: str) -> str:
-        """The train/evaluation split method that sites use when this one is requested."""
+        """Return the train/evaluation split method that sites use when this one is requested."""
         return data_checks.effective(wanted, is_private=bool(self.terms))
 
     def await_cohort(self, number: int, deadline_s: float, left_out: LeftOut) -> None:
         """Wait until a round can open."""
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
-        """The sites that skip a round, with the reasons."""
+        """Return the sites that skip a round, with the reasons."""
         return private.resting(self.terms, number, sites)
 
     def equal_time(self, before: Iterable[RoundState], sites: Collection[str]) -> dict[str, Any]:
-        """The field of ``RoundOpened`` that gives each site as much work as fits the same time."""
+        """Return the field of ``RoundOpened`` that scales each site's work so that all take the same time."""
         return {"work": cohort.equal_work(self.config.training, before, sites)}
 
     def charge(self, opened: events.RoundOpened) -> None:
         """Journal the privacy cost of an attempt before any site is asked."""
 
     def close(self, number: int, record: RecordEvaluation) -> dict[str, float] | None:
-        """Record any evaluation that came with a round's updates; returns metrics that replace those of training."""
+        """Record any evaluation that came with a round's updates; return metrics that replace those of training."""
         return None
 
     def budget_error(self) -> BudgetError | None:
-        """The error to end with, if a round has failed because the sites' privacy budget is spent."""
+        """Return the error to raise if a round has failed because the sites' privacy budget is spent."""
         return None
 
 
@@ -118,8 +118,8 @@ class PrivateMode(Mode):
         if reason is None:
             return None
         return BudgetError(
-            f"the privacy budget is spent after {done} of {rounds} rounds; the model of round {done} stands",
-            hint=f"a site says: {reason}",
+            f"the privacy budget is spent after {done} of {rounds} rounds; the model of round {done} is final",
+            hint=f"a site reports: {reason}",
         )
 
 
@@ -128,7 +128,7 @@ class PrivateSecureMode(PrivateMode, SecureMode):
 
 
 def mode_for(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> Mode:
-    """The mode that a run file asks for."""
+    """Return the mode that a run file selects."""
     if config.secagg:
         return (PrivateSecureMode if config.privacy else SecureMode)(exchange, config, credentials)
     return (PrivateMode if config.privacy else Mode)(exchange, config, None)

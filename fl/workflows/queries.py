@@ -33,7 +33,7 @@ class SingleQuery(Workflow[Sum | None]):
 
 @dataclasses.dataclass(frozen=True)
 class _Passes:
-    """The next query of ``Describe``, its last first pass, and how often and why the second pass has failed."""
+    """The state of ``Describe``: the next query, the latest first pass, and the failures of the second pass."""
 
     pending: Question | None
     first: tuple[Sum, Description] | None = None
@@ -47,7 +47,7 @@ class Describe(Workflow[_Passes]):
 
     Both passes must describe the same rows, so both are repeated if a site drops out or its data changes between them.
     If that fails, the last complete first pass is the result, without the quantiles that it cannot resolve. Under
-    secure aggregation this is the outcome of a single drop-out, because the other sites then refuse a sum that would
+    secure aggregation this is the outcome of a single dropout, because the other sites then refuse a sum that would
     reveal the missing site's answer.
     """
 
@@ -62,7 +62,7 @@ class Describe(Workflow[_Passes]):
             return Step(state.pending)
         assert state.first
         first, description = state.first
-        omitted = f"the second pass for quantiles failed ({state.cause}); ask again"
+        omitted = f"the second pass for quantiles failed ({state.cause}); repeat the query"
         return Result(description.as_dict(omitted) if state.cause else description.as_dict(), first)
 
     def absorb(self, state: _Passes, total: Sum) -> _Passes:  # noqa: D102
@@ -131,5 +131,5 @@ def _read(query: Question, total: Sum) -> dict[str, Any]:
 
 
 def _first_loss(before: Sum, excluded: Mapping[str, str]) -> str:
-    """The first site that dropped out since a sum, with its reason; later ones may only have refused because of it."""
+    """Return the first site that dropped out since a sum, with its reason; later ones may have refused as a result."""
     return next((f"{site}: {reason}" for site, reason in excluded.items() if site not in before.excluded), "")

@@ -1,7 +1,8 @@
-"""What all sites agree on before the first round, as ``[data]`` asks: one scale, the categories and classes that occur.
+"""Global standardisation: the feature scales, categories and classes that ``[data]`` derives from all sites' data.
 
-It takes the form of keys of ``[task]``, so a task needs to know nothing of it. It decides what a model's inputs mean,
-so it stands in the header of the model's file, and holds wherever that file is trained on or evaluated.
+``fl.workflows.analytics`` computes them before round 1, as overrides of keys of ``[task]``, so a task needs no special
+support. They define the meaning of a model's inputs, so they are stored in the model file's header and apply to every
+later run that trains or evaluates that model.
 """
 
 from __future__ import annotations
@@ -18,16 +19,16 @@ from fl.runfile import DataSection
 HEADER = "fedfleet.task"
 """Key in the header of a model's file; its value is JSON."""
 KEYS = frozenset({"scale", "shares", "categories", "classes", "target_mean", "target_std"})
-"""All that a file can say of a task."""
+"""The keys of ``[task]`` that a model file may override."""
 
 
 def from_moments(data: DataSection, task: Mapping[str, Any], columns: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """The keys that follow from the columns of all sites together; a scale that the run file gives stays.
+    """Derive the overrides of ``[task]`` from the pooled column statistics. A scale set in the run file is kept.
 
     Args:
-        data: What is to be agreed on.
+        data: The ``[data]`` table.
         task: The ``[task]`` table.
-        columns: As ``Moments`` reads them, the target last.
+        columns: The result of ``Moments``, with the target last.
 
     Raises:
         RunError: If fewer than two classes occur.
@@ -48,8 +49,8 @@ def from_moments(data: DataSection, task: Mapping[str, Any], columns: Sequence[M
         found = [name for name, count in zip(task["classes"], target["values"].values(), strict=True) if count]
         if len(found) < 2:
             raise RunError(
-                f"{len(found)} of task.classes occurs at the sites, and a model tells at least 2 apart",
-                hint="fl data describe RUN.toml counts each",
+                f"only {len(found)} of task.classes occurs at the sites, but a classifier needs at least 2",
+                hint="fl data describe RUN.toml shows the count of each class",
             )
         agreed["classes"] = found
     if data.scale == "all":
@@ -65,29 +66,27 @@ def from_moments(data: DataSection, task: Mapping[str, Any], columns: Sequence[M
 
 
 def as_header(agreed: Mapping[str, Any]) -> dict[str, str]:
-    """For a model's file; nothing where nothing was agreed."""
+    """Return the header fields that store the overrides in a model file; empty if there are none."""
     return {HEADER: json.dumps(agreed, sort_keys=True)} if agreed else {}
 
 
 def of_model(model: ArrayFile) -> dict[str, Any]:
-    """What a model's file says.
+    """Read the overrides from a model file's header.
 
     Raises:
-        JournalError: If it says more of the task than what sites agree on.
+        JournalError: If they are malformed, or contain a key that is not in ``KEYS``.
     """
     try:
         agreed = json.loads(model.metadata.get(HEADER, "{}"))
     except (ValueError, TypeError, RecursionError):
         agreed = None
     if not isinstance(agreed, dict) or not agreed.keys() <= KEYS:
-        raise JournalError(
-            f"{model.path}: {HEADER} in its header is not what a run writes there", hint="fl model download"
-        )
+        raise JournalError(f"{model.path}: {HEADER} in its header is invalid", hint="fl model download")
     return agreed
 
 
 def _scale(column: Mapping[str, Any]) -> list[float]:
-    """Mean and deviation; a column that is empty or does not vary is not stretched."""
+    """Return a column's mean and standard deviation; an empty or constant column is not scaled up."""
     mean, deviation = column.get("mean", 0.0), column.get("deviation", 0.0)
     if is_constant(mean, deviation):  # differences in the last bit of a large value must not become large inputs
         return [mean, max(1.0, abs(mean)) if deviation else 1.0]

@@ -1,21 +1,21 @@
-"""The round engine: a round opens, replies land, the quorum closes it, the strategy folds, the model is committed.
+"""The round engine: opens each round, collects the updates, has the strategy aggregate them, and commits the model.
 
-A round goes through these states, each an event of the journal::
+A round goes through these states, each recorded as an event in the journal::
 
-    opened ──► (updates land, one after the other) ──► closed ──► committed ──► evaluated
-      ▲   └──► abandoned: too few answered in time
-      └────────────┘  at most ``round.attempts`` times; what has landed is kept
+    opened ──► (updates arrive one by one) ──► closed ──► committed ──► evaluated
+      ▲   └──► abandoned: too few sites replied in time
+      └────────────┘  at most ``round.attempts`` times; received updates are kept
 
-``run`` is called once by whatever process has the journal: Flower's ServerApp, a simulation, a test. It calls out to
-the sites (``port.Sites``), which answer when they like; nobody calls it back. Secure aggregation and privacy
-are chosen once per run, as a ``fl.workflows.modes.Mode``.
+``Engine.run`` is called once by the process that holds the journal: Flower's ServerApp, a simulation or a test. It
+sends requests through ``port.Sites`` and polls for the replies. Secure aggregation and differential privacy are
+selected once per run, as a ``fl.workflows.modes.Mode``.
 
-Each method looks into the journal's state first for what is already done. So a run that was killed continues at the
-exact point, and asks again only for the replies that it does not have. Nothing here waits without a bound: a site that
-is silent costs at most the deadline, a federation without sites at most ``round.wait_s``.
+Each method first checks the journal for work that is already done. After a crash the run therefore resumes at the
+exact point, and only requests the replies that it does not have. Every wait is bounded: by the deadline for an
+unresponsive site, and by ``round.wait_s`` if too few sites are online.
 
-Never true: an event whose files are not on disk; a model that depends on who answered first; a run that ends because of
-what one site answered, or failed to.
+Invariants: an event's files are on disk before the event; the model does not depend on the order of replies; no single
+site's reply or failure ends a run.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 MOST_BASES = 5
-"""When so many sites have each made another base, the last one is the run's."""
+"""If this many sites each report a different frozen base model, the run uses the last one."""
 
 CentreEvaluation = Callable[[Arrays], tuple[int, Mapping[str, float]]]
 """Evaluates a model on the centre's own data: number of examples and metrics."""
@@ -65,15 +65,15 @@ class Engine:
     """Runs a federation's rounds.
 
     Args:
-        journal: Of a new run, or of one to continue.
+        journal: The journal of a new run, or of a run to resume.
         config: The run's configuration.
-        sites: The port to the sites.
+        sites: The transport to the sites.
         folding: The strategy.
-        evaluate_centre: How to evaluate at the centre; needed if ``evaluation.centre_every`` is set.
-        credentials: The server's part in secure aggregation; needed if the run file has ``[secagg]``.
+        evaluate_centre: The centralised evaluation; needed if ``evaluation.centre_every`` is set.
+        credentials: The server's secure aggregation credentials; needed if the run file has ``[secagg]``.
 
     Raises:
-        ConfigError: If the run file asks for secure aggregation and this strategy, or this server, cannot have it.
+        ConfigError: If the run file enables secure aggregation, but the strategy or the server does not support it.
     """
 
     def __init__(
@@ -96,16 +96,16 @@ class Engine:
 
     @property
     def state(self) -> RunState:
-        """What the journal says so far."""
+        """The state recorded in the journal so far."""
         return self.journal.state
 
     def run(self) -> RunState:
         """Run all rounds that are left, and return the final state.
 
         Raises:
-            RunError: If too few sites were online, or answered, for too long, or the strategy cannot fold what
-                they answered; the journal says so too.
-            StorageError: If the disk is full; nothing of the round under way was committed.
+            RunError: If too few sites were online or replied for too long, or the strategy cannot aggregate their
+                updates. The failure is also journaled.
+            StorageError: If the disk is full; nothing of the current round was committed.
             JournalError: If the newest checkpoint is damaged.
         """
         if self.state.status == "completed":
@@ -119,15 +119,15 @@ class Engine:
             if self.config.measure:
                 return self._measure()
             self._choose_split()
-            self._agree()
+            self._standardise()
             self._initialise()
             if class_counts.are_needed(self.config) and self.state.classes is None:
                 class_counts.count(self.exchange, self.config, self.credentials)
-            self._tidy(whole=True)  # of what the last process could not
+            self._prune(whole=True)  # including files that a crashed process left
             for number in range(self.state.committed_rounds or 1, self.config.run.rounds + 1):
                 self._train(number)
                 self._evaluate(number)
-                self._tidy()
+                self._prune()
         except RunError as err:
             if spent := self.mode.budget_error():
                 self._complete_models()
@@ -137,9 +137,9 @@ class Engine:
             raise
         self._complete_models()
         rounds = self.state.committed_rounds
-        lost = self.state.not_finite
-        but = f", and {' and '.join(lost)} not finite in the last evaluation" if lost else ""
-        self._end("completed", f"{rounds} rounds{but}")
+        non_finite = self.state.not_finite
+        caveat = f", and {' and '.join(non_finite)} not finite in the last evaluation" if non_finite else ""
+        self._end("completed", f"{rounds} rounds{caveat}")
         return self.state
 
     def _complete_models(self) -> None:
@@ -151,13 +151,13 @@ class Engine:
         self.journal.append(events.RunEnded(status=status, reason=reason))
 
     def _measure(self) -> RunState:
-        """Ask sites about their data instead of training."""
+        """Run a federated analytics query instead of training."""
         measured = self.state.measured or analytics.measure(self.exchange, self.config, self.credentials)
         number = len(measured.survivors)
         self._end("completed", f"{number} site{'s' * (number != 1)} answered")
         return self.state
 
-    # ---- round 0: the model to begin with ----
+    # ---- round 0: the initial model ----
 
     def _choose_split(self) -> None:
         """Set the train/evaluation split method: the journal's, the run file's, or that of the initial model."""
@@ -175,8 +175,8 @@ class Engine:
                 self.exchange.warn(data_checks.BY_POSITION)
         self.exchange.use_split(method, data_checks.Lineage.of(Path(parent)) if parent else None)
 
-    def _agree(self) -> None:
-        """Give sites and centre one scale: that of the model, if there is one already, or as ``[data]`` asks."""
+    def _standardise(self) -> None:
+        """Apply global standardisation at the sites and the centre: the existing model's, or as ``[data]`` asks."""
         found: Mapping[str, Any] = {}
         if self.state.initialised or self.config.run.initial_model:
             newest = checkpoint.model_path(self.journal.directory, self.state.committed_rounds)
@@ -196,12 +196,12 @@ class Engine:
         path = checkpoint.model_path(self.journal.directory, 0)
         self.journal.round_directory(0)
         if self.config.run.initial_model:
-            given = FileArrays(Path(self.config.run.initial_model), "")  # whose pages are given back as they are read
+            given = FileArrays(Path(self.config.run.initial_model), "")  # releases its pages as they are read
             with given.file:
                 layout, digest = self._spool_model(path, complete_model.trained_arrays(given.file) or given)
             source = self.config.run.initial_model
         else:
-            layout, digest, source = self._initialised_by_a_site(path)
+            layout, digest, source = self._fetch_initial_model(path)
         if self.config.run.send_frozen is not False:
             seed, site = seeding.derive(self.config.run.seed, "initialise"), source.removeprefix("site ")
             first = "" if self.config.run.initial_model else site
@@ -216,35 +216,35 @@ class Engine:
         header = shared_scaling.as_header(self.exchange.agreed) | data_checks.as_header(self.exchange.split)
         return spool.spool(path, arrays, None, metadata=header)
 
-    def _initialised_by_a_site(self, path: Path) -> tuple[Layout, str, str]:
-        """Initial parameters from the first site that has some; the seed makes them the same wherever that is.
+    def _fetch_initial_model(self, path: Path) -> tuple[Layout, str, str]:
+        """Fetch the initial parameters from the first site that returns them; the seed makes all sites' identical.
 
-        Where they name a base, sites are asked until two agree: else one with a damaged base could shut out all others.
+        With a frozen base model, ask until two sites agree, so that a damaged base cannot exclude all other sites.
         """
         seed = seeding.derive(self.config.run.seed, "initialise")
         request = Initialise(send_frozen=bool(self.config.run.send_frozen)).request(round=0, attempt=1, seed=seed)
-        made: list[tuple[Layout, str, str]] = []
+        candidates: list[tuple[Layout, str, str]] = []
         refused, patience = set[str](), self.exchange.patience()
         while True:
-            online = self.exchange.await_sites("initial parameters")  # maybe a million, of which one is wanted
+            online = self.exchange.await_sites("initial parameters")  # possibly millions; one is needed
             site = next((site for site in online if site not in refused), None)
             if site is None:
-                if made:
-                    return made[-1]
+                if candidates:
+                    return candidates[-1]
                 if self.exchange.await_hours("initial parameters", self.exchange.online(), patience):
                     continue
                 raise TooFewSitesError(
-                    "no site could make the initial parameters",
-                    hint="the sites' reasons stand in the journal",
+                    "no site could create the initial parameters",
+                    hint="the journal records each site's error",
                 )
             self.exchange.sites.ask([site], request, None)
             for reply, waited_s in self.exchange.replies(request, {site}, self.exchange.window(self._deadline_s(0))):
                 spooled = self.exchange.take(reply, waited_s, lambda reply: self._spool_model(path, reply.arrays or {}))
                 if spooled:
-                    is_agreed = any(spooled[0] == layout for layout, _, _ in made)
-                    made.append((*spooled, f"site {site}"))
-                    if is_agreed or len(made) == MOST_BASES or not base_of(dict(spooled[0].entries)):
-                        return made[-1]
+                    is_agreed = any(spooled[0] == layout for layout, _, _ in candidates)
+                    candidates.append((*spooled, f"site {site}"))
+                    if is_agreed or len(candidates) == MOST_BASES or not base_of(dict(spooled[0].entries)):
+                        return candidates[-1]
             if site not in self.exchange.closed() or not patience.left_s:
                 refused.add(site)
 
@@ -255,13 +255,13 @@ class Engine:
             return
         if not self.state.round(number).closed:
             self._collect_updates(number)
-        checkpoint.commit(self.journal, number, self.folding, self.mode.close(number, self._evaluated))
+        checkpoint.commit(self.journal, number, self.folding, self.mode.close(number, self._record_evaluation))
         committed = self.state.round(number).committed
         assert committed
-        log.info("round %d committed: %s", number, _in_words(committed.metrics))
+        log.info("round %d committed: %s", number, _format_metrics(committed.metrics))
 
     def _collect_updates(self, number: int) -> None:
-        """Attempts until one reaches its quorum; those that only lacked hours that owners allow are not counted."""
+        """Make attempts until one reaches its quorum. Those that only failed on training windows are not counted."""
         entry, failed, patience = self.state.round(number), 0, None
         while failed < self.config.round.attempts:
             resumed = entry.current
@@ -291,9 +291,9 @@ class Engine:
             )
             log.warning("round %d attempt %d abandoned: %s", number, opened.attempt, because)
             closed = self.exchange.closed()
-            could = len(survivors) + sum(site in closed for site in opened.cohort)
+            possible = len(survivors) + sum(site in closed for site in opened.cohort)
             patience = patience or self.exchange.patience()
-            failed += could < opened.quorum or not patience.left_s
+            failed += possible < opened.quorum or not patience.left_s
         reasons = "".join(f"; {site}: {failed.reason}" for site, failed in sorted(entry.failed.items())[:1])
         raise TooFewSitesError(
             f"round {number}: {len(survivors)} of {opened.quorum} needed sites answered "
@@ -302,12 +302,12 @@ class Engine:
         )
 
     def _open_round(self, number: int) -> events.RoundOpened:
-        """Choose the cohort among the sites that are online, and write it down before anyone is asked."""
-        stays_s = self.config.round.open_for_s or 0.0
+        """Select the cohort from the online sites, and journal it before any request is sent."""
+        open_for_s = self.config.round.open_for_s or 0.0
         self.mode.await_cohort(number, self._deadline_s(number), partial(self._left_out, number))
         online = self.exchange.await_sites(
             f"round {number}",
-            ahead_s=stays_s,
+            ahead_s=open_for_s,
             returning=self._last_survivors(number),
             without=partial(self._left_out, number),
         )
@@ -325,7 +325,7 @@ class Engine:
         opened = events.RoundOpened(
             round=number,
             attempt=attempt,
-            # Updates whose sum may have been revealed are not made again.
+            # A new seed, so that updates whose sum may have been revealed are not recomputed.
             seed=seeding.derive(self.config.run.seed, "round", number, *([self.state.spent] * bool(self.state.spent))),
             online=len(online),
             cohort=chosen.cohort,
@@ -334,25 +334,25 @@ class Engine:
             deadline_s=self._deadline_s(number),
             model_digest=self.state.model_digest,
             **(self.mode.equal_time(self._before(number), chosen.cohort) if is_equal_time else {}),
-            open_until_s=round(self.journal.clock.of_day() + stays_s, 3) if stays_s else 0.0,
+            open_until_s=round(self.journal.clock.of_day() + open_for_s, 3) if open_for_s else 0.0,
         )
         self.journal.append(opened)
         self.mode.charge(opened)
         return opened
 
     def _left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
-        """Which of these sites are not to be asked in a round, and why."""
+        """Return the sites to exclude from a round, with the reasons."""
         return {**self.mode.left_out(number, sites), **self.collect.left_out(number, sites)}
 
     def _drop_damaged(self, number: int) -> None:
-        """Forget updates that changed on disk since they landed: their sites are asked again."""
+        """Discard updates that were damaged on disk, so that they are requested again."""
         dropped = list(spool.damaged(self.journal, number))
         for landed, reason in dropped:
             self.journal.append(events.UpdateDropped(round=number, site=landed.site, reason=reason))
         if dropped:
             (first, reason), others = dropped[0], len(dropped) - 1
             more = f" and {others} more are" if others else " is"
-            log.warning("round %d: the update of %s%s asked for again: %s", number, first.site, more, reason)
+            log.warning("round %d: the update of %s%s requested again: %s", number, first.site, more, reason)
 
     # ---- evaluate: at the sites, at the centre ----
 
@@ -367,7 +367,7 @@ class Engine:
             assert self.evaluate_centre
             with ArrayFile(checkpoint.model_path(self.journal.directory, number)) as model:
                 num_examples, metrics = self.evaluate_centre(model.arrays())
-            self._evaluated(number, "centre", num_examples, 1, metrics)
+            self._record_evaluation(number, "centre", num_examples, 1, metrics)
 
     def _due(self, every: int, number: int) -> bool:
         return every > 0 and (number % every == 0 or number == self.config.run.rounds)
@@ -393,16 +393,16 @@ class Engine:
         patience = self.exchange.patience()
         while True:
             closed = self.exchange.closed()
-            owed = {site for site in evaluation.opened.cohort if site not in evaluation.landed | evaluation.failed}
-            asked = owed - closed.keys()
+            pending = {site for site in evaluation.opened.cohort if site not in evaluation.landed | evaluation.failed}
+            asked = pending - closed.keys()
             with ArrayFile(checkpoint.model_path(self.journal.directory, number)) as model:
                 if asked:
                     self.exchange.sites.ask(sorted(asked), request, model)
             window = self.exchange.window(evaluation.opened.deadline_s)
             for reply, waited_s in self.exchange.replies(request, asked, window):
-                self.exchange.take(reply, waited_s, partial(self._land_evaluation, waited_s))
-            if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", owed, patience):
-                break  # one is enough: nobody waits a day for the others
+                self.exchange.take(reply, waited_s, partial(self._store_evaluation, waited_s))
+            if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", pending, patience):
+                break  # one reply is enough; do not wait a day for other training windows
         landed = [evaluation.landed[site] for site in sorted(evaluation.landed)]
         metrics = weighted_mean((entry.num_examples, entry.metrics) for entry in landed)
         num_examples, undefined = sum(entry.num_examples for entry in landed), {}
@@ -412,10 +412,10 @@ class Engine:
             undefined = pooled.undefined_causes(names, sums)
         if landed and not num_examples:
             self.exchange.warn("no site has an evaluation example, so the model is not evaluated; add examples")
-        self._evaluated(number, "sites", num_examples, len(landed), metrics, undefined)
+        self._record_evaluation(number, "sites", num_examples, len(landed), metrics, undefined)
 
     def _evaluate_last(self, number: int) -> None:
-        """With secure aggregation no round follows in which sites could evaluate the last model: ask for that alone."""
+        """Evaluate the last model with a masked query, because no further round carries its metrics."""
         assert self.config.secagg
         measuring, answers = analytics.Measuring(self.exchange, self.config, self.credentials), analytics.Answers()
         classes = len(self.state.classes.counts) if self.state.classes else 0
@@ -423,13 +423,13 @@ class Engine:
         try:
             measuring.find_ready(answers, None)
             found = measuring.evaluate(file, names, answers, classes=classes)
-        except TooFewSitesError as err:  # the run has its model all the same
+        except TooFewSitesError as err:  # the model is still valid
             self.exchange.warn(f"the last model was not evaluated at the sites: {err.message}")
             return
         metrics = {name: math.nan if value is None else value for name, value in found["metrics"].items()}
-        self._evaluated(number, "sites", found["rows"], len(answers.sites), metrics, found.get("undefined", {}))
+        self._record_evaluation(number, "sites", found["rows"], len(answers.sites), metrics, found.get("undefined", {}))
 
-    def _land_evaluation(self, waited_s: float, reply: Reply) -> None:
+    def _store_evaluation(self, waited_s: float, reply: Reply) -> None:
         if reply.num_examples < 0 or (reply.num_examples == 0 and (reply.metrics or reply.sums)):
             raise spool.UnusableError("no_examples", f"evaluated on {reply.num_examples} examples")
         self.journal.append(
@@ -443,7 +443,7 @@ class Engine:
             )
         )
 
-    def _evaluated(
+    def _record_evaluation(
         self,
         number: int,
         at: str,
@@ -461,22 +461,22 @@ class Engine:
         )
         if (wanted := self.config.evaluation.best_by) and metrics and wanted not in metrics:
             self.exchange.warn(f"evaluation.best_by is {wanted}, but the metrics are {', '.join(metrics)}")
-        log.info("round %d evaluated at the %s: %s", number, at, _in_words(metrics))
+        log.info("round %d evaluated at the %s: %s", number, at, _format_metrics(metrics))
 
-    # ---- what the journal says of earlier rounds ----
+    # ---- earlier rounds ----
 
     def _last_survivors(self, number: int) -> Collection[str]:
         closed = self.state.round(number - 1).closed if number > 1 else None
         return closed.survivors if closed else ()
 
     def _before(self, number: int) -> Iterator[RoundState]:
-        """Earlier rounds, the newest first."""
+        """Return the earlier rounds, newest first."""
         return (self.state.round(before) for before in range(number - 1, 0, -1))
 
     def _deadline_s(self, number: int) -> float:
         return cohort.deadline_s(self.config.round, self._before(number))
 
-    def _tidy(self, *, whole: bool = False) -> None:
+    def _prune(self, *, whole: bool = False) -> None:
         keep, best = self.config.journal, self._best_to_keep()
         whole |= best != self._kept_best  # the previous best model may be anywhere
         self._kept_best = best
@@ -489,5 +489,5 @@ class Engine:
         return best.round if best else None
 
 
-def _in_words(metrics: Mapping[str, float]) -> str:
+def _format_metrics(metrics: Mapping[str, float]) -> str:
     return ", ".join(f"{name} {value:.4f}" for name, value in metrics.items()) or "no metrics"

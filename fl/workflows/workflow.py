@@ -51,18 +51,18 @@ class Workflow(abc.ABC, Generic[State]):
 
     @abc.abstractmethod
     def start(self) -> State:
-        """The state before the first sum."""
+        """Return the state before the first sum."""
 
     @abc.abstractmethod
     def next(self, state: State) -> Step | Result:
-        """The next query, or the result."""
+        """Return the next query, or the result."""
 
     @abc.abstractmethod
     def absorb(self, state: State, total: Sum) -> State:
-        """The state after the sum that ``next`` asked for."""
+        """Return the state after the sum that ``next`` requested."""
 
     def recover(self, state: State, error: TooFewSitesError, excluded: Mapping[str, str]) -> State:
-        """The state after that sum has failed. By default the workflow fails too."""
+        """Return the state after that sum has failed. By default the workflow fails too."""
         raise error
 
 
@@ -102,7 +102,7 @@ class Runner:
         attempt: Callable[[Sequence[str]], T],
         *,
         await_hours: bool = True,
-        hint: str = "`fl data check RUN.toml` lists each site's problems; a run that sets task.scale needs no [data]",
+        hint: str = "fl data check RUN.toml lists each site's problems; a run that sets task.scale needs no [data]",
     ) -> T:
         """Call ``attempt`` with a new cohort until it succeeds.
 
@@ -134,7 +134,7 @@ class Runner:
         window = self._exchange.window(self._exchange.config.wait_s)
         while not self._exchange.online():
             if not window.left_s:
-                hint = "fl site list says who is, and since when others are not"
+                hint = "fl site list shows each site's status and when it was last seen"
                 raise TooFewSitesError("no site is online", hint=hint)
             self._journal.clock.sleep(self._journal.clock.poll_s)
         if recorded := self._journal.state.sums.get(self._name):
@@ -168,7 +168,7 @@ class Runner:
         return total
 
     def _replay(self, number: int, step: Step) -> Sum | None:
-        """The journaled sum of a step; ``None`` if there is none for this query, or its file is gone or damaged."""
+        """Return a step's journaled sum; ``None`` if there is none for this query, or its file is gone or damaged."""
         recorded, path = self._journal.state.sums.get(self._name, []), self._path(number)
         if len(recorded) < number or not path.exists():
             return None
