@@ -18,7 +18,7 @@ HOME = "/var/lib/fedfleet/server"
 
 
 def answers(url):
-    """Status of a GET, whatever it is; 0 while nobody answers."""
+    """Return the HTTP status of a GET request, or 0 if there is no response."""
     unchecked = ssl._create_unverified_context()
     try:
         with urllib.request.urlopen(url, timeout=10, context=unchecked if url.startswith("https") else None) as found:
@@ -73,11 +73,11 @@ def until(condition, within_s, process):
         time.sleep(0.2)
 
 
-def test_the_pod_of_the_chart_becomes_ready_and_ends_politely(tmp_path):
+def test_the_pod_of_the_chart_becomes_ready_and_shuts_down_gracefully(tmp_path):
     pod = Pod(tmp_path)
     done = pod.prepare()
     assert done.returncode == 0, done.stderr
-    assert "made a centre's home" in done.stderr
+    assert "created the centre's state directory" in done.stderr
     process, container = pod.start()
     try:
         until(lambda: answers(pod.url(container["startupProbe"])) == 200, 200, process)
@@ -90,14 +90,14 @@ def test_the_pod_of_the_chart_becomes_ready_and_ends_politely(tmp_path):
     assert ended == 0
 
 
-def test_another_setting_arrives_and_a_wrong_one_changes_nothing(tmp_path):
+def test_a_changed_setting_is_applied_and_an_invalid_one_changes_nothing(tmp_path):
     pod = Pod(tmp_path)
     assert pod.prepare().returncode == 0
     key = next((tmp_path / "home" / "ca").rglob("*.key")).read_bytes()
     assert pod.prepare("--set", "enrolment.approval=automatic").returncode == 0
     written = (tmp_path / "home" / "server.toml").read_text()
     assert 'approval = "automatic"' in written
-    # The home is the one that it was, with its keys.
+    # The state directory and its keys are preserved.
     assert next((tmp_path / "home" / "ca").rglob("*.key")).read_bytes() == key
     refused = pod.prepare("--set", "settings.gateway.hold_s=99")
     assert refused.returncode == 2

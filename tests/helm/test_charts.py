@@ -19,7 +19,7 @@ from tests.support import chart_rules, charts
 from tests.support.charts import ANCIENT, CASES, HELM, NEWEST, OLDEST, VERSIONS, manifests, of_kind, only, refusal
 
 NEEDS_134 = {("fl-site", "dra"), ("fl-site", "dra-own-claims")}
-# Kinds that a cluster gets from elsewhere have no schema in Kubernetes.
+# Custom resources have no schema in Kubernetes.
 FOREIGN = ("gateway.networking.k8s.io/", "autoscaling.k8s.io/", "monitoring.coreos.com/")
 OLD_CASES = [case for case in CASES if case not in NEEDS_134]
 
@@ -33,20 +33,20 @@ def settings(chart, case="minimal", version=NEWEST, *options):
 @pytest.mark.parametrize(("chart", "case"), CASES)
 @pytest.mark.parametrize("rule", chart_rules.RULES, ids=lambda rule: rule.__name__)
 @pytest.mark.variant
-def test_every_case_keeps_every_promise(rule, chart, case):
+def test_every_case_satisfies_every_chart_rule(rule, chart, case):
     assert list(rule(manifests(chart, case))) == []
 
 
 @pytest.mark.variant
 @pytest.mark.parametrize(("chart", "case"), OLD_CASES)
-def test_every_case_keeps_every_promise_in_an_ancient_cluster(chart, case):
+def test_every_case_satisfies_every_chart_rule_in_an_old_cluster(chart, case):
     documents = manifests(chart, case, ANCIENT)
     assert {rule.__name__: found for rule in chart_rules.RULES if (found := list(rule(documents)))} == {}
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _schemas_are_read_once():
-    """``kubernetes_validate`` reads megabytes anew for each document."""
+    """Cache the schemas, because ``kubernetes_validate`` rereads megabytes for each document."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(utils, "schema_contents", functools.cache(utils.schema_contents))
         yield
@@ -87,7 +87,7 @@ def test_helm_lint_finds_nothing(chart):
     assert done.returncode == 0, done.stdout
 
 
-def test_what_1_20_lacks_is_asked_for_in_its_older_form():
+def test_kubernetes_1_20_gets_the_older_api_versions():
     assert only(manifests("fl-server", "minimal", ANCIENT), "PodDisruptionBudget")["apiVersion"] == "policy/v1beta1"
     assert only(manifests("fl-server"), "PodDisruptionBudget")["apiVersion"] == "policy/v1"
     # Before 1.21 namespaces have no label with their name.
@@ -98,18 +98,18 @@ def test_what_1_20_lacks_is_asked_for_in_its_older_form():
 
 @pytest.mark.variant
 @pytest.mark.parametrize("name", charts.golden.presets())
-def test_a_preset_makes_what_is_kept(name):
+def test_each_preset_matches_its_golden_file(name):
     kept = (charts.golden.GOLDEN / f"{name}.yaml").read_text()
-    assert charts.golden.render(*charts.golden.presets()[name]) == kept, "python helm/golden.py writes it anew"
+    assert charts.golden.render(*charts.golden.presets()[name]) == kept, "python helm/golden.py writes it again"
 
 
 # Schema, values, documentation: one source.
 
 
 @pytest.mark.parametrize("chart", charts.make.CHARTS)
-def test_values_schema_and_reference_are_what_the_source_says(chart):
+def test_the_generated_values_schema_and_reference_are_up_to_date(chart):
     stale = [path.name for path, content in charts.make.made(chart).items() if path.read_text() != content]
-    assert stale == [], "python helm/make.py writes them anew"
+    assert stale == [], "python helm/make.py writes them again"
 
 
 def keys(node, prefix=""):
@@ -132,7 +132,7 @@ def values_of(values, path):
 
 
 @pytest.mark.parametrize("chart", charts.make.CHARTS)
-def test_every_key_is_described_and_tried_away_from_its_default(chart):
+def test_every_key_is_described_and_tested_with_a_non_default_value(chart):
     tree = charts.make.schema(chart)
     tried = [yaml.safe_load((HELM / chart / "ci" / f"{case}.yaml").read_text()) for one, case in CASES if one == chart]
     untried = []
@@ -164,11 +164,11 @@ def test_every_key_of_the_templates_is_one_of_the_schema(chart):
             node = node["properties"][name]
 
 
-# What the processes are told is what they can read.
+# The processes can load the rendered configuration.
 
 
 @pytest.mark.parametrize("case", [case for chart, case in CASES if chart == "fl-site"])
-def test_a_site_and_its_runner_take_their_settings(case):
+def test_a_site_and_its_runner_accept_their_settings(case):
     found = settings("fl-site", case)
     site = load(SiteFile, found["site.toml"])
     assert site.identity_secret
@@ -181,13 +181,13 @@ def test_a_site_and_its_runner_take_their_settings(case):
 
 
 @pytest.mark.parametrize("case", [case for chart, case in CASES if chart == "fl-server"])
-def test_the_centre_takes_its_settings(case):
+def test_the_centre_accepts_its_settings(case):
     found = settings("fl-server", case)["server.toml"]
     config = load(ServerConfig, found)
     assert config.gateway.health
 
 
-def test_the_control_room_is_known_by_the_name_of_its_route():
+def test_the_control_planes_public_url_is_the_host_of_its_route():
     found = settings("fl-server", "control")["server.toml"]["control"]
     assert found == {"listen": "0.0.0.0:8444", "public_url": "https://control.example.org"}
     assert "public_url" not in settings("fl-server")["server.toml"]["control"]
@@ -206,14 +206,14 @@ def test_secrets_that_the_centre_reads_as_files_are_copied_for_it_alone():
         assert "/etc/fedfleet/secrets" not in mounted
 
 
-def test_an_api_of_its_own_scales_and_is_where_routes_lead():
+def test_separate_api_pods_autoscale_and_receive_the_routes():
     made = manifests("fl-server", "api")
     scaler = only(made, "HorizontalPodAutoscaler")["spec"]
     assert scaler["scaleTargetRef"] == {"apiVersion": "apps/v1", "kind": "Deployment", "name": "fl-fl-server-api"}
     assert (scaler["minReplicas"], scaler["maxReplicas"]) == (3, 12)
     assert scaler["metrics"][0]["resource"]["target"]["averageUtilization"] == 60
     api, centre = only(made, "Deployment", "-api")["spec"], only(made, "Deployment", "fl-server")["spec"]
-    # The scaler decides how many; never a moment without one. The centre itself stays one.
+    # The autoscaler sets the replica count, and updates keep a pod available. The centre stays at one pod.
     assert "replicas" not in api
     assert api["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
     assert (centre["replicas"], centre["strategy"]["type"]) == (1, "Recreate")
@@ -236,7 +236,7 @@ def test_an_api_of_its_own_scales_and_is_where_routes_lead():
     assert not of_kind(manifests("fl-server", "api-fixed"), "HorizontalPodAutoscaler")
 
 
-def test_monitoring_carries_the_files_of_the_server():
+def test_monitoring_includes_the_servers_alerts_and_dashboard():
     documents = manifests("fl-server", "control")
     monitoring = charts.ROOT / "server" / "monitoring"
     assert only(documents, "PrometheusRule")["spec"] == yaml.safe_load((monitoring / "alerts.yaml").read_text())
@@ -251,7 +251,7 @@ def test_monitoring_carries_the_files_of_the_server():
     assert service["metadata"]["labels"][monitor["jobLabel"]] == "fedfleet"
 
 
-def test_a_backup_runs_beside_the_centre_and_keeps_some():
+def test_a_backup_runs_on_the_centres_node_and_prunes_old_ones():
     documents = manifests("fl-server", "control")
     spec = only(documents, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     labels = only(documents, "Deployment")["spec"]["template"]["metadata"]["labels"]
@@ -261,7 +261,7 @@ def test_a_backup_runs_beside_the_centre_and_keeps_some():
     assert only(manifests("fl-server", "control", ANCIENT), "CronJob")["apiVersion"] == "batch/v1beta1"
 
 
-def test_every_option_of_the_site_arrives():
+def test_every_option_of_the_site_is_rendered():
     found = settings("fl-site", "every-option")
     site, pods = load(SiteFile, found["site.toml"]), load(PodConfig, found["pods.toml"])
     assert (site.id, site.threads, site.time_s, site.outbox_mib) == ("clinic-7", 4, 3600, 1024)
@@ -303,7 +303,7 @@ def test_a_gpu_is_a_limit_of_the_task_and_of_the_quota():
         assert quota["spec"]["hard"][f"requests.{name}"] == "1"
 
 
-def test_a_claim_takes_the_place_of_a_limit():
+def test_a_resource_claim_replaces_the_gpu_limit():
     documents = manifests("fl-site", "dra")
     template = only(documents, "ResourceClaimTemplate")
     pods = load(PodConfig, settings("fl-site", "dra")["pods.toml"])
@@ -312,7 +312,7 @@ def test_a_claim_takes_the_place_of_a_limit():
     assert load(PodConfig, settings("fl-site", "dra-own-claims")["pods.toml"]).claims == {"card": "clinic-card"}
 
 
-# Who may what, and who reaches whom.
+# RBAC and NetworkPolicies.
 
 
 def test_a_site_may_write_one_secret_and_make_task_pods():
@@ -336,7 +336,7 @@ def test_a_site_may_write_one_secret_and_make_task_pods():
     assert not of_kind(warm, "Namespace")
 
 
-def test_only_what_joins_sees_the_token():
+def test_only_the_enrol_container_mounts_the_token():
     spec = only(manifests("fl-site"), "Deployment")["spec"]["template"]["spec"]
     seen = [
         one["name"]
@@ -350,7 +350,7 @@ def test_only_what_joins_sees_the_token():
     assert volume["secret"]["secretName"] == "fl-site-join"
 
 
-def test_a_site_goes_out_to_dns_its_gateway_and_its_api_server_only():
+def test_site_egress_is_limited_to_dns_gateway_and_api_server():
     policies = of_kind(manifests("fl-site", "every-option"), "NetworkPolicy")
     for namespace in ("fl-system", "clinic-tasks"):
         deny = next(one for one in policies if one["metadata"]["name"].endswith("-deny")
@@ -377,7 +377,7 @@ def test_task_pods_reach_the_runner_and_nothing_else():
     assert rule["ports"] == [{"port": 9443, "protocol": "TCP"}]
     site = only(documents, "NetworkPolicy", "fl-site")["spec"]
     let_in = next(one for one in site["ingress"] if one["ports"][0]["port"] == 9443)
-    # What the policy lets in is what the runner calls its pods.
+    # The policy's selector matches the labels that the runner gives its pods.
     assert let_in["from"][0]["podSelector"]["matchLabels"] == tasks["podSelector"]["matchLabels"]
     labels = only(documents, "Deployment")["spec"]["template"]["metadata"]["labels"]
     assert rule["to"][0]["podSelector"]["matchLabels"].items() <= labels.items()
@@ -394,7 +394,7 @@ def test_the_runner_labels_its_pods_as_the_policies_expect():
     assert pod["metadata"]["namespace"] == policy.get("namespace", "fl-tasks")
 
 
-def test_the_centre_calls_nobody_and_has_no_rights():
+def test_the_centre_has_no_default_egress_and_no_rbac_permissions():
     documents = manifests("fl-server")
     assert not of_kind(documents, "Role")
     policy = only(documents, "NetworkPolicy", "fl-server")["spec"]
@@ -421,14 +421,14 @@ def test_another_source_of_data_is_another_volume():
     assert names("/srv/a") == names("/srv/a")
 
 
-# What is refused says what, where, and what to write.
+# Validation errors name the key, the problem and the fix.
 
 
 @pytest.mark.variant
 @pytest.mark.parametrize(
     ("chart", "options", "words"),
     [
-        ("fl-site", ["image.tag=latest"], "image.tag is latest, which may be another image tomorrow"),
+        ("fl-site", ["image.tag=latest"], "image.tag is latest, which can point to a different image later"),
         ("fl-site", ["tasks.image.tag=latest"], "tasks.image.tag is latest"),
         ("fl-server", ["image.tag=latest"], "image.tag is latest"),
         ("fl-site", ["image.repository="], "image/repository"),
@@ -436,7 +436,7 @@ def test_another_source_of_data_is_another_volume():
         ("fl-site", ["site.idd=x"], "idd"),
         ("fl-site", ["gpus.count=1"], "gpus"),
         ("fl-server", ["superlink.replicas=2"], "superlink"),
-        ("fl-site", ["site.id="], "site.id is empty: the site's id, as in fl site add ID"),
+        ("fl-site", ["site.id="], "site.id is empty: set the id used in fl site add ID"),
         ("fl-site", ["site.id=a b"], "site.id is \"a b\""),
         ("fl-site", ["gateway.addresses=null"], "missing property 'addresses'"),
         ("fl-site", ["identity.privateKey=x"], "privateKey"),
@@ -445,19 +445,19 @@ def test_another_source_of_data_is_another_volume():
         ("fl-site", ["data[0].name=a"], "data/0"),
         ("fl-site", ["data[0].name=a,data[0].hostPath=/a,data[1].name=a,data[1].hostPath=/b"], "two entries"),
         ("fl-site", ["gpu.resourceName=gpu"], "resourceName"),
-        ("fl-server", ["rosterAuthority.keyHere=false"], "rosterAuthority.publicKey is empty: fl roster init"),
+        ("fl-server", ["rosterAuthority.keyHere=false"], "rosterAuthority.publicKey is empty: run fl roster init"),
         ("fl-server", ["control.enabled=false,control.ingress.enabled=true"], "control.enabled is false"),
         ("fl-server", ["control.ingress.enabled=true"], "control.ingress.host is empty"),
         ("fl-server", ["control.api.enabled=true"], "control.api needs PostgreSQL"),
         ("fl-server", ["control.api.enabled=true,store.existingSecret=x"], "control.api needs a volume that all nodes"),
-        ("fl-server", ["control.enabled=false,control.api.enabled=true"], "control.api stands beside the control room"),
+        ("fl-server", ["control.enabled=false,control.api.enabled=true"], "control.api needs the control plane"),
         ("fl-server", ["control.api.enabled=true,store.existingSecret=x,storage.accessMode=ReadWriteMany,"
                        "control.api.autoscaling.minReplicas=9"], "minReplicas is more than maxReplicas"),
         ("fl-server", ["backup.kep=1"], "kep"),
-        ("fl-server", ["notify.keys={smtp}"], "notify.existingSecret and notify.keys go together"),
+        ("fl-server", ["notify.keys={smtp}"], "notify.existingSecret and notify.keys must be set together"),
         ("fl-server", ["ingress.enabled=true"], "ingress.host is empty"),
         ("fl-server", ["gatewayApi.enabled=true"], "gatewayApi.host is empty"),
-        ("fl-server", ["settings.addresses={a:1}"], "it has a value of its own, addresses"),
+        ("fl-server", ["settings.addresses={a:1}"], "use the top-level value addresses"),
     ],
     ids=lambda value: value[0] if isinstance(value, list) else None,
 )  # fmt: skip
@@ -470,7 +470,7 @@ def test_claims_are_refused_where_the_api_has_none():
     assert "gpu.mode is dra, which needs Kubernetes 1.34; this is v1.33.0" in said
 
 
-def test_the_chart_takes_what_the_fleet_writes(tmp_path):
+def test_the_chart_accepts_the_values_that_the_fleet_generates(tmp_path):
     from types import SimpleNamespace
 
     from edge.fleet.manifest import Image
@@ -502,7 +502,7 @@ def egress(documents, ending=""):
     return {port["port"]: rule.get("to") for rule in rules for port in rule["ports"]}
 
 
-def test_the_control_room_reaches_its_identity_provider_and_a_collector_of_traces():
+def test_the_control_plane_can_reach_its_identity_provider_and_trace_collector():
     assert set(egress(manifests("fl-server"), "fl-fl-server")) == {53}
     told = ("--set", "settings.oidc.issuer=https://idp.example.org/realms/house",
             "--set", "control.oidc.cidrs={198.51.100.7/32}",
@@ -514,7 +514,7 @@ def test_the_control_room_reaches_its_identity_provider_and_a_collector_of_trace
     assert {443, 4318} <= set(beside)
 
 
-def test_the_control_room_reaches_whom_it_tells_and_has_their_secrets_as_files():
+def test_the_control_plane_can_reach_notification_targets_and_has_their_secrets_as_files():
     documents = manifests("fl-server", "control")
     found = egress(documents, "fl-fl-server")
     assert found[443] == found[587] == [{"ipBlock": {"cidr": "198.51.100.0/24"}}]
@@ -559,6 +559,6 @@ def test_a_gateway_api_without_the_route_is_named():
     assert "gatewayApi: the cluster's Gateway API has no TLSRoute: install Gateway API 1.5" in said
 
 
-def test_a_controller_that_would_end_tls_is_refused():
+def test_a_controller_that_would_terminate_tls_is_refused():
     told = ("--set", "ingress.enabled=true", "--set", "ingress.host=fl.example.org", "--set")
-    assert "this controller would end TLS" in refusal("fl-server", *told, "ingress.className=traefik")
+    assert "this controller would terminate TLS" in refusal("fl-server", *told, "ingress.className=traefik")

@@ -23,7 +23,7 @@ def lines():
     return sorted(found)
 
 
-def test_there_are_some():
+def test_the_charts_contain_fl_commands():
     said = " ".join(lines())
     assert "fl site enrol" in said
     assert "fl server prepare" in said

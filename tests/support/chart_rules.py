@@ -1,4 +1,4 @@
-"""What the charts promise, a function a promise: each returns what breaks it, and nothing when it holds."""
+"""Rules that every rendered chart must satisfy. Each function returns the violations of one rule."""
 
 import re
 

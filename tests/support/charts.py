@@ -1,4 +1,4 @@
-"""Renders the charts, each case once, and reads what comes out."""
+"""Render the charts, once per case, and inspect the manifests."""
 
 import functools
 import importlib.util
@@ -16,7 +16,7 @@ VERSIONS = tuple(f"1.{minor}" for minor in range(27, 38))
 
 
 def module(name):
-    """A script of helm/, which is a folder and no package."""
+    """Import a script from helm/, which is not a package."""
     spec = importlib.util.spec_from_file_location(f"fedfleet_helm_{name}", HELM / f"{name}.py")
     found = importlib.util.module_from_spec(spec)
     sys.modules[spec.name] = found
@@ -29,7 +29,7 @@ CASES = [(chart, values.stem) for chart in make.CHARTS for values in sorted((HEL
 
 
 class RefusedError(Exception):
-    """Helm said no; the message is what it said."""
+    """Helm failed; the message is its output."""
 
 
 @functools.cache
@@ -51,7 +51,7 @@ def manifests(chart, case="minimal", version=NEWEST, *options):
 
 
 def refusal(chart, *options, version=NEWEST):
-    """What Helm says when it refuses these options."""
+    """Return Helm's error message for these invalid options."""
     try:
         text(chart, "minimal", version, *options)
     except RefusedError as err:

@@ -1,8 +1,8 @@
-"""The cluster for the tests of this folder: started for them and taken away after them.
+"""Fixtures that start the test cluster for this directory and remove it afterwards.
 
-``FEDFLEET_KEEP_CLUSTER=1`` uses the one that is up already, and leaves it up; ``FEDFLEET_KEEP_IMAGES=1`` takes the
-images as they were built last, whatever has changed since. With both, two groups of tests run side by side: those of
-one federation, and those of single pods.
+``FEDFLEET_KEEP_CLUSTER=1`` reuses a running cluster and leaves it up. ``FEDFLEET_KEEP_IMAGES=1`` reuses the last built
+images, even if the sources have changed. With both, the federation tests and the single-pod tests can run in
+parallel.
 """
 
 import os

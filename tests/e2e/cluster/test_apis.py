@@ -1,4 +1,4 @@
-"""A centre with PostgreSQL whose API is split off, in a genuine Kubernetes: scaled, replaced, and never silent."""
+"""A centre with PostgreSQL and separate API pods in a real cluster: scaling and pod replacement without downtime."""
 
 import os
 import shutil
@@ -21,7 +21,7 @@ API, SERVER = "app.kubernetes.io/component=api", "app.kubernetes.io/component=se
 
 
 class Wide:
-    """The release, its volume that many pods mount, and an administrator's client of the split-off API."""
+    """The release, its shared volume, and an administrator's client for the API pods."""
 
     def __init__(self, kube, folder, image, postgres):
         self.kube, self.folder, self.image = kube, folder, image
@@ -108,9 +108,9 @@ def wide(kube, server_image, tmp_path):
 
 
 @pytest.mark.variant
-def test_the_api_scales_is_replaced_and_tells_what_happens_elsewhere(wide):
+def test_api_pods_scale_survive_replacement_and_see_each_others_changes(wide):
     wide.install(2)
-    wide.wait_ready(2)  # no number stands in the Deployment: the scaler makes the second
+    wide.wait_ready(2)  # the Deployment sets no replica count; the autoscaler adds the second pod
     connect = wide.sign_in()
     with connect() as client:
         assert (client.me().name, client.me().role) == ("ada", "admin")
@@ -121,7 +121,7 @@ def test_the_api_scales_is_replaced_and_tells_what_happens_elsewhere(wide):
         assert next(event for event in events if event.topic in ("site", "again"))
         adding.join()
         assert [site.id for site in client.fleet().sites.items] == ["oslo"]
-    # One goes, another comes, and whoever asks meanwhile is answered.
+    # Requests succeed while a pod is being replaced.
     gone = wide.ready()[0]
     wide.kube.delete("Pod", gone, NAMESPACE)
     asked = 0
@@ -130,7 +130,7 @@ def test_the_api_scales_is_replaced_and_tells_what_happens_elsewhere(wide):
             client.me()
         asked += 1
     assert asked > 3
-    # The centre's own pod is away, and they go on.
+    # The API pods keep serving while the centre's pod is down.
     wide.kube.patch("Deployment", "fl-server", {"spec": {"replicas": 0}}, NAMESPACE, version="apps/v1")
     wide.kube.wait(lambda: not wide.kube.pods(NAMESPACE, SERVER), "the end of the centre's pod", 90, [NAMESPACE])
     with connect() as client:

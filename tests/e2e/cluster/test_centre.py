@@ -1,4 +1,4 @@
-"""The centre installed with its chart into a genuine Kubernetes: founded, reached, upgraded while it works."""
+"""The centre's chart in a real cluster: installation, network access, and upgrades during a run."""
 
 import re
 import socket
@@ -13,10 +13,10 @@ from tests.support.cluster.sites import helm
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 
-def test_the_gateway_and_the_control_room_are_reached_through_their_services(centre):
+def test_the_gateway_and_the_control_plane_are_reachable_through_their_services(centre):
     trust = ssl.create_default_context(cafile=str(centre.ca))
     for host, port in ((centre.address("fl-server-gateway"), 8443), centre.gateway.split(":")):
-        # The address of the chart's value stands in the certificate, whatever way leads there.
+        # The certificate has the address from the chart's values, regardless of the route used.
         name = centre.gateway.split(":")[0]
         with (
             socket.create_connection((host, int(port)), timeout=20) as plain,
@@ -34,7 +34,7 @@ def test_the_gateway_and_the_control_room_are_reached_through_their_services(cen
         assert nobody.get(f"{centre.url}/api/v1/runs").status_code == 401
 
 
-def test_superlink_is_reached_by_nobody_outside_its_pod(centre):
+def test_superlink_is_unreachable_from_outside_its_pod(centre):
     listening = centre.kube.get("Service", "fl-server", NAMESPACE)["spec"]["ports"]
     assert {port["port"] for port in listening} == {8081, 8444}
     with socket.socket() as probe:
@@ -42,14 +42,14 @@ def test_superlink_is_reached_by_nobody_outside_its_pod(centre):
         assert probe.connect_ex((centre.pod()["status"]["podIP"], 8000)) != 0
 
 
-def test_its_keys_are_its_own(centre):
+def test_the_centres_keys_are_private(centre):
     modes = centre.inside("find", HOME, "-name", "*.key", "-printf", "%m %U %P\\n").split("\n")
     found = [line.split() for line in modes if line]
     assert len(found) >= 3
     assert {(mode, user) for mode, user, _ in found} == {("600", "10001")}, found
 
 
-def test_helm_test_proves_centre_and_site(centre, fleet):
+def test_helm_test_passes_for_centre_and_site(centre, fleet):
     assert "Phase:          Succeeded" in helm("test", "fl-server", "-n", NAMESPACE)
     said = helm("test", "site", "-n", "fl-system-berlin")
     assert said.count("Phase:          Succeeded") == 2, said

@@ -1,4 +1,4 @@
-"""A fleet file, hosts over SSH, a genuine Kubernetes: from nothing to a federation, through bad releases and back."""
+"""``fl fleet`` over SSH against a real cluster: first installation, bad releases and rollbacks."""
 
 import json
 import os
@@ -43,13 +43,13 @@ def fleet(kube, centre, task_image, tmp_path_factory):
 
 
 def history(name):
-    """Revisions of a site's release, oldest first: status and what made it."""
+    """Return the status and origin of each revision of a site's release, oldest first."""
     found = json.loads(helm("history", "fl-site", "-n", f"fl-system-{name}", "-o", "json"))
     return [(entry["status"], entry["description"].split()[0]) for entry in found]
 
 
 def run_with_all(fleet, centre, rounds):
-    """A run with secure aggregation, on its way, asked of the fleet's sites."""
+    """Start a run with secure aggregation on the fleet's sites."""
     file = fleet.folder / "run.toml"
     file.write_text(RUN.format(rounds=rounds).replace('"berlin", "lyon", "turin"', ", ".join(f'"{n}"' for n in NAMES)))
     return centre.start_run(file, fleet.folder / "run.log")
@@ -70,31 +70,31 @@ def test_hosts_have_no_internet(fleet):
         assert "default" not in hosts.run("ip", "-n", host.netns, "route").stdout
 
 
-def test_a_fleet_file_becomes_a_federation_once_its_sites_are_let_in(fleet, centre):
+def test_a_fleet_file_becomes_a_federation_once_its_sites_are_approved(fleet, centre):
     (fleet.folder / "smoke.toml").write_text(SMOKE)
     fleet.write(smoke="smoke.toml")
     rollout, log = fleet.start("apply", "fleet.yaml"), fleet.folder / "fleet.log"
     for name in NAMES:
-        asks = re.compile(rf"{name} waits for approval: keys \S+, as the site says itself: (.*)\n")
+        asks = re.compile(rf"{name} is waiting for approval: keys \S+, confirmed by the site: (.*)\n")
         found = fleet.kube.wait(
             lambda asks=asks: asks.search(log.read_text()) or rollout.poll() is not None, f"{name} asks", 400
         )
         assert found is not True, log.read_text() + fleet.worker_log() + fleet.kube.describe(*fleet.namespaces)
-        assert [status for status, _ in history(name)] == ["deployed"]  # Helm waits for nothing, and undoes nothing
+        assert [status for status, _ in history(name)] == ["deployed"]  # Helm neither waits nor rolls back
         hosts.run(*shlex.split(found[1]), input="")
     status, said = rollout.wait(300), log.read_text()
     assert status == 0, said + fleet.kube.describe(*fleet.namespaces)
     for name in NAMES:
         assert [status for status, _ in history(name)] == ["deployed"]
         assert fleet.kube.get("Secret", "fl-site-join", f"fl-system-{name}") is None
-    # The smoke run asked the canary alone, before the others were there.
+    # The smoke test used only the canary, before the other sites were installed.
     assert "smoke run smoke.toml with oslo" in said
     finished(fleet, centre, run_with_all(fleet, centre, 2), 2)
     assert fleet.fl("plan", "fleet.yaml")[0] == 0
 
 
 @pytest.mark.variant
-def test_an_image_that_cannot_be_had_stops_at_the_canary_and_goes_back(fleet):
+def test_a_missing_image_stops_at_the_canary_and_is_rolled_back(fleet):
     fleet.write(release_s=20, image={"digest": f"sha256:{0:064}", "pullPolicy": "Never"})
     status, said = fleet.fl("apply", "fleet.yaml")
     assert status == 1, said

@@ -1,4 +1,4 @@
-"""GPUs in a genuine Kubernetes whose node advertises some: who sees them, who gets one, where the plugin goes."""
+"""GPUs in a real cluster whose node advertises some: discovery, allocation and device plugin scheduling."""
 
 import shlex
 import subprocess
@@ -53,7 +53,7 @@ PLUGIN = {
         },
     },
 }
-"""As NVIDIA's chart places its plugin since 0.15.0, with an image that does nothing."""
+"""A DaemonSet with the affinity of NVIDIA's chart since 0.15.0, and an image that does nothing."""
 
 
 def text_of(*documents):
@@ -76,7 +76,7 @@ def cluster(kube):
     kube.delete("Namespace", NAMESPACE)
 
 
-def test_the_runner_sees_gpus_with_the_right_that_its_chart_gives(cluster, tmp_path):
+def test_the_runner_sees_gpus_with_the_permission_from_its_chart(cluster, tmp_path):
     kubeconfig = cluster.account_kubeconfig("clinic", NAMESPACE, tmp_path / "kubeconfig")
     config = load(PodConfig, {"image": "localhost/pause:1", "limits": {"nvidia.com/gpu": "1"}})
 
@@ -108,15 +108,15 @@ def task(kube, name, count):
     return lambda: kube.get("Pod", name, NAMESPACE)
 
 
-def test_a_task_gets_a_gpu_that_there_is_and_is_told_that_there_are_no_two(cluster):
+def test_a_task_pod_gets_one_gpu_and_a_request_for_two_is_reported_as_unschedulable(cluster):
     one, two = task(cluster, "one", 1), task(cluster, "two", 2)
     cluster.wait(lambda: one()["spec"].get("nodeName") == NODE, "a place for the task", namespaces=(NAMESPACE,))
-    trouble = cluster.wait(lambda: failures.look(two()), "a word on the other", namespaces=(NAMESPACE,))
-    assert trouble.words == "no node can take its pod"
-    assert "Insufficient nvidia.com/gpu" in trouble.detail
+    problem = cluster.wait(lambda: failures.look(two()), "a word on the other", namespaces=(NAMESPACE,))
+    assert problem.words == "no node can take its pod"
+    assert "Insufficient nvidia.com/gpu" in problem.detail
 
 
-def test_the_device_plugin_goes_to_a_node_that_has_the_fleets_label(cluster):
+def test_the_device_plugin_is_scheduled_on_a_node_with_the_fleets_label(cluster):
     cluster.apply(text_of(PLUGIN))
 
     def wanted():

@@ -1,4 +1,4 @@
-"""A real runner beside a SuperNode's own parts, its tasks in pods of a genuine Kubernetes: how they end, what stays."""
+"""A real runner whose tasks run in pods of a real cluster: failure handling and cleanup."""
 
 import re
 import time
@@ -72,7 +72,7 @@ def train(message, context):
     (home / "strange").write_text("left behind")
     return reply(message, **found)
 """
-PAYS = """
+SPENDS_BUDGET = """
 import os, pathlib
 from fl.privacy.ledger import FILE, Ledger, Payment
 @app.train()
@@ -107,7 +107,7 @@ def rights(kube, tmp_path_factory):
 
 @pytest.fixture
 def make_site(kube, rights, task_image, tmp_path, monkeypatch):
-    """Makes sites whose runner is a process here, with the account's rights, and whose tasks are pods there."""
+    """Create sites whose runner is a local process with the service account's permissions."""
     monkeypatch.setenv("KUBECONFIG", str(rights))
     monkeypatch.setenv("FEDFLEET_POD_IP", OUTER)
     made = []
@@ -119,7 +119,7 @@ def make_site(kube, rights, task_image, tmp_path, monkeypatch):
         file.write_text(tomli_w.dumps({
             "image": task_image, "namespace": TASKS, "owner": "fl-task", "service_account": "fl-task", "idle_s": 30,
             "requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"memory": "1Gi"},
-            # Other tests, beside these, drain the node for a moment.
+            # Tests running in parallel may drain the node briefly.
             "tolerations": [{"key": "node.kubernetes.io/unschedulable", "operator": "Exists"}], **pods,
         }))  # fmt: skip
         site = Site(home, start=False, id=id, pods=str(file), **(task or {}))
@@ -134,7 +134,7 @@ def make_site(kube, rights, task_image, tmp_path, monkeypatch):
             site.close()
         made.clear()
         kube.wait(lambda: not kube.list("Pod", TASKS), "the end of all task pods", 90, [TASKS])
-        # The cluster's garbage collector takes them when it has seen that their owner is gone.
+        # The garbage collector deletes them after it notices that their owner is gone.
         kube.wait(
             lambda: not [one for one in kube.list("Secret", TASKS) if one["type"] == "Opaque"],
             "the end of their Secrets",
@@ -170,14 +170,14 @@ def test_a_task_runs_in_a_pod_and_the_next_of_its_app_in_the_same(make_site, kub
 
 
 @pytest.mark.variant
-def test_a_pod_that_waits_too_long_ends(make_site, kube):
+def test_an_idle_pod_exits(make_site, kube):
     site = make_site(idle_s=1)
     site.deliver(app_of(ECHO))
     assert answer_of(site.node.take(180))
     kube.wait(lambda: not kube.list("Pod", TASKS), "the end of the idle pod", 60, [TASKS])
 
 
-def test_a_task_whose_pod_is_taken_away_runs_anew(make_site, kube):
+def test_a_task_whose_pod_is_deleted_is_retried(make_site, kube):
     site = make_site()
     site.deliver(app_of(SLOW))
     pod = task_pod(kube)["metadata"]["name"]
@@ -188,7 +188,7 @@ def test_a_task_whose_pod_is_taken_away_runs_anew(make_site, kube):
 
 
 @pytest.mark.variant
-def test_a_task_that_loses_its_pod_again_and_again_is_answered_in_words(make_site, kube):
+def test_a_task_that_loses_its_pod_repeatedly_fails_with_a_reason(make_site, kube):
     site = make_site(retries=1)
     site.deliver(app_of(SLEEP))
     seen = set()
@@ -198,28 +198,28 @@ def test_a_task_that_loses_its_pod_again_and_again_is_answered_in_words(make_sit
         )[0]["metadata"]["name"]
         seen.add(pod)
         kube.delete("Pod", pod, TASKS, grace_s=0)
-    assert reason_of(site.node.take(120)) == "its pod was taken away 2 times; the last time, its pod was deleted"
+    assert reason_of(site.node.take(120)) == "its pod was lost 2 times; the last time, its pod was deleted"
 
 
 @pytest.mark.variant
-def test_an_image_that_is_missing_is_answered_in_words(make_site):
+def test_a_missing_image_fails_the_task_with_a_reason(make_site):
     site = make_site(image="localhost/no-such:1", pull_within_s=1, image_pull_policy="Never")
     site.deliver(app_of(ECHO))
-    assert reason_of(site.node.take(120)).startswith("the image cannot be had (ErrImageNeverPull)")
+    assert reason_of(site.node.take(120)).startswith("the image cannot be pulled (ErrImageNeverPull)")
 
 
 @pytest.mark.variant
-def test_a_pod_that_fits_nowhere_is_answered_in_words(make_site):
+def test_an_unschedulable_pod_fails_the_task_with_a_reason(make_site):
     site = make_site(requests={"cpu": "64"}, start_within_s=10)
     site.deliver(app_of(ECHO))
     assert reason_of(site.node.take(120)) == "no pod for the task within 10 s: no node can take its pod"
-    # What the cluster says about it is for the site's owner.
+    # The cluster's own message goes only to the site's log.
     site.wait_said("0/1 nodes are available: 1 Insufficient cpu")
 
 
 @pytest.mark.variant
 def test_a_gpu_that_another_holds_is_waited_for(make_site, kube):
-    """The device is made up at the level of the API: a resource of the node, as a device plugin would report it."""
+    """The GPU is faked as a node resource, as a device plugin would report it."""
     kube.core.patch_node_status("n1", {"status": {"capacity": {"nvidia.com/gpu": "1"}}})
     kube.wait(lambda: kube.get("Node", "n1")["status"]["allocatable"].get("nvidia.com/gpu"), "the made-up GPU", 60)
     asked = {"requests": {"cpu": "100m"}, "limits": {"memory": "1Gi", "nvidia.com/gpu": "1"}, "idle_s": 0}
@@ -236,30 +236,31 @@ def test_a_gpu_that_another_holds_is_waited_for(make_site, kube):
 
 
 @pytest.mark.variant
-def test_a_task_that_needs_more_memory_than_its_pod_has_is_answered_in_words(make_site):
+def test_a_task_that_exceeds_its_memory_limit_fails_with_a_reason(make_site):
     site = make_site(limits={"memory": "400Mi"}, requests={"cpu": "100m", "memory": "100Mi"})
     site.deliver(app_of(GREEDY))
     reason = reason_of(site.node.take(180))
-    assert "memory ran out" in reason
+    # The kernel kills either the whole container or only the task's process.
+    assert re.search("exceeded the site's memory limit|memory ran out", reason)
 
 
 @pytest.mark.variant
-def test_a_task_that_overfills_its_volume_fails_once_with_those_words(make_site):
+def test_a_task_that_overfills_its_volume_fails_without_a_retry(make_site):
     site = make_site(scratch_mib=64)
     site.deliver(app_of(WRITER))
     assert "wrote more than the site allows (scratch_mib)" in reason_of(site.node.take(180))
-    assert "started anew" not in site.log.read_text()
+    assert "retrying the task" not in site.log.read_text()
 
 
 @pytest.mark.variant
-def test_a_task_that_takes_too_long_is_ended_in_its_pod(make_site):
+def test_a_task_that_takes_too_long_is_stopped_in_its_pod(make_site):
     site = make_site(task={"time_s": 40})
     site.deliver(app_of(SLEEP))
     assert re.fullmatch(r"the app ran longer than the [0-9.]+ s that the site allows", reason_of(site.node.take(180)))
 
 
 @pytest.mark.variant
-def test_a_quota_that_is_exhausted_is_waited_for_and_then_told(make_site, kube):
+def test_an_exhausted_quota_is_waited_for_and_then_reported(make_site, kube):
     kube.apply(f"""
 apiVersion: v1
 kind: ResourceQuota
@@ -282,7 +283,7 @@ spec: {{hard: {{pods: "0"}}}}
 
 
 @pytest.mark.variant
-def test_a_runner_that_is_killed_leaves_no_pod_and_its_next_life_answers(make_site, kube):
+def test_a_killed_runner_replies_after_its_restart_and_leaves_no_pod(make_site, kube):
     site = make_site()
     site.deliver(app_of(SLEEP))
     pod = task_pod(kube)["metadata"]["name"]
@@ -290,8 +291,8 @@ def test_a_runner_that_is_killed_leaves_no_pod_and_its_next_life_answers(make_si
     site.process.kill()
     site.process.wait()
     site.start()
-    assert "the site's runner ended while it had this message" in reason_of(site.node.take(120))
-    kube.wait(lambda: kube.get("Pod", pod, TASKS) is None, "the end of the former life's pod", 60, [TASKS])
+    assert "runner was restarted while it was handling this message" in reason_of(site.node.take(120))
+    kube.wait(lambda: kube.get("Pod", pod, TASKS) is None, "the end of the leftover pod", 60, [TASKS])
     assert answer_of(site.ask(app_of(ECHO)))
 
 
@@ -304,13 +305,13 @@ def test_a_pod_without_its_runner_ends_by_itself(make_site, kube):
     site.process.kill()
     site.process.wait()
     kube.wait(lambda: kube.get("Pod", pod, TASKS)["status"]["phase"] == "Succeeded", "the pod's own end", 150, [TASKS])
-    # What is left is an object; the next life sweeps it.
+    # The Pod object remains; the restarted runner deletes it.
     site.start()
     kube.wait(lambda: kube.get("Pod", pod, TASKS) is None, "the end of what is left", 60, [TASKS])
 
 
 @pytest.mark.variant
-def test_pods_and_their_secrets_go_with_their_owner(make_site, kube):
+def test_pods_and_their_secrets_are_deleted_with_their_owner(make_site, kube):
     site = make_site()
     site.deliver(app_of(ECHO))
     host = answer_of(site.node.take(180))["host"]
@@ -325,7 +326,7 @@ def test_pods_and_their_secrets_go_with_their_owner(make_site, kube):
 
 
 @pytest.mark.variant
-def test_keys_for_secure_aggregation_visit_the_pod_and_the_ledger_comes_back(make_site):
+def test_the_secure_aggregation_key_is_sent_to_the_pod_and_the_ledger_is_returned(make_site):
     site = make_site()
     secagg = site.home / "secagg"
     secagg.mkdir()
@@ -336,26 +337,26 @@ def test_keys_for_secure_aggregation_visit_the_pod_and_the_ledger_comes_back(mak
     assert (secagg / "ledger.json").read_text() == "new"
     assert (secagg / "receipts" / "1-round-2.json").read_text() == "receipt"
     assert not (secagg / "strange").exists()
-    # The next task in the same pod has what the site has now, and nothing that the former one left.
+    # The next task in the same pod gets the site's current files, and no leftovers of the previous task.
     (secagg / "identity.key").write_text("changed")
     assert answer_of(site.ask(app_of(SECAGG.replace("DIRECTORY", str(secagg)))))["key"] == "changed"
 
 
 @pytest.mark.variant
-def test_a_private_answer_larger_than_a_pods_home_is_paid_once_and_given_again_by_another_pod(make_site):
+def test_a_large_private_result_is_charged_once_and_replayed_by_another_pod(make_site):
     site = make_site()
     secagg = site.home / "secagg"
     secagg.mkdir()
     answers = []
     for app in ("one", "another", "another"):
-        site.deliver(app_of(PAYS.replace("DIRECTORY", str(secagg)) + f"# {app}\n"))
+        site.deliver(app_of(SPENDS_BUDGET.replace("DIRECTORY", str(secagg)) + f"# {app}\n"))
         answers.append(answer_of(site.node.take(180)))
     assert len({answer["pod"] for answer in answers}) == 2
     assert len({answer["told"] for answer in answers}) == 1
     assert Ledger(secagg / FILE).read().runs["digits"].answers == 1
 
 
-def test_the_runner_has_the_rights_that_it_needs_and_no_more(kube, rights):
+def test_the_runner_has_only_the_permissions_that_it_needs(kube, rights):
     cluster_of = kube.as_account(rights)
     for verb, resource, namespace in (
         ("create", "pods", SYSTEM),
@@ -373,11 +374,11 @@ def test_the_runner_has_the_rights_that_it_needs_and_no_more(kube, rights):
 
 
 @pytest.mark.variant
-def test_a_cluster_that_holds_nobody_back_is_refused(make_site, monkeypatch):
+def test_a_cluster_without_rbac_is_refused(make_site, monkeypatch):
     monkeypatch.setenv("KUBECONFIG", str(KUBECONFIG))
     site = make_site(start=False)
     with pytest.raises(AssertionError, match="the runner did not start"):
         site.start(within_s=15)
-    site.process.wait(120)  # a busy machine has not come to the refusal by then
-    assert "its RBAC is off, and rights hold nobody back" in site.log.read_text()
+    site.process.wait(120)  # a busy machine may need longer to reach the check
+    assert "its RBAC is off, so permissions are not enforced" in site.log.read_text()
     assert "hint: microk8s enable rbac" in site.log.read_text()

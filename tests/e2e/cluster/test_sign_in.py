@@ -1,4 +1,4 @@
-"""A browser signs in at a centre in the cluster: a real identity provider, a private authority, the chart's policy."""
+"""Browser sign-in at a centre in the cluster, with a real identity provider, a private CA and the NetworkPolicy."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Sites installed with their chart into a genuine Kubernetes: enrolled, at work, broken, healed."""
+"""The site's chart in a real cluster: enrolment, training, failures and recovery."""
 
 import json
 import re
@@ -14,7 +14,7 @@ from tests.support.cluster.sites import SITES, helm
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 
-def test_a_run_with_secure_aggregation_ends_in_task_pods(fleet):
+def test_a_run_with_secure_aggregation_completes_in_task_pods(fleet):
     text = fleet.finish_run(fleet.start_run(2))
     assert re.search(r"^round 2: 3 sites\n", text, re.MULTILINE), text
     assert "run completed: 2 " in text
@@ -38,7 +38,7 @@ def test_the_join_token_is_needed_once_and_a_new_pod_is_the_same_site(fleet):
 
 
 @pytest.mark.variant
-def test_a_run_survives_the_death_of_each_pod_in_turn(fleet):
+def test_a_run_survives_the_deletion_of_each_pod_in_turn(fleet):
     run = fleet.start_run(4)
     for number, site in enumerate(SITES, 1):
         fleet.kube.wait(lambda number=number: fleet.round_done(number - 1) or run.poll() is not None, "a round", 300)

@@ -1,4 +1,4 @@
-"""Bundles: what is in them, that the same is the same, and that what is damaged is found."""
+"""Bundles: contents, reproducibility, signatures and detection of damage."""
 
 import json
 import re
@@ -35,7 +35,7 @@ def test_the_same_files_make_the_same_bundle(tmp_path, out):
     assert bundle.verify(out).blobs == read_manifest(out).blobs
 
 
-def test_two_images_store_what_they_share_once(tmp_path, out):
+def test_layers_shared_by_two_images_are_stored_once(tmp_path, out):
     source = made.bundle_source(tmp_path / "source", layers=(b"shared", b"one"))
     made.image_archive(tmp_path / "source/second.tar", layers=[b"shared", b"two"])
     values = yaml.safe_load(source.read_text())
@@ -54,7 +54,7 @@ def test_an_upgrade_has_only_new_blobs_to_send(tmp_path, out):
     assert len(fresh) == 2  # the layer and the image's manifest
 
 
-def test_what_is_damaged_or_missing_is_named(tmp_path, out):
+def test_damaged_or_missing_files_are_reported(tmp_path, out):
     bundle.build(made.bundle_source(tmp_path / "source"), out)
     victim = next((out / "blobs").iterdir())
     content = victim.read_bytes()
@@ -66,21 +66,21 @@ def test_what_is_damaged_or_missing_is_named(tmp_path, out):
         bundle.verify(out)
 
 
-def test_a_signature_holds_for_this_manifest_and_this_signer_only(tmp_path, out):
+def test_a_signature_is_valid_only_for_its_manifest_and_signer(tmp_path, out):
     for name in ("key", "other"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / name], check=True)
         public = (tmp_path / f"{name}.pub").read_text()
         (tmp_path / f"{name}.signers").write_text(f"fleet {public}")
     bundle.build(made.bundle_source(tmp_path / "source"), out, key=tmp_path / "key")
     bundle.verify(out, signers=tmp_path / "key.signers")
-    with pytest.raises(InputError, match="does not hold"):
+    with pytest.raises(InputError, match="is invalid"):
         bundle.verify(out, signers=tmp_path / "other.signers")
     manifest = json.loads((out / "bundle.json").read_text())
     manifest["version"] = "9.9.9"
     (out / "bundle.json").write_text(json.dumps(manifest))
-    with pytest.raises(InputError, match="does not hold"):
+    with pytest.raises(InputError, match="is invalid"):
         bundle.verify(out, signers=tmp_path / "key.signers")
-    bundle.build(made.bundle_source(tmp_path / "source"), out)  # built anew, and not signed
+    bundle.build(made.bundle_source(tmp_path / "source"), out)  # rebuilt without a signature
     with pytest.raises(InputError, match="is not signed"):
         bundle.verify(out, signers=tmp_path / "key.signers")
 
@@ -89,8 +89,8 @@ def test_a_signature_holds_for_this_manifest_and_this_signer_only(tmp_path, out)
     ("changes", "words"),
     [
         ({"chart": "none.tgz"}, "no such file"),
-        ({"images": [{"reference": "x/y:latest", "archive": "fl-site.tar"}]}, "must have a tag, and not latest"),
-        ({"images": [{"reference": "x/y:1", "archive": "chart.tgz"}]}, "is no OCI archive"),
+        ({"images": [{"reference": "x/y:latest", "archive": "fl-site.tar"}]}, "must have a tag other than latest"),
+        ({"images": [{"reference": "x/y:1", "archive": "chart.tgz"}]}, "is not an OCI archive"),
         ({"imgaes": []}, "unknown key imgaes"),
     ],
 )
@@ -101,7 +101,7 @@ def test_a_bundle_file_that_cannot_be_used_is_refused(tmp_path, out, changes, wo
     assert not (out / "bundle.json").exists()
 
 
-def test_a_damaged_layer_is_not_taken_in(tmp_path, out):
+def test_a_damaged_layer_is_rejected(tmp_path, out):
     import io
     import tarfile
 
@@ -160,16 +160,16 @@ def test_the_examples_bundle_is_built_signed_and_has_all_that_its_sites_need(tmp
     assert packages == {*nvidia.TOOLKIT_PACKAGES}
 
 
-def test_a_plan_names_an_image_that_a_site_without_an_internet_would_lack(tmp_path):
+def test_a_plan_warns_of_an_image_that_an_air_gapped_site_would_lack(tmp_path):
     source = made.bundle_source(tmp_path / "source", gpu_chart="chart.tgz")
     bundle.build(source, tmp_path / "bundle")
     found = wanted(Fleet.from_dict(made.fleet_values({"a": {"gpu": {"count": 1}}}), beside=tmp_path))
     assert plan.planned(found["a"], {"answers": {}, "changes": []}, "").warnings == (
-        "the bundle has NVIDIA's device plugin, but not its image k8s-device-plugin: that needs an internet",
+        "the bundle has NVIDIA's device plugin, but not its image k8s-device-plugin: the host needs internet access",
     )
 
 
-def test_each_site_takes_what_it_needs(tmp_path):
+def test_each_site_gets_only_the_files_that_it_needs(tmp_path):
     bundle.build(made.bundle_source(tmp_path / "source"), tmp_path / "bundle")
     values = made.fleet_values(
         {"a": {}, "b": {"distro": "microk8s"}}, gateway={"addresses": ["x:443"], "proxy": "http://p:1"}
@@ -189,7 +189,7 @@ def test_each_site_takes_what_it_needs(tmp_path):
     [
         ({"release": {"version": "0.4.0", "bundle": "bundle"}}, "release.version is 0.4.0, the bundle"),
         ({"release": {"version": "0.3.1", "bundle": "nowhere"}}, "no bundle at"),
-        ({"release": {"version": "0.3.1", "bundle": "bundle", "signers": "s"}}, "asks for a signed bundle"),
+        ({"release": {"version": "0.3.1", "bundle": "bundle", "signers": "s"}}, "requires a signed bundle"),
     ],
 )
 def test_a_bundle_that_does_not_fit_the_fleet_is_refused(tmp_path, changes, words):

@@ -55,7 +55,7 @@ def test_every_fact_and_every_operation_has_cases():
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_every_operation_has_a_case_in_which_it_changes_something_and_one_in_which_nothing(name):
+def test_every_operation_has_a_changing_case_and_a_no_op_case(name):
     counts = [
         len(cases.read("operations", found, case)["commands"])
         for found, case in cases.each("operations")
@@ -66,7 +66,7 @@ def test_every_operation_has_a_case_in_which_it_changes_something_and_one_in_whi
 
 
 @pytest.mark.parametrize(("name", "case"), cases.each("operations"))
-def test_every_command_ends_within_its_time_here_and_at_the_host(name, case):
+def test_every_command_has_a_local_and_a_remote_timeout(name, case):
     for command in cases.read("operations", name, case)["commands"]:
         if "run" in command:
             assert command["run"].startswith("timeout -k 10 ")
@@ -74,7 +74,7 @@ def test_every_command_ends_within_its_time_here_and_at_the_host(name, case):
 
 
 @pytest.mark.parametrize(("name", "case"), cases.each("operations"))
-def test_no_token_stands_in_a_command(name, case):
+def test_no_command_line_contains_the_token(name, case):
     for command in cases.read("operations", name, case)["commands"]:
         assert "fl1." not in command.get("run", "")
 
@@ -90,7 +90,7 @@ def test_no_token_stands_in_a_command(name, case):
           "InstalledParts()": []}, "distro: existing"),
     ],
 )  # fmt: skip
-def test_a_cluster_of_somebody_else_is_left_alone(name, arguments, facts, words):
+def test_a_cluster_that_the_fleet_did_not_install_is_not_changed(name, arguments, facts, words):
     with pytest.raises(FactError, match=words):
         cases.run_case(name, {"arguments": arguments, "facts": facts})
 
@@ -102,7 +102,7 @@ def test_a_revision_that_is_gone_cannot_be_rolled_back_to():
         cases.run_case("helm.rolled_back", recorded)
 
 
-def test_a_survey_is_all_answers_of_one_command():
+def test_a_survey_collects_all_facts_with_one_command():
     survey = Survey([(MainMemory, {}), (CgroupVersion, {})])
     done = subprocess.run(["sh", "-c", survey.command], capture_output=True, text=True, check=True)
     answers = survey.read(done.stdout.splitlines())
@@ -110,7 +110,7 @@ def test_a_survey_is_all_answers_of_one_command():
     assert answers["CgroupVersion()"] in (1, 2, None)
 
 
-def test_an_answer_that_does_not_end_its_line_hides_no_other(tmp_path):
+def test_output_without_a_final_newline_does_not_hide_the_next_fact(tmp_path):
     (tmp_path / "file").write_text("no newline")
     survey = Survey([(TextOf, {"path": str(tmp_path / "file")}), (TextOf, {"path": "/nowhere"}), (CgroupVersion, {})])
     done = subprocess.run(["sh", "-c", survey.command], capture_output=True, text=True, check=True)
@@ -120,7 +120,7 @@ def test_an_answer_that_does_not_end_its_line_hides_no_other(tmp_path):
     assert len(answers) == 3
 
 
-def test_a_survey_that_was_cut_off_is_no_answer():
+def test_a_truncated_survey_is_an_error():
     survey = Survey([(MainMemory, {}), (CgroupVersion, {})])
     mark = survey.command.split("'")[3]
     with pytest.raises(ValueError, match="1 of 2"):

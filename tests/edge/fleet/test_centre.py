@@ -1,4 +1,4 @@
-"""The centre's own ``fl``, asked by a rollout; and centres that say no."""
+"""The rollout's client for the centre's ``fl`` command, against a real centre and against failing ones."""
 
 import subprocess
 import sys
@@ -15,7 +15,7 @@ FL = str(Path(sys.executable).parent / "fl")
 
 
 @pytest.mark.slow
-def test_a_real_centre_tells_its_version_its_sites_and_makes_tokens(tmp_path):
+def test_a_real_centre_reports_its_version_and_sites_and_creates_tokens(tmp_path):
     home = tmp_path / "server"
     subprocess.run(
         [FL, "server", "init", "--home", home, "--address", "127.0.0.1:9443", "--roster-key-here"],
@@ -48,7 +48,7 @@ esac"""
     assert script(tmp_path, body).open_rounds() == {"a": 2}
 
 
-def test_a_flower_app_tells_no_rounds_and_counts_as_one(tmp_path):
+def test_a_running_flower_app_counts_as_an_open_round(tmp_path):
     body = """case "$2" in list) echo '[{"id": "7", "status": "running"}]';; *) echo '{"id": "7"}';; esac"""
     assert script(tmp_path, body).open_rounds() == {"7": 0}
 
@@ -56,28 +56,28 @@ def test_a_flower_app_tells_no_rounds_and_counts_as_one(tmp_path):
 @pytest.mark.parametrize(
     ("body", "words"),
     [
-        ("""echo '{"error": "no such home"}'; exit 2""", "with: no such home"),
-        ("echo 'not json'", "with: nothing"),
-        ("echo 'Permission denied' >&2; exit 255", "with: Permission denied"),
+        ("""echo '{"error": "no such home"}'; exit 2""", "failed at the centre: no such home"),
+        ("echo 'not json'", "at the centre: no output"),
+        ("echo 'Permission denied' >&2; exit 255", "at the centre: Permission denied"),
     ],
 )
-def test_a_centre_that_says_no_is_unreachable_in_one_line(tmp_path, body, words):
+def test_a_failing_centre_command_gives_a_one_line_error(tmp_path, body, words):
     with pytest.raises(UnreachableError) as caught:
         script(tmp_path, body).version()
     assert words in caught.value.message
 
 
-def test_a_centre_that_is_silent_is_not_waited_for(tmp_path):
-    with pytest.raises(UnreachableError, match="did not answer within"):
+def test_a_centre_that_does_not_respond_times_out(tmp_path):
+    with pytest.raises(UnreachableError, match="did not respond within"):
         script(tmp_path, "exec sleep 30", timeout_s=0.2).version()
 
 
-def test_a_command_that_is_not_there_is_named(tmp_path):
+def test_a_missing_command_is_reported(tmp_path):
     with pytest.raises(UnreachableError, match="cannot run /nowhere/fl"):
         CentreCommand(CentreSection(command=("/nowhere/fl",))).version()
 
 
-def test_a_smoke_run_travels_through_standard_input(tmp_path):
+def test_the_smoke_run_file_is_sent_on_standard_input(tmp_path):
     file = tmp_path / "smoke.toml"
     file.write_text('[run]\nrounds = 1\n[task]\nname = "digits"\n')
     body = f"""cat "$3" > {tmp_path}/got; echo '{{"run": "7", "status": "completed"}}'"""

@@ -1,4 +1,4 @@
-"""``fl fleet`` as it is typed: refusals, states, files."""
+"""The ``fl fleet`` commands: errors, rollout states and generated files."""
 
 import json
 import socket
@@ -34,7 +34,7 @@ def fleet(tmp_path, monkeypatch):
 
 
 def state(fleet, status, **sites):
-    """Leave a rollout behind."""
+    """Save a rollout state."""
     session = open_fleet(fleet / "fleet.yaml")
     found = begin(session.fleet, session.wanted, force=False)
     found.status = status
@@ -49,10 +49,15 @@ def state(fleet, status, **sites):
     [
         (["plan", "none.yaml"], 2, "no such file: none.yaml", None),
         (["plan", "fleet.yaml", "--site", "c"], 2, "unknown site c", "known: a, b"),
-        (["apply", "fleet.yaml", "--label", "country=fr"], 2, "no site is meant", None),
+        (["apply", "fleet.yaml", "--label", "country=fr"], 2, "no site matches", None),
         (["resume", "fleet.yaml"], 2, "nothing was rolled out to test yet", "fl fleet apply FLEET.yaml"),
         (["pause", "fleet.yaml"], 2, "nothing was rolled out", None),
-        (["trust", "fleet.yaml", "--fingerprint", "SHA256:x"], 2, "--fingerprint fits one site", "add --site ID"),
+        (
+            ["trust", "fleet.yaml", "--fingerprint", "SHA256:x"],
+            2,
+            "--fingerprint applies to one site only",
+            "add --site ID",
+        ),
         (["bundle", "verify", "nowhere"], 2, "no bundle at nowhere", "fl fleet bundle build"),
     ],
 )
@@ -64,7 +69,7 @@ def test_a_refusal_is_one_line_with_a_hint(fleet, capsys, words, status, error, 
         assert f"fl: hint: {hint}" in said
 
 
-def test_a_rollout_that_was_interrupted_is_resumed_and_not_begun_anew(fleet, capsys):
+def test_an_interrupted_rollout_must_be_resumed_before_a_new_one_starts(fleet, capsys):
     found = state(fleet, "running", a="releasing")
     assert run(["fleet", "apply", "fleet.yaml", "--without-centre"]) == 2
     said = capsys.readouterr().err
@@ -72,11 +77,11 @@ def test_a_rollout_that_was_interrupted_is_resumed_and_not_begun_anew(fleet, cap
     assert "fl fleet resume fleet.yaml" in said
 
 
-def test_a_rollout_goes_on_only_with_what_it_began_with(fleet, capsys):
+def test_a_rollout_resumes_only_with_the_same_desired_state(fleet, capsys):
     state(fleet, "paused")
     bundle.build(made.bundle_source(fleet / "source", layers=(b"other",)), fleet / "bundle")
     assert run(["fleet", "resume", "fleet.yaml", "--without-centre"]) == 2
-    assert "a is to get something else now" in capsys.readouterr().err
+    assert "the desired state of a has changed" in capsys.readouterr().err
 
 
 def test_a_finished_rollout_is_not_resumed(fleet, capsys):
@@ -85,13 +90,13 @@ def test_a_finished_rollout_is_not_resumed(fleet, capsys):
     assert "is completed" in capsys.readouterr().err
 
 
-def test_pause_leaves_word_for_the_one_that_rolls_out(fleet):
+def test_pause_records_a_request_for_the_running_rollout(fleet):
     state(fleet, "running")
     assert run(["fleet", "pause", "fleet.yaml"]) == 0
     assert open_fleet(fleet / "fleet.yaml").store.is_pausing
 
 
-def test_status_says_where_each_site_is(fleet, capsys):
+def test_status_shows_each_site(fleet, capsys):
     state(fleet, "paused", a="done", b="deferred")
     assert run(["fleet", "status", "fleet.yaml", "--json"]) == 0
     facts = json.loads(capsys.readouterr().out)["rollout"]
@@ -118,7 +123,7 @@ def test_ssh_understands_the_configuration(fleet):
     assert options["userknownhostsfile"] == str(fleet / "known_hosts")
 
 
-def test_a_site_has_in_a_file_of_its_own_what_the_whole_configuration_says_of_it(fleet):
+def test_each_sites_ssh_config_matches_the_combined_one(fleet):
     keys = {"a": {"ssh": {"jump": "ops@hub:2200"}}, "hub": {"ssh": {"port": 2200, "user": "hub"}}, "c": {}}
     found = Fleet.from_dict(made.fleet_values(keys), beside=fleet)
     whole = write_ssh_config(found, fleet)
@@ -129,7 +134,7 @@ def test_a_site_has_in_a_file_of_its_own_what_the_whole_configuration_says_of_it
 
 
 @pytest.mark.variant
-def test_a_plan_says_how_far_it_is_and_why_a_host_cannot_be_asked(fleet, capsys, monkeypatch):
+def test_a_plan_shows_progress_and_why_a_host_cannot_be_queried(fleet, capsys, monkeypatch):
     monkeypatch.setattr(console, "SILENCE_S", 0.02)
     monkeypatch.setattr(console, "err", console.Console(stderr=True, highlight=False))
     with socket.socket() as closed:
@@ -139,11 +144,11 @@ def test_a_plan_says_how_far_it_is_and_why_a_host_cannot_be_asked(fleet, capsys,
         (fleet / "fleet.yaml").write_text(yaml.safe_dump(values))
         assert run(["fleet", "plan", "fleet.yaml", "--parallel", "1"]) == 4
     said = capsys.readouterr()
-    assert "connecting to 3 hosts, " in said.err
+    assert "connecting to 3 hosts (" in said.err
     assert said.out.count("unreachable  Could not connect") == 3
 
 
-def test_a_key_lies_where_its_file_is_called_anything_that_ssh_can_take(fleet):
+def test_a_key_file_may_have_any_path_that_ssh_supports(fleet):
     for name in ("a key", "it's #1", "ä"):
         found = Fleet.from_dict(made.fleet_values({"a": {"ssh": {"key_file": name}}}), beside=fleet)
         (fleet / "config").write_text(ssh_config(found))
@@ -154,14 +159,14 @@ def test_a_key_lies_where_its_file_is_called_anything_that_ssh_can_take(fleet):
 @pytest.mark.parametrize(
     ("ssh", "words"),
     [
-        ({"user": "anna\n  ProxyCommand sh"}, r"ssh.user is 'anna\n  ProxyCommand sh', and ssh takes no '\n' there"),
-        ({"user": "anna b"}, "no ' ' there"),
-        ({"jump": "a#b"}, "no '#' there"),
-        ({"key_file": 'a"b'}, "no '\"' there"),
-        ({"key_file": "100%"}, "no '%' there"),
+        ({"user": "anna\n  ProxyCommand sh"}, r"ssh.user is 'anna\n  ProxyCommand sh', must not contain '\n'"),
+        ({"user": "anna b"}, "must not contain ' '"),
+        ({"jump": "a#b"}, "must not contain '#'"),
+        ({"key_file": 'a"b'}, "must not contain '\"'"),
+        ({"key_file": "100%"}, "must not contain '%'"),
     ],
 )
-def test_what_ssh_would_take_for_something_else_is_refused(fleet, ssh, words):
+def test_values_that_ssh_would_misinterpret_are_refused(fleet, ssh, words):
     with pytest.raises(ConfigError) as caught:
         Fleet.from_dict(made.fleet_values({"a": {"ssh": ssh}}), beside=fleet)
     assert words in caught.value.message

@@ -24,7 +24,7 @@ def fleet(some=None, **changes):
         ({"sites": [{"id": "a"}]}, "sites[0].host is missing", None),
         ({"sites": []}, "sites is empty", None),
         ({"sites": [{"id": "a", "host": "x"}, {"id": "a", "host": "y"}]}, "two sites are called a", None),
-        ({"sites": [{"id": "a b", "host": "x"}]}, "'a b' cannot be a site's id", None),
+        ({"sites": [{"id": "a b", "host": "x"}]}, "'a b' is not valid as a site ID", None),
         ({"sites": [{"id": "a", "host": "-oProxyCommand=x"}]}, "must be a name or an address", None),
         ({"sites": [{"id": "a", "host": "x", "distro": "k8s"}]}, "sites[0].distro is 'k8s'", "did you mean k3s?"),
         ({"sites": [{"id": "a", "host": "x", "distro": "existing"}]}, "no kubernetes.kubeconfig", None),
@@ -36,10 +36,10 @@ def fleet(some=None, **changes):
         ),
         ({"sites": [{"id": "a", "host": "x", "values": {"db": {"password": "x"}}}]}, "looks like a secret", None),
         ({"sites": [{"id": "a", "host": "x", "values": {"note": "fl1.abcd"}}]}, "looks like a secret", None),
-        ({"sites": [{"id": "a", "host": "x", "gpu": {"replicas": 4}}]}, "one contradicts the other", None),
+        ({"sites": [{"id": "a", "host": "x", "gpu": {"replicas": 4}}]}, "they contradict each other", None),
         ({"sites": [{"id": "a", "host": "x", "kubernetes": {"addons": ["dns"]}}]}, "lacks rbac", None),
         ({"sites": [{"id": "a", "host": "x", "kubernetes": {"role": "agent"}}]}, "which needs kubernetes.server", None),
-        ({"defaults": {"id": "a"}}, "defaults.id cannot hold for every site", None),
+        ({"defaults": {"id": "a"}}, "defaults.id cannot apply to every site", None),
         ({"defaults": {"distor": "k3s"}}, "unknown key defaults.distor", "did you mean defaults.distro?"),
         ({"gateway": {"addresses": ["fl.example.org"]}}, "must be host:port", None),
         ({"gateway": {"addresses": []}}, "gateway.addresses is empty", None),
@@ -50,7 +50,7 @@ def fleet(some=None, **changes):
         ({"rollout": {"max_unreachable": 5}}, "must be at most 1", None),
     ],
 )
-def test_what_cannot_be_used_is_refused_with_its_key(changes, words, hint):
+def test_an_invalid_value_is_refused_with_its_key(changes, words, hint):
     with pytest.raises(ConfigError) as caught:
         fleet(**changes)
     assert words in caught.value.message
@@ -58,7 +58,7 @@ def test_what_cannot_be_used_is_refused_with_its_key(changes, words, hint):
         assert caught.value.hint == hint
 
 
-def test_a_site_has_what_stands_under_defaults_unless_it_says_otherwise():
+def test_defaults_apply_unless_a_site_overrides_them():
     found = fleet(
         {"a": {}, "b": {"ssh": {"port": 2222}, "labels": {"country": "de"}}},
         defaults={"ssh": {"user": "fleet", "port": 22}, "labels": {"ring": "early"}, "distro": "microk8s"},
@@ -69,7 +69,7 @@ def test_a_site_has_what_stands_under_defaults_unless_it_says_otherwise():
     assert {site.distro for site in found.sites} == {"microk8s"}
 
 
-def test_relative_paths_start_where_the_file_is(tmp_path):
+def test_relative_paths_are_resolved_against_the_fleet_file(tmp_path):
     found = Fleet.from_dict(made.fleet_values({"a": {"ssh": {"key_file": "key"}}}), beside=tmp_path)
     assert found.release.bundle == tmp_path / "bundle"
     assert found.sites[0].ssh.key_file == tmp_path / "key"
@@ -80,12 +80,12 @@ def test_relative_paths_start_where_the_file_is(tmp_path):
     ("text", "words"),
     [
         ("a: [1", "is not YAML"),
-        ("a: 1\na: 2", "the key a stands twice at line 2, column 1"),
-        ("- a", "holds no table"),
+        ("a: 1\na: 2", "the key a occurs twice at line 2, column 1"),
+        ("- a", "does not contain a mapping"),
         ("a: !!python/object/apply:os.system [true]", "is not YAML"),
     ],
 )
-def test_a_file_that_is_no_plain_yaml_is_refused(tmp_path, text, words):
+def test_a_file_that_is_not_plain_yaml_is_refused(tmp_path, text, words):
     path = tmp_path / "fleet.yaml"
     path.write_text(text)
     with pytest.raises(ConfigError) as caught:
@@ -93,11 +93,11 @@ def test_a_file_that_is_no_plain_yaml_is_refused(tmp_path, text, words):
     assert words in caught.value.message
 
 
-def test_the_schema_is_what_the_classes_say():
+def test_the_schema_file_is_up_to_date():
     assert schema.FILE.read_text(encoding="utf-8") == schema.text(), "run python -m edge.fleet.schema"
 
 
-def test_the_schema_takes_the_example_and_refuses_a_misspelt_key():
+def test_the_schema_accepts_the_example_and_rejects_a_misspelt_key():
     jsonschema = pytest.importorskip("jsonschema")
     values = json.loads(json.dumps(made.fleet_values({"a": {}})))
     jsonschema.validate(values, schema.schema())
@@ -113,11 +113,11 @@ def test_every_site_is_in_one_wave_and_shares_are_of_the_whole_fleet():
     assert found == [("canary", ["s3"]), ("early", ["s0", "s1"]), ("others", ["s2", *(f"s{i}" for i in range(4, 10))])]
 
 
-def test_sites_are_meant_by_id_or_label():
+def test_sites_are_selected_by_id_or_label():
     sites = fleet({"a": {"labels": {"country": "de"}}, "b": {}}).sites
     assert [site.id for site in chosen(sites, (), ("country=de",))] == ["a"]
     assert [site.id for site in chosen(sites, ("b",), ())] == ["b"]
-    with pytest.raises(ConfigError, match="no site is meant"):
+    with pytest.raises(ConfigError, match="no site matches"):
         chosen(sites, ("b",), ("country=de",))
     with pytest.raises(ConfigError, match="must be key=value"):
         chosen(sites, (), ("country",))
@@ -135,11 +135,11 @@ def test_sites_are_meant_by_id_or_label():
         ("x", "0.1.0", False),
     ],
 )
-def test_versions_fit_one_minor_apart(centre, site, fits):
+def test_versions_one_minor_apart_are_compatible(centre, site, fits):
     assert (skew.problem(centre, site) == "") is fits
 
 
-def test_the_example_fleet_file_is_one(tmp_path):
+def test_the_example_fleet_file_is_valid(tmp_path):
     from pathlib import Path
 
     path = Path(__file__).parents[3] / "examples/fleet/fleet.yaml"

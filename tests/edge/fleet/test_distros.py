@@ -1,6 +1,6 @@
-"""From bare hosts to sites, by distribution: real shell commands, on doubles that refuse what the real programs do.
+"""Installation on each distribution, with real shell commands and test doubles as strict as the real programs.
 
-No host has an internet. All are worked on at once, as a rollout does it; each test then looks at one of them.
+No host has internet access. All are installed in parallel, as in a rollout; each test then inspects one of them.
 """
 
 import json
@@ -43,10 +43,10 @@ NATURES = {
     "old-driver": {"gpus": 1, "driver": "470.256.02"},
 }
 REFUSED = {
-    "no-driver": "no GPU is seen: no nvidia-smi; install NVIDIA's driver 550 or newer",
+    "no-driver": "no GPU detected: no nvidia-smi; install NVIDIA's driver 550 or newer",
     "old-driver": "NVIDIA's driver is 470.256.02, gpu.min_driver is 550",
-    "other-base": "MicroK8s 1.33/stable stands on the snap core20, which the host and the bundle lack: add it to snaps",
-    "existing-runc": "containerd has no runtime nvidia, and is not the fleet's to change: nvidia-ctk runtime",
+    "other-base": "MicroK8s 1.33/stable requires the snap core20, which the host and the bundle lack: add it to snaps",
+    "existing-runc": "containerd has no runtime nvidia, and the fleet does not manage it; run: nvidia-ctk runtime",
     "no-snapd": "the host has no snapd: apt-get install snapd",
 }
 
@@ -86,7 +86,7 @@ def fleet(tmp_path_factory):
 
 
 def bundle_of(folder):
-    """Everything for hosts without an internet; the large files are stand-ins."""
+    """A bundle for air-gapped hosts; the large files are placeholders."""
     (folder / "plugin.tgz").write_text("nvidia-device-plugin\n")
     return {
         "gpu_chart": "plugin.tgz",
@@ -97,7 +97,7 @@ def bundle_of(folder):
 
 
 def packages(folder):
-    """Packages with the dependencies of NVIDIA's (packaging/debian/control of 1.18), and programs that say so."""
+    """Packages with NVIDIA's dependencies (packaging/debian/control of 1.18) and programs that print their version."""
     depends = {
         "libnvidia-container1": "",
         "libnvidia-container-tools": "libnvidia-container1 (>= 1.18.0-1)",
@@ -145,12 +145,12 @@ def test_a_bare_host_becomes_a_site_and_then_nothing_is_left_to_do(fleet, name):
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_a_host_lacks_is_said_before_its_cluster_changes(fleet, name):
+def test_a_missing_prerequisite_is_reported_before_the_cluster_changes(fleet, name):
     assert REFUSED[name] in fleet.first[name].error
     assert not fleet.hosts[name].file("/usr/local/bin/k3s").exists()
 
 
-def test_a_site_that_waits_for_approval_stays_installed_and_joins_when_it_is_let_in(fleet):
+def test_a_site_waiting_for_approval_stays_installed_and_enrols_once_approved(fleet):
     host = fleet.hosts["asking"]
     assert host.state["revisions"]["fl-site"][-1]["status"] == "deployed"
     assert "secret/fl-site-identity" not in host.state["objects"]
@@ -161,7 +161,7 @@ def test_a_site_that_waits_for_approval_stays_installed_and_joins_when_it_is_let
     assert gate.trouble(answer.result, fleet.session.wanted["asking"], None, asks_centre=False) == ""
 
 
-def test_a_helm_3_of_the_hosts_own_is_not_asked_and_stays(fleet):
+def test_the_hosts_own_helm_3_is_neither_used_nor_removed(fleet):
     assert fleet.hosts["k3s"].run("helm version")[1] == ["v3.19.0"]
 
 
@@ -176,14 +176,14 @@ def test_an_agent_starts_its_own_unit_and_labels_its_node_when_it_joins(fleet):
     assert "nvidia.com/gpu.present=true" in host.file("/etc/rancher/k3s/config.yaml").read_text()
 
 
-def test_a_site_takes_only_the_images_that_are_for_it(fleet):
+def test_a_site_gets_only_the_images_for_its_distribution(fleet):
     assert not any("calico" in name for name in fleet.hosts["k3s"].state["images"])
     assert any("calico" in name for name in fleet.hosts["microk8s"].state["images"])
 
 
-def test_what_earlier_releases_left_wrong_is_put_right(fleet):
-    """A RuntimeClass for a handler that is not there, a cluster without its flag of encryption, an old snap."""
-    changed = {"microk8s-gpu": "cluster: make the RuntimeClass", "microk8s": "cluster: install MicroK8s"}
+def test_misconfiguration_by_earlier_releases_is_repaired(fleet):
+    """A RuntimeClass for a missing handler, a cluster without its encryption flag, and an old snap."""
+    changed = {"microk8s-gpu": "cluster: create the RuntimeClass", "microk8s": "cluster: install MicroK8s"}
     for name in changed:
         host = fleet.hosts[name]
         state = host.state
@@ -201,7 +201,7 @@ def test_what_earlier_releases_left_wrong_is_put_right(fleet):
     assert released["microk8s-gpu"] == [changed["microk8s-gpu"]]
 
 
-def test_a_cluster_keeps_the_encryption_with_which_it_was_made(fleet):
+def test_a_cluster_keeps_its_original_encryption_setting(fleet):
     swapped = {"k3s": {"kubernetes": {"encrypt_secrets": False}}, "k3s-plain": {}}
     asked = "/usr/local/bin/k3s kubectl get -n fl-system secret/fl-site-identity --ignore-not-found"
     with made.sandboxes(fleet.folder, swapped).connect(executes=True) as connections:

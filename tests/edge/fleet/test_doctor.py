@@ -1,4 +1,4 @@
-"""What the doctor makes of a host's answers."""
+"""The findings that the doctor derives from a host's facts."""
 
 import datetime
 
@@ -44,7 +44,7 @@ def found(changes, **site):
     return {one.check: one for one in findings(fleet, fleet.sites[0], WELL | changes, now=NOW)}
 
 
-def test_a_well_host_has_no_problem():
+def test_a_healthy_host_has_no_problem():
     assert {one.level for one in found({}).values()} == {"ok"}
 
 
@@ -56,26 +56,26 @@ def test_a_well_host_has_no_problem():
         ("runtimes", "warning", {"ContainerRuntimes()": {"dockerd": "28.2.2"}}, "dockerd 28.2.2"),
         ("clock", "problem", {"Clock()": {"epoch_s": 1090.0, "is_synchronised": True}}, "90 s ahead"),
         ("clock", "problem", {"Clock()": {"epoch_s": 910.0, "is_synchronised": True}}, "90 s behind"),
-        ("clock", "warning", {"Clock()": {"epoch_s": 1000.0, "is_synchronised": False}}, "nothing keeps it so"),
+        ("clock", "warning", {"Clock()": {"epoch_s": 1000.0, "is_synchronised": False}}, "not synchronised"),
         ("disk", "problem", {DISK: {"free_mib": 5, "mount": "/", "size_mib": 9}}, "5 MiB free"),
         ("disk speed", "problem", {SPEED: 3.0}, "3 MiB/s"),
         ("memory", "problem", {"MainMemory()": {"total_mib": 900, "available_mib": 100}}, "the task needs 2048"),
         ("mtu", "problem", {"Mtu()": 1000}, "less than the 1280"),
-        ("dns", "problem", {"Resolves(host=fl.test)": []}, "fl.test is not known"),
+        ("dns", "problem", {"Resolves(host=fl.test)": []}, "fl.test does not resolve"),
         ("egress", "problem", {EGRESS: {"is_reached": False, "reason": "no answer"}}, "no answer"),
         ("egress", "warning", {EGRESS: {"is_reached": None, "reason": "no curl"}}, "no curl"),
-        ("certificates", "warning", {ENDS: {KUBELET: "2026-12-01 00:00:00+00:00"}}, "ends in 6 days"),
-        ("certificates", "problem", {ENDS: {KUBELET: "2026-11-01 00:00:00+00:00"}}, "ended 24 days ago"),
+        ("certificates", "warning", {ENDS: {KUBELET: "2026-12-01 00:00:00+00:00"}}, "expires in 6 days"),
+        ("certificates", "problem", {ENDS: {KUBELET: "2026-11-01 00:00:00+00:00"}}, "expired 24 days ago"),
         ("authority", "warning", {"CertificateAuthority(path=x)": {"has_key_usage": False}}, "no keyUsage"),
         ("gpu", "problem", {GPUS: {"devices": [], "problem": "Driver/library version mismatch"}}, "0 of 1 seen"),
         ("gpu", "problem", {GPUS: {"devices": [{"name": "T4", "driver": "470.1"}], "problem": None}}, "driver 470.1"),
         ("gpu in pods", "problem", {NODES: node(gpus=0)}, "pods are offered 0 of 1"),
         ("cluster", "problem", {NODES: node(is_ready=False)}, "not ready: e"),
-        ("refresh", "warning", {"SnapState(snap=microk8s)": {"is_held": False}}, "refreshes by itself"),
-        ("rbac", "problem", {"MicroK8sState()": {"is_running": True, "addons": ["dns"]}}, "every pod may do"),
+        ("refresh", "warning", {"SnapState(snap=microk8s)": {"is_held": False}}, "automatic snap refreshes"),
+        ("rbac", "problem", {"MicroK8sState()": {"is_running": True, "addons": ["dns"]}}, "full permissions"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_found_and_has_its_command(check, level, changes, words):
+def test_each_problem_is_found_and_has_a_fix(check, level, changes, words):
     one = found(changes)[check]
     assert one.level == level
     assert words in one.words
@@ -105,7 +105,7 @@ def test_an_expired_certificate_comes_with_the_command_that_renews_that_one(site
         ({"count": 1, "vendor": "amd"}, {"gpus": 0}, "pods are offered 0 of 1 amd.com/gpu"),
     ],
 )
-def test_why_pods_are_offered_no_gpu_is_said(gpu, node_, words):
+def test_the_reason_for_missing_gpus_is_reported(gpu, node_, words):
     one = found({NODES: node(**node_)}, gpu=gpu)["gpu in pods"]
     assert one.level == "problem"
     assert words in one.words
@@ -118,14 +118,14 @@ def test_a_mig_profile_counts_by_its_own_name():
     assert (one.level, one.words) == ("ok", "7 nvidia.com/mig-1g.10gb are offered")
 
 
-def test_versions_of_what_the_cluster_runs_are_named_too():
+def test_versions_of_cluster_components_are_reported():
     plugin = {"revisions": [{"app_version": "0.19.0"}]}
     key = "HelmRelease(helm=helm, namespace=nvidia-device-plugin, release=nvidia-device-plugin)"
     one = found({key: plugin, NODES: node(version="")})["versions"]
-    assert (one.level, one.words.partition(":")[0]) == ("warning", "NVIDIA's device plugin 0.19.0, known up to 0.17")
+    assert (one.level, one.words.partition(":")[0]) == ("warning", "NVIDIA's device plugin 0.19.0, checked up to 0.17")
 
 
 @pytest.mark.parametrize(("version", "level"), [("v1.34.3+k3s1", "ok"), ("v1.35.0+k3s1", "warning")])
-def test_versions_newer_than_those_known_are_named(version, level):
+def test_versions_newer_than_those_checked_get_a_warning(version, level):
     one = found({NODES: node(version=version)})["versions"]
-    assert (one.level, one.words.partition(":")[0]) == (level, f"K3s {version}, known up to 1.34")
+    assert (one.level, one.words.partition(":")[0]) == (level, f"K3s {version}, checked up to 1.34")

@@ -1,4 +1,4 @@
-"""What the fleet asks of Helm, and what the tests' double knows of it, tried on Helm's own programs."""
+"""Check the fleet's Helm command lines, and the test double's flags, against real Helm binaries."""
 
 import json
 import re
@@ -23,7 +23,7 @@ def helm(version):
 
 
 def lines():
-    """What the fleet's operations have a host's Helm do, without what is typed before the command."""
+    """Return the Helm arguments that the fleet's operations use."""
     for path in CASES.glob("helm.*/*.json"):
         for command in json.loads(path.read_text()).get("commands", ()):
             inner = shlex.split(command["run"])[-1]
@@ -32,12 +32,12 @@ def lines():
 
 
 def refusal(program, words):
-    """What a Helm says against a command line; ``--help`` keeps it from doing anything."""
+    """Return Helm's complaint about a command line. ``--help`` prevents it from doing anything."""
     done = subprocess.run([program, *words, "--help"], capture_output=True, text=True, check=False)
     return done.stderr.strip() if done.returncode else ""
 
 
-def test_helm_4_takes_every_line_of_the_fleet():
+def test_helm_4_accepts_every_command_of_the_fleet():
     program, asked = helm("4"), {tuple(words) for words in lines()}
     assert {words[2] for words in asked} >= {"upgrade", "rollback", "uninstall"}
     assert {refusal(program, words) for words in asked} == {""}
@@ -45,7 +45,7 @@ def test_helm_4_takes_every_line_of_the_fleet():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["3", "4"])
-def test_the_double_knows_the_flags_that_its_version_knows(version):
+def test_the_double_accepts_the_same_flags_as_its_helm_version(version):
     program = helm(version)
     for flag in {flag for flags in HELM_FLAGS.values() for flag in flags.split()}:
         real = [refusal(program, [command, f"{flag}=1"]) for command in ("upgrade", "history", "version")]

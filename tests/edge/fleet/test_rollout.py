@@ -1,4 +1,4 @@
-"""What a rollout decides: waves, gates, deferral, abort, rollback, pause, resume."""
+"""Rollout logic: waves, health gates, deferral, abort, rollback, pause and resume."""
 
 import datetime
 
@@ -20,7 +20,7 @@ SITES = {f"s{number}": {"labels": {"ring": "canary"} if number < 2 else {}} for 
 
 
 class Centre:
-    """Sees all sites with the right version, or as it is told."""
+    """A centre that reports all sites online with the right version, unless configured otherwise."""
 
     def __init__(self, *, seen=None, rounds=({},), smoke=""):
         self.seen, self.rounds, self.smoke_result = seen, list(rounds), smoke
@@ -67,7 +67,7 @@ def roll(session, hosts, centre=None, state=None, *, force=False):
     state = state or begin(session.fleet, session.wanted, force=force)
     said = []
     Rollout(session.fleet, session.wanted, state, session.store, hosts, centre or Centre(), say=said.append).run()
-    assert session.store.load() == state  # what is on disk is what is in memory
+    assert session.store.load() == state  # the saved state matches the one in memory
     return state
 
 
@@ -75,7 +75,7 @@ def order(hosts, step):
     return [name for done, name in hosts.done if done == step]
 
 
-def test_the_canary_wave_is_through_before_the_others_are_touched(fleet):
+def test_the_canary_wave_finishes_before_other_sites_are_touched(fleet):
     session = fleet()
     hosts = FakeHosts(session)
     state = roll(session, hosts)
@@ -96,7 +96,7 @@ def test_a_second_rollout_changes_nothing_and_makes_no_smoke_run(fleet, tmp_path
     assert len(centre.smokes) == 1
 
 
-def test_a_sick_canary_stops_the_rollout_and_its_wave_goes_back(fleet):
+def test_an_unhealthy_canary_stops_the_rollout_and_its_wave_is_rolled_back(fleet):
     session = fleet()
     before = {name: {"runs": "old"} for name in SITES}
     hosts = FakeHosts(session, before | {"s1": {"runs": "old", "sick": "CrashLoopBackOff"}})
@@ -131,7 +131,7 @@ def test_a_site_without_a_release_before_has_none_after_its_rollback(fleet):
 def test_a_pod_that_restarts_during_the_soak_is_unhealthy(fleet):
     session = fleet(soak_s=0.5)
     state = roll(session, FakeHosts(session, {"s0": {"restarts": True}}))
-    assert "during the soak: pod fl-site-0 was started again" in state.reason
+    assert "during the soak: pod fl-site-0 restarted" in state.reason
 
 
 def test_a_site_whose_pods_are_offered_no_gpu_is_found_before_a_round_waits_for_one(fleet):
@@ -139,7 +139,7 @@ def test_a_site_whose_pods_are_offered_no_gpu_is_found_before_a_round_waits_for_
     hosts = FakeHosts(session, {"s0": {"gpus": 2}, "s1": {"gpus": 0, "runs": "old"}})
     state = roll(session, hosts)
     assert state.of("done") == ["s0"]
-    assert "s1 not healthy: pods are offered 0 of 2 nvidia.com/gpu: fl fleet doctor says why" in state.reason
+    assert "s1 not healthy: pods are offered 0 of 2 nvidia.com/gpu: run fl fleet doctor" in state.reason
 
 
 @pytest.mark.variant
@@ -147,8 +147,8 @@ def test_a_site_whose_pods_are_offered_no_gpu_is_found_before_a_round_waits_for_
     ("seen", "words"),
     [
         (Seen(False, "0.3.1"), "the link is down"),
-        (Seen(True, "0.3.0"), "the site says it is 0.3.0, not 0.3.1"),
-        (Seen(True, ""), "of no version"),
+        (Seen(True, "0.3.0"), "the site reports 0.3.0, not 0.3.1"),
+        (Seen(True, ""), "reports no version"),
     ],
 )
 def test_the_link_must_be_up_with_the_right_version(fleet, seen, words):
@@ -157,7 +157,7 @@ def test_the_link_must_be_up_with_the_right_version(fleet, seen, words):
     assert words in state.reason
 
 
-def test_an_unreachable_site_is_put_off_and_blocks_nobody(fleet):
+def test_an_unreachable_site_is_deferred_and_blocks_no_other(fleet):
     session = fleet(max_unreachable=0.2)
     hosts = FakeHosts(session, {"s3": {"unreachable": {"stage"}}})
     state = roll(session, hosts)
@@ -167,7 +167,7 @@ def test_an_unreachable_site_is_put_off_and_blocks_nobody(fleet):
     assert order(hosts, "stage").count("s3") == 2  # once more at the end
 
 
-def test_a_site_that_is_lost_in_the_middle_of_its_upgrade_is_put_off_and_picked_up(fleet):
+def test_a_site_that_disconnects_during_its_upgrade_is_deferred_and_retried(fleet):
     session = fleet(max_unreachable=0.2)
     hosts = FakeHosts(session, {"s3": {"unreachable": {"release"}}})
     state = roll(session, hosts)
@@ -178,12 +178,12 @@ def test_a_site_that_is_lost_in_the_middle_of_its_upgrade_is_put_off_and_picked_
     assert roll(session, hosts, state=state).counts() == {"done": 8}
 
 
-def test_a_site_that_is_lost_after_its_upgrade_is_no_reason_to_go_back(fleet):
+def test_a_site_that_disconnects_after_its_upgrade_causes_no_rollback(fleet):
     session = fleet(gate_s=30)
     hosts = FakeHosts(session, {"s0": {"unreachable": {"health"}}})
     state = roll(session, hosts)
     assert state.status == "completed"
-    assert "out of reach since its upgrade" in state.sites["s0"].reason
+    assert "unreachable since its upgrade" in state.sites["s0"].reason
 
 
 def test_many_unreachable_sites_pause_the_rollout_before_anything_changes(fleet):
@@ -191,7 +191,7 @@ def test_many_unreachable_sites_pause_the_rollout_before_anything_changes(fleet)
     hosts = FakeHosts(session, {name: {"unreachable": {"stage"}} for name in ("s0", "s1")})
     state = roll(session, hosts)
     assert (state.status, order(hosts, "release")) == ("paused", [])
-    assert "2 of 8 sites are out of reach" in state.reason
+    assert "2 of 8 sites are unreachable" in state.reason
 
 
 def test_failures_below_the_bound_do_not_stop_a_wave(fleet):
@@ -217,7 +217,7 @@ def test_an_upgrade_waits_for_the_open_round(fleet):
     assert centre.asked >= 4
 
 
-def test_the_beginning_of_the_next_round_will_do(fleet):
+def test_an_upgrade_starts_once_the_next_round_has_opened(fleet):
     session = fleet()
     centre = Centre(rounds=[{"run": 4}, {"run": 4}, {"run": 5}, {"run": 5}, {"run": 6}])
     assert roll(session, FakeHosts(session), centre).status == "completed"
@@ -236,7 +236,7 @@ def test_force_waits_for_no_round(fleet):
     assert roll(session, FakeHosts(session), Centre(rounds=[{"run": 4}]), force=True).status == "completed"
 
 
-def test_a_failed_smoke_run_takes_the_canaries_back(fleet, tmp_path):
+def test_a_failed_smoke_run_rolls_the_canaries_back(fleet, tmp_path):
     (tmp_path / "smoke.toml").touch()
     session = fleet(smoke="smoke.toml")
     hosts = FakeHosts(session, {name: {"runs": "old"} for name in SITES})
@@ -246,7 +246,7 @@ def test_a_failed_smoke_run_takes_the_canaries_back(fleet, tmp_path):
     assert set(hosts.running.values()) == {"old"}
 
 
-def test_a_new_site_gets_one_token_and_it_is_taken_away_again(fleet):
+def test_a_new_site_gets_one_token_which_is_then_deleted(fleet):
     session = fleet()
     hosts, centre = FakeHosts(session, {"s2": {"enrolled": False}}), Centre()
     assert roll(session, hosts, centre).status == "completed"
@@ -260,31 +260,31 @@ ASKING = Seen(False, "", is_waiting=True, fingerprint="ab12")
 
 
 class Careful(Centre):
-    """Lets nobody in by itself."""
+    """A centre that approves no site automatically."""
 
     def join_token(self, site):
         self.seen = {**(self.seen or {}), site: ASKING}
         return super().join_token(site)
 
 
-def test_a_canary_wave_of_which_nobody_was_let_in_is_waited_for_and_says_for_what(fleet):
+def test_a_canary_wave_without_an_approved_site_pauses_with_the_reason(fleet):
     session = fleet()
     hosts, centre = FakeHosts(session, {name: {"enrolled": False} for name in ("s0", "s1")}), Careful()
     state = roll(session, hosts, centre)
-    command = "keys ab12, as the site says itself: fl site approve s0 --fingerprint ab12"
-    assert (state.status, state.reason) == ("paused", f"wave canary waits for approval of s0, s1: {command}")
+    command = "keys ab12, confirmed by the site: fl site approve s0 --fingerprint ab12"
+    assert (state.status, state.reason) == ("paused", f"wave canary is waiting for approval of s0, s1: {command}")
     assert state.counts() == {"waiting for approval": 2, "waiting": 6}
     assert "roll_back" not in {do for do, _ in hosts.done}
-    # Days later: one is let in, which shows that the release is fine; the other may take longer still.
+    # Later one site is approved, which tests the release. The other may take longer.
     centre.seen = {"s1": ASKING}
     hosts.natures = {"s1": {"enrolled": False}}
     state.reopen()
     roll(session, hosts, centre, state=state)
     assert (state.status, state.counts()) == ("completed", {"done": 7, "waiting for approval": 1})
-    assert centre.tokens == ["s0", "s1"]  # one that asks already goes on with the token that it has
+    assert centre.tokens == ["s0", "s1"]  # a site with a pending join request keeps its token
 
 
-def test_a_site_that_is_let_in_during_its_gate_has_all_of_its_time_to_become_healthy():
+def test_a_site_approved_during_the_gate_gets_the_full_time_to_become_healthy():
     watch = Watch(["s0"], soak_s=0, gate_s=10, at_s=0)
     watch.asks("s0", "fl site approve s0", at_s=9)
     watch.saw("s0", "pod fl-site-0 is not ready", {})
@@ -294,11 +294,11 @@ def test_a_site_that_is_let_in_during_its_gate_has_all_of_its_time_to_become_hea
     assert watch.unhealthy == {}
 
 
-def test_keys_that_are_not_the_sites_are_not_to_be_let_in(fleet):
+def test_a_join_request_with_other_keys_gets_a_warning(fleet):
     session = fleet()
     hosts = FakeHosts(session, {"s0": {"enrolled": False, "keys": "ff00"}})
     reason = roll(session, hosts, Careful()).sites["s0"].reason
-    assert reason == "the centre was asked with the keys ab12, the site has ff00: do not let it in"
+    assert reason == "the join request has the keys ab12, but the site has ff00: do not approve it"
 
 
 def test_a_rollback_of_its_wave_leaves_a_site_that_waits_for_approval(fleet):
@@ -319,7 +319,7 @@ def test_without_a_centre_a_new_site_cannot_join(fleet):
     assert "without a centre there is no join token" in state.reason
 
 
-def test_a_site_outside_its_window_is_put_off(fleet):
+def test_a_site_outside_its_window_is_deferred(fleet):
     now = datetime.datetime.now(datetime.UTC)
     other_day = (now + datetime.timedelta(days=3)).strftime("%a")
     window = f"{other_day} 01:00-02:00 UTC"
@@ -331,7 +331,7 @@ def test_a_site_outside_its_window_is_put_off(fleet):
     assert roll(session, hosts, force=True).counts() == {"unchanged": 7, "done": 1}
 
 
-def test_a_pause_ends_with_the_sites_at_work_and_a_resume_goes_on(fleet):
+def test_a_pause_lets_sites_in_progress_finish_and_resume_continues(fleet):
     session = fleet()
     hosts = FakeHosts(session)
     stage = hosts.stage
@@ -349,11 +349,11 @@ def test_a_pause_ends_with_the_sites_at_work_and_a_resume_goes_on(fleet):
     hosts.stage = stage
     state = roll(session, hosts, state=session.store.load())
     assert state.counts() == {"done": 8}
-    assert order(hosts, "stage").count("s0") == 1  # what was done is not done again
+    assert order(hosts, "stage").count("s0") == 1  # finished work is not repeated
 
 
 @pytest.mark.parametrize("step", ["stage", "release", "health"])
-def test_a_rollout_that_is_killed_anywhere_goes_on_where_it_stopped(fleet, step):
+def test_a_rollout_killed_at_any_point_resumes_where_it_stopped(fleet, step):
     session = fleet()
     hosts = FakeHosts(session, {name: {"runs": "old"} for name in SITES})
     original = getattr(hosts, step)
@@ -370,17 +370,17 @@ def test_a_rollout_that_is_killed_anywhere_goes_on_where_it_stopped(fleet, step)
     setattr(hosts, step, original)
     state = roll(session, hosts, state=session.store.load())
     assert state.counts() == {"done": 8}
-    assert {site.before for site in state.sites.values()} == {1}  # the way back is still the one from before
+    assert {site.before for site in state.sites.values()} == {1}  # the rollback target is unchanged
 
 
-def test_what_the_centre_does_not_tell_pauses_the_rollout(fleet):
+def test_a_failed_query_for_open_rounds_pauses_the_rollout(fleet):
     class Silent(Centre):
         def open_rounds(self):
             raise UnreachableError("no answer")
 
     session = fleet()
     state = roll(session, FakeHosts(session), Silent())
-    assert (state.status, state.reason) == ("paused", "the centre cannot be asked for open rounds: no answer")
+    assert (state.status, state.reason) == ("paused", "cannot query the centre for open rounds: no answer")
 
 
 def test_two_rollouts_of_one_fleet_exclude_each_other(fleet):
@@ -389,7 +389,7 @@ def test_two_rollouts_of_one_fleet_exclude_each_other(fleet):
         type(session.store.lock)(session.store.lock.path).acquire()
 
 
-def test_the_history_tells_each_rollout_that_ended(fleet):
+def test_the_history_lists_each_finished_rollout(fleet):
     session = fleet()
     hosts = FakeHosts(session)
     roll(session, hosts)

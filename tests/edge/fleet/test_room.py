@@ -1,4 +1,4 @@
-"""What the control room's audit has of a rollout, told over the real API."""
+"""Reporting rollouts to the control plane's audit log, through the real API."""
 
 import json
 
@@ -64,12 +64,12 @@ def rows(room):
 
 @pytest.fixture
 def session(tmp_path):
-    """A fleet of three sites that are made up, one of which is first."""
+    """A fleet of three fake sites, one of which is the canary."""
     return made.fake_fleet(tmp_path, {"a": {"labels": {"ring": "canary"}}, "b": {}, "c": {}})
 
 
 @pytest.mark.slow
-def test_a_rollout_and_its_rollback_are_in_the_audit_with_who_and_each_wave(
+def test_a_rollout_and_its_rollback_are_audited_with_the_user_and_each_wave(
     room, section, session, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(machine, "LOOK_S", 0.01)
@@ -91,7 +91,7 @@ def test_a_rollout_and_its_rollback_are_in_the_audit_with_who_and_each_wave(
     assert {after["version"] for *_, after in told} == {"0.3.1"}
 
 
-def test_a_rollout_finds_the_open_rounds_of_a_control_room(room, capsys, tmp_path, monkeypatch):
+def test_a_rollout_finds_the_open_rounds_of_a_control_plane(room, capsys, tmp_path, monkeypatch):
     rooms.fill(room.store, tmp_path)
     client = Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=Transport(room.app))
 
@@ -103,7 +103,7 @@ def test_a_rollout_finds_the_open_rounds_of_a_control_room(room, capsys, tmp_pat
             run_client.show(client, words[2], as_json=True)
         return json.loads(capsys.readouterr().out)
 
-    monkeypatch.setattr(CentreCommand, "_ask", ask)
+    monkeypatch.setattr(CentreCommand, "_run", ask)
     with room.store.read() as session:
         open_rounds = session.execute(
             select(Run.name, Round.number)
@@ -115,7 +115,7 @@ def test_a_rollout_finds_the_open_rounds_of_a_control_room(room, capsys, tmp_pat
 
 
 @pytest.mark.parametrize(("role", "projects"), [("viewer", ("*",)), ("operator", ("radiology",))])
-def test_who_may_not_keep_sites_writes_nothing_and_hears_it_once(room, section, session, role, projects):
+def test_a_user_without_permission_records_nothing_and_gets_one_warning(room, section, session, role, projects):
     said = []
     teller = Room(section(role, projects), said.append, transport=Transport(room.app))
     state = begin(session.fleet, session.wanted, force=True)
@@ -123,11 +123,11 @@ def test_who_may_not_keep_sites_writes_nothing_and_hears_it_once(room, section, 
     teller.tell(state, "end")
     teller.close()
     assert len(said) == 1
-    assert said[0].startswith("the control room does not write this rollout down: ")
+    assert said[0].startswith("could not record this rollout in the control plane's audit log: ")
     assert rows(room) == []
 
 
-def test_a_control_room_that_is_away_holds_no_rollout_up_and_no_token_is_said(section, session):
+def test_an_offline_control_plane_blocks_no_rollout_and_the_token_is_not_printed(section, session):
     def gone(request):
         raise httpx.ConnectError("connection refused")
 
@@ -137,10 +137,10 @@ def test_a_control_room_that_is_away_holds_no_rollout_up_and_no_token_is_said(se
     state = begin(session.fleet, session.wanted, force=True)
     for _ in range(3):
         teller.tell(state, "begin")
-    assert said == ["the control room does not write this rollout down: connection refused"]
+    assert said == ["could not record this rollout in the control plane's audit log: connection refused"]
 
 
-def test_without_a_room_nothing_is_told_and_a_token_that_others_can_read_is_not_used(section, session):
+def test_nothing_is_reported_without_room_and_a_token_readable_by_others_is_refused(section, session):
     Room(CentreSection(), console.say).tell(begin(session.fleet, session.wanted, force=True), "begin")
     config = section()
     config.token_file.chmod(0o644)
@@ -152,10 +152,10 @@ def test_without_a_room_nothing_is_told_and_a_token_that_others_can_read_is_not_
     ("keys", "complaint"),
     [
         ({"room": "http://fl.example.org", "token_file": "t"}, "must be https"),
-        ({"room": "https://fl.example.org"}, "go together"),
-        ({"token_file": "t"}, "go together"),
+        ({"room": "https://fl.example.org"}, "must be set together"),
+        ({"token_file": "t"}, "must be set together"),
     ],
 )
-def test_half_a_room_is_refused(keys, complaint):
+def test_incomplete_control_plane_settings_are_refused(keys, complaint):
     with pytest.raises(ConfigError, match=complaint):
         CentreSection(**keys)

@@ -1,4 +1,4 @@
-"""The run file of a smoke run: the canaries are asked, and nobody else."""
+"""The smoke test's run file selects only the canary sites."""
 
 import tomllib
 
@@ -28,7 +28,7 @@ def run_file(tmp_path):
     return path
 
 
-def test_the_canaries_alone_are_asked_and_all_of_them_suffice(run_file):
+def test_only_the_canaries_are_selected_and_counts_are_capped(run_file):
     config = RunConfig.from_dict(tomllib.loads(text_for(run_file, ["berlin", "lyon"])))
     assert config.round.sites == ("berlin", "lyon")
     assert (config.round.min_online, config.round.cohort, config.round.quorum) == (2, 2, 0.5)

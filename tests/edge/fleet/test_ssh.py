@@ -1,4 +1,4 @@
-"""The fleet over real SSH: isolated hosts whose Kubernetes is played by doubles."""
+"""The fleet over real SSH, on isolated hosts with test doubles for Kubernetes."""
 
 import base64
 import json
@@ -135,7 +135,7 @@ def test_from_bare_hosts_to_sites_and_back(fleet):
     assert json.loads(applied.stdout)["counts"] == {"done": 2}
     for host in it.hosts:
         assert "secret/fl-site-identity" in host.state["objects"]
-        assert "secret/fl-site-join" not in host.state["objects"]  # the token is taken away
+        assert "secret/fl-site-join" not in host.state["objects"]  # the token is deleted
     assert "held" in it.hosts[1].state["snaps"]["microk8s"]["notes"]
     everything = "".join(
         path.read_text(errors="replace") for path in (it.folder / "home/test").rglob("*") if path.is_file()
@@ -155,7 +155,7 @@ def test_from_bare_hosts_to_sites_and_back(fleet):
     assert {host.name: snapshot(host) for host in it.hosts} == before
 
 
-def test_a_bad_release_stops_at_the_canary_and_goes_back(fleet):
+def test_a_bad_release_stops_at_the_canary_and_is_rolled_back(fleet):
     it = fleet(2)
     canary, other = it.hosts
     it.write(
@@ -177,7 +177,7 @@ def test_a_bad_release_stops_at_the_canary_and_goes_back(fleet):
     assert it.state()["status"] == "rolled back"
 
 
-def test_hosts_out_of_reach_are_put_off_and_picked_up(fleet):
+def test_unreachable_hosts_are_deferred_and_retried(fleet):
     it = fleet(3)
     it.hosts[1].power_off()
     it.hosts[2].cut()
@@ -203,7 +203,7 @@ def test_a_killed_operator_resumes_and_a_half_done_release_is_recovered(fleet):
     it.wait(lambda: host.state["revisions"]["fl-site"][-1]["status"] == "pending-upgrade")
     process.kill()
     process.wait()
-    # Both the operator and the host's helm are gone in the middle.
+    # Kill both the rollout and the host's Helm during the upgrade.
     host.nature()
     host.reboot()
     host.wait()
@@ -217,7 +217,7 @@ def test_a_killed_operator_resumes_and_a_half_done_release_is_recovered(fleet):
     assert revisions[-1]["status"] == "deployed"
 
 
-def test_a_host_that_reboots_in_the_middle_is_put_off_and_then_done(fleet):
+def test_a_host_that_reboots_during_the_rollout_is_deferred_and_then_finished(fleet):
     it = fleet(1)
     host = it.hosts[0]
     host.nature(helm_s=300)
@@ -267,7 +267,7 @@ def test_a_refused_sudo_and_a_full_disk_fail_their_sites_only(fleet):
     assert "No space left on device" in sites[it.hosts[1].name]["reason"]
 
 
-def test_a_transfer_goes_on_where_it_stopped_and_nothing_travels_twice(fleet):
+def test_an_interrupted_transfer_resumes_and_nothing_is_sent_twice(fleet):
     it = fleet(1)
     host = it.hosts[0]
     big = os.urandom(2 << 20)
@@ -282,7 +282,7 @@ def test_a_transfer_goes_on_where_it_stopped_and_nothing_travels_twice(fleet):
     after = int(hosts.run("ip", "netns", "exec", host.netns, "cat", "/sys/class/net/eth0/statistics/rx_bytes").stdout)
     assert (blobs / digest).read_bytes() == big
     assert 1 << 20 < after - before < 1.8 * (1 << 20)
-    # A part that is not of this file is found out by its digest, and the next try starts anew.
+    # The digest check rejects a partial file with other content, and the next attempt starts from the beginning.
     (blobs / digest).unlink()
     (blobs / f"{digest}.part").write_bytes(os.urandom(1 << 20))
     assert "arrived damaged" in it.fl("apply", "fleet.yaml").stderr
@@ -299,7 +299,7 @@ def test_a_host_checks_the_bundles_signature_itself(fleet):
     it.write(release={"signers": "signers"})
     assert it.fl("apply", "fleet.yaml").returncode == 0
     assert it.hosts[0].file("/etc/fedfleet/allowed_signers").read_text().startswith("fleet ssh-ed25519")
-    # Somebody else's signature: taken here, refused there.
+    # A signature by another key is accepted locally, but rejected by the host.
     other = it.folder / "other"
     hosts.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", other)
     it.build("0.3.2")

@@ -1,4 +1,4 @@
-"""The real worker process over sites that are made up: pyinfra's ``@fake`` connector."""
+"""The real worker process with fake sites, through pyinfra's ``@fake`` connector."""
 
 import json
 
@@ -24,7 +24,7 @@ def roll(session, centre=None, state=None):
 
 
 @pytest.mark.slow
-def test_from_nothing_to_a_site_and_nothing_the_second_time(tmp_path):
+def test_the_first_rollout_installs_a_site_and_the_second_changes_nothing(tmp_path):
     session = made.fake_fleet(tmp_path, {"a": {}})
     centre = FakeCentre(session)
     state = roll(session, centre)
@@ -39,13 +39,13 @@ def test_from_nothing_to_a_site_and_nothing_the_second_time(tmp_path):
 
 
 @pytest.mark.variant
-def test_a_plan_asks_once_and_changes_nothing(tmp_path):
+def test_a_plan_queries_the_host_once_and_changes_nothing(tmp_path):
     session = made.fake_fleet(tmp_path, {"a": {}})
     with session.connect(executes=False) as connections:
         (answer,) = connections.each(["a"], "plan", parallel=1)
     plan = planned(session.wanted["a"], answer.result, "0.3.1")
     assert set(plan.changes) == {"host", "cluster", "image", "helm", "identity"}
-    assert "bring the bundle's files" in plan.changes["host"]
+    assert "upload the bundle's files" in plan.changes["host"]
     assert any("upgrade --install" in command for command in plan.commands)
     assert "+  id: a" in plan.diff
     assert made.site_state(session, "a")["log"] == []
@@ -53,7 +53,7 @@ def test_a_plan_asks_once_and_changes_nothing(tmp_path):
 
 
 @pytest.mark.variant
-def test_a_worker_that_ends_is_an_error_that_names_its_log(tmp_path):
+def test_a_worker_that_exits_is_an_error_that_names_its_log(tmp_path):
     session = made.fake_fleet(tmp_path, {"a": {}}, natures={"a": {"dies": True}})
     with pytest.raises(ProcessError), session.connect(executes=True) as connections:
         list(connections.each(["a"], "stage", parallel=1))
@@ -61,7 +61,7 @@ def test_a_worker_that_ends_is_an_error_that_names_its_log(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.variant
-def test_500_sites_with_failures_are_upgraded_taken_back_and_resumed(tmp_path):
+def test_500_sites_with_failures_are_upgraded_rolled_back_and_resumed(tmp_path):
     sites = {
         f"s{number:03}": {
             "distro": "existing",
@@ -83,7 +83,7 @@ def test_500_sites_with_failures_are_upgraded_taken_back_and_resumed(tmp_path):
     assert "no space left on device" in state.sites["s200"].reason
     assert "sudo was refused" in state.sites["s300"].reason
 
-    # The ten come back, the four are mended: a resume brings them, and only them.
+    # The ten come online and the four are fixed. A resume upgrades only those.
     session = made.fake_fleet(tmp_path, sites, rollout=rollout)
     state = session.store.load()
     for name in state.of("deferred", "failed"):

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What the test cluster is made of: Kubernetes from conda-forge, into the cache; etcd, containerd and the rest from Debian.
+# Install the test cluster's programs: Kubernetes from conda-forge into the cache; etcd, containerd and others from Debian.
 #
 # Needs root and micromamba, mamba or conda. What is there already is not fetched again.
 set -euo pipefail
@@ -16,7 +16,7 @@ install_packages() { # names
     done
     [ "${#missing[@]}" -eq 0 ] && return
     say "installing ${missing[*]}"
-    # Nothing that comes with a service may start it: the cluster starts its own, apart from the machine's.
+    # Keep packages from starting their services, because the cluster starts its own instances.
     local policy=/usr/sbin/policy-rc.d made=
     [ -e "$policy" ] || { printf '#!/bin/sh\nexit 101\n' >"$policy"; chmod 0755 "$policy"; made=1; }
     apt-get -o DPkg::Lock::Timeout=900 update -qq >&2

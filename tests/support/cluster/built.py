@@ -50,7 +50,7 @@ def make(name):
 
 
 def recipe():
-    """A digest of what images are made of, our sources apart."""
+    """Return a digest of the images' inputs, excluding our sources."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     files = [ROOT / "constraints.txt", *sorted(path for path in (ROOT / "images").iterdir() if path.is_file())]
     return hashlib.sha256(json.dumps([project, *(file.read_text() for file in files)]).encode()).hexdigest()

@@ -22,13 +22,13 @@ USER = 10001
 
 
 class Centre:
-    """The release ``fl-server``: a volume of the node, the gateway on a port of the node, the control room inside.
+    """The ``fl-server`` release, with a host volume, the gateway on a node port and the control plane in the cluster.
 
     Args:
         kube: The cluster.
         directory: For files.
         image: The centre's image, by digest.
-        approval: Who lets new sites in.
+        approval: How new sites are approved.
     """
 
     gateway = f"{INNER}:{NODE_PORT}"
@@ -49,7 +49,7 @@ class Centre:
             "enrolment": {"approval": self.approval},
             "rosterAuthority": {"keyHere": True},
             "resources": {"requests": {"cpu": "200m", "memory": "512Mi"}, "limits": {"memory": "2Gi"}},
-            # People reach the control room through its Service: its certificate is made for that address.
+            # Clients use the control plane's Service, so its certificate is issued for that address.
             "settings": {
                 "control": {"public_url": self.url or "https://localhost"},
                 "oidc": {**oidc, "roles": {"fl-admins": "admin"}},
@@ -86,29 +86,29 @@ apiVersion: v1
 kind: Namespace
 metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: restricted}}}}
 """)
-        # The address of its Service is known once the chart is there; the first pod cannot begin without the Secret.
+        # The Service's address is known only after installation; the first pod cannot start without the Secret.
         self.install()
         self.url = f"https://{self.address('fl-server')}:8444"
         self.install()
         given = {"client-secret": idp.SECRET, "ca.crt": Certificate(self.directory, OUTER).ca_file.read_text()}
         self.kube.core.create_namespaced_secret(NAMESPACE, {"metadata": {"name": "oidc"}, "stringData": given})
         self.wait_ready()
-        # Ready is the gateway; the control room comes a moment later.
+        # Readiness covers the gateway; the control plane starts a moment later.
         file = f"{HOME}/control/authorities.pem"
         self.ca.write_text(self.inside("sh", "-c", f"until [ -s {file} ]; do sleep 0.2; done; cat {file}"))
         self.inside("fl", "user", "add", "operator", "--role", "admin", "--out", "/tmp/operator.token")
         token = self.inside("cat", "/tmp/operator.token")
         self.token.touch(mode=0o600)
         self.token.write_text(token)
-        self.kube.wait(self._answers, "the control room answers", 60, [NAMESPACE])
+        self.kube.wait(self._answers, "the control plane responds", 60, [NAMESPACE])
 
     @property
     def asked(self):
-        """Options of ``fl`` by which it asks this centre."""
+        """The ``fl`` options that select this centre."""
         return ["--server", self.url, "--token-file", str(self.token), "--ca", str(self.ca)]
 
     def api(self, path, method="GET", **more):
-        """What the control room answers."""
+        """Return the control plane's response."""
         headers = {"Authorization": f"Bearer {self.token.read_text().strip()}"}
         trust = ssl.create_default_context(cafile=str(self.ca))
         with httpx.Client(verify=trust, headers=headers, timeout=20) as client:
@@ -151,13 +151,13 @@ metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: res
         return self.inside("fl", "site", "add", site).strip().splitlines()[-1]
 
     def approve(self, site):
-        """Let a site in as soon as it asks."""
+        """Approve a site as soon as it requests to join."""
 
         def asking():
             found = self.api(f"/api/v1/sites/{site}").json()
             return found.get("is_waiting") and found["fingerprint"]
 
-        fingerprint = self.kube.wait(asking, f"{site} asks to be let in", 240, [f"fl-system-{site}"])
+        fingerprint = self.kube.wait(asking, f"{site} requests to join", 240, [f"fl-system-{site}"])
         self.api(f"/api/v1/sites/{site}/approve", "POST", json={"fingerprint": fingerprint}).raise_for_status()
 
     def start_run(self, file, log):
@@ -169,11 +169,11 @@ metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: res
             )  # fmt: skip
 
     def tell(self):
-        """What is to be known about it, for a failure."""
+        """Return diagnostics for a failure message."""
         return self.kube.describe(NAMESPACE)
 
     def close(self):
-        """Take everything away."""
+        """Uninstall the centre and delete its resources."""
         helm("uninstall", "fl-server", "-n", NAMESPACE, "--wait=false", check=False)
         self.kube.delete("Namespace", NAMESPACE)
         self.kube.delete("PersistentVolume", "centre")

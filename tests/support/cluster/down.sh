@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# End the test cluster and take away all that it made: processes, mounts, network, control groups, files, settings.
+# Stop the test cluster and remove its processes, mounts, network, cgroups, files and settings.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 # shellcheck source-path=SCRIPTDIR source=settings.sh

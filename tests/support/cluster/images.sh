@@ -8,7 +8,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 pause=$CACHE/images/pause.tar
 if [ ! -e "$pause" ]; then
     mkdir -p "$CACHE/images"
-    # What keeps a pod's namespaces open: catatonit does nothing else when it is told to pause.
+    # The pause container keeps a pod's namespaces open; catatonit does that in pause mode.
     store=(buildah --root "$CACHE/buildah/root" --runroot "$CACHE/buildah/run" --storage-driver overlay)
     container=$("${store[@]}" from scratch)
     "${store[@]}" copy -q "$container" /usr/bin/catatonit /catatonit >/dev/null

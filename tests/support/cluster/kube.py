@@ -1,4 +1,4 @@
-"""The test cluster as tests see it: objects in and out as plain data, waits that tell on failure what they saw."""
+"""A client for the test cluster: objects as plain data, and waits that print diagnostics when they time out."""
 
 import json
 import os
@@ -18,7 +18,7 @@ CACHE = Path(os.environ.get("FEDFLEET_CACHE", Path.home() / ".cache/fedfleet"))
 STATE = Path(os.environ.get("FEDFLEET_CLUSTER", "/var/lib/fedfleet-cluster"))
 KUBECONFIG = STATE / "pki/admin.kubeconfig"
 OUTER = "10.232.0.1"
-"""Our address on the wire to the node: pods reach processes of this machine there."""
+"""This machine's address on the link to the node, at which pods reach local processes."""
 INNER = "10.232.0.2"
 """The node's."""
 
@@ -77,7 +77,7 @@ class Kube:
         )
 
     def pods(self, namespace, selector=None):
-        """The pods of a namespace that are not on their way out."""
+        """Return the pods of a namespace that are not terminating."""
         return [
             pod
             for pod in self.list("Pod", namespace, selector=selector)
@@ -93,7 +93,7 @@ class Kube:
             return f"(no logs: {err.reason})"
 
     def run(self, namespace, pod, *command, container=None, timeout_s=120):
-        """What a command prints in a pod; it must end with status 0."""
+        """Return the output of a command in a pod, which must exit with status 0."""
         from kubernetes.stream import stream
 
         more = {"container": container} if container else {}
@@ -107,7 +107,7 @@ class Kube:
         return out
 
     def describe(self, *namespaces):
-        """What is to be known about some namespaces, for a failure: pods, what they wait for, events, logs."""
+        """Return diagnostics for some namespaces: pods, their waiting reasons, events and logs."""
         lines = []
         for namespace in namespaces:
             for pod in self.list("Pod", namespace):
@@ -122,7 +122,7 @@ class Kube:
         return "\n".join(lines)
 
     def wait(self, condition, what, timeout_s=180, namespaces=()):
-        """Wait until something is true; on failure tell what the namespaces look like. Returns what was true."""
+        """Wait for a true value and return it. On timeout, fail with diagnostics for the namespaces."""
         deadline = time.monotonic() + timeout_s
         while not (found := condition()):
             if time.monotonic() > deadline:
@@ -146,7 +146,7 @@ class Kube:
         return path
 
     def as_account(self, kubeconfig, namespace="default"):
-        """What an account may do, asked of the cluster in its name."""
+        """Ask the cluster what a service account is allowed to do."""
         before = os.environ.get("KUBECONFIG")
         os.environ["KUBECONFIG"] = str(kubeconfig)
         try:

@@ -1,4 +1,4 @@
-"""The least that a runner may do, and the namespaces in which it may."""
+"""The runner's minimal RBAC permissions and their namespaces."""
 
 SYSTEM, TASKS = "fl-system-probe", "fl-tasks-probe"
 RIGHTS = f"""

@@ -1,4 +1,4 @@
-"""Isolated hosts with SSH from which the cluster is worked on, as a rollout does: real kubectl, Helm, ctr."""
+"""Isolated SSH hosts that manage the test cluster with real kubectl, Helm and ctr, for rollout tests."""
 
 import contextlib
 import os
@@ -21,7 +21,7 @@ FL = str(ROOT / ".venv/bin/fl")
 
 
 class HostFleet:
-    """Hosts without an internet, their bundle and their fleet file. Each site has a namespace of the one cluster.
+    """Air-gapped hosts, their bundle and their fleet file. Each site has a namespace of the one cluster.
 
     Args:
         kube: The cluster.
@@ -54,7 +54,7 @@ class HostFleet:
                 shutil.copy(path, host.root / "usr/local/bin" / name)
             shutil.copy(KUBECONFIG, host.file(AT_HOST))
             host.file(AT_HOST).chmod(0o600)
-            # It has no name server, and no way but to the node.
+            # The host has no name server and can reach only the node.
             hosts.run("ip", "-n", host.netns, "route", "del", "default")
             hosts.run("ip", "-n", host.netns, "route", "add", INNER, "via", f"{net.prefix}.1")
             # Its containerd is the node's.
@@ -116,7 +116,7 @@ class HostFleet:
         (self.folder / "fleet.yaml").write_text(yaml.safe_dump(document))
 
     def start(self, *words):
-        """``fl fleet …``, on its way."""
+        """Start ``fl fleet …`` in the background."""
         with (self.folder / "fleet.log").open("wb") as log:
             return subprocess.Popen(
                 [FL, "fleet", *words, "--home", str(self.folder / "home")], cwd=self.folder, stdout=log, stderr=log,
@@ -124,7 +124,7 @@ class HostFleet:
             )  # fmt: skip
 
     def fl(self, *words, timeout_s=400):
-        """``fl fleet …`` to its end: its status and what it printed."""
+        """Run ``fl fleet …`` and return its exit status and output."""
         process = self.start(*words)
         try:
             status = process.wait(timeout_s)
@@ -144,7 +144,7 @@ class HostFleet:
         return [f"fl-{kind}-{name}" for name in self._names for kind in ("system", "tasks")]
 
     def close(self):
-        """End the hosts and take away what is left in the cluster."""
+        """Stop the hosts and delete what is left in the cluster."""
         self._done.close()
         for namespace in self.namespaces:
             self.kube.delete("Namespace", namespace)

@@ -16,12 +16,12 @@ is_ready() { kube "/api/v1/nodes/$NODE" 2>/dev/null |
     jq -e '.status.conditions?[]? | select(.type == "Ready" and .status == "True")' >/dev/null; }
 
 if [ -e "$STATE/pid" ] && kill -0 "$(cat "$STATE/pid")" 2>/dev/null; then
-    # Somebody else's tests may be busy with it: one answer that is late is no reason to take it from them.
+    # Other tests may be loading the cluster, so do not restart it because of one slow response.
     for _ in $(seq 60); do
         is_ready && { say "is up"; exit 0; }
         sleep 2
     done
-    say "is there, and has not answered for two minutes: starting it anew"
+    say "is there, and has not answered for two minutes: restarting it"
 fi
 bash "$here/build.sh"
 bash "$here/down.sh"

@@ -56,7 +56,7 @@ def plain(value):
 
 
 class Known(dict):
-    """Answers; a fact that the case does not have is an error, not a question to nobody."""
+    """Recorded fact values. A fact that the case lacks is an error."""
 
     def __contains__(self, name):
         if not super().__contains__(name):

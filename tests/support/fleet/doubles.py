@@ -1,7 +1,7 @@
 #!/usr/bin/python3 -ISs
-"""Stands in for k3s, microk8s, snap, Helm, systemctl and others on a test host, and behaves as their sources say.
+"""Test doubles for k3s, microk8s, snap, Helm, systemctl and others, modelled on their sources.
 
-The name by which it is called says which program it is. Each refuses what the real one refuses:
+The name under which this file is invoked selects the program. Each double keeps the real program's constraints:
 
 * systemd knows a unit only once its file is there: a K3s agent's is ``k3s-agent``
 * K3s looks for NVIDIA's runtime when it starts, and reads encrypted Secrets only with the flag that encrypted them
@@ -10,8 +10,8 @@ The name by which it is called says which program it is. Each refuses what the r
 * Helm 3 does not know the flags of Helm 4, and either takes a release away whose pods are not ready in time
 * the device plugin goes to nodes with a label only, and a RuntimeClass' handler cannot be changed
 
-What a host is like stands in ``nature.json``: ``internet``, ``gpus``, ``driver``, ``knows_nvidia`` (a containerd that
-is not the fleet's), ``approval``, ``sick``, ``helm_s``, ``helm_fails``. All that it is asked is in ``log``.
+A host is configured in ``nature.json``: ``internet``, ``gpus``, ``driver``, ``knows_nvidia`` (a containerd that
+is not the fleet's), ``approval``, ``sick``, ``helm_s``, ``helm_fails``. All calls are recorded in ``log``.
 ``DOUBLES_ROOT`` is the host's root, if that is a folder.
 """
 
@@ -212,7 +212,7 @@ def existing(words):
 
 
 def containerd(words):
-    """``containerd config dump`` of a cluster's own, whose owner has told it of NVIDIA's runtime, or has not."""
+    """``containerd config dump`` of an existing cluster, with or without the NVIDIA runtime."""
     names = ["runc", *(["nvidia"] if nature("knows_nvidia") else [])]
     print("\n".join(f"[plugins.'io.containerd.cri.v1.runtime'.containerd.runtimes.{name}]" for name in names))
     return 0
@@ -296,7 +296,7 @@ def can_read_secrets():
 
 
 def settle(state):
-    """What the site's pod does by itself: it joins with its token, at once or when an operator has let it in."""
+    """Simulate the site's pod: it enrols with its token, immediately or after approval."""
     if not state["revisions"].get("fl-site") or "secret/fl-site-join" not in state["objects"]:
         return
     if nature("approval") != "operator" or os.path.exists(f"{HOME}/approved"):
@@ -340,7 +340,7 @@ def is_ready(state, revisions):
 
 
 def pod(state, revisions):
-    """Its init step joins, and holds the rest up until the site is let in."""
+    """The init container enrols, and blocks the pod until the site is approved."""
     ready = is_ready(state, revisions)
     conditions = [{"type": "Ready", "status": "True" if ready else "False"}]
     if "secret/fl-site-identity" in state["objects"]:
@@ -424,7 +424,7 @@ def helm(words):
 
 
 def upgrade(state, name, flags):
-    """pkg/action/install.go and upgrade.go: what is not ready in time goes away again, if that is asked for."""
+    """As in pkg/action/install.go and upgrade.go: with the flag, a release that is not ready in time is undone."""
     is_first = not state["revisions"][name]
     revise(state, name, "pending-install" if is_first else "pending-upgrade", flags["--description"])
     time.sleep(nature("helm_s", 0))

@@ -1,4 +1,4 @@
-"""A centre for rollouts of made-up sites: it sees those whose release runs, and counts what it is asked."""
+"""A centre for rollouts to fake sites. It reports sites with a running release as online, and counts requests."""
 
 import json
 
@@ -6,7 +6,7 @@ from edge.fleet.centre import Seen
 
 
 class FakeCentre:
-    """See ``edge.fleet.centre.Centre``; ``rounds`` are told one after the other, the last for ever."""
+    """See ``edge.fleet.centre.Centre``. ``rounds`` are returned in order, and the last one repeats."""
 
     def __init__(self, session, *, rounds=({},), smoke="", version="0.3.1"):
         self.session, self.rounds, self.smoke_result, self._version = session, list(rounds), smoke, version

@@ -1,4 +1,4 @@
-"""Hosts that are made up, for what a rollout decides: each site is a few facts, and each answer is made from them."""
+"""Fake hosts for testing rollout logic. Each site is a few facts from which all results are derived."""
 
 from edge.fleet.connections import Answer
 

@@ -1,7 +1,7 @@
-"""A site that exists only in memory, for hundreds of them at once: it answers the fleet's commands, fails, goes silent.
+"""A site that exists only in memory, for hundreds of them at once: it runs the fleet's commands, fails or disconnects.
 
 ``python tests/support/fleet/fake_site.py SOCKET`` is the fleet's worker over such sites: pyinfra's ``@fake`` connector,
-with the answers from here. What a site is like stands in ``host.data.fake``; what was done to it in a file of its own.
+with responses from this module. ``host.data.fake`` configures a site, and a file per site records its changes.
 """
 
 import base64

@@ -160,14 +160,14 @@ class Host:
         self.start()
 
     def cut(self):
-        """Packets vanish, nobody is told."""
+        """Drop all packets silently."""
         run("ip", "link", "set", self.link, "nomaster")
 
     def mend(self):
         run("ip", "link", "set", self.link, "master", self.net.bridge)
 
     def inside(self, script):
-        """A command on the host, past its sshd."""
+        """Run a command on the host without SSH."""
         found = run("pgrep", "-P", self.process.pid, check=False).stdout.split()
         return run("nsenter", "-t", found[0], "-m", "-p", "-r", "sh", "-c", script).stdout
 
@@ -180,7 +180,7 @@ class Host:
         path.write_text(json.dumps(keys))
 
     def recorded(self, program=None):
-        """What its doubles were asked."""
+        """Return the calls recorded by the host's doubles."""
         path = self.file("/var/lib/doubles/log")
         asked = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
         return [words for words in asked if program in (None, words[0])]

@@ -1,4 +1,4 @@
-"""Fleets made for tests: a bundle with small files, a fleet file, sites that are made up."""
+"""Build test fleets: a bundle with small files, a fleet file and fake sites."""
 
 import hashlib
 import io
@@ -87,7 +87,7 @@ def fleet_values(some, /, **changes):
 
 
 class FakeSession(Session):
-    """A session whose sites are made up."""
+    """A session with fake sites."""
 
     natures: dict = {}  # noqa: RUF012 - set by made_up
 
@@ -103,7 +103,7 @@ class FakeSession(Session):
 
 
 def fake_fleet(folder, sites, *, natures=None, **changes):
-    """A fleet of sites that are made up, with its bundle; a second call with another version upgrades it."""
+    """Create a fleet of fake sites with its bundle. A second call with another version upgrades it."""
     version = changes.get("release", {}).get("version", "0.3.1")
     bundle.build(bundle_source(folder / "source", version=version), folder / "bundle")
     (folder / "fleet.yaml").write_text(yaml.safe_dump(fleet_values(sites, **changes)))
@@ -139,5 +139,5 @@ def sandboxes(folder, sites, **changes):
 
 
 def site_state(session, name):
-    """What was done to a site that is made up."""
+    """Return the recorded state of a fake site."""
     return json.loads((session.store.directory / "sites" / f"{name}.json").read_text())

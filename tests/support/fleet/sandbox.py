@@ -91,7 +91,7 @@ class Sandbox:
         return json.loads(self.file("var/lib/doubles/state.json").read_text())
 
     def asked(self, program):
-        """What a double was asked."""
+        """Return the calls recorded by a double."""
         path = self.file("var/lib/doubles/log")
         lines = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
         return [words[1:] for words in lines if words[0] == program]
