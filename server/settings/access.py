@@ -59,7 +59,7 @@ class OidcConfig:
     user gets the highest matching role."""
 
     projects: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """Maps groups or e-mail addresses to projects: ``{ radiology = ["xray", "mri"] }``. A user gets all matches."""
+    """Maps the same keys as ``roles`` to projects: ``{ radiology = ["xray", "mri"] }``. A user gets all matches."""
 
     default_role: str = ""
     """Role of users who match no entry in ``roles``. If empty, they cannot sign in."""

@@ -32,7 +32,7 @@ def centre(tmp_path):
     made.close()
 
 
-def test_a_restored_home_is_the_same_centre(centre, tmp_path):
+def test_a_restored_state_directory_is_the_same_centre(centre, tmp_path):
     (centre.home.path / "models").mkdir()
     (centre.home.path / "models" / "1.safetensors").write_bytes(b"arrays")
     config = {"run": {"name": "trial", "rounds": 1, "seed": 1}}
@@ -52,7 +52,7 @@ def test_a_restored_home_is_the_same_centre(centre, tmp_path):
     assert not (restored.path / "runs").exists()
 
 
-def test_a_backup_while_others_write_is_one_state_of_the_store(centre, tmp_path):
+def test_a_backup_during_writes_is_a_consistent_snapshot(centre, tmp_path):
     ended = threading.Event()
 
     def write():
@@ -84,7 +84,7 @@ def test_a_backup_while_others_write_is_one_state_of_the_store(centre, tmp_path)
 @pytest.mark.parametrize(
     ("kind", "to"), [("postgresql", "postgresql"), ("postgresql", "sqlite"), ("sqlite", "postgresql")]
 )
-def test_a_backup_is_restored_into_whichever_store_there_is(postgres, tmp_path, monkeypatch, kind, to):
+def test_a_backup_is_restored_into_either_backend(postgres, tmp_path, monkeypatch, kind, to):
     def put(kind):
         monkeypatch.delenv(VARIABLE, raising=False)
         if kind == "postgresql":
@@ -106,7 +106,7 @@ def test_a_backup_is_restored_into_whichever_store_there_is(postgres, tmp_path, 
         site = session.scalars(select(Site)).one()
         assert (site.id, site.labels) == ("north", '{"region": "north"}')
         assert audit.verify(audit.rows(session))[0] == 2
-    with store.write() as session:  # numbers go on behind those that were restored
+    with store.write() as session:  # new IDs continue after the restored ones
         session.add(Site(id="east", state="invited", created_s=1.0, changed_s=1.0))
     assert bool(list(restored.path.glob("store.*"))) == (to == "sqlite")
     store.close()
@@ -114,7 +114,7 @@ def test_a_backup_is_restored_into_whichever_store_there_is(postgres, tmp_path, 
 
 
 @pytest.mark.slow
-def test_a_database_with_rows_is_restored_into_by_nobody(postgres, tmp_path, monkeypatch):
+def test_a_database_with_rows_is_not_restored_into(postgres, tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, postgres.database())
     centre, file = members.make_centre(tmp_path / "home"), tmp_path / "centre.backup"
     Actions(centre).add_site(Actor(who="ada", via="cli"), "north")
@@ -142,20 +142,20 @@ def test_every_row_goes_through_postgresql_and_back(postgres, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_backup_does_not_bring_a_store_up_to_date(postgres, tmp_path, monkeypatch):
+def test_a_backup_does_not_migrate_the_store(postgres, tmp_path, monkeypatch):
     home = members.make_centre(tmp_path / "home")
     home.close()
     url = postgres.database()
     schemas.load(schemas.STEPS[0], from_url(url, "test"))
     monkeypatch.setenv(VARIABLE, url)
-    with pytest.raises(ConfigError, match=r"is of step 0001, older than this fl"):
+    with pytest.raises(ConfigError, match=r"has schema revision 0001, but this fl needs"):
         backup.write(home.home, tmp_path / "b")
     with sa.create_engine(from_url(url, "test").url).connect() as connection:
         assert connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar() == "0001"
 
 
 @pytest.mark.slow
-def test_a_backup_of_postgresql_needs_it_to_answer(postgres, tmp_path, monkeypatch):
+def test_a_backup_fails_while_postgresql_is_unavailable(postgres, tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, postgres.database())
     centre = members.make_centre(tmp_path / "home")
     postgres.stop()
@@ -165,7 +165,7 @@ def test_a_backup_of_postgresql_needs_it_to_answer(postgres, tmp_path, monkeypat
     assert sorted(path.name for path in tmp_path.iterdir()) == ["home"]
 
 
-def test_a_home_that_is_not_empty_is_left_alone(centre, tmp_path):
+def test_a_state_directory_that_is_not_empty_is_left_alone(centre, tmp_path):
     backup.write(centre.home, tmp_path / "b")
     before = sorted(path.name for path in centre.home.path.iterdir())
     with pytest.raises(ConfigError, match="is not empty"):
@@ -180,21 +180,26 @@ def test_a_backup_never_overwrites_a_file(centre, tmp_path):
     assert (tmp_path / "b").read_text() == "precious"
 
 
-def test_half_a_backup_and_something_else_make_no_home(centre, tmp_path):
+def test_a_truncated_or_foreign_file_creates_no_state_directory(centre, tmp_path):
     backup.write(centre.home, tmp_path / "b")
     whole = (tmp_path / "b").read_bytes()
     (tmp_path / "half").write_bytes(whole[: len(whole) // 2])
     (tmp_path / "text").write_text("hello")
     with tarfile.open(tmp_path / "tar", "w") as tar:
         tar.add(tmp_path / "text", "hello")
-    for name, complaint in (("half", "not whole"), ("text", "no backup"), ("tar", "no backup"), ("no", "no such file")):
+    for name, complaint in (
+        ("half", "is incomplete"),
+        ("text", "not a backup"),
+        ("tar", "not a backup"),
+        ("no", "no such file"),
+    ):
         with pytest.raises(ConfigError, match=complaint):
             backup.restore(tmp_path / name, Home(tmp_path / "other"))
         assert not (tmp_path / "other").exists()
     assert not list(tmp_path.glob(".*.part"))
 
 
-def test_a_backup_of_a_newer_fedfleet_says_so(centre, tmp_path, monkeypatch):
+def test_a_backup_of_a_newer_fedfleet_is_refused(centre, tmp_path, monkeypatch):
     monkeypatch.setattr(backup, "REVISION", "0999")
     backup.write(centre.home, tmp_path / "b")
     monkeypatch.undo()
@@ -202,6 +207,6 @@ def test_a_backup_of_a_newer_fedfleet_says_so(centre, tmp_path, monkeypatch):
         backup.restore(tmp_path / "b", Home(tmp_path / "other"))
 
 
-def test_no_room_for_a_backup_leaves_no_file(centre):
+def test_a_failed_backup_leaves_no_file(centre):
     with pytest.raises(StorageError, match="cannot write"):
         backup.write(centre.home, centre.home.path / "nowhere" / "b")

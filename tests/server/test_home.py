@@ -1,4 +1,4 @@
-"""The server's home: made once, read back, and its gateway told of changes."""
+"""The centre's state directory: initialisation, configuration, and notifying the gateway of changes."""
 
 import shutil
 import socket
@@ -49,30 +49,30 @@ def test_private_keys_are_their_owners_only(home):
     ("text", "words"),
     [
         ("addresses = []", "addresses is empty"),
-        ('addresses = ["nowhere"]', "'nowhere' is no address"),
+        ('addresses = ["nowhere"]', "'nowhere' is not an address"),
         ('addresses = ["a:1"]\n[enrolment]\napprovall = "operator"', "unknown key enrolment.approvall"),
         ('addresses = ["a:1"]\n[enrolment]\ncertificate_days = 0', "enrolment.certificate_days is 0"),
         ('addresses = ["a:1"]\n[enrolment]\napproval = "nobody"', "enrolment.approval is 'nobody'"),
     ],
 )
-def test_a_wrong_configuration_is_refused_in_words(home, text, words):
+def test_an_invalid_configuration_is_refused_with_the_key(home, text, words):
     home.config_file.write_text(text)
     with pytest.raises(ConfigError, match=words):
         home.config()
 
 
-def test_what_is_no_home_is_named(tmp_path):
-    with pytest.raises(ConfigError, match="is no server's home") as caught:
+def test_an_uninitialised_directory_is_reported(tmp_path):
+    with pytest.raises(ConfigError, match="is not a centre's state directory") as caught:
         Home(tmp_path).config()
     assert "fl server init" in caught.value.hint
 
 
-def test_a_home_is_not_made_over_another(home):
-    with pytest.raises(ConfigError, match="is a server's home already"):
+def test_a_state_directory_is_not_initialised_twice(home):
+    with pytest.raises(ConfigError, match="is already a centre's state directory"):
         members.make_home(home.path)
 
 
-def test_a_making_that_was_interrupted_goes_on(home):
+def test_an_interrupted_initialisation_resumes(home):
     before = (home.ca / "0001.crt").read_bytes(), (home.secagg / "authority.pub").read_bytes()
     home.config_file.unlink()  # it is written last
     members.make_home(home.path)
@@ -86,12 +86,12 @@ def test_one_way_to_sign_rosters_is_chosen(tmp_path):
     assert not (home.secagg / "authority.key").exists()
 
 
-def test_without_a_superlink_its_client_says_so(home):
-    with pytest.raises(UnreachableError, match="no SuperLink runs in"):
+def test_connecting_without_a_superlink_is_an_error(home):
+    with pytest.raises(UnreachableError, match="no SuperLink is running in"):
         home.connect()
 
 
-def test_the_gateway_hears_of_a_change_however_long_its_path_is(home):
+def test_the_gateway_is_notified_of_a_change_however_long_its_socket_path_is(home):
     folder = tempfile.mkdtemp()
     try:
         deep = Home(Path(folder) / ("x" * 100) / ("y" * 100))

@@ -1,4 +1,4 @@
-"""A centre for tests: a real SuperLink, a gateway in front of it, a throwaway authority, and sites with their keys."""
+"""A centre for tests: a real SuperLink behind a gateway, a temporary CA, and sites with their keys."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ READY_S = 240
 
 @dataclasses.dataclass
 class Site:
-    """A site's keys and what the registry knows of it; also what the registry gives the gateway."""
+    """A site's keys and registry data. It also serves as the ``Admitted`` record that the gateway receives."""
 
     site: str
     home: Path
@@ -61,7 +61,7 @@ class Site:
         return self.home / "keys" / "node.key"
 
     def signature(self, at=None):
-        """What a SuperNode would sign now."""
+        """Create the signature that a SuperNode would send."""
         timestamp = (at or datetime.datetime.now(datetime.UTC)).isoformat()
         signed = self.node_key.sign(timestamp.encode("ascii"), ec.ECDSA(hashes.SHA256()))
         return link.Signature(
@@ -89,7 +89,7 @@ class Authority:
 
 
 class Registry:
-    """The gateway's ``Centre``, in memory."""
+    """An in-memory ``SiteRegistry`` for the gateway."""
 
     def __init__(self):
         self.sites = {}
@@ -124,11 +124,11 @@ class Registry:
         return link.TrustReply()
 
     def join(self, der, request):
-        raise RefusedError("this centre takes nobody in")
+        raise RefusedError("this centre does not enrol sites")
 
 
 class RunningGateway:
-    """A gateway in a thread of this process; ``stop`` and ``start`` again keep its home and its address."""
+    """A gateway in a thread of this process. It keeps its state directory and address across a restart."""
 
     def __init__(self, home, registry, superlink_address, superlink_ca, config):
         self.home, self.registry, self.config = home, registry, config
@@ -181,7 +181,7 @@ class RunningGateway:
         assert not self._thread.is_alive()
 
     def changed(self):
-        """The registry changed."""
+        """Notify the gateway of a registry change."""
         self._loop.call_soon_threadsafe(self.gateway._changed)
 
 
@@ -260,7 +260,7 @@ def centre(home, sites=("site-1", "site-2"), *, executor=False, **config):
 
 
 def make_site(home, name, authority, registry):
-    """A site's home with all keys, admitted by the registry; not yet registered at SuperLink."""
+    """Create a site's state directory with all keys, and admit it. It is not yet registered at SuperLink."""
     for part in ("keys", "certificates"):
         (home / part).mkdir(parents=True)
     transport, node = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP384R1())

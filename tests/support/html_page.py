@@ -1,4 +1,4 @@
-"""A page, read as a browser would."""
+"""Parse an HTML page for assertions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ VOID = {"meta", "path", "circle", "br", "link", "input", "img"}
 
 
 class Page(HTMLParser):
-    """A page's elements, text and whether they are closed in order."""
+    """A page's elements and text. Parsing asserts that the tags are properly nested."""
 
     def __init__(self, text: str) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Journals of eventful runs, and their way into the store."""
+"""Generate journals with failures and retries, and ingest them into a store."""
 
 import random
 
@@ -12,7 +12,7 @@ SITES = tuple(f"site-{number}" for number in range(7))
 
 
 def a_journal(folder, *, rounds=6, sites=SITES, seed=7):
-    """A journal with updates that land, fail, are late, and do not come; some rounds need two attempts."""
+    """Write a journal with received, failed, late and missing updates, in which some rounds need two attempts."""
     chance = random.Random(seed)
     journal = Journal.create(folder / "20261126-digits", CONFIG, durable=False)
     journal.append(events.RunStarted(pid=1, host="h"))
@@ -76,7 +76,7 @@ def journal_round(journal, number, sites, chance):
 
 
 def take_all(store, journal, *, at_once=10**6, fails=lambda: False):
-    """Ingest a journal in pieces; some transactions fail, and each piece may be a new process's."""
+    """Ingest a journal in batches from where the store left off; ``fails`` makes a transaction roll back."""
     with store.read() as session:
         lines = session.get_one(Run, 1).lines
     ingest = Ingest(1, journal, lines, is_secure=False)

@@ -1,4 +1,4 @@
-"""A centre in a directory, SuperLink's list of nodes, and sites that speak the protocol and may lie."""
+"""A centre in a directory, a fake of SuperLink's node list, and sites that enrol with valid or forged requests."""
 
 import asyncio
 import atexit
@@ -26,7 +26,7 @@ from server.store import Store
 
 
 class SuperLinkNodes:
-    """SuperLink's list of nodes as flwr 1.41 keeps it: a key is taken once, also after it was unregistered."""
+    """SuperLink's list of nodes as flwr 1.41 keeps it: a key cannot be reused, even after unregistering."""
 
     def __init__(self):
         self.known, self.names, self.keys_ever, self.reachable = {}, {}, set(), True
@@ -73,7 +73,7 @@ def make_home(path, **options):
 
 @functools.cache
 def _template(options):
-    """A home that is copied: making one takes most of a second."""
+    """Create a state directory to copy from, because initialising one takes most of a second."""
     folder = tempfile.TemporaryDirectory()
     atexit.register(folder.cleanup)
     return make_home(Path(folder.name) / "home", **dict(options)).path
@@ -88,19 +88,19 @@ def _empty_store():
 
 
 def make_store(path):
-    """An empty store, as a copy: all the steps up to today's tables take longer than most tests."""
+    """Copy an empty store, because running all migrations takes longer than most tests."""
     shutil.copyfile(_empty_store(), path)
     return Store(path)
 
 
 def copy_home(path, **options):
-    """As ``make_home``, from one that was made before."""
+    """Like ``make_home``, but copy a cached template."""
     shutil.copytree(_template(tuple(options.items())), path)
     return Home(path)
 
 
 def make_centre(path, **options):
-    """A centre with its own SuperLink's nodes as ``centre.superlink``."""
+    """Create a centre whose fake SuperLink node list is ``centre.superlink``."""
     nodes = SuperLinkNodes()
     centre = Registrar(copy_home(path, **options), connect=lambda: nodes)
     centre.superlink = nodes
@@ -114,7 +114,7 @@ def make_keys():
 
 
 def ask(centre, token, keys, **changes):
-    """Ask with a token; ``changes`` are lies."""
+    """Send an enrolment request; ``changes`` overwrite its fields to forge it."""
     request = request_of(token, keys)
     for name, value in changes.items():
         setattr(request, name, value)
@@ -129,7 +129,7 @@ class Joined:
 
     @property
     def certificate(self):
-        """DER."""
+        """The site's certificate in DER form."""
         from cryptography import x509
         from cryptography.hazmat.primitives.serialization import Encoding
 

@@ -17,16 +17,16 @@ READY_S = 30.0
 
 
 def programs() -> Path | None:
-    """The newest one's programs; ``None`` where there is none."""
+    """Return the binary directory of the newest installed PostgreSQL, or ``None``."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"), key=lambda path: int(path.parts[4]))
     return found[-1].parent if found else None
 
 
 class PostgresServer:
-    """Runs until ``end``; databases are made with ``database``.
+    """A PostgreSQL server that runs until ``end``. Create databases with ``database``.
 
     Args:
-        host: Where it listens; from elsewhere than this machine, private networks may connect.
+        host: Listen address. If it is not loopback, clients from a private network may connect.
     """
 
     def __init__(self, host: str = "127.0.0.1") -> None:
@@ -35,7 +35,7 @@ class PostgresServer:
         assert bin_ is not None
         self._bin = bin_
         self._uid, self._gid = os.getuid(), os.getgid()
-        if self._uid == 0:  # it refuses to be root
+        if self._uid == 0:  # PostgreSQL refuses to run as root
             entry = pwd.getpwnam("nobody")
             self._uid, self._gid = entry.pw_uid, entry.pw_gid
         self.folder = Path(tempfile.mkdtemp(prefix="fl-postgres-"))
@@ -56,7 +56,7 @@ class PostgresServer:
         return f"postgresql://fl@{self._host}:{self.port}"
 
     def start(self) -> None:
-        """Start it, and wait until it answers."""
+        """Start the server and wait until it is ready."""
         argv = [str(self._bin / "postgres"), "-D", f"{self.folder}/data", "-p", str(self.port), "-k", str(self.folder)]
         argv += ["-c", f"listen_addresses=127.0.0.1,{self._host}"]
         with (self.folder / "log").open("ab") as log:
@@ -68,20 +68,20 @@ class PostgresServer:
             time.sleep(0.05)
 
     def stop(self) -> None:
-        """Stop it at once, as a crash does; what was committed stays."""
+        """Stop the server immediately, as in a crash. Committed data is kept."""
         assert self._process is not None
         self._process.send_signal(signal.SIGQUIT)
         self._process.wait(20)
 
     def database(self) -> str:
-        """Make an empty database. Returns its URL."""
+        """Create an empty database and return its URL."""
         self._made += 1
         name = f"fedfleet{self._made}"
         self._run("createdb", "-h", "127.0.0.1", "-p", str(self.port), "-U", "fl", name)
         return f"{self.address}/{name}"
 
     def end(self) -> None:
-        """Stop it and take its directory away."""
+        """Stop the server and delete its directory."""
         if self._process is not None and self._process.poll() is None:
             self.stop()
         shutil.rmtree(self.folder, ignore_errors=True)

@@ -17,7 +17,7 @@ def state_in(path):
 
 
 class SuperLink:
-    """A run, and nodes that get mail."""
+    """A run, and a node that receives messages."""
 
     def __init__(self, path):
         self.path = path
@@ -48,7 +48,7 @@ class SuperLink:
         return self.store(message)
 
     def given(self):
-        """What a node gets that asks for mail now."""
+        """Pull the node's next message, as a poll would."""
         return self.state.get_message_ins(self.node, limit=1)
 
     def replies(self, message_id):

@@ -1,4 +1,4 @@
-"""``fl`` and a running ``fl up``, as somebody at a terminal has them."""
+"""Run ``fl`` commands and ``fl up`` as subprocesses, as a user would from a terminal."""
 
 import contextlib
 import os
@@ -14,7 +14,7 @@ READY_S = 240
 
 
 def processes_of(home):
-    """Command lines of all living processes that have to do with this home, by process number."""
+    """Return the command lines, by PID, of all running processes that refer to this state directory."""
     found = {}
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit() or int(entry.name) == os.getpid():
@@ -28,13 +28,13 @@ def processes_of(home):
 
 
 def fl(*arguments, home, **options):
-    """Run fl to its end."""
+    """Run an ``fl`` command to completion."""
     argv = [FL, *map(str, arguments), "--home", str(home)]
     return subprocess.run(argv, capture_output=True, text=True, timeout=600, **options)
 
 
 class Up:
-    """A running ``fl up``, whose environment may say something else than ours."""
+    """A running ``fl up``, optionally with extra environment variables."""
 
     def __init__(self, home, *arguments, **environment):
         self.home, self.log = home, home.with_suffix(".log")

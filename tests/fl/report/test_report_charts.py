@@ -20,7 +20,7 @@ def number(value: float | None) -> str:
     return words.metric("loss", value)
 
 
-def test_the_examples_of_the_words_hold() -> None:
+def test_the_doctests_of_the_formatting_module_pass() -> None:
     result = doctest.testmod(words)
     assert result.attempted
     assert not result.failed
@@ -53,7 +53,7 @@ def test_rounds_without_an_evaluation_are_bridged() -> None:
     assert len(drawn.dots) == 2
 
 
-def test_the_summary_says_where_a_line_begins_and_ends() -> None:
+def test_the_summary_gives_the_first_and_last_value_of_a_line() -> None:
     chart = charts.lines("loss", [1, 2, 3], [line(2.5, 1.0, 0.25)], number)
     assert "training at the sites: from 2.5 in round 1 to 0.25 in round 3." in chart.summary
 
@@ -66,7 +66,7 @@ def test_one_outlier_among_sites_does_not_squash_the_line() -> None:
 
 @pytest.mark.parametrize("count", [1, 2, charts.MOST_BARS, charts.MOST_BARS + 1, 1000])
 def test_many_rounds_share_bars_and_say_so(count: int) -> None:
-    chart = charts.bars("sites asked", list(range(1, count + 1)), [line(*[4.0] * count)], words.count, whole=True)
+    chart = charts.bars("sites selected", list(range(1, count + 1)), [line(*[4.0] * count)], words.count, whole=True)
     (drawn,) = chart.shapes
     assert 1 <= drawn.path.count("M") <= charts.MOST_BARS
     assert bool(chart.note) == (count > charts.MOST_BARS)
@@ -84,7 +84,7 @@ VALUES = st.none() | st.floats(allow_nan=True, allow_infinity=True) | st.floats(
 
 
 @given(st.lists(VALUES, min_size=1, max_size=30))
-def test_whatever_the_values_everything_is_drawn_inside_the_box(values) -> None:
+def test_any_values_are_drawn_inside_the_box(values) -> None:
     finite = [value if value is None or abs(value) < 1e300 else math.inf for value in values]
     chart = charts.lines("loss", list(range(1, len(values) + 1)), [line(*finite)], number)
     for shape in chart.shapes:

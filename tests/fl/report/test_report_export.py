@@ -52,7 +52,7 @@ def test_numbers_that_are_not_finite_are_null_in_json(directory: Path) -> None:
     assert document["rounds"][0]["measured"]["training"]["metrics"] == {"loss": None}
 
 
-def test_the_csv_of_rounds_has_a_row_a_round(directory: Path) -> None:
+def test_the_rounds_csv_has_one_row_per_round(directory: Path) -> None:
     facts, found = gather(directory), rows(export.rounds_csv(gather(directory)))
     assert [row["number"] for row in found] == ["1", "2", "3"]
     assert [row["survivors"] for row in found] == ["3", "2", "3"]
@@ -61,7 +61,7 @@ def test_the_csv_of_rounds_has_a_row_a_round(directory: Path) -> None:
         assert float(row["training_loss"]) == pytest.approx(entry.measured["training"].metrics["loss"], rel=1e-8)
 
 
-def test_the_csv_of_sites_has_a_row_a_request(directory: Path) -> None:
+def test_the_sites_csv_has_one_row_per_request(directory: Path) -> None:
     facts, found = gather(directory), rows(export.sites_csv(gather(directory)))
     assert len(found) == sum(len(entry.answers) for entry in facts.rounds)
     outcomes = {(row["round"], row["phase"], row["site"]): row["outcome"] for row in found}
@@ -71,7 +71,7 @@ def test_the_csv_of_sites_has_a_row_a_request(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("reason", ["=1+1", "+1", "-1", "@SUM(A1)", "\t=1", "\r=1"])
-def test_a_text_that_looks_like_a_formula_stays_a_text(tmp_path: Path, reason: str) -> None:
+def test_text_that_looks_like_a_formula_is_escaped(tmp_path: Path, reason: str) -> None:
     facts = gather(journal(tmp_path / "run", federation(3, site_2=failing(reason)), rounds=1))
     (failed,) = [row for row in rows(export.sites_csv(facts)) if row["outcome"] == "failed"]
     assert failed["reason"] == f"'{reason}"
@@ -79,13 +79,13 @@ def test_a_text_that_looks_like_a_formula_stays_a_text(tmp_path: Path, reason: s
 
 
 def check_png(path: Path) -> None:
-    with Image.open(path) as picture:
-        assert picture.format == "PNG"
-        assert picture.width >= 1200
+    with Image.open(path) as image:
+        assert image.format == "PNG"
+        assert image.width >= 1200
 
 
 @pytest.mark.variant
-def test_the_picture_is_a_png_also_of_a_run_that_measured_nothing(tmp_path: Path) -> None:
+def test_a_png_is_written_for_a_run_without_metrics(tmp_path: Path) -> None:
     empty = journal(tmp_path / "run", rounds=1)
     cut(empty, 4)
     assert cli.run(["report", str(empty), "--out", str(tmp_path / "report.png")]) == 0
@@ -129,14 +129,14 @@ def test_the_name_of_the_file_chooses_the_format(directory: Path, tmp_path: Path
     ("arguments", "status", "words"),
     [
         (["nowhere"], 2, "nowhere is not a journal"),
-        (["{run}", "--out", "{tmp}/a.html", "--format", "all"], 2, "several formats do not go into one file"),
+        (["{run}", "--out", "{tmp}/a.html", "--format", "all"], 2, "several formats cannot be written to one file"),
         (["{run}", "--out", "{tmp}/none/a.html"], 1, "cannot write"),
         (["{run}", "--format", "pdf"], 2, "'pdf' is not one of"),
-        (["{run}", "--format", "csv", "--open"], 2, "--open needs the page"),
+        (["{run}", "--format", "csv", "--open"], 2, "--open needs the HTML report"),
     ],
     ids=["no journal", "one file", "no directory", "unknown format", "nothing to open"],
 )
-def test_what_cannot_be_done_is_said_in_one_line(directory, tmp_path, capsys, arguments, status, words) -> None:
+def test_invalid_arguments_give_a_one_line_error(directory, tmp_path, capsys, arguments, status, words) -> None:
     filled = [argument.format(run=directory, tmp=tmp_path) for argument in arguments]
     assert cli.run(["report", *filled]) == status
     first = capsys.readouterr().err.splitlines()[0]
@@ -160,6 +160,6 @@ def test_the_page_is_opened_when_asked(directory: Path, tmp_path: Path, monkeypa
     browser.write_text(f'#!/bin/sh\necho "$1" > {opened}\n')
     browser.chmod(0o755)
     monkeypatch.setenv("BROWSER", f"{browser} %s")
-    monkeypatch.setattr("webbrowser._tryorder", None)  # it remembers what it found
+    monkeypatch.setattr("webbrowser._tryorder", None)  # webbrowser caches its browser list
     assert cli.run(["report", str(directory), "--open"]) == 0
     assert opened.read_text().strip() == (directory / "report.html").as_uri()

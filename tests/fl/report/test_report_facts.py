@@ -30,7 +30,7 @@ def answers_of(facts: Facts, site: str, number: int, phase: str = "train") -> li
     return [a for a in facts.rounds[number - 1].answers if a.site == site and a.phase == phase]
 
 
-def test_the_head_of_a_report_agrees_with_the_journal(tmp_path: Path) -> None:
+def test_the_run_overview_agrees_with_the_journal(tmp_path: Path) -> None:
     facts = gather(journal(tmp_path / "run"))
     run, state = facts.run, load_state(tmp_path / "run")
     assert (run.name, run.status, run.reason, run.seed) == ("test", "completed", "3 rounds", 5)
@@ -74,18 +74,18 @@ def test_a_failure_keeps_its_reason_and_is_counted(tmp_path: Path) -> None:
     assert summary.last_reason == "the disk of the scanner is full"
 
 
-def test_a_silent_site_is_told_from_a_late_one(tmp_path: Path) -> None:
+def test_a_silent_site_is_distinguished_from_a_late_one(tmp_path: Path) -> None:
     sites = federation(site_3=SimulatedSite(silent=True), site_4=SimulatedSite(delay_s=45.0))
     facts = gather(journal(tmp_path / "run", sites, round={"deadline_s": 30.0}))
     (silent,), (late,) = answers_of(facts, "site-3", 1), answers_of(facts, "site-4", 1)
-    assert (silent.outcome, silent.reason) == ("silent", "no answer by the deadline of 30 s")
+    assert (silent.outcome, silent.reason) == ("silent", "no reply by the deadline of 30 s")
     assert silent.came_s is None
     assert late.outcome == "late"
     assert late.waited_s == pytest.approx(45.0)
     assert {reason.code for reason in facts.reasons} == {"silent", "late"}
 
 
-def test_a_site_that_was_not_needed_is_no_trouble(tmp_path: Path) -> None:
+def test_a_site_that_was_not_needed_is_not_a_problem(tmp_path: Path) -> None:
     facts = gather(journal(tmp_path / "run", federation(10), rounds=1, round={"cohort": 5, "over_selection": 1.0}))
     assert (facts.rounds[0].survivors, facts.rounds[0].spare) == (5, 5)
     assert facts.reasons == ()
@@ -119,7 +119,7 @@ def test_a_killed_server_asks_again_only_for_what_is_missing(tmp_path: Path) -> 
     assert facts.run.active_s == pytest.approx(first.active_s + second.active_s)
     sent = {answer.site: answer.sent_bytes for answer in facts.rounds[1].answers}
     assert sent == {"site-1": 80, "site-2": 80, "site-3": 160, "site-4": 160}
-    assert [concern.what for concern in advice.concerns(facts)] == ["The server was killed once and continued"]
+    assert [concern.what for concern in advice.concerns(facts)] == ["The server was killed once and the run resumed"]
 
 
 def test_an_update_damaged_on_disk_is_shown_and_so_is_its_replacement(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_an_update_damaged_on_disk_is_shown_and_so_is_its_replacement(tmp_path: 
     assert any("changed on the server's disk" in concern.what for concern in advice.concerns(facts))
 
 
-def test_a_torn_line_is_mentioned(tmp_path: Path) -> None:
+def test_a_truncated_journal_line_is_reported(tmp_path: Path) -> None:
     directory = journal(tmp_path / "run", rounds=2, journal={"keep_updates": True})
     cut(directory, 12)
     with (directory / EVENTS).open("ab") as file:
@@ -138,7 +138,7 @@ def test_a_torn_line_is_mentioned(tmp_path: Path) -> None:
     resume(directory, SiteSimulator(federation()), run_config(2, journal={"keep_updates": True}))
     facts = gather(directory)
     assert facts.run.torn_bytes == 13
-    assert "13 B of a torn line" in next(c.why for c in advice.concerns(facts) if "killed" in c.what)
+    assert "13 B of an incomplete line" in next(c.why for c in advice.concerns(facts) if "killed" in c.what)
 
 
 def test_a_wall_clock_that_jumps_changes_no_duration(tmp_path: Path) -> None:
@@ -154,7 +154,7 @@ def test_a_wall_clock_that_jumps_changes_no_duration(tmp_path: Path) -> None:
     assert 4.5 <= facts.run.active_s < 10
 
 
-def test_an_evaluation_that_fails_is_a_reason_of_its_own(tmp_path: Path) -> None:
+def test_a_failed_evaluation_is_listed_as_a_separate_reason(tmp_path: Path) -> None:
     sites = federation(site_2=failing("no labels", phase="evaluate"), site_3=SimulatedSite(silent=True))
     facts = gather(journal(tmp_path / "run", sites, evaluation={"sites_every": 3}, round={"deadline_s": 9.0}))
     found = {(reason.phase, reason.code): reason.count for reason in facts.reasons}
@@ -170,7 +170,7 @@ def test_a_site_that_could_not_initialise_is_mentioned(tmp_path: Path) -> None:
     assert any("No initial parameters from site-1" in concern.what for concern in advice.concerns(facts))
 
 
-def test_a_failed_run_says_why_and_how_to_continue(tmp_path: Path) -> None:
+def test_a_failed_run_shows_the_cause_and_the_resume_command(tmp_path: Path) -> None:
     silent = {f"site-{i}": SimulatedSite(silent=True) for i in (2, 3, 4)}
     config = {"quorum": 3, "deadline_s": 20.0, "attempts": 2}
     facts = gather(journal(tmp_path / "run", {**federation(), **silent}, round=config))
@@ -182,7 +182,7 @@ def test_a_failed_run_says_why_and_how_to_continue(tmp_path: Path) -> None:
     assert facts.rounds[0].state == "trying again"
 
 
-def test_a_run_in_progress_is_told_from_an_interrupted_one(tmp_path: Path) -> None:
+def test_a_run_in_progress_is_distinguished_from_an_interrupted_one(tmp_path: Path) -> None:
     with Journal.create(tmp_path / "run", run_config().to_dict()) as writer:
         assert gather(tmp_path / "run").run.status == "created"
         writer.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
@@ -202,7 +202,7 @@ def test_the_lock_of_a_killed_process_does_not_make_a_run_running(tmp_path: Path
     assert gather(tmp_path / "run").run.status == "interrupted"
 
 
-def test_what_a_site_says_of_its_machine_is_taken_only_if_it_makes_sense(tmp_path: Path) -> None:
+def test_wrongly_typed_resource_usage_from_a_site_is_ignored(tmp_path: Path) -> None:
     nonsense = {"device": 5, "samples_per_s": "fast", "energy_j": 3.5, "cpu_s": 0.5, "peak_memory_bytes": True}
 
     class Boasting(SiteSimulator):
@@ -216,14 +216,14 @@ def test_what_a_site_says_of_its_machine_is_taken_only_if_it_makes_sense(tmp_pat
     assert (answer.device, answer.samples_per_s, answer.peak_memory_bytes, answer.energy_j) == (None, None, None, 3.5)
     (site,) = [one for one in facts.sites if one.name == "site-1"]
     assert (answer.cpu_s, site.cpu_s) == (0.5, 0.5)
-    (tile,) = [one for one in tiles(facts) if one.label == "CPU time of training"]
+    (tile,) = [one for one in tiles(facts) if one.label == "training CPU time"]
     assert (tile.value, tile.under) == (
         words.seconds(0.5 * len(facts.sites)),
         f"at {words.plural(len(facts.sites), 'site')}",
     )
 
 
-def test_a_run_costs_what_its_energy_time_and_traffic_do(tmp_path: Path) -> None:
+def test_the_cost_of_a_run_is_computed_from_energy_time_and_traffic(tmp_path: Path) -> None:
     class Measuring(SiteSimulator):
         def replies(self, timeout_s):
             for reply in super().replies(timeout_s):
@@ -237,7 +237,7 @@ def test_a_run_costs_what_its_energy_time_and_traffic_do(tmp_path: Path) -> None
     facts = gather(directory, prices=read_prices(file))
     assert facts.cost == pytest.approx(10 * (0.01 * 0.5 + 0.01 * 2.0 + 0.005 * 0.2))
     assert [(tile.value, tile.under) for tile in tiles(facts) if tile.label == "cost"] == [
-        ("0.26 CHF", "0.5 a kWh, 2 a GPU-hour, 0.2 a core-hour")
+        ("0.26 CHF", "0.5 per kWh, 2 per GPU-hour, 0.2 per core-hour")
     ]
     assert gather(directory).cost is None
     file.write_text("[prices]\nkwh = -1.0\n")
@@ -253,7 +253,7 @@ def test_a_run_costs_what_its_energy_time_and_traffic_do(tmp_path: Path) -> None
     [
         (lambda directory: (directory / EVENTS).unlink(), "is not a journal"),
         (lambda directory: cut(directory, 0), "its journal is empty"),
-        (lambda directory: (directory / "config.json").write_text("{}"), "was changed after the run began"),
+        (lambda directory: (directory / "config.json").write_text("{}"), "was changed after the run started"),
         (lambda directory: (directory / "config.json").unlink(), "cannot read"),
         (
             lambda directory: (directory / EVENTS).write_bytes(
@@ -271,7 +271,7 @@ def test_a_journal_that_cannot_be_trusted_is_refused(tmp_path: Path, spoil, word
         gather(directory)
 
 
-def test_an_answer_that_nobody_asked_for_is_shown_all_the_same(tmp_path: Path) -> None:
+def test_an_unrequested_reply_is_still_shown(tmp_path: Path) -> None:
     time = SimulatedTime()
     with Journal.create(tmp_path / "run", run_config().to_dict(), clock=time.clock) as writer:
         writer.append(events.RunStarted(pid=1, host="elsewhere"))
@@ -303,11 +303,11 @@ def test_an_answer_that_nobody_asked_for_is_shown_all_the_same(tmp_path: Path) -
             )
         )
         facts = gather(tmp_path / "run")
-    assert facts.run.status == "running"  # on another computer, so it cannot be told from here
+    assert facts.run.status == "running"  # a process on another host cannot be checked
     assert [(a.site, a.outcome) for a in facts.rounds[0].answers] == [("guest", "answered"), ("site-1", "waiting")]
 
 
-def test_survivors_whose_updates_were_only_seen_as_a_sum_have_answered(tmp_path: Path) -> None:
+def test_survivors_of_secure_aggregation_count_as_answered(tmp_path: Path) -> None:
     cohort = ("site-1", "site-2", "site-3")
     with Journal.create(tmp_path / "run", run_config().to_dict(), clock=SimulatedTime().clock) as writer:
         writer.append(
@@ -356,13 +356,13 @@ def test_a_model_that_became_worse_is_noted(tmp_path: Path) -> None:
     assert "it was 0.5 then and is 0.9 after round 3" in concern.why
 
 
-def test_a_journal_without_its_environment_is_reported_all_the_same(tmp_path: Path) -> None:
+def test_a_journal_without_an_environment_file_is_still_reported(tmp_path: Path) -> None:
     (journal(tmp_path / "run") / "environment.json").unlink()
     assert gather(tmp_path / "run").environment == {}
 
 
 @pytest.mark.variant
-def test_every_beginning_of_a_journal_can_be_drawn(tmp_path: Path) -> None:
+def test_every_prefix_of_a_journal_can_be_rendered(tmp_path: Path) -> None:
     sites = federation(5, site_2=failing("<b>", rounds=(1,)), site_3=SimulatedSite(delay_s=25.0))
     directory = journal(tmp_path / "run", sites, rounds=2, evaluation={"sites_every": 1}, round={"deadline_s": 20.0})
     whole = (directory / EVENTS).read_bytes()

@@ -31,16 +31,16 @@ def facts(tmp_path_factory) -> Facts:
     )
 
 
-def test_the_page_says_what_happened(facts: Facts) -> None:
+def test_the_page_shows_the_status_problems_and_configuration(facts: Facts) -> None:
     text = Page(render(facts)).text
     for words in (
         "test completed",
         "3 of 3",
-        "1 site never took part in a model: site-3",
+        "1 site never contributed to the model: site-3",
         "the disk is full",
-        "no answer by the deadline of 20 s",
-        "mend the task or the data at the site",
-        "How long an attempt lasts at most",
+        "no reply by the deadline of 20 s",
+        "fix the task or the data at the site",
+        "Timeout of one attempt, in seconds",
         facts.run.model_digest,
     ):
         assert words in text
@@ -55,7 +55,7 @@ def test_elements_are_closed_ids_are_unique_and_links_lead_somewhere(facts: Fact
     assert named | linked <= set(ids)
 
 
-def test_pictures_are_named_or_hidden_and_headings_of_tables_have_a_scope(facts: Facts) -> None:
+def test_images_are_labelled_or_hidden_and_table_headings_have_a_scope(facts: Facts) -> None:
     page = Page(render(facts))
     assert all("aria-label" in svg or svg.get("aria-hidden") == "true" for svg in page.of("svg"))
     assert all(cell.get("scope") in ("row", "col") for cell in page.of("th"))
@@ -66,7 +66,7 @@ def test_pictures_are_named_or_hidden_and_headings_of_tables_have_a_scope(facts:
     )
 
 
-def test_the_page_asks_for_nothing_from_anywhere(facts: Facts) -> None:
+def test_the_page_loads_no_external_resources(facts: Facts) -> None:
     html = render(facts)
     page = Page(html)
     assert not re.search(r"https?:|//[a-z]|@import|url\(", html)
@@ -83,7 +83,7 @@ def test_only_the_pages_own_script_may_run(facts: Facts) -> None:
     assert policy.startswith("default-src 'none'")
 
 
-def test_what_sites_and_run_files_say_is_text(tmp_path: Path) -> None:
+def test_text_from_sites_and_run_files_is_escaped(tmp_path: Path) -> None:
     sites = federation(3, site_2=failing(ATTACK))
     sites["<b>bold"] = SimulatedSite()
     directory = journal(tmp_path / "run", sites, task={"name": ATTACK, "<i>": ["</script>"]})
@@ -99,21 +99,21 @@ def test_what_sites_and_run_files_say_is_text(tmp_path: Path) -> None:
 
 def test_a_damaged_update_and_a_killed_server_are_on_the_page(tmp_path: Path) -> None:
     text = Page(render(gather(killed_in_round_two(tmp_path / "run", spoil=True)))).text
-    assert "1 update changed on the server's disk after landing" in text
-    assert "The server was killed once and continued" in text
-    assert "without a word: killed" in text
+    assert "1 update changed on the server's disk after being received" in text
+    assert "The server was killed once and the run resumed" in text
+    assert "unexpectedly: the process was killed" in text
 
 
-def test_a_failed_run_can_be_continued_with_what_the_page_says(tmp_path: Path) -> None:
+def test_the_page_of_a_failed_run_shows_the_resume_command(tmp_path: Path) -> None:
     silent = {f"site-{i}": SimulatedSite(silent=True) for i in (2, 3, 4)}
     directory = journal(tmp_path / "run", {**federation(), **silent}, round={"quorum": 3, "deadline_s": 5.0})
     text = Page(render(gather(directory))).text
     assert f"fl run resume {directory}" in text
-    assert "Nothing was measured yet" in text
+    assert "No metrics yet" in text
 
 
 def grown(facts: Facts, num_rounds: int, num_sites: int) -> Facts:
-    """The same run with as many rounds and sites."""
+    """Scale a run up to the given numbers of rounds and sites."""
     first, summary = facts.rounds[0], facts.sites[1]
     names = [f"hospital-{i:04d}" for i in range(num_sites)]
     pattern = [a for a in first.answers if a.site in ("site-1", "site-2")]
@@ -132,20 +132,22 @@ def grown(facts: Facts, num_rounds: int, num_sites: int) -> Facts:
     ("num_rounds", "num_sites"),
     [(3, 5000), *(pytest.param(*size, marks=pytest.mark.slow) for size in ((1000, 100), (5000, 10)))],
 )
-def test_a_large_run_fits_on_a_page_that_says_what_is_left_out(facts: Facts, num_rounds: int, num_sites: int) -> None:
+def test_the_page_of_a_large_run_is_bounded_and_notes_the_truncation(
+    facts: Facts, num_rounds: int, num_sites: int
+) -> None:
     html = render(grown(facts, num_rounds, num_sites))
     assert len(html) < 4_000_000
     text = Page(html).text
     if num_rounds > view.MOST_ROUNDS:
-        assert "The newest 1 000 of 5 000 rounds are here." in text
+        assert "Showing the latest 1 000 of 5 000 rounds." in text
     if num_sites > view.MOST_SITES:
-        assert "The 500 of 5 000 sites with the most trouble are here." in text
+        assert "Showing the 500 of 5 000 sites with the most problems." in text
         assert "4 000 more sites" in text
     if num_rounds * num_sites > timeline.MOST_LANES:
-        assert re.search("The newest .* rounds are here", text)
+        assert re.search("Showing the latest .* rounds", text)
 
 
-def test_the_timeline_of_a_huge_round_shows_those_with_trouble_first(facts: Facts) -> None:
+def test_the_timeline_of_a_huge_round_shows_sites_with_problems_first(facts: Facts) -> None:
     (entry,) = grown(facts, 1, timeline.MOST_LANES_A_ROUND + 500).rounds
     broken = dataclasses.replace(entry.answers[-1], outcome="failed", reason="broken", site="zzz")
     shown = timeline.timeline(dataclasses.replace(entry, answers=(*entry.answers[:-1], broken)))
@@ -158,7 +160,7 @@ def test_a_strip_has_a_cell_for_each_round(facts: Facts) -> None:
     assert strips == {"site-1": "aaa", "site-2": "afa", "site-3": "sss", "site-4": "aaa", "site-5": "aaa"}
 
 
-def test_write_replaces_the_page_as_a_whole(tmp_path: Path) -> None:
+def test_write_replaces_the_page_atomically(tmp_path: Path) -> None:
     directory = journal(tmp_path / "run", rounds=1)
     assert fl.report.write(directory) == directory / "report.html"
     before = (directory / "report.html").read_text()

@@ -1,4 +1,4 @@
-"""What one control room tells, all over the same PostgreSQL tell."""
+"""A change published by one control plane replica reaches all replicas that share the PostgreSQL store."""
 
 import asyncio
 import contextlib
@@ -17,8 +17,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def rooms(postgres):
-    """Three processes' worth of hubs; what each heard of others."""
+def replicas(postgres):
+    """Three simulated replicas, each with its store, hub, received changes and relay."""
     url, made = postgres.database(), []
     with contextlib.ExitStack() as ends:
         for _ in range(3):
@@ -30,7 +30,7 @@ def rooms(postgres):
 
 
 def since(live, number):
-    """What somebody sees who saw everything until then: the changes, and whether some were missed."""
+    """Return the changes that a watcher receives after a position, and whether any were missed."""
 
     async def look():
         async for batch in live.watch(lambda change: True, since=number):
@@ -41,54 +41,60 @@ def since(live, number):
     return asyncio.run(asyncio.wait_for(look(), 20))
 
 
-def test_what_one_tells_the_others_tell_in_order_and_not_the_one_again(rooms):
-    marks = [live.now for _, live, _, _ in rooms]
+def test_a_change_reaches_the_other_replicas_in_order_and_is_not_echoed(replicas):
+    marks = [live.now for _, live, _, _ in replicas]
     names = [f"run-{number}" for number in range(1200)]
     for name in names:
-        rooms[0][1].publish("run", name, project="p", state="running")
-    wait_until(lambda: all(len(heard) == len(names) for _, _, heard, _ in rooms[1:]), 20, "all changes")
-    for (_, live, _, _), mark in zip(rooms, marks, strict=True):
+        replicas[0][1].publish("run", name, project="p", state="running")
+    wait_until(lambda: all(len(heard) == len(names) for _, _, heard, _ in replicas[1:]), 20, "all changes")
+    for (_, live, _, _), mark in zip(replicas, marks, strict=True):
         assert since(live, mark) == (names, False)
-    assert rooms[0][2] == []
-    change = rooms[1][2][0]
+    assert replicas[0][2] == []
+    change = replicas[1][2][0]
     assert (change.topic, change.project) == ("run", "p")
     assert '"state":"running"' in change.text
 
 
-def test_a_change_that_is_too_long_to_be_told_is_missed_by_the_others(rooms):
-    marks = [live.now for _, live, _, _ in rooms]
-    rooms[2][1].publish("metric", "digits", values="é" * MOST_BYTES)
-    assert since(rooms[2][1], marks[2]) == (["digits"], False)
+def test_an_oversized_change_makes_the_other_replicas_reload(replicas):
+    marks = [live.now for _, live, _, _ in replicas]
+    replicas[2][1].publish("metric", "digits", values="é" * MOST_BYTES)
+    assert since(replicas[2][1], marks[2]) == (["digits"], False)
     for index in (0, 1):
-        assert since(rooms[index][1], marks[index]) == ([], True)
+        assert since(replicas[index][1], marks[index]) == ([], True)
 
 
-def test_what_came_while_postgresql_was_away_is_missed_and_then_all_goes_on(rooms, postgres, caplog):
+def test_a_postgresql_outage_makes_watchers_reload_and_the_relay_then_resumes(replicas, postgres, caplog):
     caplog.set_level(logging.INFO)
     postgres.stop()
-    wait_until(lambda: not any(one.listening.is_set() for _, _, _, one in rooms), 20, "that all noticed")
-    marks = [live.now for _, live, _, _ in rooms]
-    rooms[0][1].publish("site", "north")  # never blocks, never fails
-    postgres.start()
-    assert all(one.listening.wait(20) for _, _, _, one in rooms)
-    for index in (1, 2):
-        assert since(rooms[index][1], marks[index])[1]
     wait_until(
-        lambda: (rooms[1][1].publish("site", "south"), any(c.name == "south" for c in rooms[0][2]))[1], 20, "a change"
+        lambda: not any(one.listening.is_set() for _, _, _, one in replicas), 20, "all relays to notice the outage"
     )
-    said = [record.message for record in caplog.records if record.name == "server.events.relay"]
-    assert sum(line.startswith("listening between control rooms pauses: ") for line in said) == 3
-    assert "listening between control rooms goes on" in said
+    marks = [live.now for _, live, _, _ in replicas]
+    replicas[0][1].publish("site", "north")  # never blocks, never fails
+    postgres.start()
+    assert all(one.listening.wait(20) for _, _, _, one in replicas)
+    for index in (1, 2):
+        assert since(replicas[index][1], marks[index])[1]
+    wait_until(
+        lambda: (replicas[1][1].publish("site", "south"), any(c.name == "south" for c in replicas[0][2]))[1],
+        20,
+        "a change",
+    )
+    logged = [record.message for record in caplog.records if record.name == "server.events.relay"]
+    assert sum(line.startswith("live event relay (listening) paused: ") for line in logged) == 3
+    assert "live event relay (listening) resumed" in logged
 
 
-def test_a_long_absence_of_postgresql_fills_no_memory(rooms, postgres, monkeypatch):
-    monkeypatch.setattr(relay, "MOST_WAITING", 100)
+def test_the_queue_stays_bounded_during_a_long_postgresql_outage(replicas, postgres, monkeypatch):
+    monkeypatch.setattr("server.events.relay.MOST_WAITING", 100)
     postgres.stop()
-    wait_until(lambda: not any(one.listening.is_set() for _, _, _, one in rooms), 20, "that all noticed")
+    wait_until(
+        lambda: not any(one.listening.is_set() for _, _, _, one in replicas), 20, "all relays to notice the outage"
+    )
     for number in range(1000):
-        rooms[0][1].publish("run", f"run-{number}")
-    assert rooms[0][3].waiting <= 100 + relay.TOGETHER
-    marks = [live.now for _, live, _, _ in rooms]
+        replicas[0][1].publish("run", f"run-{number}")
+    assert replicas[0][3].waiting <= 100 + relay.TOGETHER
+    marks = [live.now for _, live, _, _ in replicas]
     postgres.start()
     for index in (1, 2):
-        assert since(rooms[index][1], marks[index])[1]
+        assert since(replicas[index][1], marks[index])[1]

@@ -16,13 +16,13 @@ from server.processes import superlink
 
 
 class SuperLinkSimulator:
-    """Answers as the SuperLink does, over TLS on this computer, with what a test tells it to say."""
+    """A local TLS server that plays SuperLink, with responses that the test sets."""
 
     def __init__(self, files):
         self.answers = {}
         self.asked = []
-        self.goes_on = None
-        """An event until which an answer has no end."""
+        self.hold_open = None
+        """If set to an event, each response stays open until the event fires."""
         simulator = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -31,11 +31,11 @@ class SuperLinkSimulator:
                 status, body, kind = simulator.answers.get(self.path, (404, b"", "text/plain"))
                 self.send_response(status)
                 self.send_header("content-type", kind)
-                self.send_header("content-length", str(len(body) + bool(simulator.goes_on)))
+                self.send_header("content-length", str(len(body) + bool(simulator.hold_open)))
                 self.end_headers()
                 self.wfile.write(body)
-                if simulator.goes_on:
-                    simulator.goes_on.wait(60)
+                if simulator.hold_open:
+                    simulator.hold_open.wait(60)
 
             do_POST = do_GET = answer
 
@@ -83,7 +83,7 @@ def control(simulator, files):
         yield control
 
 
-def test_nodes_come_by_name_and_without_those_that_left(simulator, control):
+def test_nodes_are_sorted_by_name_and_exclude_unregistered_ones(simulator, control):
     nodes = [
         NodeInfo(node_id=2, name="b", status="online"),
         NodeInfo(node_id=1, name="a", status="offline"),
@@ -111,7 +111,7 @@ def test_runs_come_newest_first_with_their_config_and_state(simulator, control):
     assert (second.run_id, second.state, second.is_finished) == (1, "running", False)
 
 
-def test_a_submitted_app_travels_with_its_changes(simulator, control):
+def test_an_app_is_submitted_with_its_overrides(simulator, control):
     simulator.say("start-run", StartRunResponse(run_id=7))
     assert control.start_run(b"the bundle", {"rounds": 3}) == 7
     path, body = simulator.asked[-1]
@@ -120,13 +120,13 @@ def test_a_submitted_app_travels_with_its_changes(simulator, control):
     assert b"rounds" in body
 
 
-def test_an_app_that_is_refused_without_a_word_is_an_error(simulator, control):
+def test_an_app_that_is_refused_without_a_reason_is_an_error(simulator, control):
     simulator.say("start-run", StartRunResponse())
     with pytest.raises(InputError, match="refused the app"):
         control.start_run(b"", {})
 
 
-def test_a_log_comes_in_pieces_with_the_time_to_continue_from(simulator, control):
+def test_a_log_is_streamed_in_chunks_with_resume_timestamps(simulator, control):
     pieces = [StreamLogsResponse(log_output=text, latest_timestamp=time) for text, time in (("a\n", 1.5), ("b\n", 2.5))]
     frames = [message.SerializeToString() for message in pieces]
     body = b"".join(len(frame).to_bytes(4, "big") + frame for frame in frames)
@@ -134,17 +134,17 @@ def test_a_log_comes_in_pieces_with_the_time_to_continue_from(simulator, control
     assert list(control.log(1)) == [("a\n", 1.5), ("b\n", 2.5)]
 
 
-def test_a_log_that_says_nothing_for_a_while_is_left_by_the_thread_that_reads_it(simulator, control):
-    """A connection that another thread closes has a number that the next file gets, and is written to as before."""
+def test_an_idle_log_stream_is_closed_by_its_reading_thread(simulator, control):
+    """If another thread closed the connection, its descriptor could be reused for a file and still be written to."""
     frame = StreamLogsResponse(log_output="a\n", latest_timestamp=1.5).SerializeToString()
     answer = (200, len(frame).to_bytes(4, "big") + frame, "application/protobuf-stream")
     simulator.answers["/v1/control/stream-logs"] = answer
-    simulator.goes_on = threading.Event()
+    simulator.hold_open = threading.Event()
     assert list(control.log(1, silence_s=0.2)) == [("a\n", 1.5)]
-    simulator.goes_on.set()
+    simulator.hold_open.set()
 
 
-def test_a_refusal_is_passed_on_in_flowers_words(simulator, control):
+def test_a_refusal_keeps_flowers_message(simulator, control):
     simulator.fail("stop-run", 404, '{"code": 12, "detail": "Run not found.", "extra": "It is gone."}')
     with pytest.raises(InputError) as caught:
         control.stop(5)
@@ -158,26 +158,26 @@ def test_a_failure_of_the_superlink_is_not_the_users_fault(simulator, control):
     assert not isinstance(caught.value, InputError)
 
 
-def test_nobody_there_is_unreachable(files):
+def test_a_closed_port_is_unreachable(files):
     with Control(f"127.0.0.1:{ports.free_port()}", files.ca) as control, pytest.raises(UnreachableError) as caught:
         control.nodes()
     assert "no SuperLink answers at 127.0.0.1:" in caught.value.message
     assert "fl up" in caught.value.hint
 
 
-def test_a_server_of_another_authority_is_not_talked_to(simulator, tmp_path):
+def test_no_request_is_sent_to_a_server_of_another_ca(simulator, tmp_path):
     other = certificates.create(tmp_path / "other")
     with Control(f"127.0.0.1:{simulator.port}", other.ca) as control, pytest.raises(UnreachableError):
         control.nodes()
     assert simulator.asked == []
 
 
-def test_a_missing_authority_is_named(tmp_path):
+def test_a_missing_ca_file_is_named(tmp_path):
     with pytest.raises(UnreachableError, match=r"cannot read .*ca\.crt"):
         Control("127.0.0.1:9", tmp_path / "ca.crt")
 
 
-def test_health_is_an_answer_of_the_right_server(simulator, files, tmp_path):
+def test_the_health_check_verifies_the_server(simulator, files, tmp_path):
     assert not superlink.is_healthy(simulator.port, files.ca)
     simulator.answers["/health"] = (200, b"", "text/plain")
     assert superlink.is_healthy(simulator.port, files.ca)
@@ -185,7 +185,7 @@ def test_health_is_an_answer_of_the_right_server(simulator, files, tmp_path):
     assert not superlink.is_healthy(ports.free_port(), files.ca)
 
 
-def test_a_proxy_is_not_asked_for_this_machine(simulator, files, monkeypatch):
+def test_no_proxy_is_used_for_loopback(simulator, files, monkeypatch):
     monkeypatch.setenv("HTTPS_PROXY", "http://127.0.0.1:9")
     monkeypatch.setenv("NO_PROXY", "")
     monkeypatch.setenv("no_proxy", "")

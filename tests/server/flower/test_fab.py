@@ -40,7 +40,7 @@ def test_a_directory_without_a_project_is_no_app(tmp_path):
         ("publisher", "publisher"),
     ],
 )
-def test_what_a_project_lacks_to_be_an_app_is_named(tmp_path, without, complaint):
+def test_a_missing_part_of_an_app_is_named(tmp_path, without, complaint):
     text = (MEAN_APP / "pyproject.toml").read_text()
     assert without in text
     (tmp_path / "pyproject.toml").write_text(text.replace(without, "[else]" if without[0] == "[" else "#"))
@@ -63,7 +63,7 @@ def test_a_project_of_something_else_is_no_app(tmp_path, text, complaint):
 
 def test_a_component_that_is_not_there_is_named(tmp_path):
     (tmp_path / "pyproject.toml").write_text((MEAN_APP / "pyproject.toml").read_text())
-    with pytest.raises(ConfigError, match=r"its serverapp mean_app.server:app is not there"):
+    with pytest.raises(ConfigError, match=r"its serverapp mean_app.server:app was not found"):
         fab.from_directory(tmp_path)
 
 

@@ -16,7 +16,7 @@ from server.flower import direct
 
 
 class SuperLinkSimulator:
-    """A Control whose runs are what the test says; each look may change them, as time does."""
+    """A fake ``Control`` whose runs the test sets. ``on_look`` runs at each poll and may change them."""
 
     def __init__(self):
         self.known = {}
@@ -50,7 +50,7 @@ class SuperLinkSimulator:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr(direct, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr("server.flower.direct.LOOK_EVERY_S", 0.0)
     monkeypatch.setattr(direct, "TICK_S", 0.001)
 
 
@@ -79,7 +79,7 @@ COMPLETED = events.RunEnded(status="completed", reason="2 rounds")
 FAILED = events.RunEnded(status="failed", reason="too few sites")
 
 
-def test_two_runs_of_one_second_get_journals_of_their_own(tmp_path):
+def test_two_runs_created_in_the_same_second_get_separate_journals(tmp_path):
     first, second = (journals.create(tmp_path / "runs", config()) for _ in range(2))
     assert first != second
     assert load_state(second).created.run == "trial"
@@ -96,7 +96,7 @@ def test_flower_is_given_an_app_that_names_the_journal(superlink, journal):
     assert submitted == direct.Submitted(100, journal, 1)
 
 
-def test_a_task_of_ones_own_travels_with_the_run_and_stays_with_its_journal(superlink, tmp_path):
+def test_a_custom_task_is_bundled_and_kept_with_the_journal(superlink, tmp_path):
     (tmp_path / "mine.py").write_text("x = 1")
     journal = journals.create(tmp_path / "runs", config(task={"name": "mine:Task"}))
     direct.submit(superlink, journal, beside=tmp_path)
@@ -107,7 +107,7 @@ def test_a_task_of_ones_own_travels_with_the_run_and_stays_with_its_journal(supe
             assert archive.read("mine.py") == b"x = 1"
 
 
-def test_a_package_of_ones_own_travels_whole(superlink, tmp_path):
+def test_a_custom_package_is_bundled_completely(superlink, tmp_path):
     (tmp_path / "mine" / "deep").mkdir(parents=True)
     for name in ("__init__.py", "deep/__init__.py", "notes.txt"):
         (tmp_path / "mine" / name).touch()
@@ -140,7 +140,7 @@ def test_following_sees_lines_that_come_later(superlink, journal):
     assert seen[-2:] == ["run_started", "run_ended"]
 
 
-def test_a_run_that_fails_says_why_and_how_to_go_on(superlink, journal):
+def test_a_failed_run_reports_the_cause_and_the_resume_command(superlink, journal):
     submitted = direct.submit(superlink, journal)
     append(journal, STARTED, FAILED)
     with pytest.raises(RunError, match="failed: too few sites") as caught:
@@ -148,7 +148,7 @@ def test_a_run_that_fails_says_why_and_how_to_go_on(superlink, journal):
     assert caught.value.hint == f"fl run resume {journal}"
 
 
-def test_a_server_app_that_dies_without_a_word_ends_the_waiting(superlink, journal):
+def test_following_ends_when_the_server_app_crashes(superlink, journal):
     submitted = direct.submit(superlink, journal)
     append(journal, STARTED)
     superlink.set(submitted.run_id, "finished", "failed", "No heartbeat received")
@@ -164,7 +164,7 @@ def test_a_former_end_does_not_end_a_resumed_run(superlink, journal):
     assert seen[-1] == COMPLETED
 
 
-def test_a_superlink_that_is_away_for_a_while_is_waited_for(superlink, journal):
+def test_a_brief_superlink_outage_is_tolerated(superlink, journal):
     submitted = direct.submit(superlink, journal)
     away = iter([UnreachableError("away"), FLError("database is locked")])
 
@@ -177,8 +177,8 @@ def test_a_superlink_that_is_away_for_a_while_is_waited_for(superlink, journal):
     assert list(direct.follow(superlink, submitted, tick=lambda: None))[-1].event == COMPLETED
 
 
-def test_a_superlink_that_stays_away_is_an_error(superlink, journal, monkeypatch):
-    monkeypatch.setattr(direct, "PATIENCE_S", -1.0)
+def test_a_long_superlink_outage_is_an_error(superlink, journal, monkeypatch):
+    monkeypatch.setattr("server.flower.direct.PATIENCE_S", -1.0)
 
     def look():
         raise UnreachableError("away")
@@ -213,7 +213,7 @@ def test_a_directory_that_is_no_journal_is_not_resumed(superlink, tmp_path):
         direct.resume(superlink, tmp_path)
 
 
-def test_a_stopped_run_says_so_in_its_journal(superlink, journal):
+def test_a_stop_is_recorded_in_the_journal(superlink, journal):
     submitted = direct.submit(superlink, journal)
     append(journal, STARTED)
     direct.stop(superlink, submitted.run_id, journal)
@@ -221,7 +221,7 @@ def test_a_stopped_run_says_so_in_its_journal(superlink, journal):
     assert load_state(journal).status == "stopped"
 
 
-def test_stopping_waits_for_the_server_app_to_let_go(superlink, journal, monkeypatch):
+def test_stopping_waits_for_the_server_app_to_release_the_journal(superlink, journal, monkeypatch):
     submitted = direct.submit(superlink, journal)
     monkeypatch.setattr(direct, "STOP_WITHIN_S", 0.01)
     with Journal(journal), pytest.raises(BusyError, match="is held by process"):
@@ -266,7 +266,7 @@ def test_a_run_is_found_by_name_directory_and_number(superlink, journal, tmp_pat
         direct.find("trial", tmp_path / "runs", superlink)
 
 
-def test_the_initial_model_is_looked_for_beside_the_run_file(tmp_path):
+def test_the_initial_model_is_relative_to_the_run_file(tmp_path):
     file = tmp_path / "run.toml"
     file.write_text('[task]\nname = "digits"\n[run]\ninitial_model = "start.safetensors"\n')
     with pytest.raises(ConfigError, match=r"run\.initial_model: no such file: .*start\.safetensors"):
@@ -275,7 +275,7 @@ def test_the_initial_model_is_looked_for_beside_the_run_file(tmp_path):
     assert journals.read_run_file(file).run.initial_model == str(tmp_path / "start.safetensors")
 
 
-def test_a_run_that_waits_finds_its_initial_model_in_a_home_that_was_moved(tmp_path):
+def test_a_queued_run_finds_its_initial_model_after_the_state_directory_is_moved(tmp_path):
     models, elsewhere = tmp_path / "home" / "models", tmp_path / "elsewhere.safetensors"
     models.mkdir(parents=True)
     for model in (models / "1.safetensors", elsewhere):
@@ -311,13 +311,11 @@ def test_paths_of_a_run_file_start_at_the_run_file(tmp_path):
         (RUN_FILE.replace("tabular", "tabularr"), "unknown task tabularr"),
         (RUN_FILE + '[strategy]\nname = "fedavgg"\n', "unknown strategy fedavgg"),
         (RUN_FILE + '[strategy]\nname = "fedadam"\nbeta_1 = 1.0\n', "strategy.beta_1 is 1.0, must be below 1"),
-        (RUN_FILE + '[secagg]\n[strategy]\nname = "median"\n', "median looks at each site's update"),
+        (RUN_FILE + '[secagg]\n[strategy]\nname = "median"\n', "median needs each site's update"),
         (RUN_FILE + '[strategy]\nname = "flwr.serverapp.strategy:FedAvgg"\n', "FedAvgg"),
     ],
 )
-def test_a_task_or_strategy_that_does_not_take_its_options_is_refused_before_anything_starts(
-    tmp_path, changed, complaint
-):
+def test_invalid_task_or_strategy_options_are_refused_before_anything_starts(tmp_path, changed, complaint):
     (tmp_path / "run.toml").write_text(changed)
     with pytest.raises(ConfigError, match=complaint):
         journals.read_run_file(tmp_path / "run.toml")
@@ -327,7 +325,7 @@ APPS = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize(
-    ("app", "options", "told"),
+    ("app", "options", "expected"),
     [
         ("examples/secagg_app", [], "the directory"),
         ("examples/secagg_app", ["rounds=1"], "the directory"),
@@ -335,9 +333,7 @@ APPS = Path(__file__).parents[3]
         ("tests/e2e/apps/mean", [], None),
     ],
 )
-def test_an_app_that_asks_for_it_is_told_of_the_servers_part_in_secure_aggregation(
-    superlink, tmp_path, app, options, told
-):
+def test_an_app_that_declares_secagg_receives_the_servers_secagg_directory(superlink, tmp_path, app, options, expected):
     direct.submit_app(superlink, APPS / app, options, secagg=tmp_path)
     _, config = superlink.submitted[-1]
-    assert config.get("secagg") == (str(tmp_path) if told == "the directory" else told)
+    assert config.get("secagg") == (str(tmp_path) if expected == "the directory" else expected)

@@ -15,13 +15,13 @@ def shared(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def endless(shared, request):
-    """A run that sends to whom it finds online, for as long as the module's tests last: its start takes seconds."""
+    """A run that sends to all online nodes. It is shared by the module's tests, because starting it takes seconds."""
     return Run(shared, rounds=1_000_000, nodes=request.module.NODES, **{"size-mib": 6.0, "timeout-s": 600.0})
 
 
 @pytest.fixture
 def running(shared):
-    """The shared centre with two new sites, whose nodes are gone after the test."""
+    """The shared centre with two new sites, whose nodes are unregistered after the test."""
     number = len(shared.registry.sites)
     shared.pair = [f"site-{number + 1}", f"site-{number + 2}"]
     for name in shared.pair:

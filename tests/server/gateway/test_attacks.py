@@ -1,7 +1,7 @@
 """Attacks that succeed against SuperLink's own port, each refused by the gateway.
 
-The same code plays the attacker on both sides: ``bare`` reaches SuperLink's port with the CA file, ``gateway`` the
-gateway's with the certificate of a site that turned bad.
+The same attacker code runs against both: ``bare`` connects to SuperLink's port with the CA file, and ``gateway``
+connects to the gateway with the certificate of a compromised site.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ BOTH = pytest.mark.parametrize("door", [pytest.param("bare", marks=pytest.mark.v
 
 @contextlib.contextmanager
 def expect(door, complaint):
-    """The gateway refuses with these words; SuperLink does not."""
+    """Expect the gateway to refuse with this message, and SuperLink to accept."""
     if door == "bare":
         yield
     else:
@@ -44,7 +44,7 @@ def expect(door, complaint):
 
 @contextlib.contextmanager
 def attackers(centre, door):
-    """The site that turned bad, through one of the doors, and an honest one, through the gateway."""
+    """Connect a compromised site through the given entry point, and an honest site through the gateway."""
     opened = {"bare": bare_player, "gateway": player}[door]
     bad, honest = centre.pair
     with opened(centre, bad) as attacker, player(centre, honest) as victim:
@@ -59,7 +59,7 @@ def test_starting_a_run_with_the_ca_file_only(running, door):
     if door == "bare":
         stub = BareStub(running.superlink, running.superlink_ca, 0)
         assert stub.post("control/list-nodes", body).status == 200
-        # Empty, so Flower finds nothing to start; but it did look at it.
+        # Empty, so Flower finds nothing to start; but the request was not rejected.
         assert stub.post("control/start-run", b"").status not in (401, 403, 404)
         stub.close()
         return
@@ -74,7 +74,7 @@ def test_starting_a_run_with_the_ca_file_only(running, door):
         assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_without_a_certificate_nobody_says_a_word(running):
+def test_a_client_without_a_certificate_cannot_connect(running):
     """The CA file is all that is needed at SuperLink; at the gateway TLS itself refuses."""
     site = running.sites[running.pair[0]]
     credentials = grpc.ssl_channel_credentials(site.authorities_file.read_bytes())
@@ -87,7 +87,7 @@ def test_without_a_certificate_nobody_says_a_word(running):
 
 @BOTH
 def test_asking_for_the_task_of_a_run(running, door):
-    if door == "bare":  # no certificate keeps anybody from asking; in process isolation a shared secret does
+    if door == "bare":  # no client certificate is needed; with process isolation, a shared secret protects it
         stub = BareStub(running.superlink, running.superlink_ca, 0)
         assert stub.post("runtime/acquire-task", b"").status != 404
         stub.close()
@@ -127,12 +127,12 @@ def test_answering_a_message_that_another_node_got(running, run, door):
 
 
 @BOTH
-def test_signing_with_headers_that_were_overheard(running, door):
+def test_signing_with_captured_headers(running, door):
     """A signature covers a timestamp and nothing else, so whoever sees one can use it for 300 s."""
     with attackers(running, door) as (attacker, victim):
         overheard = victim.site.signature()
         request = fleet_pb2.DeactivateNodeRequest(node_id=victim.node_id)
-        with expect(door, "the key that signs is not the one of site"):
+        with expect(door, "the signing key does not belong to site"):
             attacker.call("deactivate-node", request, signature=overheard)
         online = {node.node_id for node in running.control.nodes() if node.status == "online"}
         assert (victim.node_id in online) is (door == "gateway")
@@ -163,13 +163,13 @@ def test_removing_another_nodes_message_before_it_was_read(running, run, door):
 
 
 @BOTH
-def test_replaying_a_reply_that_was_whole(running, run, door):
+def test_replaying_a_complete_reply(running, run, door):
     with attackers(running, door) as (attacker, _):
         mail = attacker.wait_for_mail()
         reply = attacker.answer(mail)
-        with expect(door, "or is answered"):
+        with expect(door, "or is already answered"):
             attacker.announce(reply)
-        with expect(door, "or is answered"):  # and another one to the same message
+        with expect(door, "or is already answered"):  # and another one to the same message
             attacker.announce(make_reply(attacker_message(attacker, mail, reply)))
 
 
@@ -193,7 +193,7 @@ def test_a_stolen_certificate_is_worth_nothing_without_its_key(running, tmp_path
         assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
-def test_a_certificate_of_another_authority_is_refused(running, tmp_path):
+def test_a_certificate_of_another_ca_is_refused(running, tmp_path):
     site, other = running.sites[running.pair[0]], Authority("test authority")
     key = ec.generate_private_key(ec.SECP256R1())
     (tmp_path / "key").write_bytes(private_pem(key))
@@ -204,7 +204,7 @@ def test_a_certificate_of_another_authority_is_refused(running, tmp_path):
         assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
-def test_a_certificate_that_the_registry_does_not_know_is_refused_in_words(running, tmp_path):
+def test_a_certificate_that_is_not_in_the_registry_is_refused_with_a_reason(running, tmp_path):
     site = running.sites[running.pair[0]]
     key = ec.generate_private_key(ec.SECP256R1())
     (tmp_path / "key").write_bytes(private_pem(key))
@@ -228,14 +228,14 @@ def test_http_1_gets_no_answer(running):
 def test_a_body_that_is_too_large_is_refused(running):
     with player(running, running.pair[0]) as attacker:
         attacker.activate()
-        with pytest.raises(Refused, match="at most 1024 are taken"):
+        with pytest.raises(Refused, match="at most 1024 are accepted"):
             attacker.call("get-run", b"\0" * 2000)
         with pytest.raises(grpc.RpcError) as caught:
             attacker.call("push-messages", b"\0" * (10 * 2**20))
         assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-def test_an_object_of_another_size_than_it_says_is_refused(running, run):
+def test_an_object_of_another_size_than_declared_is_refused(running, run):
     with attackers(running, "gateway") as (attacker, _):
         mail = attacker.wait_for_mail()
         reply = make_reply(attacker.receive(mail))
@@ -243,16 +243,16 @@ def test_an_object_of_another_size_than_it_says_is_refused(running, run):
         run_id = mail[0].metadata.run_id
         with pytest.raises(Refused, match="ended 5 bytes early"):
             attacker.push(run_id, session, wanted[0], b"12345", size=10)
-        with pytest.raises(Refused, match="has more than that"):
+        with pytest.raises(Refused, match="exceeds its declared size of 3 bytes"):
             attacker.push(run_id, session, wanted[0], b"12345", size=3)
-        with pytest.raises(Refused, match="at most 1024 MiB are taken"):
+        with pytest.raises(Refused, match="the limit is 1024 MiB"):
             attacker.push(run_id, session, wanted[0], b"1", size=2**40)
         with pytest.raises(Refused, match="no reply of site"):
             attacker.push(run_id, session, "ab" * 32, b"12345")
         attacker.upload(reply, session, wanted)
 
 
-def test_an_object_with_other_content_than_its_id_says_is_not_stored(running, run):
+def test_an_object_that_does_not_match_its_id_is_not_stored(running, run):
     with attackers(running, "gateway") as (attacker, _):
         mail = attacker.wait_for_mail()
         reply = make_reply(attacker.receive(mail))
@@ -265,7 +265,7 @@ FLOOD = 400
 
 @BOTH
 def test_a_flood_of_calls_is_bounded_and_hurts_nobody_else(running, door):
-    """Calls at once: SuperLink works for each of them; at the gateway those beyond the bound wait or are refused."""
+    """SuperLink handles every concurrent call; the gateway delays or refuses those beyond the limit."""
     with attackers(running, door) as (attacker, victim):
         body = fleet_pb2.PullMessagesRequest(node=attacker.node).SerializeToString()
         call = link.FleetCall(method="pull-messages", body=body, signature=attacker.site.signature(), hold_s=20)
@@ -284,7 +284,7 @@ def test_a_flood_of_calls_is_bounded_and_hurts_nobody_else(running, door):
 
 @pytest.mark.parametrize("kind", ["pings", "streams that are reset at once"])
 def test_a_flood_of_http_2_frames_hurts_nobody_else(running, kind):
-    """What no client does: frames by hand, on a connection with a site's own certificate."""
+    """Send hand-made frames on a connection that uses a site's valid certificate."""
     bad, honest = (running.sites[name] for name in running.pair)
     with player(running, honest.site) as victim, http_2(running.address, bad) as connection:
         victim.activate()
@@ -299,14 +299,14 @@ def test_a_flood_of_http_2_frames_hurts_nobody_else(running, kind):
         for _ in range(20):
             assert victim.heartbeat()
         if kind == "pings":
-            assert ended or is_sent_away(connection), "the gateway listened to 10,000 pings"
+            assert ended or is_disconnected(connection), "the gateway listened to 10,000 pings"
         calls = running.gateway.gateway.nodes.of(bad, bad.certificate)
         wait_until(lambda: calls.calls == 0, 30)
 
 
 @contextlib.contextmanager
 def http_2(address, site):
-    """A connection on which HTTP/2 was begun."""
+    """Open a TLS connection and send the HTTP/2 preface."""
     host, _, port = address.rpartition(":")
     made = context(ssl.TLSVersion.TLSv1_3, site)
     with (
@@ -334,12 +334,12 @@ def reset_stream(stream):
         "content-type": "application/grpc",
         "te": "trailers",
     }
-    # HPACK without its tables: 0, then name and value, each behind its length.
+    # HPACK without its tables: 0, then name and value, each preceded by its length.
     packed = b"".join(b"\0" + bytes([len(n)]) + n.encode() + bytes([len(v)]) + v.encode() for n, v in fields.items())
     return frame(1, 4, stream, packed) + frame(3, 0, stream, struct.pack(">I", 8))
 
 
-def is_sent_away(connection):
+def is_disconnected(connection):
     """Whether the gateway ends the connection."""
     connection.settimeout(20)
     try:

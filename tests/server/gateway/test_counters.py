@@ -1,7 +1,7 @@
 from server.gateway.counters import Counters
 
 
-def test_what_was_counted_is_handed_over_once_and_sums_stay():
+def test_counts_are_drained_once_and_totals_are_kept():
     counters, written = Counters(), []
     counters.add("site-1", 7, up=10, calls=1)
     counters.add("site-1", 7, down=5)

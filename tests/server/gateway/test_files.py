@@ -1,4 +1,4 @@
-"""Which files a site gets and may bring, and what becomes of those that are wrong."""
+"""Which files a site may download and upload, and how invalid uploads are handled."""
 
 import asyncio
 import errno
@@ -42,7 +42,7 @@ def ask(**changes):
     return link.FileAsk(**{"message_id": MESSAGE, "digest": DIGEST, "size_bytes": len(CONTENT), **changes})
 
 
-def bring(files, node, ask, content=CONTENT):
+def upload(files, node, ask, content=CONTENT):
     async def pieces():
         for start in range(0, len(content), 1000):
             yield content[start : start + 1000]
@@ -61,7 +61,7 @@ def left(files):
     return [path for path in files.directory.rglob("*") if path.is_file()]
 
 
-def test_a_site_gets_the_rest_of_a_model_that_its_message_names_and_no_other(files):
+def test_a_site_can_resume_the_download_of_its_own_model_only(files):
     (files.directory / "7").mkdir()
     (files.directory / "7" / DIGEST).write_bytes(CONTENT)
     assert get(files, node(digest=DIGEST), ask(offset=5000)) == CONTENT[5000:]
@@ -70,20 +70,20 @@ def test_a_site_gets_the_rest_of_a_model_that_its_message_names_and_no_other(fil
             get(files, stranger, ask())
 
 
-def test_a_name_that_leads_elsewhere_is_no_file(files, tmp_path):
+def test_a_path_traversal_digest_is_refused(files, tmp_path):
     (tmp_path / "secret").write_bytes(b"secret")
     with pytest.raises(RefusedError, match="belongs to no message"):
         get(files, node(), ask(digest="../../secret"))
-    with pytest.raises(RefusedError, match="no SHA-256"):
-        bring(files, node(), ask(digest="../../secret"))
+    with pytest.raises(RefusedError, match="not a SHA-256"):
+        upload(files, node(), ask(digest="../../secret"))
 
 
-def test_an_update_is_taken_once_and_has_its_name_when_it_is_whole(files):
+def test_an_upload_is_resumed_and_gets_its_final_name_when_complete(files):
     berlin = node()
-    state = bring(files, berlin, ask(), CONTENT[:4000])
+    state = upload(files, berlin, ask(), CONTENT[:4000])
     assert not state.is_whole
     assert files.find(berlin, ask()).offset == 4000
-    assert bring(files, berlin, ask(offset=4000), CONTENT[4000:]).is_whole
+    assert upload(files, berlin, ask(offset=4000), CONTENT[4000:]).is_whole
     assert [path.name for path in left(files)] == [f"{MESSAGE}.{DIGEST}"]
     assert files.find(berlin, ask()).is_whole
 
@@ -91,29 +91,29 @@ def test_an_update_is_taken_once_and_has_its_name_when_it_is_whole(files):
 @pytest.mark.parametrize(
     ("asked", "content", "words"),
     [
-        ({"message_id": "n" * 64}, CONTENT, "was not delivered to site berlin, or is answered"),
-        ({"size_bytes": 2 << 20}, CONTENT, "a file of 2 MiB, at most 1 are taken"),
-        ({"size_bytes": 5000}, CONTENT, "a file of 5000 bytes has more than that"),
+        ({"message_id": "n" * 64}, CONTENT, "was not delivered to site berlin, or is already answered"),
+        ({"size_bytes": 2 << 20}, CONTENT, "the file has 2 MiB; the limit is 1 MiB"),
+        ({"size_bytes": 5000}, CONTENT, "the file exceeds its declared size of 5000 bytes"),
     ],
 )
-def test_what_no_message_asked_for_or_is_too_long_is_refused(files, asked, content, words):
+def test_an_unrequested_or_oversized_upload_is_refused(files, asked, content, words):
     with pytest.raises(RefusedError, match=words):
-        bring(files, node(), ask(**asked), content)
+        upload(files, node(), ask(**asked), content)
     assert not [path for path in left(files) if not path.name.endswith(".part")]
 
 
-def test_a_file_that_is_not_what_its_digest_says_leaves_nothing(files):
-    state = bring(files, node(), ask(), bytes(len(CONTENT)))
+def test_a_file_that_does_not_match_its_digest_is_deleted(files):
+    state = upload(files, node(), ask(), bytes(len(CONTENT)))
     assert state.status == growing.DAMAGED
     assert (
         state.refusal
-        == f"the file that came is {hashlib.sha256(bytes(len(CONTENT))).hexdigest()[:16]}…, its name "
-        + (f"is {DIGEST[:16]}…")
+        == f"the received file has the digest {hashlib.sha256(bytes(len(CONTENT))).hexdigest()[:16]}…, "
+        + (f"expected {DIGEST[:16]}…")
     )
     assert left(files) == []
 
 
-def test_a_full_disk_keeps_what_came_and_takes_the_rest_later(files, monkeypatch):
+def test_an_upload_interrupted_by_a_full_disk_can_be_resumed(files, monkeypatch):
     def full(descriptor, piece):
         if os.fstat(descriptor).st_size >= 3000:
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -122,14 +122,14 @@ def test_a_full_disk_keeps_what_came_and_takes_the_rest_later(files, monkeypatch
     write = os.write
     monkeypatch.setattr(growing.os, "write", full)
     with pytest.raises(StorageError, match="No space left on device"):
-        bring(files, node(), ask())
+        upload(files, node(), ask())
     monkeypatch.undo()
     offset = files.find(node(), ask()).offset
     assert offset == 3000
-    assert bring(files, node(), ask(offset=offset), CONTENT[offset:]).is_whole
+    assert upload(files, node(), ask(offset=offset), CONTENT[offset:]).is_whole
 
 
-def test_the_files_of_a_run_go_an_hour_after_its_serverapp(files):
+def test_the_files_of_a_run_are_deleted_an_hour_after_its_serverapp_disconnects(files):
     for run in ("7", "8"):
         (files.directory / run).mkdir()
         (files.directory / run / DIGEST).write_bytes(CONTENT)
@@ -141,9 +141,9 @@ def test_the_files_of_a_run_go_an_hour_after_its_serverapp(files):
 
 def test_a_site_has_one_file_for_a_message_and_none_for_that_of_another_site(files):
     for other in (b"a", b"b"):
-        bring(files, node(), ask(digest=hashlib.sha256(other).hexdigest(), size_bytes=1), other)
-    bring(files, node(), ask(digest="0" * 64), CONTENT[:100])
-    bring(files, node(), ask())
+        upload(files, node(), ask(digest=hashlib.sha256(other).hexdigest(), size_bytes=1), other)
+    upload(files, node(), ask(digest="0" * 64), CONTENT[:100])
+    upload(files, node(), ask())
     with pytest.raises(RefusedError, match="not delivered to site paris"):
-        bring(files, Node("paris", 5, b""), ask(digest="1" * 64))
+        upload(files, Node("paris", 5, b""), ask(digest="1" * 64))
     assert [path.name for path in left(files)] == [f"{MESSAGE}.{DIGEST}"]

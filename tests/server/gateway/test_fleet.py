@@ -25,9 +25,9 @@ def test_a_call_that_no_site_may_make_is_unknown(method):
 
 
 @pytest.mark.parametrize("method", sorted(fleet.METHODS))
-def test_a_body_that_is_too_large_is_not_looked_at(method):
+def test_an_oversized_body_is_not_parsed(method):
     known = fleet.METHODS[method]
-    with pytest.raises(RefusedError, match=f"at most {known.longest_bytes} are taken"):
+    with pytest.raises(RefusedError, match=f"at most {known.longest_bytes} are accepted"):
         fleet.parse(method, b"\0" * (known.longest_bytes + 1), fleet.METHODS)
 
 
@@ -55,7 +55,7 @@ def test_a_length_is_written_as_protobuf_writes_it(value):
 
 
 @given(st.binary(max_size=300))
-def test_an_object_behind_its_head_is_the_message_that_flower_expects(content):
+def test_an_object_appended_to_its_header_is_the_message_that_flower_expects(content):
     request = message_pb2.PushObjectRequest(node=node_pb2.Node(node_id=3), run_id=2**63, object_id="ab", session_id="s")
     whole = request.SerializeToString() + field_header(4, len(content)) + content
     request.object_content = content
@@ -93,17 +93,17 @@ def test_a_model_that_many_nodes_get_is_kept_once():
     assert len(first[1]) == 101
 
 
-def test_an_empty_answer_has_no_mail():
+def test_an_empty_response_has_no_message():
     assert fleet.mail(b"") is None
     assert fleet.mail(fleet_pb2.PullMessagesResponse().SerializeToString()) is None
 
 
-def test_mail_is_read_with_what_its_reply_needs():
+def test_a_message_is_parsed_with_the_fields_that_its_reply_needs():
     mail = fleet.mail(mail_for(4))
     assert (mail.message_id, mail.run_id, mail.expires_s) == ("m1", 7, 1e9 + 60.0)
 
 
-def test_a_reply_that_is_not_one_is_refused():
+def test_a_malformed_reply_is_refused():
     with pytest.raises(RefusedError, match="exactly one reply"):
         fleet.reply(fleet_pb2.PushMessagesRequest())
     other = fleet_pb2.PushMessagesRequest(
@@ -122,11 +122,11 @@ def test_a_lost_message_is_answered_with_an_error_in_the_nodes_name():
     body = fleet_pb2.PullMessagesResponse(
         messages_list=[head], message_object_trees=[message_pb2.ObjectTree(object_id=message.object_id)]
     ).SerializeToString()
-    announce, object_id, content = fleet.error_reply(fleet.mail(body).head, messages.CRASHED, "the power went")
+    announce, object_id, content = fleet.error_reply(fleet.mail(body).head, messages.CRASHED, "power failure")
     request = fleet.parse("push-messages", announce, fleet.METHODS)
     reply = fleet.reply(request)
     assert (reply.reply_to, reply.src_node_id, reply.message_id) == (message.object_id, 11, object_id)
-    assert request.messages_list[0].error.reason == "the power went"
+    assert request.messages_list[0].error.reason == "power failure"
     assert hashlib.sha256(content).hexdigest() == object_id
 
 

@@ -1,4 +1,4 @@
-"""The gateway in front of a real SuperLink, with a site that is played call by call."""
+"""The gateway in front of a real SuperLink, with a scripted site."""
 
 import contextlib
 import os
@@ -30,7 +30,7 @@ def status_of(centre, name):
     return {node.name: node.status for node in centre.control.nodes()}[name]
 
 
-def test_a_run_through_the_gateway_hears_of_each_reply(running, run):
+def test_a_run_through_the_gateway_receives_each_reply(running, run):
     name = running.pair[0]
     with player(running, name) as site:
         site.activate()
@@ -49,7 +49,7 @@ def test_a_run_through_the_gateway_hears_of_each_reply(running, run):
     assert 12 * 2**20 < up < 13 * 2**20
 
 
-def test_a_site_that_is_early_for_an_object_gets_it_when_it_is_there(running, run):
+def test_a_download_waits_for_an_object_that_is_still_being_uploaded(running, run):
     with player(running, running.pair[0]) as site:
         site.activate()
         for _ in range(3):
@@ -64,7 +64,7 @@ def test_a_site_that_is_early_for_an_object_gets_it_when_it_is_there(running, ru
             site.answer(mail, message)
 
 
-def test_a_message_whose_answer_was_lost_is_given_again_and_a_confirmed_one_is_not(running, run):
+def test_an_unconfirmed_message_is_redelivered_and_a_confirmed_one_is_not(running, run):
     with player(running, running.pair[0]) as site:
         site.activate()
         lost = site.wait_for_mail()
@@ -84,12 +84,12 @@ def test_a_restarted_site_is_accepted_again_and_reports_its_lost_message(running
         mail = site.wait_for_mail()
         site.receive(mail)
         site.confirm(mail)
-        site.activate()  # as after a power cut: nobody said goodbye
+        site.activate()  # as after a power cut: the node never deactivated
         (came,) = run.rounds()
-    assert list(came["failed"].values()) == ["the site was restarted while it worked on this"]
+    assert list(came["failed"].values()) == ["the site was restarted while it was processing this message"]
 
 
-def test_a_restarted_site_whose_link_holds_the_reply_goes_on(running, run):
+def test_a_restarted_site_whose_link_holds_the_reply_can_still_send_it(running, run):
     with player(running, running.pair[0]) as site:
         site.activate()
         mail = site.wait_for_mail()
@@ -101,7 +101,7 @@ def test_a_restarted_site_whose_link_holds_the_reply_goes_on(running, run):
     assert came["failed"] == {}
 
 
-def test_a_gateway_that_is_replaced_in_the_middle_knows_what_was_delivered(running, run):
+def test_a_restarted_gateway_restores_its_deliveries(running, run):
     with player(running, running.pair[0]) as site:
         site.activate()
         mail = site.wait_for_mail()
@@ -122,8 +122,8 @@ def test_a_gateway_that_is_replaced_in_the_middle_knows_what_was_delivered(runni
         assert (came["missing"], came["failed"]) == (0, {})
 
 
-def test_mail_that_a_gateway_had_asked_for_when_it_died_is_given_by_the_next(running, run):
-    """SuperLink hands a message out once, and here to somebody who dies before he can write it down."""
+def test_a_message_lost_in_a_gateway_crash_is_requeued_by_the_next_gateway(running, run):
+    """SuperLink delivers a message only once, here to a client that crashes before recording it."""
     name = running.pair[0]
     with player(running, name) as site, bare_player(running, name) as asker:
         site.activate()
@@ -142,7 +142,7 @@ def test_mail_that_a_gateway_had_asked_for_when_it_died_is_given_by_the_next(run
 
 
 def take_and_train(site, seed):
-    """A message, taken and confirmed, and a reply that shares no object with it."""
+    """Receive and confirm a message, and build a reply that shares no object with it."""
     mail = site.wait_for_mail()
     message = site.receive(mail)
     site.confirm(mail)
@@ -150,8 +150,8 @@ def take_and_train(site, seed):
     return mail, make_reply(message, RecordDict({"arrays": ArrayRecord([own])}))
 
 
-def test_an_upload_goes_on_when_the_serverapp_has_taken_the_head_of_the_reply(running, run):
-    """SuperLink then knows the message no more: it would say that it wants nothing, and the round would wait."""
+def test_an_upload_continues_after_the_serverapp_has_pulled_the_reply_header(running, run):
+    """SuperLink has then forgotten the message and would request no objects, so the round would hang."""
     with player(running, running.pair[0]) as site:
         site.activate()
         mail, reply = take_and_train(site, seed=1)
@@ -167,8 +167,8 @@ def test_an_upload_goes_on_when_the_serverapp_has_taken_the_head_of_the_reply(ru
     assert (came["missing"], came["failed"]) == (0, {})
 
 
-def test_an_upload_begins_when_superlinks_answer_to_the_head_died_and_the_serverapp_has_taken_the_head(running, run):
-    """Nobody then knows the session, and SuperLink says that it wants nothing."""
+def test_an_upload_starts_when_the_announcement_response_was_lost_and_the_header_was_pulled(running, run):
+    """The session ID is then lost, and SuperLink requests no objects."""
     with player(running, running.pair[0]) as site, bare_player(running, running.pair[0]) as unheard:
         site.activate()
         mail, reply = take_and_train(site, seed=3)
@@ -183,8 +183,8 @@ def test_an_upload_begins_when_superlinks_answer_to_the_head_died_and_the_server
     assert (came["missing"], came["failed"]) == (0, {})
 
 
-def test_an_upload_that_was_cut_for_longer_than_flower_keeps_half_a_reply_is_told_to_the_run_at_once(running, run):
-    """Flower throws away what is older than three minutes; the run hears of that, and the site is free again."""
+def test_an_upload_whose_session_expired_is_reported_to_the_run_at_once(running, run):
+    """Flower discards a partial reply after three minutes; the run gets an error, and the site is free again."""
     with player(running, running.pair[0]) as site:
         site.activate()
         mail, reply = take_and_train(site, seed=2)
@@ -222,7 +222,7 @@ def is_back(site):
         return False
 
 
-def test_superlink_is_killed_in_the_middle_and_the_run_goes_on(running, run):
+def test_a_run_continues_after_superlink_is_killed(running, run):
     with player(running, running.pair[0]) as site:
         site.activate()
         mail = site.wait_for_mail()
@@ -247,7 +247,7 @@ def test_superlink_is_killed_in_the_middle_and_the_run_goes_on(running, run):
 
 
 def patiently(do, within_s=60):
-    """As a SuperNode does: 503 is tried again."""
+    """Retry on status 503, as a SuperNode does."""
     deadline = time.monotonic() + within_s
     while True:
         try:
@@ -258,7 +258,7 @@ def patiently(do, within_s=60):
             time.sleep(0.3)
 
 
-def test_a_revoked_site_hears_so_while_it_waits_and_is_refused_from_then_on(running):
+def test_revocation_ends_a_long_poll_and_refuses_later_calls(running):
     name, other = running.pair
     with player(running, name) as site, player(running, other) as honest:
         site.activate()
@@ -333,7 +333,7 @@ def test_a_quarantined_site_stays_connected_and_gets_no_work(running):
         wait_until(lambda: status_of(running, name) == "online")
 
 
-def test_a_silent_site_is_offline_after_the_time_that_is_set_and_online_again_when_it_calls(running):
+def test_a_silent_site_goes_offline_after_the_timeout_and_online_when_it_calls(running):
     name = running.pair[0]
     with player(running, name) as site:
         site.activate()
@@ -344,7 +344,7 @@ def test_a_silent_site_is_offline_after_the_time_that_is_set_and_online_again_wh
         wait_until(lambda: status_of(running, name) == "online", 30)
 
 
-def test_a_supernode_that_an_earlier_superlink_gave_its_number_is_told_to_begin_anew(running):
+def test_a_supernode_with_a_stale_node_id_is_made_to_restart(running):
     with player(running, running.pair[0]) as site:
         site.activate()
         site.node.node_id += 1
@@ -356,19 +356,19 @@ def test_a_supernode_that_an_earlier_superlink_gave_its_number_is_told_to_begin_
         assert site.heartbeat()
 
 
-def test_a_clock_that_is_an_hour_off_is_said_plainly(running):
+def test_an_hour_of_clock_skew_is_reported(running):
     import datetime
 
     with player(running, running.pair[0]) as site:
         reply = site.stub.Hello(link.HelloRequest(clock_s=time.time() + 3600))
         assert "clock is 3600 s ahead of" in reply.message
         late = datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=1)
-        with pytest.raises(Refused, match=r"made 36.. s ago by our clock: are both right"):
+        with pytest.raises(Refused, match=r"created 36.. s ago by the centre's clock; check both clocks"):
             site.activate(signature=site.site.signature(at=late))
 
 
-def test_an_object_that_comes_slowly_is_collected_first(running, run, monkeypatch):
-    """Its signature would be too old at its end, and SuperLink would be kept busy meanwhile."""
+def test_a_slow_upload_is_spooled_first(running, run, monkeypatch):
+    """Otherwise its signature would expire, and it would occupy a connection to SuperLink meanwhile."""
     from server.gateway import uploads
 
     monkeypatch.setattr(uploads, "AHEAD_BYTES", 1000)

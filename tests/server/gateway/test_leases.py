@@ -40,7 +40,7 @@ def leases(nodes, superlink, **config):
     return Leases(GatewayConfig(**config), nodes, superlink.beat, superlink.end)
 
 
-def test_a_node_that_was_heard_of_is_brought_online_and_then_left_alone(nodes):
+def test_a_node_that_called_gets_one_heartbeat_per_interval(nodes):
     superlink, node = SuperLink(), add(nodes)
     it = leases(nodes, superlink)
     for _ in range(5):
@@ -55,7 +55,7 @@ def test_the_interval_grows_with_the_number_of_nodes_so_that_the_rate_does_not(n
         add(nodes, number)
     it = leases(nodes, superlink, heartbeats_per_s=4.0)
     asyncio.run(it.tick())
-    assert len(superlink.beats) <= 17  # what is saved up
+    assert len(superlink.beats) <= 17  # the token bucket's burst
     assert it.interval_s == 250.0
 
 
@@ -73,7 +73,7 @@ def test_a_node_that_has_been_silent_is_offline_at_once(nodes):
     assert len(superlink.beats) == 2
 
 
-def test_a_node_whose_question_is_being_held_is_not_silent(nodes):
+def test_a_node_with_an_open_long_poll_is_not_silent(nodes):
     superlink, node = SuperLink(), add(nodes)
     it = leases(nodes, superlink)
     asyncio.run(it.tick())
@@ -82,14 +82,14 @@ def test_a_node_whose_question_is_being_held_is_not_silent(nodes):
     assert superlink.ended == []
 
 
-def test_without_a_fresh_signature_nothing_can_be_said(nodes):
+def test_no_heartbeat_is_sent_without_a_fresh_signature(nodes):
     superlink, node = SuperLink(), add(nodes)
     node.signed_at -= 300
     asyncio.run(leases(nodes, superlink).tick())
     assert superlink.beats == []
 
 
-def test_a_node_that_said_goodbye_is_not_brought_back(nodes):
+def test_a_node_that_deactivated_itself_stays_offline(nodes):
     superlink, node = SuperLink(), add(nodes)
     node.has_left = True
     asyncio.run(leases(nodes, superlink).tick())
@@ -107,7 +107,7 @@ def test_a_quarantined_node_is_taken_offline(nodes):
     assert len(superlink.beats) == 1
 
 
-def test_a_superlink_that_is_away_is_asked_again_in_a_few_seconds(nodes):
+def test_a_failed_heartbeat_is_retried_after_a_few_seconds(nodes):
     superlink, node = SuperLink(), add(nodes)
     superlink.is_there = False
     it = leases(nodes, superlink)

@@ -19,7 +19,7 @@ def test_a_bucket_never_saves_more_than_its_burst():
 def test_a_site_that_is_a_little_too_fast_waits_and_one_that_is_far_too_fast_is_refused():
     limits = SiteLimits(GatewayConfig(calls_per_s=2.0, calls_burst=1, calls_at_once=1000))
     delays = [limits.enter() for _ in range(11)]
-    with pytest.raises(RefusedError, match="more than 2 calls a second"):
+    with pytest.raises(RefusedError, match="more than 2 calls per second"):
         limits.enter()
     assert delays[0] == 0.0
     assert 4.0 < delays[-1] <= 5.0
@@ -35,11 +35,11 @@ def test_a_refused_call_does_not_make_the_next_one_wait_longer():
     assert limits._calls.delay_s() < 7.0
 
 
-def test_a_site_has_only_so_many_calls_open():
+def test_concurrent_calls_of_a_site_are_limited():
     limits = SiteLimits(GatewayConfig(calls_at_once=4))
     for _ in range(4):
         limits.enter()
-    with pytest.raises(RefusedError, match="4 calls of this site are open"):
+    with pytest.raises(RefusedError, match="this site has 4 calls open"):
         limits.enter()
     limits.leave()
     limits.enter()
@@ -55,6 +55,6 @@ def test_a_site_has_only_so_many_calls_open():
         ({"polls_per_s": 0.0}, "gateway.polls_per_s is 0.0, must be above 0"),
     ],
 )
-def test_a_bound_that_cannot_hold_is_refused_by_name(keys, complaint):
+def test_an_invalid_limit_is_refused_with_its_key(keys, complaint):
     with pytest.raises(ConfigError, match=complaint.replace("[", r"\[")):
         GatewayConfig(**keys)

@@ -1,6 +1,6 @@
-"""The postbox with a SuperLink that only counts: its own loop, real time, generous bounds.
+"""Long polls against a fake SuperLink that counts requests, with a real event loop and generous timeouts.
 
-Each scenario says whether the gateway can see who has mail.
+Each scenario chooses whether the gateway can read SuperLink's database of pending messages.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from server.settings.gateway import GatewayConfig
 
 
 class Counting:
-    """Stands for SuperLink: has mail for some nodes, once, and counts who was asked for."""
+    """A fake SuperLink that delivers each node's message once and records which nodes were polled."""
 
     def __init__(self, *, noticed=False, readable=True):
         self.mail, self.asked, self.noticed, self.status = {}, [], noticed, 200
@@ -39,7 +39,7 @@ def node(number):
 
 
 @contextlib.asynccontextmanager
-async def postbox(superlink, **config):
+async def long_polls(superlink, **config):
     box = LongPolls(GatewayConfig(**config), superlink.ask, superlink.undelivered)
     task = asyncio.create_task(box.run())
     yield box
@@ -52,23 +52,23 @@ async def until(condition, timeout_s=20):
             await asyncio.sleep(0.01)
 
 
-both_ways = pytest.mark.parametrize("readable", [True, False], ids=["seen", "asked in turn"])
+both_ways = pytest.mark.parametrize("readable", [True, False], ids=["database", "round-robin"])
 
 
 @both_ways
-def test_a_node_that_has_mail_is_answered_when_it_asks(readable):
+def test_a_pending_message_is_returned_to_a_long_poll(readable):
     async def scenario():
         superlink = Counting(readable=readable)
         superlink.mail[1] = b"hello"
-        async with postbox(superlink) as box:
+        async with long_polls(superlink) as box:
             return await box.wait(node(1), 20)
 
     assert asyncio.run(scenario()).body == b"hello"
 
 
-def test_a_question_is_held_for_as_long_as_it_says_and_then_answered_empty():
+def test_a_long_poll_returns_empty_after_its_hold_time():
     async def scenario():
-        async with postbox(Counting()) as box:
+        async with long_polls(Counting()) as box:
             began = asyncio.get_running_loop().time()
             answer = await box.wait(node(1), 0.5)
             return answer, asyncio.get_running_loop().time() - began, box.waiting
@@ -79,11 +79,11 @@ def test_a_question_is_held_for_as_long_as_it_says_and_then_answered_empty():
 
 
 @both_ways
-def test_a_notice_asks_for_exactly_the_nodes_that_it_names_and_at_once(readable):
+def test_a_notice_immediately_polls_exactly_the_nodes_that_it_names(readable):
     async def scenario():
         superlink = Counting(noticed=True, readable=readable)
-        # So slow that nothing is asked for by itself after the first look.
-        async with postbox(superlink, polls_per_s=0.001, busy_polls_per_s=0.001) as box:
+        # The rates are so low that no round-robin poll follows the first one.
+        async with long_polls(superlink, polls_per_s=0.001, busy_polls_per_s=0.001) as box:
             waits = {number: asyncio.create_task(box.wait(node(number), 60)) for number in range(50)}
             await until(lambda: box.waiting == 50 and (readable or superlink.asked))
             superlink.asked.clear()
@@ -105,7 +105,7 @@ def test_a_notice_asks_for_exactly_the_nodes_that_it_names_and_at_once(readable)
 def test_a_notice_for_a_node_that_does_not_wait_yet_is_kept_for_it(readable):
     async def scenario():
         superlink = Counting(noticed=True, readable=readable)
-        async with postbox(superlink, polls_per_s=0.001, busy_polls_per_s=0.001) as box:
+        async with long_polls(superlink, polls_per_s=0.001, busy_polls_per_s=0.001) as box:
             await box.wait(node(1), 0.1)
             superlink.mail[1] = b"later"
             box.notice([1])
@@ -115,14 +115,14 @@ def test_a_notice_for_a_node_that_does_not_wait_yet_is_kept_for_it(readable):
     assert asyncio.run(scenario()).body == b"later"
 
 
-def test_idle_nodes_cost_superlink_nothing_while_the_gateway_sees_who_has_mail():
+def test_idle_nodes_are_not_polled_while_the_database_is_readable():
     async def scenario():
         superlink = Counting()
-        async with postbox(superlink) as box:
+        async with long_polls(superlink) as box:
             waits = {number: asyncio.create_task(box.wait(node(number), 60)) for number in range(1000)}
             await until(lambda: superlink.looks >= 3)
             assert superlink.asked == []
-            superlink.mail |= {7: b"seven", 11: b"eleven"}  # and nobody tells
+            superlink.mail |= {7: b"seven", 11: b"eleven"}  # without a notice
             async with asyncio.timeout(5):
                 answers = [await waits[7], await waits[11]]
             for wait in waits.values():
@@ -134,10 +134,10 @@ def test_idle_nodes_cost_superlink_nothing_while_the_gateway_sees_who_has_mail()
     assert asked == [7, 11]
 
 
-def test_a_database_that_cannot_be_read_for_a_while_is_told_once_and_read_again(caplog):
+def test_an_unreadable_database_is_logged_once_and_used_again_later(caplog):
     async def scenario():
         superlink = Counting(readable=False)
-        async with postbox(superlink, polls_per_s=0.001, busy_polls_per_s=0.001) as box:
+        async with long_polls(superlink, polls_per_s=0.001, busy_polls_per_s=0.001) as box:
             await until(lambda: superlink.looks >= 3)
             superlink.readable = True
             superlink.mail |= dict.fromkeys(range(20), b"mail")
@@ -145,11 +145,13 @@ def test_a_database_that_cannot_be_read_for_a_while_is_told_once_and_read_again(
                 return [(await box.wait(node(number), 60)).body for number in range(20)]
 
     assert asyncio.run(scenario()) == [b"mail"] * 20
-    assert [record.message.partition(",")[0] for record in caplog.records] == ["sites are asked for in turn"]
+    assert [record.message.partition(":")[0] for record in caplog.records] == [
+        "cannot check for pending messages; polling sites round-robin"
+    ]
 
 
 class Clock:
-    """Turns at moments that the test chooses."""
+    """Drives the round-robin fallback with a fake clock."""
 
     def __init__(self, monkeypatch, **config):
         self.now = 1000.0
@@ -157,7 +159,7 @@ class Clock:
         self.turns = Turns(GatewayConfig(**config))
 
     def taken(self, waiting, seconds):
-        """Who is asked for, in order."""
+        """Return the nodes that are polled within a period, in order."""
         found = []
         for _ in range(round(seconds / LOOK_S)):
             found += self.turns.take(waiting)
@@ -166,14 +168,14 @@ class Clock:
 
 
 @pytest.mark.variant
-def test_in_turn_everybody_is_asked_for_within_the_rate(monkeypatch):
+def test_round_robin_polls_every_node_within_the_rate(monkeypatch):
     clock = Clock(monkeypatch, polls_per_s=5.0)
     taken = clock.taken(range(1000), 210)
-    assert len(taken) == pytest.approx(5 * 210, abs=6)  # the rate, and what was saved up
+    assert len(taken) == pytest.approx(5 * 210, abs=6)  # the rate plus the burst
     assert set(taken) == set(range(1000))
 
 
-def test_in_turn_a_node_that_comes_and_goes_is_not_forgotten(monkeypatch):
+def test_round_robin_does_not_starve_a_node_that_waits_intermittently(monkeypatch):
     clock = Clock(monkeypatch, polls_per_s=1.0)
     taken = []
     for _ in range(20):  # each half waits while the other one does not
@@ -181,12 +183,12 @@ def test_in_turn_a_node_that_comes_and_goes_is_not_forgotten(monkeypatch):
     assert set(taken) == set(range(20))
 
 
-def test_in_turn_a_few_idle_nodes_are_asked_for_every_two_seconds(monkeypatch):
+def test_round_robin_polls_a_few_idle_nodes_every_two_seconds(monkeypatch):
     assert len(Clock(monkeypatch).taken(range(3), 20)) == pytest.approx(3 * 10, abs=3)
 
 
 @pytest.mark.variant
-def test_in_turn_mail_that_nobody_told_of_makes_the_gateway_ask_faster_most_of_all_for_who_had_it(monkeypatch):
+def test_round_robin_speeds_up_after_an_unannounced_message_most_of_all_for_its_node(monkeypatch):
     clock = Clock(monkeypatch, polls_per_s=0.5, busy_polls_per_s=40.0)
     clock.taken(range(1000), 5)
     clock.turns.expect(3)
@@ -196,13 +198,13 @@ def test_in_turn_mail_that_nobody_told_of_makes_the_gateway_ask_faster_most_of_a
     assert len(clock.taken(range(1000), 100)) < 40 * 31 + 0.5 * 71  # a minute later it is as before
 
 
-def test_a_site_that_is_refused_while_it_waits_hears_so_at_once():
+def test_a_site_that_loses_admission_during_a_long_poll_is_refused_at_once():
     def check(waiting):
         if waiting.node_id == 2:
             raise RefusedError("site-2 is revoked")
 
     async def scenario():
-        async with postbox(Counting()) as box:
+        async with long_polls(Counting()) as box:
             first, second = (asyncio.create_task(box.wait(node(number), 60)) for number in (1, 2))
             await until(lambda: box.waiting == 2)
             box.recheck(check)
@@ -214,10 +216,10 @@ def test_a_site_that_is_refused_while_it_waits_hears_so_at_once():
     asyncio.run(scenario())
 
 
-def test_a_node_that_asks_twice_is_answered_once_with_mail():
+def test_a_second_long_poll_replaces_the_first():
     async def scenario():
         superlink = Counting(noticed=True)
-        async with postbox(superlink, polls_per_s=0.001, busy_polls_per_s=0.001) as box:
+        async with long_polls(superlink, polls_per_s=0.001, busy_polls_per_s=0.001) as box:
             first = asyncio.create_task(box.wait(node(1), 60))
             await until(lambda: box.waiting == 1)
             second = asyncio.create_task(box.wait(node(1), 60))
@@ -231,11 +233,11 @@ def test_a_node_that_asks_twice_is_answered_once_with_mail():
 
 
 @both_ways
-def test_a_superlink_that_is_away_does_not_end_the_wait(readable):
+def test_a_superlink_outage_does_not_end_a_long_poll(readable):
     async def scenario():
         superlink = Counting(readable=readable)
         superlink.status, superlink.mail = 503, {1: b"back"}
-        async with postbox(superlink) as box:
+        async with long_polls(superlink) as box:
             wait = asyncio.create_task(box.wait(node(1), 30))
             await until(lambda: len(superlink.asked) >= 2)
             assert not wait.done()
@@ -250,7 +252,7 @@ def test_a_signature_that_superlink_refuses_ends_the_wait():
     async def scenario():
         superlink = Counting()
         superlink.status, superlink.mail = 401, {1: b"mail"}
-        async with postbox(superlink) as box:
+        async with long_polls(superlink) as box:
             return await box.wait(node(1), 30)
 
     assert asyncio.run(scenario()).status == 401

@@ -44,9 +44,9 @@ def reply(node, **changes):
 
 def test_a_signature_of_another_key_is_refused(node):
     node.sign(link.Signature(public_key=base64.b64encode(b"KEY 1\n").decode()))
-    with pytest.raises(RefusedError, match="not the one of site site-1"):
+    with pytest.raises(RefusedError, match="does not belong to site site-1"):
         node.sign(link.Signature(public_key=base64.b64encode(b"KEY 2").decode()))
-    with pytest.raises(RefusedError, match="names no key"):
+    with pytest.raises(RefusedError, match="contains no valid public key"):
         node.sign(link.Signature(public_key="%%"))
 
 
@@ -66,7 +66,7 @@ def test_a_reply_to_a_message_of_another_node_is_refused(nodes, node):
 
 def test_a_reply_of_another_run_is_refused(nodes, node):
     nodes.deliver(node, mail(), mail_for(1))
-    with pytest.raises(RefusedError, match="the reply is of run 8, the message is of run 7"):
+    with pytest.raises(RefusedError, match="the reply is for run 8, but the message is from run 7"):
         node.check_reply(reply(node, run_id=8))
 
 
@@ -74,15 +74,15 @@ def test_the_same_reply_may_be_announced_again_and_another_one_may_not(nodes, no
     it = nodes.deliver(node, mail(), mail_for(1))
     nodes.announce(node.check_reply(reply(node)), "r1", "session", ["o1", "o2"])
     assert node.check_reply(reply(node)) is it
-    with pytest.raises(RefusedError, match="has another reply already"):
+    with pytest.raises(RefusedError, match="already has another reply"):
         node.check_reply(reply(node, message_id="r2"))
 
 
-def test_a_reply_that_is_whole_cannot_be_sent_again(nodes, node):
+def test_a_complete_reply_cannot_be_sent_again(nodes, node):
     it = nodes.deliver(node, mail(), mail_for(1))
     nodes.announce(it, "r1", "session", ["o1"])
     nodes.land(node, it)
-    with pytest.raises(RefusedError, match="or is answered"):
+    with pytest.raises(RefusedError, match="or is already answered"):
         node.check_reply(reply(node))
     with pytest.raises(RefusedError, match="no reply of site site-1 has announced object o1"):
         node.pushing(7, "o1")
@@ -103,14 +103,14 @@ def test_only_objects_of_a_nodes_own_messages_can_be_pulled_until_it_has_confirm
         node.check_pull(7, array)
 
 
-def test_a_run_of_which_a_node_has_no_message_is_none_of_its_business(nodes, node):
+def test_a_node_cannot_access_a_run_in_which_it_has_no_message(nodes, node):
     with pytest.raises(RefusedError, match="has no message of run 7"):
         node.check_run(7)
     nodes.deliver(node, mail(), mail_for(1))
     node.check_run(7)
 
 
-def test_a_message_that_was_never_confirmed_is_given_again_but_not_for_ever(nodes, node):
+def test_an_unconfirmed_message_is_redelivered_a_limited_number_of_times(nodes, node):
     it = nodes.deliver(node, mail(), mail_for(1))
     for _ in range(MOST_GIVEN):
         assert node.unconfirmed() is it
@@ -118,14 +118,14 @@ def test_a_message_that_was_never_confirmed_is_given_again_but_not_for_ever(node
     assert node.unconfirmed() is None
 
 
-def test_a_confirmed_answered_or_expired_message_is_not_given_again(nodes, node):
+def test_a_confirmed_answered_or_expired_message_is_not_redelivered(nodes, node):
     nodes.confirm(nodes.deliver(node, mail("m1"), mail_for(1)))
     nodes.announce(nodes.deliver(node, mail("m2"), mail_for(1)), "r", "s", ["o"])
     nodes.deliver(node, mail("m3", expires_s=time.time() - 1), mail_for(1))
     assert node.unconfirmed() is None
 
 
-def test_what_was_delivered_is_known_after_a_restart(nodes, node, path):
+def test_deliveries_are_restored_after_a_restart(nodes, node, path):
     record = tree("record", tree("array"))
     body = mail_for(1, record)
     nodes.deliver(node, mail("m1"), body)
@@ -154,14 +154,14 @@ def test_a_site_with_a_new_node_starts_with_nothing(nodes, node):
     assert len(nodes) == 1
 
 
-def test_the_sweep_drops_what_expired(nodes, node):
+def test_the_sweep_drops_expired_deliveries(nodes, node):
     nodes.deliver(node, mail("m1", expires_s=time.time() - 1), mail_for(1))
     nodes.deliver(node, mail("m2"), mail_for(1))
     nodes.sweep()
     assert set(node.deliveries) == {"m2"}
 
 
-def test_a_ledger_that_is_no_database_says_so(tmp_path):
+def test_a_corrupt_ledger_is_a_storage_error(tmp_path):
     (tmp_path / "ledger.db").write_bytes(b"x" * 5000)
     with pytest.raises(StorageError, match=r"ledger\.db"):
         Ledger(tmp_path / "ledger.db")

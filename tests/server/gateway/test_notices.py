@@ -1,4 +1,4 @@
-"""Both ends of the line between ServerApps and the gateway, over a real unix socket."""
+"""Both ends of the notification channel between ServerApps and the gateway, over a real Unix socket."""
 
 import asyncio
 import json
@@ -48,7 +48,7 @@ def gateway(tmp_path):
     made.close()
 
 
-def test_the_gateway_hears_who_has_mail(gateway):
+def test_the_gateway_is_notified_of_pending_messages(gateway):
     line = GatewayLine(gateway.path, 7)
     line.mail([1, 2**64 - 1])
     wait_until(lambda: gateway.mail == [[1, 2**64 - 1]])
@@ -58,7 +58,7 @@ def test_the_gateway_hears_who_has_mail(gateway):
     wait_until(lambda: not gateway.notices.is_noticed(7))
 
 
-def test_a_run_can_ask_when_owners_allow_work(gateway):
+def test_a_run_can_request_the_training_windows(gateway):
     gateway.notices.heard_of("berlin", ((100.0, 200.0), (300.0, 400.0)))
     gateway.notices.heard_of("porto", ((100.0, 200.0),))
     gateway.notices.heard_of("porto", None)
@@ -67,7 +67,7 @@ def test_a_run_can_ask_when_owners_allow_work(gateway):
     assert GatewayLine(gateway.path.with_name("nobody"), 7).hours() == {}
 
 
-def test_a_run_hears_of_its_own_replies_only(gateway):
+def test_a_run_is_notified_of_its_own_replies_only(gateway):
     mine, other = GatewayLine(gateway.path, 7), GatewayLine(gateway.path, 8)
     mine.mail([1])
     other.mail([1])
@@ -79,7 +79,7 @@ def test_a_run_hears_of_its_own_replies_only(gateway):
     other.close()
 
 
-def test_mail_for_many_nodes_takes_several_lines(gateway):
+def test_a_notice_for_many_nodes_is_split_into_several_lines(gateway):
     line = GatewayLine(gateway.path, 7)
     line.mail(range(25_000))
     wait_until(lambda: sum(map(len, gateway.mail)) == 25_000)
@@ -87,7 +87,7 @@ def test_mail_for_many_nodes_takes_several_lines(gateway):
     line.close()
 
 
-def test_a_command_says_that_the_registry_changed(gateway):
+def test_a_command_can_report_a_registry_change(gateway):
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as command:
         with socket_name(gateway.path) as name:
             command.connect(name)
@@ -96,7 +96,7 @@ def test_a_command_says_that_the_registry_changed(gateway):
 
 
 @pytest.mark.parametrize("line", [b"nonsense\n", b"[]\n", b'{"changed": 1}\n', b'{"mail": "x"}\n', b"x" * 2_000_000])
-def test_a_line_that_says_nothing_ends_that_connection_and_no_other(gateway, line):
+def test_an_invalid_line_ends_only_its_own_connection(gateway, line):
     good = GatewayLine(gateway.path, 7)
     good.mail([1])
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as bad:
@@ -113,7 +113,7 @@ def test_a_line_that_says_nothing_ends_that_connection_and_no_other(gateway, lin
     good.close()
 
 
-def test_without_a_gateway_waiting_is_just_waiting(tmp_path):
+def test_without_a_gateway_waiting_just_sleeps(tmp_path):
     for line in (GatewayLine(None, 7), GatewayLine(tmp_path / "nobody.sock", 7)):
         line.mail([1])
         began = time.monotonic()

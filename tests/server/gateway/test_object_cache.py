@@ -1,4 +1,4 @@
-"""Pieces that several sites get."""
+"""The cache of objects that several sites download."""
 
 import asyncio
 import contextlib
@@ -12,13 +12,13 @@ from server.settings.gateway import MIB
 
 
 class SuperLink:
-    """Answers when it is told to; counts the questions."""
+    """A fake SuperLink that responds once ``may`` is set, and counts the requests."""
 
     def __init__(self, *answers):
-        self.answers, self.questions, self.may = list(answers), 0, asyncio.Event()
+        self.answers, self.requests, self.may = list(answers), 0, asyncio.Event()
 
     async def fetch(self):
-        self.questions += 1
+        self.requests += 1
         await self.may.wait()
         answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
         if isinstance(answer, Exception):
@@ -27,55 +27,55 @@ class SuperLink:
 
 
 def asked_by(sites, *answers, object_id="a", kept=None):
-    """What so many sites get that ask at the same time, and how often SuperLink was asked."""
+    """Request an object for several sites at once; return their results and the number of SuperLink requests."""
 
-    said = []
+    results = []
 
-    async def ask():  # what it returned would be spelt out by Python's handler of Ctrl-C, all 8 MiB
+    async def ask():  # returns nothing, because asyncio's SIGINT handler would format all 8 MiB of a result
         superlink, it = SuperLink(*answers), kept or ObjectCache()
         tasks = [asyncio.ensure_future(it.get(7, object_id, superlink.fetch)) for _ in range(sites)]
         await asyncio.sleep(0)
         superlink.may.set()
-        said.extend((await asyncio.gather(*tasks, return_exceptions=True), superlink.questions))
+        results.extend((await asyncio.gather(*tasks, return_exceptions=True), superlink.requests))
 
     asyncio.run(ask())
-    return tuple(said)
+    return tuple(results)
 
 
 WHOLE = Fetched(200, bytes(100))
 
 
 def test_a_thousand_sites_ask_superlink_once():
-    found, questions = asked_by(1000, WHOLE)
+    found, requests = asked_by(1000, WHOLE)
     assert found == [WHOLE] * 1000
-    assert questions == 1
+    assert requests == 1
 
 
-def test_a_refusal_is_the_askers_alone():
-    found, questions = asked_by(3, Fetched(401, b"your clock"), WHOLE)
+def test_an_error_status_affects_only_the_site_that_fetched():
+    found, requests = asked_by(3, Fetched(401, b"your clock"), WHOLE)
     assert found == [Fetched(401, b"your clock"), WHOLE, WHOLE]
-    assert questions == 2
+    assert requests == 2
 
 
-def test_what_is_not_there_yet_is_shared_and_not_kept():
+def test_a_not_yet_available_response_is_shared_but_not_cached():
     early, kept = Fetched(200, bytes(NO_CONTENT_BYTES)), ObjectCache()
     assert asked_by(3, early, kept=kept) == ([early] * 3, 1)
     assert asked_by(1, WHOLE, kept=kept) == ([WHOLE], 1)
 
 
-def test_a_piece_that_is_too_long_is_left_to_each_site():
+def test_an_oversized_object_is_streamed_to_each_site():
     found, _ = asked_by(3, Fetched(200, None))
     assert found == [Fetched(200, None)] * 3
 
 
-def test_a_superlink_that_dies_is_said_to_who_waits_and_asked_again_later():
+def test_a_connection_error_reaches_all_waiters_and_is_not_cached():
     kept = ObjectCache()
     found, _ = asked_by(2, ConnectionError("gone"), kept=kept)
     assert all(isinstance(it, ConnectionError) for it in found)
     assert asked_by(1, WHOLE, kept=kept) == ([WHOLE], 1)
 
 
-def test_who_gives_up_does_not_take_it_from_the_others():
+def test_a_cancelled_request_does_not_cancel_the_shared_fetch():
     async def ask():
         superlink, it = SuperLink(WHOLE), ObjectCache()
         first, second = (asyncio.ensure_future(it.get(7, "a", superlink.fetch)) for _ in range(2))
@@ -87,7 +87,7 @@ def test_who_gives_up_does_not_take_it_from_the_others():
     assert asyncio.run(ask()) == WHOLE
 
 
-def test_memory_is_bounded_and_the_least_used_goes_first():
+def test_memory_is_bounded_and_the_least_recently_used_object_is_evicted():
     kept, long = ObjectCache(), Fetched(200, bytes(LONGEST_BYTES))
     for number in range(8):
         asked_by(1, long, object_id=str(number), kept=kept)
@@ -98,28 +98,28 @@ def test_memory_is_bounded_and_the_least_used_goes_first():
     assert sum(len(content) for content in kept._kept.values()) <= 64 * MIB
 
 
-def test_what_is_on_its_way_to_slow_sites_is_bounded_too():
+def test_memory_held_for_slow_sites_is_bounded_too():
     kept, long = ObjectCache(), Fetched(200, bytes(LONGEST_BYTES))
     with contextlib.ExitStack() as sites:
         for number in range(9):
-            for _ in range(100):  # the same piece for many sites lies in memory once
+            for _ in range(100):  # an object sent to many sites is in memory only once
                 sites.enter_context(kept.sending(7, str(number), long.content))
         assert asked_by(1, long, object_id="new", kept=kept) == ([Fetched(200, None)], 0)
     assert asked_by(1, long, object_id="new", kept=kept) == ([long], 1)
 
 
-def test_runs_do_not_share_what_has_the_same_name():
+def test_runs_do_not_share_objects_with_the_same_id():
     async def ask():
         superlink, it = SuperLink(WHOLE), ObjectCache()
         superlink.may.set()
         for run_id in (7, 8):
             await it.get(run_id, "a", superlink.fetch)
-        return superlink.questions
+        return superlink.requests
 
     assert asyncio.run(ask()) == 2
 
 
-def test_nothing_is_kept_for_long(monkeypatch: pytest.MonkeyPatch):
+def test_cached_objects_expire(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(object_cache, "KEEP_S", 0.01)
 
     async def ask():
@@ -128,6 +128,6 @@ def test_nothing_is_kept_for_long(monkeypatch: pytest.MonkeyPatch):
         for _ in range(2):
             await it.get(7, "a", superlink.fetch)
             await asyncio.sleep(0.05)
-        return superlink.questions, it._bytes
+        return superlink.requests, it._bytes
 
     assert asyncio.run(ask()) == (2, 0)

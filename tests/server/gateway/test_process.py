@@ -1,4 +1,4 @@
-"""The gateway as the process that ``fl server gateway`` is: its health, its death, its end."""
+"""The ``fl server gateway`` process: health probes, crash recovery and shutdown."""
 
 import os
 import signal
@@ -48,7 +48,7 @@ def health(home, path):
         return client.get(f"http://{home.config().gateway.health}{path}")
 
 
-def test_probes_learn_whether_it_lives_and_whether_superlink_does(home, group):
+def test_probes_report_liveness_and_superlink_readiness(home, group):
     assert health(home, "/live").status_code == 200
     ready = health(home, "/ready")
     assert ready.status_code == 200
@@ -63,26 +63,26 @@ def test_its_socket_and_ledger_are_for_its_owner_only(home, group):
 
 
 def shake_hands(home, version):
-    """The version of TLS that is spoken with somebody who takes only that one, and any suite of it."""
-    spoken = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    spoken.minimum_version = spoken.maximum_version = version
-    spoken.load_verify_locations(home.gateway / "authorities.pem")
-    spoken.set_ciphers("ALL:@SECLEVEL=0")
-    spoken.set_alpn_protocols(["h2"])
+    """Return the TLS version negotiated with a client that offers only that version, with any cipher suite."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = context.maximum_version = version
+    context.load_verify_locations(home.gateway / "authorities.pem")
+    context.set_ciphers("ALL:@SECLEVEL=0")
+    context.set_alpn_protocols(["h2"])
     host, _, port = home.config().gateway.listen[0].rpartition(":")
     plain = socket.create_connection((host, int(port)), timeout=10)
-    with plain, spoken.wrap_socket(plain, server_hostname=GATEWAY_NAME) as done:
+    with plain, context.wrap_socket(plain, server_hostname=GATEWAY_NAME) as done:
         return done.version()
 
 
-def test_tls_1_3_is_spoken_and_nothing_older(home, group):
+def test_only_tls_1_3_is_accepted(home, group):
     assert shake_hands(home, ssl.TLSVersion.TLSv1_3) == "TLSv1.3"
     for version in (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_1):
         with pytest.raises(OSError, match=r"(?i)handshake|alert|reset|eof|protocol|version"):
             shake_hands(home, version)
 
 
-def test_a_gateway_that_is_killed_is_back_and_a_serverapp_finds_it_again(home, group):
+def test_a_killed_gateway_is_restarted_and_a_serverapp_reconnects(home, group):
     line = GatewayLine(home.socket, 7)
     line.mail([1])
     assert line.is_open
@@ -101,7 +101,7 @@ def test_a_gateway_that_is_killed_is_back_and_a_serverapp_finds_it_again(home, g
     line.close()
 
 
-def test_superlink_away_makes_it_unready_but_not_dead(home, group):
+def test_a_superlink_outage_fails_readiness_but_not_liveness(home, group):
     child = group.children["superlink"]
     os.kill(child.process.pid, signal.SIGSTOP)
     try:
@@ -112,7 +112,7 @@ def test_superlink_away_makes_it_unready_but_not_dead(home, group):
     wait_until(lambda: health(home, "/ready").status_code == 200)
 
 
-def test_it_ends_when_it_is_asked_to(home, group):
+def test_the_gateway_exits_cleanly_on_sigterm(home, group):
     child = group.children[GATEWAY]
     child.process.terminate()
     assert child.process.wait(20) == 0

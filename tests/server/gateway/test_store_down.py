@@ -1,4 +1,4 @@
-"""The gateway while the centre's store is away: everybody waits, nobody is sent off, and one line is said."""
+"""While the store is unavailable, the gateway makes sites retry instead of rejecting them, and logs that once."""
 
 import logging
 import time
@@ -33,7 +33,7 @@ def code_of(joined, port):
 
 
 @pytest.mark.slow
-def test_sites_wait_while_postgresql_is_away_and_a_revocation_holds_when_it_is_back(tmp_path, monkeypatch, caplog):
+def test_sites_retry_during_a_postgresql_outage_and_a_revocation_holds_afterwards(tmp_path, monkeypatch, caplog):
     if programs() is None:
         pytest.skip("no PostgreSQL is installed")
     server = PostgresServer()

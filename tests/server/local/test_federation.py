@@ -32,7 +32,7 @@ def test_a_wrong_option_is_refused_with_its_value(tmp_path, changes, complaint):
         federation.FederationConfig(home=tmp_path, **changes)
 
 
-def test_a_home_that_is_in_use_is_refused_before_anything_is_touched(tmp_path):
+def test_a_state_directory_in_use_is_refused_before_anything_is_changed(tmp_path):
     (tmp_path / "federation.json").write_text("{}")
     config = federation.FederationConfig(home=tmp_path, sites=1)
     with Lock(tmp_path / "lock"), pytest.raises(BusyError, match=f"held by process {os.getpid()}") as caught:
@@ -41,17 +41,17 @@ def test_a_home_that_is_in_use_is_refused_before_anything_is_touched(tmp_path):
     assert {path.name for path in tmp_path.iterdir()} == {"federation.json"}
 
 
-def test_a_centre_of_ones_own_is_not_replaced(tmp_path):
+def test_a_standalone_centre_is_not_replaced(tmp_path):
     config = ServerConfig(addresses=("127.0.0.1:8443",))
     init_home(Home(tmp_path / "server"), config, roster_authority=None)
     before = {path: path.read_bytes() for path in (tmp_path / "server").rglob("*") if path.is_file()}
-    with pytest.raises(BusyError, match="is the home of a centre") as caught:
+    with pytest.raises(BusyError, match="is the state directory of a centre") as caught:
         federation.LocalFederation(federation.FederationConfig(home=tmp_path), say=print).__enter__()
     assert "--home" in caught.value.hint
     assert {path: path.read_bytes() for path in before} == before
 
 
-def test_a_centre_made_where_fl_up_ran_has_its_runs_and_not_its_sites(tmp_path):
+def test_a_centre_initialised_after_fl_up_keeps_the_runs_but_not_the_sites(tmp_path):
     home, config = Home(tmp_path), ServerConfig(addresses=("127.0.0.1:8443",))
     init_home(home, config, roster_authority=None)
     with contextlib.closing(Registrar(home)) as registrar:
@@ -68,7 +68,7 @@ def test_a_centre_made_where_fl_up_ran_has_its_runs_and_not_its_sites(tmp_path):
         join_tokens.invite(registrar.enrolment, "site-1")
 
 
-def test_runs_of_an_earlier_life_wait_to_be_resumed(tmp_path):
+def test_unfinished_runs_of_an_earlier_start_are_stopped(tmp_path):
     with contextlib.closing(Store(tmp_path / "store.db")) as store:
         with store.write() as session:
             for state in ("queued", "running", "completed"):

@@ -20,7 +20,7 @@ def digits(**changes):
     return shards.ShardsConfig(**({"task": "digits"} | changes))
 
 
-def test_each_site_finds_its_own_part_and_together_they_are_all(directories):
+def test_each_site_gets_its_own_shard_and_the_shards_cover_the_dataset(directories):
     pytest.importorskip("torch")
     counts = shards.write(digits(), directories)
     assert sum(counts) == len(Digits().labels(None))
@@ -29,7 +29,7 @@ def test_each_site_finds_its_own_part_and_together_they_are_all(directories):
         assert len(Digits().train_data(site)) + len(Digits().evaluation_data(site)) == count
 
 
-def test_one_seed_gives_one_division(directories, tmp_path):
+def test_the_same_seed_gives_the_same_partition(directories, tmp_path):
     split = SplitConfig(kind="dirichlet", alpha=0.3)
     first = shards.write(digits(split=split, seed=7), directories)
     labels = [np.load(directory / "digits.npz")["labels"] for directory in directories]
@@ -39,7 +39,7 @@ def test_one_seed_gives_one_division(directories, tmp_path):
     assert shards.write(digits(split=split, seed=8), directories) != first
 
 
-def test_an_unknown_task_is_refused_with_the_one_that_was_meant(directories):
+def test_an_unknown_task_is_refused_with_a_suggestion(directories):
     with pytest.raises(ConfigError, match="unknown task digit") as caught:
         shards.write(digits(task="digit"), directories)
     assert "did you mean digits" in caught.value.hint

@@ -1,4 +1,4 @@
-"""One log of all parts."""
+"""The merged log of the centre's processes."""
 
 import json
 
@@ -15,20 +15,20 @@ def files(tmp_path):
     return tmp_path / "a.log", tmp_path / "b.log"
 
 
-def test_lines_of_all_parts_come_as_json_objects_from_now_on(files):
+def test_new_lines_of_all_components_are_written_as_json(files):
     first, second = files
     first.write_text("INFO before\n")
     lines = []
-    book = CombinedLog(lines.append, as_json=True)
-    book.follow("superlink", first)
-    book.follow("gateway", second)
+    combined = CombinedLog(lines.append, as_json=True)
+    combined.follow("superlink", first)
+    combined.follow("gateway", second)
     with first.open("a") as log:
         log.write(FLOWER + ACCESS)
     second.write_text("2026-01-31 12:03:04,123 ERROR server.x: no\nTraceback (most recent call last):\n  half a li")
-    book.poll()
+    combined.poll()
     with second.open("a") as log:
         log.write("ne\n")
-    book.poll()
+    combined.poll()
     found = [json.loads(line) for line in lines]
     assert [(one["part"], one["level"], one["message"]) for one in found] == [
         ("superlink", "info", "Starting Flower SuperLink"),
@@ -39,19 +39,19 @@ def test_lines_of_all_parts_come_as_json_objects_from_now_on(files):
     assert all(set(one) == {"ts", "part", "level", "message"} for one in found)
 
 
-def test_a_file_that_was_begun_anew_is_read_from_its_beginning(files):
+def test_a_truncated_file_is_read_from_the_start(files):
     lines = []
-    book = CombinedLog(lines.append, as_json=False)
+    combined = CombinedLog(lines.append, as_json=False)
     files[0].write_text("x" * 100 + "\n")
-    book.follow("gateway", files[0])
+    combined.follow("gateway", files[0])
     files[0].write_text("WARNING short\n")
-    book.poll()
+    combined.poll()
     assert lines[0].endswith("gateway             warning: short")
 
 
-def test_a_call_that_failed_is_told():
+def test_a_failed_request_is_logged():
     assert parse(ACCESS.replace("200", "412"), "info")[0] == "info"
     lines = []
-    book = CombinedLog(lines.append, as_json=False)
-    book.say("hm", level="error")
+    combined = CombinedLog(lines.append, as_json=False)
+    combined.say("hm", level="error")
     assert lines[0].endswith("error: hm")

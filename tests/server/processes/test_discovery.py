@@ -19,13 +19,13 @@ def facts(**changes):
 
 @pytest.fixture
 def ended():
-    """The number of a process that has ended."""
+    """The PID of a process that has ended."""
     with subprocess.Popen([sys.executable, "-S", "-c", ""]) as process:
         pass
     return process.pid
 
 
-def test_the_home_is_the_option_then_the_variable_then_here(monkeypatch):
+def test_the_state_directory_is_the_option_then_the_variable_then_the_default(monkeypatch):
     monkeypatch.delenv("FEDFLEET_HOME", raising=False)
     assert discovery.choose_home(None) == Path(".fedfleet")
     monkeypatch.setenv("FEDFLEET_HOME", "/srv/fl")
@@ -33,15 +33,15 @@ def test_the_home_is_the_option_then_the_variable_then_here(monkeypatch):
     assert discovery.choose_home(Path("mine")) == Path("mine")
 
 
-def test_a_home_without_a_federation_says_how_to_start_one(tmp_path):
-    with pytest.raises(UnreachableError, match="no federation runs in") as caught:
+def test_a_directory_without_a_federation_gives_the_command_to_start_one(tmp_path):
+    with pytest.raises(UnreachableError, match="no federation is running in") as caught:
         discovery.connect(tmp_path)
     assert caught.value.hint == f"fl up --home {tmp_path}"
 
 
-def test_the_traces_of_a_crashed_federation_are_not_taken_for_one(tmp_path, ended):
+def test_the_file_of_a_crashed_federation_is_ignored(tmp_path, ended):
     (tmp_path / "federation.json").write_text(facts(pid=ended))
-    with pytest.raises(UnreachableError, match="no federation runs in"):
+    with pytest.raises(UnreachableError, match="no federation is running in"):
         discovery.read(tmp_path)
 
 
@@ -50,20 +50,20 @@ def test_a_running_federation_is_found(tmp_path):
     assert discovery.read(tmp_path)["address"] == "127.0.0.1:9"
 
 
-def test_a_process_that_has_the_number_of_a_killed_federation_is_not_taken_for_it(tmp_path):
+def test_a_reused_pid_is_not_mistaken_for_the_federation(tmp_path):
     discovery.write_facts(tmp_path, "127.0.0.1:9", Home(tmp_path / "server"))
     assert discovery.read(tmp_path)["address"] == "127.0.0.1:9"
     with subprocess.Popen([sys.executable, "-S", "-c", "input()"], stdin=subprocess.PIPE) as other:
         left = json.loads((tmp_path / "federation.json").read_text())
         (tmp_path / "federation.json").write_text(json.dumps(left | {"pid": other.pid}))
-        with pytest.raises(UnreachableError, match="no federation runs in"):
+        with pytest.raises(UnreachableError, match="no federation is running in"):
             discovery.read(tmp_path)
         other.communicate(b"\n")
 
 
 def test_a_federation_of_a_newer_version_is_refused(tmp_path):
     (tmp_path / "federation.json").write_text(facts(version=2))
-    with pytest.raises(JournalError, match="has version 2, this fl knows version 1"):
+    with pytest.raises(JournalError, match="has version 2, but this fl supports only version 1"):
         discovery.read(tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""The transport authority: whom it vouches for, how it is followed by another, what a real handshake makes of it."""
+"""The certificate authority: issuing, rotation, and real TLS handshakes with its certificates."""
 
 import ssl
 import stat
@@ -41,17 +41,17 @@ def test_only_the_owner_can_read_it(ca):
             assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_it_is_made_once(ca):
-    with pytest.raises(ConfigError, match="holds an authority"):
+def test_the_ca_is_created_only_once(ca):
+    with pytest.raises(ConfigError, match="already contains a CA"):
         ca.create()
 
 
-def test_a_missing_one_is_named(tmp_path):
-    with pytest.raises(ConfigError, match="no authority in"):
+def test_a_missing_ca_is_reported(tmp_path):
+    with pytest.raises(ConfigError, match="no certificate authority in"):
         TransportCA(tmp_path / "nowhere").trusted()
 
 
-def test_a_certificate_names_its_site_and_can_only_be_a_clients(ca):
+def test_a_site_certificate_names_its_site_and_is_for_client_authentication_only(ca):
     _, issued = site(ca)
     certificate = x509.load_der_x509_certificate(issued.der)
     assert who(issued.der).name == "berlin"
@@ -86,13 +86,13 @@ def test_after_the_overlap_the_old_key_is_erased(ca):
 def test_two_rotations_do_not_run_at_once(ca):
     begin_s = ca.all()[0].certificate.not_valid_before_utc.timestamp() + 2 * DAY_S
     ca.rotate(overlap_days=7, now_s=begin_s)
-    with pytest.raises(ConfigError, match="authority 2 takes over at"):
+    with pytest.raises(ConfigError, match="CA 2 takes over at"):
         ca.rotate(overlap_days=7, now_s=begin_s + DAY_S)
     assert ca.rotate(overlap_days=0, now_s=begin_s + DAY_S).number == 3  # a key was stolen: at once
     assert [one.number for one in ca.trusted(begin_s + DAY_S)] == [3]
 
 
-def test_a_successor_is_made_when_two_thirds_of_a_life_are_over(ca):
+def test_a_successor_is_created_after_two_thirds_of_the_lifetime(ca):
     begin_s = ca.all()[0].certificate.not_valid_before_utc.timestamp() + DAY_S
     assert ca.keep(overlap_days=7, now_s=begin_s + 1000 * DAY_S) is None
     assert ca.keep(overlap_days=7, now_s=begin_s + 1300 * DAY_S).number == 2
@@ -103,7 +103,7 @@ def names(path):
     return certificate, certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
 
 
-def test_the_gateways_certificate_is_made_when_it_is_due_and_not_before(ca, tmp_path):
+def test_the_gateways_certificate_is_renewed_when_due_and_not_before(ca, tmp_path):
     made, now_s = tmp_path / "gateway", ca.all()[0].certificate.not_valid_before_utc.timestamp() + 2 * DAY_S
     assert ca.refresh_gateway(made, ["fl.example.org"], days=7, now_s=now_s)
     assert not ca.refresh_gateway(made, ["fl.example.org"], days=7, now_s=now_s + 4.6 * DAY_S)
@@ -116,7 +116,7 @@ def test_the_gateways_certificate_is_made_when_it_is_due_and_not_before(ca, tmp_
     assert stat.S_IMODE((made / "server.key").stat().st_mode) == 0o600
 
 
-def test_the_gateways_certificate_follows_the_authority_when_its_time_comes(ca, tmp_path):
+def test_the_gateways_certificate_switches_to_the_new_ca_after_the_overlap(ca, tmp_path):
     made, now_s = tmp_path / "gateway", ca.all()[0].certificate.not_valid_before_utc.timestamp() + 2 * DAY_S
     first = ca.serving(now_s)
     ca.refresh_gateway(made, [], days=7, now_s=now_s)
@@ -133,7 +133,7 @@ def test_the_gateways_certificate_follows_the_authority_when_its_time_comes(ca, 
 
 
 def shake_hands(tmp_path, ca, client_chain, client_key):
-    """The gateway's TLS with a client, in memory, as strictly as Python can; raises what either side raises."""
+    """Do a strict in-memory mTLS handshake between the gateway's certificate and a client's."""
     gateway = tmp_path / "gateway"
     ca.refresh_gateway(gateway, [], days=7)
     server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -153,7 +153,7 @@ def shake_hands(tmp_path, ca, client_chain, client_key):
     return server.getpeercert(binary_form=True)
 
 
-def test_a_site_and_the_gateway_know_each_other(ca, tmp_path):
+def test_a_site_and_the_gateway_authenticate_each_other(ca, tmp_path):
     key, issued = site(ca)
     assert shake_hands(tmp_path, ca, issued.pem, key) == issued.der
 
@@ -164,7 +164,7 @@ def test_a_stolen_certificate_without_its_key_is_worth_nothing(ca, tmp_path):
         shake_hands(tmp_path, ca, issued.pem, ec.generate_private_key(ec.SECP256R1()))
 
 
-def test_a_certificate_of_another_authority_is_not_taken(ca, tmp_path):
+def test_a_certificate_of_another_ca_is_rejected(ca, tmp_path):
     other = TransportCA(tmp_path / "other")
     other.create()
     key, issued = site(other)
@@ -172,25 +172,25 @@ def test_a_certificate_of_another_authority_is_not_taken(ca, tmp_path):
         shake_hands(tmp_path, ca, issued.pem, key)
 
 
-def test_an_expired_certificate_is_not_taken(ca, tmp_path):
+def test_an_expired_certificate_is_rejected(ca, tmp_path):
     key, issued = site(ca, days=-0.5)
     with pytest.raises(ssl.SSLCertVerificationError, match="expired"):
         shake_hands(tmp_path, ca, issued.pem, key)
 
 
-def test_a_site_cannot_play_the_gateway(ca, tmp_path):
+def test_a_site_cannot_impersonate_the_gateway(ca, tmp_path):
     key, issued = site(ca)
     gateway = tmp_path / "gateway"
     ca.refresh_gateway(gateway, [], days=7)
     other_key, other = site(ca, "paris")
     (gateway / "server.crt").write_bytes(issued.pem)
     (gateway / "server.key").write_bytes(certificates.private_pem(key))
-    ca.refresh_gateway = lambda *_, **__: False  # the thief's gateway keeps what it has
+    ca.refresh_gateway = lambda *_, **__: False  # the impostor keeps the site's certificate
     with pytest.raises(ssl.SSLCertVerificationError):
         shake_hands(tmp_path, ca, other.pem, other_key)
 
 
-def test_a_certificate_holds_on_both_sides_of_a_rotation(ca, tmp_path):
+def test_old_and_new_certificates_are_valid_during_a_rotation(ca, tmp_path):
     key, issued = site(ca)
     ca.rotate(overlap_days=7)
     assert shake_hands(tmp_path, ca, issued.pem, key) == issued.der

@@ -1,4 +1,4 @@
-"""How a site comes in: each way that is allowed once, each way that is not with its own words."""
+"""Site enrolment: each allowed path, and each refused one with its error message."""
 
 import concurrent.futures
 import dataclasses
@@ -31,12 +31,12 @@ def asking(tmp_path):
 
 
 def later(centre, seconds):
-    """The same centre when its clock has gone on."""
+    """Advance the centre's clock."""
     now_s = centre.registry.now() + seconds
     centre.registry.now = members.Clock(now_s)
 
 
-def test_a_site_with_a_token_is_let_in_known_to_flower_and_in_the_roster(centre):
+def test_a_site_with_a_token_is_admitted_registered_with_flower_and_added_to_the_roster(centre):
     joined = members.join(centre, "berlin")
     assert joined.reply.state == "approved"
     assert who(joined.certificate).name == "berlin"
@@ -49,7 +49,7 @@ def test_a_site_with_a_token_is_let_in_known_to_flower_and_in_the_roster(centre)
     assert 4 * DAY_S < admitted.renew_after_s < 5 * DAY_S  # two thirds of seven days
 
 
-def test_a_lost_answer_is_given_again_to_the_same_keys(centre):
+def test_a_repeated_request_with_the_same_keys_gets_the_same_response(centre):
     joined = members.join(centre, "berlin")
     again = members.ask(centre, joined.token, joined.keys)
     assert again.certificates.transport_chain == joined.reply.certificates.transport_chain
@@ -67,7 +67,7 @@ def test_a_token_works_once(centre):
     assert centre.registry.show("berlin").fingerprint == joined.keys.public.fingerprint
 
 
-def test_of_many_who_use_one_token_at_once_one_gets_in(centre):
+def test_only_one_of_several_concurrent_uses_of_a_token_succeeds(centre):
     token = invite(centre.enrolment, "berlin")
 
     def attempt(keys):
@@ -81,7 +81,7 @@ def test_of_many_who_use_one_token_at_once_one_gets_in(centre):
     assert sorted(states) == ["approved", "refused", "refused", "refused"]
 
 
-def test_an_expired_token_says_so(centre):
+def test_an_expired_token_is_refused(centre):
     token = invite(centre.enrolment, "berlin")
     later(centre, 25 * HOUR_S)
     with pytest.raises(RefusedError, match="this join token expired at"):
@@ -89,7 +89,7 @@ def test_an_expired_token_says_so(centre):
     assert centre.registry.show("berlin").state == "invited"
 
 
-def test_a_token_is_no_good_for_another_site(centre):
+def test_a_token_is_not_valid_for_another_site(centre):
     token = invite(centre.enrolment, "berlin")
     invite(centre.enrolment, "paris")
     lie = dataclasses.replace(token, site="paris")
@@ -98,16 +98,16 @@ def test_a_token_is_no_good_for_another_site(centre):
     assert centre.registry.show("paris").state == "invited"
 
 
-def test_a_token_cannot_speak_for_another_token(centre):
+def test_a_tokens_certificate_is_not_valid_for_another_token(centre):
     one, other = invite(centre.enrolment, "berlin"), invite(centre.enrolment, "paris")
     keys = members.make_keys()
-    with pytest.raises(RefusedError, match="another one than it says"):
+    with pytest.raises(RefusedError, match="does not match its certificate"):
         centre.join(one.certificate, request_of(other, keys))
 
 
 def test_a_token_of_another_centre_is_unknown(centre, asking):
     token = invite(asking.enrolment, "berlin")
-    with pytest.raises(RefusedError, match="was not made here"):
+    with pytest.raises(RefusedError, match="was not issued by this centre"):
         members.ask(centre, token, members.make_keys())
 
 
@@ -128,13 +128,13 @@ def test_a_request_whose_signature_does_not_fit_is_refused(centre):
 
 
 @pytest.mark.parametrize("csr", [b"", b"nonsense", b"\x30" * 5000], ids=["empty", "nonsense", "long"])
-def test_a_request_that_is_none_is_refused(centre, csr):
+def test_a_malformed_certificate_request_is_refused(centre, csr):
     with pytest.raises(RefusedError, match="the certificate request"):
         members.ask(centre, invite(centre.enrolment, "berlin"), members.make_keys(), transport_csr=csr)
 
 
 @pytest.mark.parametrize("field", ["node_proof", "identity_proof"])
-def test_who_has_not_the_private_key_cannot_bring_a_public_one(centre, field):
+def test_a_public_key_needs_proof_of_possession(centre, field):
     token, keys = invite(centre.enrolment, "berlin"), members.make_keys()
     other = request_of(token, members.make_keys())
     with pytest.raises(RefusedError, match="has not proved"):
@@ -154,7 +154,7 @@ def test_a_proof_for_another_token_does_not_fit(centre):
 def test_two_sites_cannot_have_one_key(centre, kind):
     first = members.join(centre, "berlin")
     keys = dataclasses.replace(members.make_keys(), **{kind: getattr(first.keys, kind)})
-    with pytest.raises(RefusedError, match=f"the {kind} key is another site's"):
+    with pytest.raises(RefusedError, match=f"the {kind} key belongs to another site"):
         members.join(centre, "paris", keys)
     assert centre.registry.show("paris").state == "invited"
 
@@ -163,14 +163,14 @@ def test_two_sites_cannot_wait_with_one_key(asking):
     keys = members.make_keys()
     members.join(asking, "berlin", keys)
     other = dataclasses.replace(members.make_keys(), identity=keys.identity)
-    with pytest.raises(RefusedError, match="the identity key is another site's"):
+    with pytest.raises(RefusedError, match="the identity key belongs to another site"):
         members.join(asking, "paris", other)
 
 
 # ---- approval ----
 
 
-def test_an_operator_approves_what_the_sites_owner_sees(asking):
+def test_an_operator_approves_the_fingerprint_that_the_sites_owner_sees(asking):
     joined = members.join(asking, "berlin")
     assert (joined.reply.state, joined.reply.again_after_s) == ("waiting", 2.0)
     assert not joined.reply.HasField("certificates")
@@ -186,19 +186,19 @@ def test_an_operator_approves_what_the_sites_owner_sees(asking):
 def test_another_fingerprint_is_not_approved(asking):
     members.join(asking, "berlin")
     other = members.make_keys().public.fingerprint
-    with pytest.raises(ConfigError, match="berlin asks with the keys"):
+    with pytest.raises(ConfigError, match="berlin requested enrolment with the keys"):
         enrolment.approve(asking.enrolment, "berlin", fingerprint=other, by="ada")
     assert asking.registry.show("berlin").state == "invited"
 
 
-def test_a_refused_site_is_told_why(asking):
+def test_a_refused_site_receives_the_reason(asking):
     joined = members.join(asking, "berlin")
     enrolment.refuse(asking.enrolment, "berlin", reason="who is this?", by="ada")
     reply = members.ask(asking, joined.token, joined.keys)
     assert (reply.state, reply.message) == ("refused", "who is this?")
 
 
-def test_an_operator_may_take_longer_than_the_token_lives(asking):
+def test_approval_may_come_after_the_token_has_expired(asking):
     joined = members.join(asking, "berlin")
     later(asking, 3 * DAY_S)
     assert members.ask(asking, joined.token, joined.keys).state == "waiting"
@@ -206,13 +206,13 @@ def test_an_operator_may_take_longer_than_the_token_lives(asking):
     assert members.ask(asking, joined.token, joined.keys).state == "approved"
 
 
-def test_who_does_not_wait_cannot_be_approved(asking):
+def test_a_site_without_a_pending_request_cannot_be_approved(asking):
     invite(asking.enrolment, "berlin")
-    with pytest.raises(ConfigError, match="berlin does not wait for approval; it is invited"):
+    with pytest.raises(ConfigError, match="berlin is not waiting for approval; it is invited"):
         enrolment.approve(asking.enrolment, "berlin", fingerprint="", by="ada")
 
 
-def test_a_clock_that_is_off_by_an_hour_is_said_plainly(centre):
+def test_an_hour_of_clock_skew_is_reported(centre):
     token, keys = invite(centre.enrolment, "berlin"), members.make_keys()
     request = request_of(token, keys)
     request.clock_s -= HOUR_S
@@ -230,7 +230,7 @@ def renew(centre, joined, key=None, site="berlin"):
     return centre.renew(admitted, link_pb2.CertificateRequest(transport_csr=csr))
 
 
-def test_the_certificate_before_stays_good_until_it_expires(centre):
+def test_the_previous_certificate_stays_valid_until_it_expires(centre):
     joined = members.join(centre, "berlin")
     later(centre, 5 * DAY_S)
     assert centre.site_of_certificate(joined.certificate).renew_after_s < 5 * DAY_S
@@ -242,7 +242,7 @@ def test_the_certificate_before_stays_good_until_it_expires(centre):
         centre.site_of_certificate(joined.certificate)
 
 
-def test_asked_again_at_once_the_same_certificate_comes(centre):
+def test_an_immediately_repeated_renewal_returns_the_same_certificate(centre):
     joined = members.join(centre, "berlin")
     later(centre, DAY_S)
     assert renew(centre, joined).transport_chain == renew(centre, joined).transport_chain
@@ -250,7 +250,7 @@ def test_asked_again_at_once_the_same_certificate_comes(centre):
         assert session.query(Certificate).count() == 2
 
 
-def test_a_certificate_that_is_due_is_not_given_again_however_short_its_life_is(centre):
+def test_a_certificate_that_is_due_is_never_reissued_however_short_its_lifetime(centre):
     centre.enrolment = dataclasses.replace(centre.enrolment, certificate_days=30 / DAY_S)
     joined = members.join(centre, "berlin")
     first = renew(centre, joined)
@@ -267,14 +267,14 @@ def test_a_renewal_for_another_site_is_refused(centre):
 
 def test_a_renewal_with_the_key_of_another_site_is_refused(centre):
     joined, other = members.join(centre, "berlin"), members.join(centre, "paris")
-    with pytest.raises(RefusedError, match="the transport key is another site's"):
+    with pytest.raises(RefusedError, match="the transport key belongs to another site"):
         renew(centre, joined, key=other.keys.transport)
 
 
 def test_a_new_transport_key_may_come_with_a_renewal_and_the_old_one_not_again(centre):
     joined = members.join(centre, "berlin")
     renew(centre, joined, key=members.make_keys().transport)
-    with pytest.raises(RefusedError, match="the transport key was replaced before"):
+    with pytest.raises(RefusedError, match="the transport key was replaced earlier"):
         renew(centre, joined)
 
 
@@ -290,7 +290,7 @@ def test_a_site_that_is_revoked_while_it_renews_gets_nothing(centre):
 # ---- joining again ----
 
 
-def test_a_site_that_slept_past_its_certificate_joins_again_with_its_keys(centre):
+def test_a_site_whose_certificate_expired_enrols_again_with_its_keys(centre):
     joined = members.join(centre, "berlin")
     node_id = centre.registry.node_of("berlin")
     later(centre, 8 * DAY_S)
@@ -303,7 +303,7 @@ def test_a_site_that_slept_past_its_certificate_joins_again_with_its_keys(centre
     assert centre.superlink.registrations == 1
 
 
-def test_joining_again_ends_the_certificates_before(centre):
+def test_enrolling_again_revokes_the_earlier_certificates(centre):
     joined = members.join(centre, "berlin")
     again = members.join(centre, "berlin", again=True)
     with pytest.raises(RefusedError, match="berlin joined again at"):
@@ -318,13 +318,13 @@ def test_a_revoked_site_comes_back_with_new_keys_only(centre):
     centre.apply()
     token = reinvite(centre.enrolment, "berlin")
     assert token.new_keys
-    with pytest.raises(RefusedError, match="was this site's before, and has to be new"):
+    with pytest.raises(RefusedError, match="was used by this site before, but this token requires new keys"):
         members.ask(centre, token, joined.keys)
     assert members.ask(centre, token, members.make_keys()).state == "approved"
     assert centre.rosters.current().key_of("berlin") != joined.keys.public.identity
 
 
-def test_an_open_token_ends_with_the_revocation(centre):
+def test_revocation_withdraws_an_unused_token(centre):
     members.join(centre, "berlin")
     token = reinvite(centre.enrolment, "berlin")
     centre.registry.revoke("berlin", "")
@@ -351,16 +351,16 @@ def test_a_renamed_site_joins_again_under_its_new_id(centre):
 def test_an_id_that_is_taken_is_refused(centre):
     members.join(centre, "berlin")
     members.join(centre, "paris")
-    with pytest.raises(ConfigError, match="there is a site paris"):
+    with pytest.raises(ConfigError, match="site paris already exists"):
         centre.registry.rename("berlin", "paris")
-    with pytest.raises(ConfigError, match="there is a site berlin"):
+    with pytest.raises(ConfigError, match="site berlin already exists"):
         invite(centre.enrolment, "berlin")
 
 
 # ---- SuperLink and roster ----
 
 
-def test_a_superlink_that_is_away_follows_later(centre):
+def test_nodes_are_registered_once_superlink_is_reachable_again(centre):
     centre.superlink.reachable = False
     joined = members.join(centre, "berlin")
     assert joined.reply.state == "approved"
@@ -371,7 +371,7 @@ def test_a_superlink_that_is_away_follows_later(centre):
     assert centre.apply() == []
 
 
-def test_a_superlink_that_forgot_its_nodes_is_told_again(centre):
+def test_nodes_are_registered_again_when_superlink_has_lost_them(centre):
     members.join(centre, "berlin")
     centre.superlink.known.clear()
     centre.superlink.keys_ever.clear()
@@ -388,7 +388,7 @@ def test_a_node_that_another_process_registered_is_found(centre):
     assert centre.registry.node_of("berlin") == node_id
 
 
-def test_losing_a_site_touches_nothing_of_another(centre):
+def test_revoking_a_site_does_not_affect_another(centre):
     berlin, paris = members.join(centre, "berlin"), members.join(centre, "paris")
     before = centre.site_of_certificate(paris.certificate)
     centre.registry.revoke("berlin", "")
@@ -409,7 +409,7 @@ def test_many_sites_may_join_at_once(centre):
     assert sorted(centre.superlink.names[node] for node in centre.superlink.known) == names
 
 
-def test_a_site_that_asks_too_often_fills_nothing(centre):
+def test_repeated_refusals_are_recorded_once(centre):
     joined = members.join(centre, "berlin")
     for _ in range(5):
         with pytest.raises(RefusedError):
@@ -418,7 +418,7 @@ def test_a_site_that_asks_too_often_fills_nothing(centre):
         assert session.query(Event).filter(Event.what == "refused").count() == 1
 
 
-def test_a_report_that_comes_with_the_request_is_kept_if_it_is_one(centre):
+def test_a_status_report_in_the_request_is_stored_if_it_is_valid(centre):
     token = invite(centre.enrolment, "berlin")
     members.ask(centre, token, members.make_keys(), report='{"gpus": 2}')
     assert centre.registry.show("berlin").report == {"gpus": 2}

@@ -1,4 +1,4 @@
-"""The centre's roster: signed here or elsewhere, never backwards, never with a site that the registry lacks."""
+"""The centre's roster: local and offline signing, rollback protection, and consistency with the registry."""
 
 import dataclasses
 import time
@@ -12,7 +12,6 @@ from fl.secagg.errors import RosterRollbackError, RosterSignatureError
 from fl.secagg.identity import Identity
 from fl.secagg.roster import parse_roster, sign_roster
 from fl.system.files import Lock
-from server.registry import roster as module
 from server.registry.roster import Rosters, merge
 
 BERLIN, PARIS, ROME = (bytes([number]) * 32 for number in (1, 2, 3))
@@ -20,7 +19,7 @@ BERLIN, PARIS, ROME = (bytes([number]) * 32 for number in (1, 2, 3))
 
 @pytest.fixture
 def elsewhere(tmp_path):
-    """Rosters whose authority's key is not here, and that authority."""
+    """A roster directory without the private signing key, and that key."""
     authority = Identity("authority", Ed25519PrivateKey.generate())
     rosters = Rosters(tmp_path / "secagg")
     rosters.create(authority.public)
@@ -35,7 +34,7 @@ def here(tmp_path):
 
 
 def signed(rosters, signer, **changes):
-    """What the authority makes of the draft."""
+    """Sign the draft, as the holder of the signing key would."""
     draft = parse_roster(rosters.draft_file.read_bytes())
     now_s = int(time.time())
     values = {"version": draft.version + 1, "issued_s": now_s, "expires_s": now_s + 86_400 * 365, **changes}
@@ -62,7 +61,7 @@ def test_the_server_can_aggregate_with_it(here):
 
 def test_with_the_key_elsewhere_a_draft_waits(elsewhere):
     rosters, authority = elsewhere
-    assert "waits for a signature" in rosters.update(lambda: {"berlin": BERLIN})
+    assert "needs to be signed" in rosters.update(lambda: {"berlin": BERLIN})
     assert rosters.current() is None
     rosters.install(signed(rosters, authority))
     assert rosters.current().active() == ["berlin"]
@@ -70,7 +69,7 @@ def test_with_the_key_elsewhere_a_draft_waits(elsewhere):
     assert not rosters.draft_file.exists()
 
 
-def test_a_site_that_is_gone_stays_as_a_revoked_one(here):
+def test_a_removed_site_stays_on_the_roster_as_revoked(here):
     here.update(lambda: {"berlin": BERLIN, "paris": PARIS})
     here.update(lambda: {"paris": PARIS})
     roster = here.current()
@@ -80,7 +79,7 @@ def test_a_site_that_is_gone_stays_as_a_revoked_one(here):
     assert here.current().key_of("berlin") == ROME
 
 
-def test_another_authoritys_roster_is_refused(elsewhere):
+def test_a_roster_with_another_signing_key_is_refused(elsewhere):
     rosters, _ = elsewhere
     rosters.update(lambda: {"berlin": BERLIN})
     other = Identity("other", Ed25519PrivateKey.generate())
@@ -99,21 +98,21 @@ def test_an_older_roster_is_refused(elsewhere):
     rosters.install(second)
     with pytest.raises(RosterRollbackError, match="has version 1, the server has version 2"):
         rosters.install(first)
-    assert rosters.install(second).version == 2  # brought twice
+    assert rosters.install(second).version == 2  # installing it again is allowed
 
 
 def test_one_key_under_two_names_is_refused():
     entry = merge({}, {"berlin": BERLIN}, 1)
-    with pytest.raises(ConfigError, match="one identity key stands under two"):
+    with pytest.raises(ConfigError, match="two sites in the roster have the same identity key"):
         merge(entry, {"paris": BERLIN}, 2)
 
 
-def test_an_expiring_roster_is_signed_again_where_the_key_lies(here):
+def test_an_expiring_roster_is_signed_again_if_the_key_is_here(here):
     here.update(lambda: {"berlin": BERLIN}, days=1)
     assert "signed roster version 2" in here.update(lambda: {"berlin": BERLIN}, days=365)
 
 
-def test_who_cannot_have_the_roster_says_so(here, monkeypatch):
-    monkeypatch.setattr(module, "PATIENCE_S", 0.1)
+def test_a_locked_roster_times_out(here, monkeypatch):
+    monkeypatch.setattr("server.registry.roster.PATIENCE_S", 0.1)
     with Lock(here.directory / "lock"), pytest.raises(BusyError, match="is held by"):
         here.update(dict)

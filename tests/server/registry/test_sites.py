@@ -1,4 +1,4 @@
-"""The registry: who is let in, from when on no longer, and what is remembered of each site."""
+"""The site registry: admission, revocation, caching, and the data stored for each site."""
 
 import subprocess
 import sys
@@ -32,7 +32,7 @@ def test_a_revocation_holds_for_the_next_message(centre):
 
 
 @pytest.mark.variant
-def test_a_revocation_by_another_process_holds_without_being_told(centre):
+def test_a_revocation_by_another_process_takes_effect_without_a_notification(centre):
     joined = members.join(centre, "berlin")
     assert centre.site_of_certificate(joined.certificate).site == "berlin"
     code = "import pathlib, sys; from server.sites import Registry; from server.store import Store\n"
@@ -45,7 +45,7 @@ def test_a_revocation_by_another_process_holds_without_being_told(centre):
 def test_a_certificate_that_the_registry_did_not_issue_is_refused_whoever_signed_it(centre):
     members.join(centre, "berlin")
     key = members.make_keys().transport
-    forged = centre.ca.issue_site("berlin", spki(key.public_key()), days=7)  # with a stolen authority key
+    forged = centre.ca.issue_site("berlin", spki(key.public_key()), days=7)  # with a stolen CA key
     with pytest.raises(RefusedError, match="was not issued by this centre's registry"):
         centre.site_of_certificate(forged.der)
 
@@ -56,7 +56,7 @@ def test_a_token_is_no_certificate_of_a_site(centre):
         centre.site_of_certificate(joined.token.certificate)
 
 
-def test_an_answer_is_remembered_until_the_registry_changes(centre):
+def test_a_lookup_is_cached_until_the_registry_changes(centre):
     joined = members.join(centre, "berlin")
     first = centre.site_of_certificate(joined.certificate)
     assert centre.site_of_certificate(joined.certificate) is first
@@ -67,7 +67,7 @@ def test_an_answer_is_remembered_until_the_registry_changes(centre):
     assert centre.site_of_certificate(joined.certificate) is not first
 
 
-def test_remembered_answers_ask_the_store_nothing(centre):
+def test_cached_lookups_do_not_query_the_store(centre):
     joined = members.join(centre, "berlin")
     centre.site_of_certificate(joined.certificate)
     asked = []
@@ -80,7 +80,7 @@ def test_remembered_answers_ask_the_store_nothing(centre):
     assert asked == ["berlin"] * 100
 
 
-def test_quarantine_lets_in_without_work_and_ends(centre):
+def test_a_quarantined_site_is_admitted_until_released_by_an_operator(centre):
     joined = members.join(centre, "berlin")
     centre.registry.quarantine("berlin", "strange updates")
     assert centre.site_of_certificate(joined.certificate).state == "quarantined"
@@ -97,10 +97,10 @@ def test_a_site_that_is_not_there_is_named(centre, verb):
     arguments = {"quarantine": ["x", ""], "revoke": ["x", ""], "release": ["x"], "rename": ["x", "y"]}[verb]
     with pytest.raises(ConfigError, match="no site x") as caught:
         getattr(centre.registry, verb)(*arguments)
-    assert caught.value.hint == "fl site list shows all"
+    assert caught.value.hint == "list the sites with fl site list"
 
 
-def test_a_state_that_does_not_fit_is_named(centre):
+def test_an_invalid_state_transition_names_the_state(centre):
     members.join(centre, "berlin")
     with pytest.raises(ConfigError, match="berlin is active, not quarantined"):
         centre.registry.release("berlin")
@@ -113,7 +113,7 @@ def test_a_state_that_does_not_fit_is_named(centre):
 
 @pytest.mark.variant
 @pytest.mark.parametrize("name", ["", "-x", "a/b", "a b", "x" * 64, "ä"])
-def test_what_cannot_be_a_sites_id_is_refused(centre, name):
+def test_an_invalid_site_id_is_refused(centre, name):
     members.join(centre, "berlin")
     with pytest.raises(ConfigError, match="cannot be a site's id"):
         centre.registry.rename("berlin", name)
@@ -131,7 +131,7 @@ def test_counts_add_up_over_runs_and_processes(centre):
     assert (record.up_bytes, record.down_bytes, record.calls) == (60 + 2**40, 3, 3)
 
 
-def test_counts_survive_a_disk_that_refuses(centre, monkeypatch):
+def test_counts_survive_a_failed_write(centre, monkeypatch):
     members.join(centre, "berlin")
     centre.count("berlin", 1, up=10, down=20, calls=1)
     centre.seen("berlin", '{"gpus": 1}')
@@ -160,7 +160,7 @@ def test_a_report_stays_when_a_site_is_seen_without_one(centre):
     assert (after.seen_s, after.report) == (before.seen_s + 60, {"gpus": 1})
 
 
-def test_the_release_is_what_the_site_said_last(centre):
+def test_the_release_is_the_one_that_the_site_last_reported(centre):
     joined = members.join(centre, "berlin")
     assert centre.registry.show("berlin").release == request_of(joined.token, joined.keys).version
     centre.seen("berlin", '{"facts": {"fedfleet": "9.9"}}')
@@ -172,24 +172,24 @@ def test_the_release_is_what_the_site_said_last(centre):
 
 
 @pytest.mark.parametrize("report", ["[]", "1", "{", "x" * 100_000, "[" * 60_000], ids=range(5))
-def test_a_report_that_is_none_is_refused(centre, report):
-    with pytest.raises(RefusedError, match="the report"):
+def test_an_invalid_report_is_refused(centre, report):
+    with pytest.raises(RefusedError, match="invalid status report"):
         centre.seen("berlin", report)
 
 
-def test_certificates_are_forgotten_long_after_their_end(centre):
+def test_certificates_are_deleted_long_after_they_expire(centre):
     members.join(centre, "berlin")
     centre.registry.now = members.Clock(time.time() + 8 * DAY_S)
     members.join(centre, "berlin", again=True)
     with centre.registry.store.write() as session:
-        session.query(Request).update({"certificate": None})  # which would hold them
+        session.query(Request).update({"certificate": None})  # a request's reference would keep them
     centre.registry.now = members.Clock(time.time() + 200 * DAY_S)
     centre.registry.tidy()
     with centre.registry.store.read() as session:
         assert session.query(Certificate).count() == 0
 
 
-def test_what_happened_to_a_site_is_told_in_order(centre):
+def test_a_sites_history_is_in_order(centre):
     members.join(centre, "berlin")
     centre.registry.quarantine("berlin", "odd")
     centre.registry.release("berlin")
@@ -198,7 +198,7 @@ def test_what_happened_to_a_site_is_told_in_order(centre):
     assert what == ["invited", "asked", "approved", "node", "quarantined", "active", "revoked"]
 
 
-def test_the_list_says_who_waits(tmp_path):
+def test_the_list_shows_sites_that_await_approval(tmp_path):
     centre = members.make_centre(tmp_path / "server", approval="operator")
     members.join(centre, "berlin")
     (record,) = centre.registry.all()
@@ -206,7 +206,7 @@ def test_the_list_says_who_waits(tmp_path):
     assert record.certificate_expires_s is None
 
 
-def test_the_thread_of_a_centre_writes_counts_and_follows_superlink(centre):
+def test_the_background_thread_flushes_counts_and_synchronises_nodes(centre):
     centre.superlink.reachable = False
     members.join(centre, "berlin")
     centre.count("berlin", 1, up=10, down=0, calls=1)
@@ -219,7 +219,7 @@ def test_the_thread_of_a_centre_writes_counts_and_follows_superlink(centre):
     assert (centre.home.gateway / "server.crt").exists()
 
 
-def test_a_list_of_more_sites_asks_the_store_no_more_often(centre):
+def test_the_number_of_queries_for_a_list_does_not_grow_with_the_sites(centre):
     asked = []
     event.listen(centre.registry.store.engine, "before_cursor_execute", lambda *about: asked.append(about[2]))
     members.join(centre, "berlin")

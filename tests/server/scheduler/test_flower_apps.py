@@ -1,4 +1,4 @@
-"""Flower apps in the queue, against a SuperLink that is played."""
+"""Flower apps in the queue, against a fake SuperLink."""
 
 import dataclasses
 import json
@@ -15,7 +15,7 @@ APP = Path(__file__).parents[2] / "e2e" / "apps" / "mean"
 
 
 class SuperLink(PlayedSuperLink):
-    """Knows an app's name, which Flower takes from the bundle."""
+    """Also sets an app's name, which Flower reads from the bundle."""
 
     def start_run(self, bundle, config):
         number = super().start_run(bundle, config)
@@ -54,7 +54,7 @@ def test_an_app_waits_starts_runs_and_completes(play):
         assert [row.action for row in audit.rows(session)] == ["run.start", "run.start", "run.complete"]
 
 
-def test_an_app_that_failed_says_why_and_is_started_again_from_its_beginning(play):
+def test_a_failed_app_shows_the_cause_and_restarts_from_the_beginning(play):
     name = submit(play)
     play.tick()
     play.superlink.finish(1, "failed", "no heartbeat from its ServerApp")
@@ -75,7 +75,7 @@ def test_an_app_is_stopped_and_cannot_be_paused(play):
     assert (play.run(name).state, play.superlink.alive()) == ("stopped", [])
 
 
-def test_one_that_was_stopped_past_the_control_room_is_stopped(play):
+def test_an_app_stopped_directly_in_superlink_is_marked_as_stopped(play):
     name = submit(play)
     play.tick()
     play.superlink.finish(1, "stopped")
@@ -83,15 +83,15 @@ def test_one_that_was_stopped_past_the_control_room_is_stopped(play):
     assert play.run(name).state == "stopped"
 
 
-@pytest.mark.parametrize("has_told", [False, True])
-def test_a_controller_that_dies_while_it_hands_an_app_over_starts_no_second_one(play, has_told):
+@pytest.mark.parametrize("was_submitted", [False, True])
+def test_a_controller_crash_during_submission_starts_no_second_app(play, was_submitted):
     other = submit(play)
     play.tick()
     name = submit(play)
     start_run = play.superlink.start_run
 
     def die(*given):
-        if has_told:
+        if was_submitted:
             start_run(*given)
         raise KeyboardInterrupt
 
@@ -106,7 +106,7 @@ def test_a_controller_that_dies_while_it_hands_an_app_over_starts_no_second_one(
     assert play.run(name).flower_run == "2"
 
 
-def test_a_superlink_that_is_away_keeps_an_app_in_its_place_and_one_without_memory_fails_it(play):
+def test_an_app_survives_a_superlink_outage_but_fails_if_superlink_loses_its_database(play):
     name = submit(play)
     play.tick()
     play.superlink.is_up = False
@@ -116,11 +116,11 @@ def test_a_superlink_that_is_away_keeps_an_app_in_its_place_and_one_without_memo
     play.superlink.is_up = True
     play.superlink.known.clear()
     play.tick()
-    assert (play.run(name).state, play.run(name).reason) == ("failed", "SuperLink does not know it any more")
+    assert (play.run(name).state, play.run(name).reason) == ("failed", "SuperLink no longer has this run")
     assert play.run(later).state == "starting"
 
 
-def test_an_answer_that_is_lost_starts_no_second_one(play):
+def test_a_lost_response_starts_no_second_app(play):
     name, start_run = submit(play), play.superlink.start_run
 
     def lose(*given):
@@ -142,7 +142,7 @@ def test_the_same_app_that_somebody_else_runs_is_left_alone(play):
     assert play.superlink.alive() == [1, 2]
 
 
-def test_what_is_no_app_or_has_no_such_key_leaves_nothing_behind(play, tmp_path):
+def test_an_invalid_app_or_override_leaves_nothing_behind(play, tmp_path):
     with pytest.raises(ConfigError, match="unknown run config key round"):
         submit(play, round=2)
     with pytest.raises(ConfigError, match=r"it has no pyproject\.toml"):

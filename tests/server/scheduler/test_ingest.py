@@ -1,4 +1,4 @@
-"""Journals in tables: what the tables say is what the journal says, however the ingest was cut into pieces."""
+"""Journal ingestion: the tables match the journal, however the ingestion is batched or interrupted."""
 
 import dataclasses
 import math
@@ -80,7 +80,7 @@ def tables(store):
         return rounds, replies, metrics, (run.lines, run.rounds_done, run.rounds_wanted)
 
 
-def test_the_tables_say_what_the_journal_says(store, tmp_path):
+def test_the_tables_match_the_journal(store, tmp_path):
     journal = a_journal(tmp_path)
     take_all(store, journal)
     state = RunState.of(read(journal))
@@ -111,7 +111,7 @@ def test_a_metric_of_a_model_that_diverged_is_kept_as_not_finite_and_stops_nothi
 
 @pytest.mark.variant
 @pytest.mark.parametrize("at_once", [1, 3, 50])
-def test_an_ingest_in_pieces_by_many_processes_with_failures_gives_the_same_tables(store, tmp_path, at_once):
+def test_batched_ingestion_with_restarts_and_failures_gives_the_same_tables(store, tmp_path, at_once):
     journal = a_journal(tmp_path)
     whole = members.make_store(tmp_path / "whole.db")
     with whole.write() as session, store.read() as other:
@@ -128,7 +128,7 @@ def test_an_ingest_in_pieces_by_many_processes_with_failures_gives_the_same_tabl
     whole.close()
 
 
-def test_secure_rounds_are_told_by_their_sum(store, tmp_path):
+def test_replies_of_secure_rounds_are_derived_from_the_sum(store, tmp_path):
     journal = Journal.create(tmp_path / "secure", CONFIG, durable=False)
     opened = {"round": 1, "attempt": 1, "seed": 1, "online": 3, "cohort": SITES[:3], "wanted": 3, "quorum": 2}
     journal.append(events.RoundOpened(**opened, deadline_s=60.0, model_digest="d"))
@@ -161,7 +161,7 @@ def test_secure_rounds_are_told_by_their_sum(store, tmp_path):
 
 
 @pytest.mark.slow
-def test_five_thousand_events_a_second_come_into_the_tables(store, tmp_path):
+def test_five_thousand_events_per_second_are_ingested(store, tmp_path):
     sites = tuple(f"site-{number:03}" for number in range(100))
     journal = a_journal(tmp_path, rounds=100, sites=sites)
     lines = len(read(journal))

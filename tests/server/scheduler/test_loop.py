@@ -1,4 +1,4 @@
-"""The controller against a SuperLink that is played: every death, every order of events, no process."""
+"""The run controller against a fake SuperLink: crashes and event orderings, without real processes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_run_is_started_followed_and_completed_with_its_model(play):
         assert audit.verify(audit.rows(session))[0] == 3  # submitted, started, completed
 
 
-def test_rounds_become_spans_once_also_when_the_controller_died_in_between(play):
+def test_rounds_become_spans_once_even_across_a_controller_crash(play):
     came = InMemorySpanExporter(), InMemorySpanExporter()
     tracing = [Traces(exporter) for exporter in came]
     play.new_controller(traces=tracing[0])
@@ -70,14 +70,14 @@ def test_rounds_become_spans_once_also_when_the_controller_died_in_between(play)
 
 
 @pytest.mark.variant
-def test_a_dead_serverapp_is_noticed_by_its_lock_and_the_run_goes_on_under_its_number(play):
+def test_a_dead_serverapp_is_detected_by_its_lock_and_the_same_run_resumes(play):
     name = play.submit()
     play.tick()
     app = play.app(name)
     app.round(1)
     play.tick()
     number = play.run(name).number
-    app.die()  # Flower still believes that it runs
+    app.die()  # Flower still lists it as running
     play.tick(2)
     found = play.run(name)
     assert (found.number, found.state, found.lives, found.flower_run) == (number, "starting", 2, "2")
@@ -94,7 +94,7 @@ def test_two_serverapps_never_have_one_journal(play):
     play.tick()
     app = play.app(name)
     play.tick()
-    play.superlink.finish(1, "failed", "no heartbeat")  # and yet it lives, and writes
+    play.superlink.finish(1, "failed", "no heartbeat")  # but the ServerApp is still alive and writing
     play.tick(5)
     assert play.run(name).state == "interrupted"
     assert play.superlink.alive() == []
@@ -105,13 +105,13 @@ def test_two_serverapps_never_have_one_journal(play):
 
 
 @pytest.mark.variant
-@pytest.mark.parametrize("has_told", [False, True])
-def test_a_controller_that_dies_while_it_hands_a_run_over_starts_no_second_one(play, has_told):
+@pytest.mark.parametrize("was_submitted", [False, True])
+def test_a_controller_crash_during_submission_starts_no_second_run(play, was_submitted):
     name = play.submit()
     start_run = play.superlink.start_run
 
     def die(*given):
-        if has_told:
+        if was_submitted:
             start_run(*given)
         raise KeyboardInterrupt
 
@@ -126,7 +126,7 @@ def test_a_controller_that_dies_while_it_hands_a_run_over_starts_no_second_one(p
 
 
 @pytest.mark.variant
-def test_a_superlink_that_is_away_changes_nothing_and_journals_are_read_all_the_same(play):
+def test_a_superlink_outage_changes_no_state_and_journals_are_still_ingested(play):
     name = play.submit()
     play.tick()
     app = play.app(name)
@@ -144,7 +144,7 @@ def test_a_superlink_that_is_away_changes_nothing_and_journals_are_read_all_the_
 
 
 @pytest.mark.variant
-def test_a_run_that_dies_again_and_again_in_one_round_fails_in_the_end_and_can_be_resumed(play):
+def test_a_run_that_keeps_crashing_in_one_round_fails_and_can_be_resumed(play):
     name = play.submit()
     for _ in range(MOST_DEATHS):
         play.tick()
@@ -153,13 +153,13 @@ def test_a_run_that_dies_again_and_again_in_one_round_fails_in_the_end_and_can_b
         play.tick()
         play.at_s += 100
     assert play.run(name).state == "failed"
-    assert "died 6 times in round 1" in play.run(name).reason
+    assert "crashed 6 times in round 1" in play.run(name).reason
     play.actions.runs.resume(ADA, name)
     play.tick()
     assert play.run(name).state == "starting"
 
 
-def test_too_few_sites_is_a_failure_and_no_death(play):
+def test_too_few_sites_is_a_failure_and_not_a_crash(play):
     name = play.submit()
     play.tick()
     play.app(name).end("failed", "round 1: 0 sites online")
@@ -169,7 +169,7 @@ def test_too_few_sites_is_a_failure_and_no_death(play):
     assert play.run(name).lives == 1
 
 
-def test_pause_stop_and_resume_end_and_begin_a_serverapp(play):
+def test_pause_stop_and_resume_stop_and_start_the_serverapp(play):
     name = play.submit()
     play.tick()
     app = play.app(name)
@@ -181,12 +181,12 @@ def test_pause_stop_and_resume_end_and_begin_a_serverapp(play):
     app.die()
     play.tick()
     assert play.run(name).state == "paused"
-    assert load_state(play.centre.home.runs / name).ended.reason == "pause asked by ada"
+    assert load_state(play.centre.home.runs / name).ended.reason == "pause requested by ada"
     play.tick(3)
     assert play.superlink.alive() == []
     play.actions.runs.resume(ADA, name)
     play.tick()
-    assert play.run(name).state == "starting"  # the end of the life before is not that of this one
+    assert play.run(name).state == "starting"  # the previous submission's end event does not apply
     play.tick()
     assert play.run(name).state == "starting"
     play.actions.runs.stop(ADA, name)
@@ -208,7 +208,7 @@ def test_a_run_that_completes_while_it_is_being_stopped_is_complete(play):
 
 @pytest.mark.variant
 @pytest.mark.parametrize("looks", [0, 1])
-def test_a_serverapp_that_was_given_up_and_comes_to_its_end_completes_the_run(play, monkeypatch, looks):
+def test_a_serverapp_that_was_presumed_dead_but_finishes_completes_the_run(play, monkeypatch, looks):
     name = play.submit()
     play.tick()
     app = play.app(name)
@@ -219,14 +219,14 @@ def test_a_serverapp_that_was_given_up_and_comes_to_its_end_completes_the_run(pl
     app.round(2)
     if looks:
         app.end()
-    else:  # between the look at the run and its next start
+    else:  # between the liveness check and the restart
         monkeypatch.setattr(journal_lock, "is_held", lambda journal: app.end())
     play.tick()
     assert (play.run(name).state, play.superlink.alive()) == ("completed", [])
 
 
 @pytest.mark.variant
-def test_places_are_shared_and_a_start_time_is_kept(play):
+def test_slots_are_shared_fairly_and_a_start_time_is_respected(play):
     play.new_controller(runs_at_once=2)
     first, second, third = play.submit(), play.submit(), play.submit(project="other")
     later = play.submit(project="third", start_s=play.at_s + 1000)
@@ -253,34 +253,36 @@ def test_a_damaged_journal_fails_its_run_and_no_other(play):
     assert play.run(good).state == "starting"
 
 
-def test_what_happens_is_told_to_who_watches(play):
+def test_state_changes_and_rounds_are_published(play):
     name = play.submit(project="xray")
     play.at_s = __import__("time").time()
     play.tick(every_s=0.0)
     play.app(name).round(1)
     play.tick(every_s=0.0)
-    told = [(change.topic, json.loads(change.text).get("state")) for change in play.live._ring if change.name == name]
-    assert ("run", "starting") in told
-    assert ("round", "open") in told
-    assert ("round", "committed") in told
+    published = [
+        (change.topic, json.loads(change.text).get("state")) for change in play.live._ring if change.name == name
+    ]
+    assert ("run", "starting") in published
+    assert ("round", "open") in published
+    assert ("round", "committed") in published
     assert {change.project for change in play.live._ring if change.topic in ("run", "round")} == {"xray"}
 
 
-def test_a_holder_that_does_not_let_go_is_not_killed_if_it_is_not_what_it_says(play, tmp_path):
+def test_a_lock_holder_is_not_killed_unless_it_is_another_process_with_the_lock_open(play, tmp_path):
     from server.scheduler import journal_lock
 
     with Lock(tmp_path / "lock"):
         assert journal_lock.is_held(tmp_path)
-        assert not journal_lock.kill_holder(tmp_path)  # it is we
+        assert not journal_lock.kill_holder(tmp_path)  # the holder is this process
     (tmp_path / "lock").write_text("1")
     assert not journal_lock.kill_holder(tmp_path)
 
 
-def test_what_the_command_line_changes_in_the_store_is_told_once_to_those_who_watch(play, monkeypatch):
-    told = []
-    monkeypatch.setattr(play.live, "publish", lambda topic, name, **_: told.append((topic, name)))
+def test_a_change_from_the_command_line_is_published_once(play, monkeypatch):
+    published = []
+    monkeypatch.setattr(play.live, "publish", lambda topic, name, **_: published.append((topic, name)))
     other = Registrar(play.centre.home)  # as fl site does, in a process of its own
     Actions(other).sites.invite(Actor(who="ada", via="cli"), "north")
     other.close()
     play.tick(2)
-    assert told == [("site", "north"), ("audit", "north")]
+    assert published == [("site", "north"), ("audit", "north")]

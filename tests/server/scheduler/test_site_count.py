@@ -1,4 +1,4 @@
-"""Shares are counted in sites: a run that holds the whole fleet uses more than one that holds two of its sites."""
+"""Usage is counted in sites: a run that occupies the whole fleet uses more than one that occupies two sites."""
 
 import pytest
 from sqlalchemy import select
@@ -24,7 +24,7 @@ def submit(play, round_table="", **options):
     return play.actions.runs.submit(ADA, text, **options)
 
 
-def stretches(play, name):
+def usage_periods(play, name):
     with play.store.read() as session:
         found = session.scalars(
             select(Use).join(Run, Run.number == Use.run).where(Run.name == name).order_by(Use.number)
@@ -44,31 +44,31 @@ def stretches(play, name):
         ("cohort = 100", {}, 19),
     ],
 )
-def test_a_run_without_a_round_yet_is_counted_by_what_it_will_ask(play, table, options, sites):
+def test_a_run_without_a_round_is_counted_by_its_expected_cohort(play, table, options, sites):
     name = submit(play, table, **options)
     play.tick(2)
-    assert stretches(play, name) == [(sites, True)]
+    assert usage_periods(play, name) == [(sites, True)]
 
 
 def test_a_run_on_a_fleet_without_sites_counts_as_one(tmp_path):
     play = Play(tmp_path)
     name = play.submit()
     play.tick(2)
-    assert stretches(play, name) == [(1, True)]
+    assert usage_periods(play, name) == [(1, True)]
     play.centre.close()
 
 
-def test_a_round_that_asks_another_number_of_sites_begins_another_stretch(play):
+def test_a_change_of_cohort_size_starts_a_new_usage_period(play):
     name = submit(play)
     play.tick(2)
     app = play.app(name)
     app.round(1)  # one site is online
     play.tick(3)
-    assert stretches(play, name) == [(19, False), (1, True)]
+    assert usage_periods(play, name) == [(19, False), (1, True)]
     app.round(2)
     app.end()
     play.tick(2)
-    assert stretches(play, name) == [(19, False), (1, False)]
+    assert usage_periods(play, name) == [(19, False), (1, False)]
 
 
 @pytest.mark.variant

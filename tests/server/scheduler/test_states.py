@@ -7,13 +7,13 @@ from server.scheduler import states
 from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger, after, can_be
 
 STATES = typing.get_args(State)
-HAPPENINGS = typing.get_args(Trigger)
+TRIGGERS = typing.get_args(Trigger)
 
 
-def test_every_state_has_a_row_and_every_move_leads_to_a_state():
+def test_every_state_has_a_row_and_every_transition_leads_to_a_state():
     assert set(TRANSITIONS) == set(STATES)
     for row in TRANSITIONS.values():
-        assert set(row) <= set(HAPPENINGS)
+        assert set(row) <= set(TRIGGERS)
         assert set(row.values()) <= set(STATES)
 
 
@@ -29,8 +29,8 @@ def test_every_state_is_reached_from_the_queue_and_none_but_completed_is_a_dead_
 
 
 @pytest.mark.parametrize("state", STATES)
-@pytest.mark.parametrize("trigger", HAPPENINGS)
-def test_a_move_that_is_not_in_the_table_is_refused_in_words(state, trigger):
+@pytest.mark.parametrize("trigger", TRIGGERS)
+def test_a_transition_that_is_not_in_the_table_is_refused_with_a_hint(state, trigger):
     if trigger in TRANSITIONS[state]:
         assert after(state, trigger, run="r") == TRANSITIONS[state][trigger]
         return
@@ -39,17 +39,17 @@ def test_a_move_that_is_not_in_the_table_is_refused_in_words(state, trigger):
     assert caught.value.hint.startswith("fl run ")
 
 
-def test_a_finished_run_moves_only_when_somebody_asks():
+def test_a_finished_run_changes_state_only_on_resume():
     for state in FINISHED:
         assert set(TRANSITIONS[state]) <= {"resume"}
 
 
-def test_whatever_dies_while_it_works_is_started_again():
+def test_a_run_that_crashes_is_restarted():
     for state in ("starting", "running"):
         assert TRANSITIONS[TRANSITIONS[state]["died"]]["start"] == "starting"
 
 
-def test_a_run_that_takes_a_place_is_neither_waiting_nor_finished():
+def test_an_active_run_is_neither_waiting_nor_finished():
     assert set(STATES) - ACTIVE - FINISHED == {"queued", "paused"}
 
 

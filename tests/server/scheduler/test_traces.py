@@ -1,4 +1,4 @@
-"""Traces: a real collector's port takes what the journal says, as OTLP over HTTP."""
+"""OpenTelemetry traces of a journal, exported as OTLP over HTTP to a local collector."""
 
 import http.server
 import sys
@@ -16,7 +16,7 @@ from tests.support.ingest import a_journal
 
 @pytest.fixture
 def collector(monkeypatch):
-    """Where the environment sends spans; those that came."""
+    """Start a collector, point the environment at it, and yield the spans that it receives."""
     came = []
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -49,7 +49,7 @@ def lines(folder):
     return records, seen
 
 
-def test_a_run_arrives_as_one_trace_whose_rounds_hold_what_sites_and_server_did(tmp_path, collector):
+def test_a_run_is_one_trace_with_spans_for_rounds_sites_and_the_server(tmp_path, collector):
     records, seen = lines(tmp_path)
     tracing = traces.from_environment()
     tracing.send("trial", "default", records[:40], seen)
@@ -76,14 +76,14 @@ def test_a_run_arrives_as_one_trace_whose_rounds_hold_what_sites_and_server_did(
     assert {span.status.message for span in failed} == {"no GPU"}
 
 
-def test_lines_that_are_told_again_are_the_same_spans(tmp_path):
+def test_replayed_records_give_the_same_spans(tmp_path):
     records, seen = lines(tmp_path)
     assert list(traces.spans("a", "", records, seen)) == list(traces.spans("a", "", records, seen))
     keys = [span.key for span in traces.spans("a", "", records, seen)]
     assert len(set(keys)) == len(keys)
 
 
-def test_a_collector_that_is_away_costs_spans_and_nothing_else(tmp_path, monkeypatch):
+def test_an_unavailable_collector_only_loses_spans(tmp_path, monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:9")
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "1")
     records, seen = lines(tmp_path)
@@ -111,7 +111,7 @@ def test_without_an_endpoint_there_is_nothing_and_without_the_library_a_hint(mon
         ({"OTEL_RESOURCE_ATTRIBUTES": "service.name=ward,site=oslo"}, "ward"),
     ],
 )
-def test_the_service_is_called_as_the_environment_says(tmp_path, monkeypatch, environment, service):
+def test_the_service_name_comes_from_the_environment(tmp_path, monkeypatch, environment, service):
     from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
     for name, value in environment.items():

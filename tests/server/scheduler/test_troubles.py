@@ -1,4 +1,4 @@
-"""The controller while its store is away or its disk is full: it says one line, waits, and goes on."""
+"""With the store unavailable or the disk full, the run controller logs one line, waits, and then continues."""
 
 import contextlib
 import logging
@@ -25,7 +25,7 @@ WAIT_S = 30.0
 
 @contextlib.contextmanager
 def running(play):
-    """The controller as the control room runs it, in a thread, with the real clock."""
+    """Run the controller as the control plane does: in a thread, with the real clock."""
     play.new_controller()
     play.controller.now = play.controller.transitions.now = time.time
     ended = threading.Event()
@@ -38,13 +38,13 @@ def running(play):
         thread.join()
 
 
-def said(caplog):
-    """What the controller warned of."""
+def logged_warnings(caplog):
+    """Return the controller's logged warnings."""
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-def is_complete_and_whole(play, name):
-    """A run went to its end as the journal says, and the audit holds."""
+def assert_completed_consistently(play, name):
+    """Check that a run completed, that its tables match the journal, and that the audit log verifies."""
     wait_until(lambda: play.run(name).state == "completed", WAIT_S, "the run did not complete")
     with play.store.read() as session:
         rounds = session.scalars(select(Round).order_by(Round.number)).all()
@@ -56,7 +56,9 @@ def is_complete_and_whole(play, name):
 
 
 @pytest.mark.slow
-def test_a_run_goes_on_while_postgresql_is_gone_and_its_rounds_are_there_when_it_is_back(tmp_path, monkeypatch, caplog):
+def test_a_run_continues_during_a_postgresql_outage_and_its_rounds_are_ingested_afterwards(
+    tmp_path, monkeypatch, caplog
+):
     if programs() is None:
         pytest.skip("no PostgreSQL is installed")
     server = PostgresServer()
@@ -71,17 +73,17 @@ def test_a_run_goes_on_while_postgresql_is_gone_and_its_rounds_are_there_when_it
             wait_until(lambda: play.run(name).rounds_done == 1, WAIT_S, "round 1 was not seen")
             server.stop()
             app.round(2)
-            wait_until(lambda: said(caplog), WAIT_S, "nothing was said")
+            wait_until(lambda: logged_warnings(caplog), WAIT_S, "no warning was logged")
             with pytest.raises(StorageError, match="cannot use PostgreSQL"):
                 play.submit()
-            time.sleep(2.0)  # several looks
+            time.sleep(2.0)  # several ticks
             app.end()
             play.superlink.finish(1, "completed")
             server.start()
-            is_complete_and_whole(play, name)
-        assert len(list(play.centre.home.runs.iterdir())) == 1  # nothing of the one that could not be submitted
-        lines = said(caplog)
-        # Cut off in the middle, not to be reached, and perhaps seen twice while it started: each is said once.
+            assert_completed_consistently(play, name)
+        assert len(list(play.centre.home.runs.iterdir())) == 1  # the failed submission left nothing
+        lines = logged_warnings(caplog)
+        # Connection lost, unreachable, and up to two errors while it starts: each is logged once.
         assert len(lines) == len(set(lines)) <= 4, lines
         assert all(line.startswith("cannot use PostgreSQL fedfleet") for line in lines)
         play.centre.close()
@@ -109,9 +111,7 @@ def fill(folder):
 
 
 @pytest.mark.variant
-def test_a_full_disk_is_said_once_and_a_run_goes_on_and_is_caught_up_with_when_there_is_room(
-    small_disk, tmp_path, caplog
-):
+def test_a_full_disk_is_logged_once_and_ingestion_catches_up_when_there_is_space(small_disk, tmp_path, caplog):
     play = Play(small_disk)
     (tmp_path / "runs").mkdir()
     (play.centre.home.path / "runs").symlink_to(tmp_path / "runs")  # the journals' disk has room
@@ -126,7 +126,7 @@ def test_a_full_disk_is_said_once_and_a_run_goes_on_and_is_caught_up_with_when_t
         )  # a write of its own, after the rounds'
         fill(small_disk)
         sites = 0
-        while not said(caplog):
+        while not logged_warnings(caplog):
             for _ in range(50):  # SQLite has some room in its log; sooner or later it needs more
                 sites += 1
                 app.journal.append(
@@ -135,14 +135,14 @@ def test_a_full_disk_is_said_once_and_a_run_goes_on_and_is_caught_up_with_when_t
                     )
                 )
             time.sleep(0.1)
-        time.sleep(1.0)  # several looks
+        time.sleep(1.0)  # several ticks
         app.round(2)
         app.end()
         play.superlink.finish(1, "completed")
         assert play.run(name).state == "running"
         (small_disk / "ballast").unlink()
-        is_complete_and_whole(play, name)
-    (line,) = said(caplog)
+        assert_completed_consistently(play, name)
+    (line,) = logged_warnings(caplog)
     assert line.startswith(f"cannot use {small_disk}/home/store.db: ")
     assert line.endswith(("database or disk is full", "disk I/O error"))
     with play.store.read() as session:
@@ -152,7 +152,7 @@ def test_a_full_disk_is_said_once_and_a_run_goes_on_and_is_caught_up_with_when_t
 
 
 @pytest.mark.parametrize("is_store_alone", [False, True])
-def test_what_is_asked_for_on_a_full_disk_leaves_neither_a_journal_nor_a_row(small_disk, tmp_path, is_store_alone):
+def test_a_submission_on_a_full_disk_leaves_neither_a_journal_nor_a_row(small_disk, tmp_path, is_store_alone):
     play = Play(small_disk)
     if is_store_alone:
         (tmp_path / "runs").mkdir()

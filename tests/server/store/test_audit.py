@@ -24,7 +24,7 @@ def verified(store, **options):
         return audit.verify(audit.rows(session), **options)
 
 
-def test_an_untouched_audit_holds(store):
+def test_an_untouched_audit_log_verifies(store):
     number, chain = verified(store)
     assert number == 5
     assert len(chain) == 64
@@ -44,11 +44,11 @@ def test_an_altered_row_is_named(store, change):
 def test_a_removed_row_is_named(store):
     with store.write() as session:
         session.execute(delete(Audit).where(Audit.number == 2))
-    with pytest.raises(AuditError, match="audit row 2 is missing: after row 1 comes row 3"):
+    with pytest.raises(AuditError, match="audit row 2 is missing: row 1 is followed by row 3"):
         verified(store)
 
 
-def test_rows_removed_from_the_end_are_missed_by_who_wrote_down_the_chain(store):
+def test_truncation_is_detected_with_a_saved_chain_value(store):
     _, chain = verified(store)
     with store.write() as session:
         session.execute(delete(Audit).where(Audit.number == 5))
@@ -63,13 +63,13 @@ def change_and_fail(store):
         raise ZeroDivisionError
 
 
-def test_an_error_takes_the_audit_row_back_with_the_change(store):
+def test_an_error_rolls_back_the_audit_row_with_the_change(store):
     with pytest.raises(ZeroDivisionError):
         change_and_fail(store)
     assert verified(store)[0] == 5
 
 
-def test_fields_that_look_like_secrets_are_not_written_down(store):
+def test_fields_that_look_like_secrets_are_not_recorded(store):
     with store.write() as session:
         row = audit.append(session, ADA, "user.add", "bob", after={"name": "bob", "token": "t", "password_hash": "h"})
         assert row.after == '{"name": "bob"}'

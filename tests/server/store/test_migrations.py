@@ -1,4 +1,4 @@
-"""A store of any release, with a row in every table, becomes one of today and keeps what is in it."""
+"""A store of any release, with a row in every table, migrates to the current schema without losing data."""
 
 import pytest
 from alembic.config import Config
@@ -12,14 +12,14 @@ from tests.support.schemas import STEPS, contents, file_of, load, migrate, shape
 
 @pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
 def places(request, tmp_path):
-    """Makes empty places."""
+    """A factory of empty databases."""
     if request.param == "postgres":
         server = request.getfixturevalue("postgres")
         return lambda name: from_url(server.database(), "the test")
     return lambda name: SqliteFile(tmp_path / f"{name}.db")
 
 
-def test_every_step_has_a_dump_of_the_store_that_it_left():
+def test_every_revision_has_a_schema_dump():
     config = Config()
     config.set_main_option("script_location", str(MIGRATIONS))
     steps = sorted(one.revision for one in ScriptDirectory.from_config(config).walk_revisions())
@@ -31,7 +31,7 @@ def test_every_step_has_a_dump_of_the_store_that_it_left():
 
 @pytest.mark.variant
 @pytest.mark.parametrize("step", STEPS)
-def test_a_step_makes_the_tables_that_it_made_when_it_was_released(places, step):
+def test_a_migration_creates_the_same_schema_as_when_it_was_released(places, step):
     load(step, released := places("released"))
     now, then = migrate(step, places("now")), released.engine()
     assert shape(now) == shape(then)
@@ -41,7 +41,7 @@ def test_a_step_makes_the_tables_that_it_made_when_it_was_released(places, step)
 
 @pytest.mark.variant
 @pytest.mark.parametrize("step", STEPS)
-def test_a_store_of_a_release_is_brought_up_to_date_and_loses_nothing(places, step):
+def test_a_store_of_any_release_is_migrated_without_data_loss(places, step):
     load(step, released := places("released"))
     engine = released.engine()
     before = contents(engine)
@@ -59,8 +59,8 @@ def test_a_store_of_a_release_is_brought_up_to_date_and_loses_nothing(places, st
 
 
 @pytest.mark.variant
-def test_a_store_of_a_release_is_only_opened_by_the_next_one_when_all_steps_succeed(places, monkeypatch):
-    """A step that fails in the middle leaves the store as it was."""
+def test_migrations_are_applied_atomically(places, monkeypatch):
+    """A migration that fails halfway leaves the store unchanged."""
     import alembic.op
 
     load("0002", place := places("released"))

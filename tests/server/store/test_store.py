@@ -1,4 +1,4 @@
-"""The store: brought up to date, never half-written, found closed to others."""
+"""The SQLite store: migration, atomic transactions and file permissions."""
 
 import multiprocessing
 import sqlite3
@@ -19,11 +19,11 @@ def a_site(name="a"):
     return Site(id=name, state="invited", reason="", created_s=1.0, changed_s=1.0, report="")
 
 
-def test_the_steps_make_the_tables_of_the_models(tmp_path):
+def test_the_migrations_create_the_declared_tables(tmp_path):
     assert compare(Store(tmp_path / "store.db")) == []
 
 
-def test_the_newest_step_is_the_one_that_the_code_expects():
+def test_the_latest_migration_is_the_one_that_the_code_expects():
     config = Config()
     config.set_main_option("script_location", str(MIGRATIONS))
     assert ScriptDirectory.from_config(config).get_current_head() == REVISION
@@ -53,7 +53,7 @@ def test_an_error_undoes_the_whole_transaction(tmp_path):
         assert session.scalars(select(Site)).all() == []
 
 
-def test_a_reference_to_nothing_is_refused(tmp_path):
+def test_a_dangling_foreign_key_is_refused(tmp_path):
     with pytest.raises(Exception, match="FOREIGN KEY"), Store(tmp_path / "store.db").write() as session:
         session.add(Event(site=7, at_s=1.0, what="x"))
 
@@ -64,7 +64,7 @@ def test_a_newer_store_is_left_alone(tmp_path):
     with sqlite3.connect(path) as connection:
         connection.execute("UPDATE alembic_version SET version_num = '9999'")
     before = path.read_bytes()
-    with pytest.raises(ConfigError, match="is of step 9999, this fl knows steps up to"):
+    with pytest.raises(ConfigError, match="has schema revision 9999, but this fl supports only up to"):
         Store(path)
     assert path.read_bytes() == before
 
@@ -72,7 +72,7 @@ def test_a_newer_store_is_left_alone(tmp_path):
 def test_another_file_is_not_taken_for_a_store(tmp_path):
     path = tmp_path / "store.db"
     path.write_bytes(b"not a database, but long enough to be looked at" * 100)
-    with pytest.raises(ConfigError, match="is no store of fedfleet"):
+    with pytest.raises(ConfigError, match="is not a fedfleet store"):
         Store(path)
 
 
@@ -87,7 +87,7 @@ def open_and_write(path, name):
 
 
 @pytest.mark.variant
-def test_processes_that_open_a_new_store_at_once_bring_it_up_to_date_once(tmp_path):
+def test_processes_that_open_a_new_store_concurrently_migrate_it_once(tmp_path):
     path = tmp_path / "store.db"
     context = multiprocessing.get_context("fork")
     others = [context.Process(target=open_and_write, args=(path, f"site-{number}")) for number in range(3)]

@@ -1,4 +1,4 @@
-"""What a store promises, on SQLite and on a real PostgreSQL: both must pass the same tests."""
+"""The store's contract: SQLite and a real PostgreSQL must pass the same tests."""
 
 import threading
 
@@ -57,7 +57,7 @@ def a_run(name="r", state: State = "queued", **more):
     )
 
 
-def test_its_steps_make_the_tables_of_the_models(store):
+def test_the_migrations_create_the_declared_tables(store):
     assert compare(store) == []
 
 
@@ -65,12 +65,12 @@ def test_a_newer_store_is_left_alone(place):
     store = Store(place)
     with store.write() as session:
         session.connection().exec_driver_sql("UPDATE alembic_version SET version_num = '9999'")
-    with pytest.raises(ConfigError, match="is of step 9999, this fl knows steps up to"):
+    with pytest.raises(ConfigError, match="has schema revision 9999, but this fl supports only up to"):
         Store(place)
     store.close()
 
 
-def test_an_error_undoes_all_of_a_transaction_and_of_the_one_within(store):
+def test_an_error_rolls_back_a_transaction_and_its_nested_one(store):
     def fail():
         with store.write() as session:
             session.add(a_site())
@@ -85,13 +85,13 @@ def test_an_error_undoes_all_of_a_transaction_and_of_the_one_within(store):
         assert list(audit.rows(session)) == []
 
 
-def test_a_reference_to_nothing_is_refused(store):
+def test_a_dangling_foreign_key_is_refused(store):
     with pytest.raises(Exception, match=r"(?i)foreign key"), store.write() as session:
         session.add(Event(site=7, at_s=1.0, what="x"))
 
 
 @pytest.mark.variant
-def test_writers_wait_for_each_other_so_that_none_counts_from_an_old_state(store):
+def test_writers_are_serialised_so_that_no_update_is_lost(store):
     def write():
         for _ in range(10):
             with store.write() as session:
@@ -108,7 +108,7 @@ def test_writers_wait_for_each_other_so_that_none_counts_from_an_old_state(store
         assert audit.verify(audit.rows(session))[0] == 60
 
 
-def test_a_reader_sees_one_state_and_waits_for_no_writer(store):
+def test_a_reader_sees_a_snapshot_and_does_not_block_a_writer(store):
     with store.write() as session:
         session.add(a_site("a"))
     began, done, counts = threading.Event(), threading.Event(), []
@@ -163,7 +163,7 @@ def test_the_tables_of_a_journal_and_the_views_over_them_are_those_of_sqlite(sto
 
 
 @pytest.mark.slow
-def test_a_postgresql_that_is_gone_is_said_and_used_again_when_it_is_back(postgres):
+def test_a_postgresql_outage_is_reported_and_the_store_reconnects(postgres):
     store = Store(from_url(postgres.database(), "the test"))
     with store.write() as session:
         session.add(a_site())
@@ -182,7 +182,7 @@ def test_a_postgresql_that_is_gone_is_said_and_used_again_when_it_is_back(postgr
     store.close()
 
 
-def test_a_url_with_a_password_is_never_said():
+def test_a_password_in_the_url_never_appears_in_a_message():
     secret = "hunter2"
     place = from_url(f"postgresql://fl:{secret}@db.example.org:6000/fedfleet", "the file")
     assert place.words == "PostgreSQL fedfleet at db.example.org:6000"

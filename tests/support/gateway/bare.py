@@ -1,4 +1,4 @@
-"""SuperLink's own port with the calls of the link, so that one attack can be tried against both."""
+"""The link's calls sent directly to SuperLink, so that one attack can be tried against it and the gateway."""
 
 import contextlib
 import ssl
@@ -12,7 +12,7 @@ from tests.support.gateway.player import Player, beating
 
 
 class BareStub:
-    """What ``LinkStub`` does, over HTTPS to SuperLink with nothing but the CA file."""
+    """A ``LinkStub`` that calls SuperLink over HTTPS with only the CA file."""
 
     def __init__(self, address, ca, node_id):
         verify = ssl.create_default_context(cafile=str(ca))
@@ -49,7 +49,7 @@ class BareStub:
 
 @contextlib.contextmanager
 def bare_player(centre, name):
-    """A site's node that reached SuperLink's port itself."""
+    """A site's node that connects directly to SuperLink."""
     site = centre.sites[name]
     stub = BareStub(centre.superlink, centre.superlink_ca, site.node_id)
     with beating(Player(site, None, stub)) as made:

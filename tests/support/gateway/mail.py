@@ -1,4 +1,4 @@
-"""Mail as SuperLink hands it to a node."""
+"""Build ``pull-messages`` responses as SuperLink sends them to a node."""
 
 import hashlib
 

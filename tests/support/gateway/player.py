@@ -1,4 +1,4 @@
-"""Plays a site: the calls of an honest SuperNode through the gateway, each under the test's control."""
+"""A scripted site: makes a SuperNode's calls through the gateway, one at a time under the test's control."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PIECE = 512 * 1024
 
 
 class Refused(Exception):
-    """The gateway refused a call of Flower's."""
+    """The gateway refused a Fleet API call."""
 
 
 class Player:
@@ -54,7 +54,7 @@ class Player:
         return heartbeat_pb2.SendNodeHeartbeatResponse.FromString(body).success
 
     def pull(self, hold_s=20.0):
-        """Mail: the message's protobuf and its object tree, or ``None``."""
+        """Poll once. Return the message's protobuf and its object tree, or ``None``."""
         body = self.call("pull-messages", fleet_pb2.PullMessagesRequest(node=self.node), hold_s=hold_s)
         answer = fleet_pb2.PullMessagesResponse.FromString(body)
         return (answer.messages_list[0], answer.message_object_trees[0]) if answer.messages_list else None
@@ -65,7 +65,7 @@ class Player:
             if mail := self.pull():
                 return mail
             time.sleep(0.1)
-        raise AssertionError("no mail")
+        raise AssertionError("no message arrived")
 
     def stream(self, method, request):
         body = request if isinstance(request, bytes) else request.SerializeToString()
@@ -93,7 +93,7 @@ class Player:
         return fab_pb2.GetFabResponse.FromString(self.stream("get-fab", request)).fab
 
     def receive(self, mail):
-        """All objects of a message, and the message itself; not confirmed."""
+        """Download all objects of a message and return the message, without confirming it."""
         proto, tree = mail
         run_id = proto.metadata.run_id
         contents = {object_id: self.object(run_id, object_id) for object_id in fleet.object_ids(tree)}
@@ -111,7 +111,7 @@ class Player:
         )
 
     def announce(self, reply, **changes):
-        """``push-messages``: the session, and the objects that are wanted."""
+        """Call ``push-messages``. Return the session and the objects to upload."""
         request = reply if isinstance(reply, bytes) else push_request(self.node, reply, **changes)
         answer = fleet_pb2.PushMessagesResponse.FromString(self.call("push-messages", request))
         return answer.session_id, list(answer.objects_to_push)
@@ -172,7 +172,7 @@ def push_request(node, reply, **changes):
 
 @contextlib.contextmanager
 def beating(player):
-    """A heart that beats for as long as the block lasts."""
+    """Send heartbeats for the duration of the block."""
     ended = threading.Event()
 
     def beat():

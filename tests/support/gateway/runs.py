@@ -1,4 +1,4 @@
-"""Runs of an app that sends an array to every node, for tests of what is between."""
+"""Runs of an app that sends an array to every node, for tests of the gateway and the link."""
 
 import json
 import time
@@ -20,14 +20,14 @@ class Run:
         self.run_id = centre.control.start_run(bundled, {"out": str(self.out), **config})
 
     def rounds(self, count=1, timeout_s=180):
-        """What the next rounds came to, once they are over."""
+        """Wait for the next rounds to finish, and return their results."""
         wait_until(lambda: len(self._lines()) >= self._read + count, timeout_s)
         lines = self._lines()[self._read : self._read + count]
         self._read += count
         return [json.loads(line) for line in lines]
 
     def only(self, nodes):
-        """Look at the rounds of these nodes, which no earlier test had."""
+        """Consider only the rounds of these nodes, which no earlier test used."""
         self._read, self.nodes = 0, set(nodes)
 
     def _lines(self):

@@ -1,4 +1,4 @@
-"""TLS as a site's own client would speak it."""
+"""A TLS client context with a site's certificate."""
 
 import ssl
 

@@ -1,4 +1,4 @@
-"""Sends an array to every node that is online, waits for answers, and prints what came, round by round."""
+"""A Flower app that sends an array to every online node, waits for the replies, and logs each round's result."""
 
 import json
 import time
@@ -16,7 +16,7 @@ client = ClientApp()
 
 @client.query()
 def query(message: Message, context: Context) -> Message:
-    """Send back what came."""
+    """Echo the message."""
     return Message(message.content, reply_to=message)
 
 
@@ -24,7 +24,7 @@ server = ServerApp()
 
 
 def push(grid: Grid, nodes: list[int], content: dict[str, ConfigRecord | ArrayRecord]) -> set[str]:
-    """Send a message to each node; once more if SuperLink died while it took them, which Flower tells by an error."""
+    """Send a message to each node, and retry if Flower raises because SuperLink crashed meanwhile."""
     while True:
         try:
             messages = [Message(RecordDict(content), node, "query") for node in nodes]
@@ -36,7 +36,7 @@ def push(grid: Grid, nodes: list[int], content: dict[str, ConfigRecord | ArrayRe
 
 @server.main()
 def main(grid: Grid, context: Context) -> None:
-    """One message a node and round; a round begins once enough nodes are online."""
+    """Send one message per node and round. A round starts once enough nodes are online."""
     config = context.run_config
     line = GatewayLine.from_environment(grid.run.run_id) if config["tell"] else None
     values = np.random.default_rng(0).standard_normal(int(float(config["size-mib"]) * 2**18), dtype=np.float32)
