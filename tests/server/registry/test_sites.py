@@ -115,7 +115,7 @@ def test_an_invalid_state_transition_names_the_state(centre):
 @pytest.mark.parametrize("name", ["", "-x", "a/b", "a b", "x" * 64, "ä"])
 def test_an_invalid_site_id_is_refused(centre, name):
     members.join(centre, "berlin")
-    with pytest.raises(ConfigError, match="cannot be a site's id"):
+    with pytest.raises(ConfigError, match="is not valid as a site ID"):
         centre.registry.rename("berlin", name)
 
 
