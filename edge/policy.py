@@ -193,7 +193,7 @@ def _check_complete(path: Path) -> None:
     is_cut = FIRST_POLICY.startswith(text.strip()) and text.strip() != FIRST_POLICY.strip()
     if is_cut or is_blank(text):
         raise ConfigError(
-            f"{path} is {'truncated' if text.strip() else 'empty'}: what it forbids is unknown", hint=WHOLE
+            f"{path} is {'truncated' if text.strip() else 'empty'}, so the site's restrictions are unknown", hint=WHOLE
         )
 
 

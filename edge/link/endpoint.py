@@ -171,55 +171,55 @@ class Endpoint:
             if answer.status != 200:
                 await asyncio.sleep(min(1.0, left_s))
                 continue
-            mail = fleet.mail(answer.body)
-            if mail is None:
+            pending = fleet.mail(answer.body)
+            if pending is None:
                 continue
             try:
-                await self._check_policy(mail)
+                await self._check_policy(pending)
             except RefusedError as err:
-                await self._refuse(mail, err)
+                await self._refuse(pending, err)
                 continue
-            self._deliver(mail)
+            self._deliver(pending)
             return answer
         return Answer(200, fleet.NO_MAIL)
 
-    def _deliver(self, mail: fleet.Mail) -> None:
-        self._message, self._status.run_id = mail, mail.run_id
-        self._answered = {mail.message_id: asyncio.Event()}
-        datagrams.send(self._runner, {"mail": mail.message_id, "run": mail.run_id})
-        if digest := file_beside(mail.head):
-            self._files.want(mail.message_id, digest)  # download while the SuperNode and the runner prepare
+    def _deliver(self, pending: fleet.Mail) -> None:
+        self._message, self._status.run_id = pending, pending.run_id
+        self._answered = {pending.message_id: asyncio.Event()}
+        datagrams.send(self._runner, {"mail": pending.message_id, "run": pending.run_id})
+        if digest := file_beside(pending.head):
+            self._files.want(pending.message_id, digest)  # download while the SuperNode and the runner prepare
         self._status.change()
 
-    async def _check_policy(self, mail: fleet.Mail) -> None:
+    async def _check_policy(self, pending: fleet.Mail) -> None:
         """Raise ``RefusedError`` if the owner's policy or the free disk space does not allow a message."""
         limits = self._centre.limits
         limits.check_new_work()
         policy = limits.policy.now()
         if policy.apps.allow is not None:
-            rules.check_app(policy, await self._app_of(mail))
-        if digest := file_beside(mail.head):
-            self._files.check_room(digest, *sizes_beside(mail.head))
+            rules.check_app(policy, await self._app_of(pending))
+        if digest := file_beside(pending.head):
+            self._files.check_room(digest, *sizes_beside(pending.head))
 
-    async def _app_of(self, mail: fleet.Mail) -> str:
+    async def _app_of(self, pending: fleet.Mail) -> str:
         """Return the digest of the app of a message's run."""
-        if mail.run_id not in self._apps:
-            answer = await self._centre.call("get-run", fleet.get_run(mail), wait_s=5.0)
+        if pending.run_id not in self._apps:
+            answer = await self._centre.call("get-run", fleet.get_run(pending), wait_s=5.0)
             if answer.status != 200:
                 return ""  # an unidentified app matches no allow list
             self._apps = dict([*self._apps.items()][-99:])
-            self._apps[mail.run_id] = fleet.app_of(answer.body)
-        return self._apps[mail.run_id]
+            self._apps[pending.run_id] = fleet.app_of(answer.body)
+        return self._apps[pending.run_id]
 
-    async def _refuse(self, mail: fleet.Mail, refusal: RefusedError) -> None:
+    async def _refuse(self, pending: fleet.Mail, refusal: RefusedError) -> None:
         """Send an error reply on the SuperNode's behalf, so that the run does not wait."""
         until_s = refusal.until_s if isinstance(refusal, NotNowError) else None
         if until_s is not None:  # convert to the centre's clock
             until_s += self._centre.channel.clock_offset_s
-        self._status.refuse(refusal.message, mail.run_id, until_s)
-        log.warning("a message of run %d is refused: %s", mail.run_id, refusal.message)
+        self._status.refuse(refusal.message, pending.run_id, until_s)
+        log.warning("a message of run %d is refused: %s", pending.run_id, refusal.message)
         reason = f"refused by the policy of site {self._status.site.id}: {refusal.message}"
-        await self._outbox.answer(*fleet.error_reply(mail.head, REFUSED, for_now(reason, until_s)))
+        await self._outbox.answer(*fleet.error_reply(pending.head, REFUSED, for_now(reason, until_s)))
 
     async def _push_messages(self, body: bytes) -> Answer:
         answer = self._outbox.announce(body)

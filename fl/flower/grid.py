@@ -152,9 +152,7 @@ class GridSites:
         for site in sites:
             sent.times[site] = sent.times.get(site, 0) + 1
         reachable = [site for site in sites if site in self._nodes]
-        takers = (
-            self._shelf.takers([self._nodes[site] for site in reachable]) if wire.can_stream(self.grid) else ()
-        )
+        takers = self._shelf.takers([self._nodes[site] for site in reachable]) if wire.can_stream(self.grid) else ()
         by_file = {site for site in reachable if self._nodes[site] in takers}
         packed, digest = None, ""
         group = str(request.round)
@@ -237,17 +235,17 @@ class GridSites:
         self._gateway.whole.intersection_update(self._outstanding)
         if must_verify := not self._gateway.whole or time.monotonic() >= self._verify_at:
             self._verify_at = time.monotonic() + TOLD_S
-        for landed in list(self._received):
-            if landed.error or landed.reply_to in self._gateway.whole or (must_verify and landed.is_whole()):
-                self._received.remove(landed)
-                self._models.pop(landed.reply_to, None)
-                file = None if landed.error else self._shelf.find(landed.reply_to, landed.file)
-                reply = self._read(landed, file, *self._outstanding.pop(landed.reply_to))
+        for remote in list(self._received):
+            if remote.error or remote.reply_to in self._gateway.whole or (must_verify and remote.is_whole()):
+                self._received.remove(remote)
+                self._models.pop(remote.reply_to, None)
+                file = None if remote.error else self._shelf.find(remote.reply_to, remote.file)
+                reply = self._read(remote, file, *self._outstanding.pop(remote.reply_to))
                 try:
                     if not self._resend_if_lost(reply):
                         yield reply
-                        if not landed.error:
-                            landed.confirm()
+                        if not remote.error:
+                            remote.confirm()
                 finally:
                     if file is not None:
                         file.unlink(missing_ok=True)  # the journal may already have moved it
@@ -264,12 +262,12 @@ class GridSites:
             self._send([reply.site], sent, model)
         return True
 
-    def _read(self, landed: wire.Landed, file: Path | None, site: str, request: Request) -> Reply:
+    def _read(self, remote: wire.Landed, file: Path | None, site: str, request: Request) -> Reply:
         """Decode a reply. Its arrays are memory-mapped, or pulled lazily from SuperLink one at a time."""
-        if landed.error:
-            return _failed(site, request, *landed.error)
+        if remote.error:
+            return _failed(site, request, *remote.error)
         try:
-            content, arrays = landed.content(only="reply")
+            content, arrays = remote.content(only="reply")
             if kind := content.config_records["reply"].get(records.FILE):
                 if file is None:
                     raise wire.ReplyLostError("its file was not received")
@@ -277,7 +275,7 @@ class GridSites:
                     site,
                     request,
                     content,
-                    update=update_in(file, landed.file) if kind == UPDATE else None,
+                    update=update_in(file, remote.file) if kind == UPDATE else None,
                     vector=pieces_of(file) if kind == VECTOR else None,
                 )
             update, vector = arrays.get("update"), arrays.get("vector")

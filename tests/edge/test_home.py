@@ -19,12 +19,12 @@ def test_addresses_of_both_kinds_are_read(text, address):
 
 
 @pytest.mark.parametrize("text", ["", ":443", "host:0", "host:65536", "host:http", "2001:db8::1", "[host]:1", "a/b:1"])
-def test_what_is_no_address_is_refused(text):
-    with pytest.raises(ConfigError, match="is no address host:port"):
+def test_an_invalid_address_is_refused(text):
+    with pytest.raises(ConfigError, match="is not a host:port address"):
         split_address(text)
 
 
-def test_an_address_of_version_6_without_brackets_is_told_how_to_write_it():
+def test_an_ipv6_address_without_brackets_gets_a_hint():
     with pytest.raises(ConfigError) as caught:
         split_address("2001:db8::1")
     assert caught.value.hint == "[2001:db8::1]:443"
@@ -34,11 +34,11 @@ def test_an_address_of_version_6_without_brackets_is_told_how_to_write_it():
     ("text", "complaint"),
     [
         ('id = "site-1"', "gateways is missing"),
-        ('id = "../etc"\ngateways = ["a:1"]', "cannot be a site's id"),
+        ('id = "../etc"\ngateways = ["a:1"]', "is not valid as a site ID"),
         ('id = "site-1"\ngateways = []', "gateways is empty"),
         ('id = "site-1"\ngateways = ["a:1"]\nproxy = "socks5://p:1"', "must be http://host:port"),
         ('id = "site-1"\ngateways = ["a:1"]\nproxy = "http://me:pw@p:1"', "proxy is 'p:1', must be http://host:port"),
-        ('id = "site-1"\ngateways = ["a:1"]\nhealth = "8080"', "is no address"),
+        ('id = "site-1"\ngateways = ["a:1"]\nhealth = "8080"', "is not a host:port address"),
         ('id = "site-1"\ngateways = ["a:1"]\ngateway = "b"', "unknown key gateway"),
         ('id = "site-1"\ngateways = ["a:1"]\npartition_id = 2\nnum_partitions = 2', "partition_id is 2"),
     ],
@@ -57,7 +57,7 @@ def test_a_password_of_the_proxy_is_not_printed(tmp_path):
     assert "secret" not in caught.value.message
 
 
-def test_a_home_that_has_not_joined_says_what_to_type(tmp_path):
+def test_a_site_that_has_not_joined_gets_a_hint(tmp_path):
     with pytest.raises(ConfigError, match=r"no site.toml") as caught:
         Home(tmp_path).site()
     assert caught.value.hint == "fl site join TOKEN"

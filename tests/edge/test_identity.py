@@ -1,4 +1,4 @@
-"""Joining, against the real gateway over real TLS: what a site gets, keeps, and refuses to take."""
+"""Enrolment against the real gateway over TLS: what a site receives, stores and rejects."""
 
 import contextlib
 import dataclasses
@@ -50,19 +50,19 @@ def home(tmp_path):
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     monkeypatch.setattr(identity, "PAUSE_S", 0.05)
-    for name in ("NO_PROXY", "no_proxy"):  # a test before may have asked a SuperLink, past all proxies
+    for name in ("NO_PROXY", "no_proxy"):  # an earlier test's SuperLink client may have set these
         monkeypatch.delenv(name, raising=False)
 
 
 def join(centre, port, home, site="berlin", *, token=None, **options):
-    said = []
+    output = []
     token = members.at(token or invite(centre.enrolment, site), port)
-    identity.join(token, home, say=said.append, **options)
-    return said
+    identity.join(token, home, say=output.append, **options)
+    return output
 
 
 def hello(home, port, key=None):
-    """The first call of a link, with what the site has."""
+    """Make a link's handshake call with the site's credentials."""
     pem = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     key = key.private_bytes(*pem) if key else home.transport_key.read_bytes()
     credentials = grpc.ssl_channel_credentials(home.authorities.read_bytes(), key, home.chain.read_bytes())
@@ -81,8 +81,8 @@ def private_keys(directory):
 
 
 def test_a_site_that_joined_can_call_the_gateway(centre, gateway, home):
-    said = join(centre, gateway, home)
-    assert "berlin has joined" in said[-1]
+    output = join(centre, gateway, home)
+    assert "berlin has joined" in output[-1]
     assert hello(home, gateway).site == "berlin"
     site = home.site()
     assert (site.id, site.gateways) == ("berlin", (f"127.0.0.1:{gateway}",))
@@ -101,7 +101,7 @@ def test_private_keys_stay_where_only_the_owner_reads_them(centre, gateway, home
     assert not any(secret in content for secret in at_site for content in at_centre)
 
 
-def test_flower_takes_the_nodes_key(centre, gateway, home):
+def test_the_node_key_is_in_flowers_format(centre, gateway, home):
     join(centre, gateway, home)
     key = serialization.load_ssh_private_key(home.node_key.read_bytes(), None)
     assert isinstance(key.curve, ec.SECP384R1)
@@ -114,7 +114,7 @@ def test_a_stolen_certificate_without_its_key_does_not_get_in(centre, gateway, h
     assert caught.value.code() == grpc.StatusCode.UNAVAILABLE  # no handshake, so no connection
 
 
-def test_a_revoked_site_is_told_why_with_its_next_call(centre, gateway, home):
+def test_a_revoked_site_gets_the_reason_on_its_next_call(centre, gateway, home):
     join(centre, gateway, home)
     hello(home, gateway)
     centre.registry.revoke("berlin", "key lost")
@@ -125,7 +125,7 @@ def test_a_revoked_site_is_told_why_with_its_next_call(centre, gateway, home):
     assert "key lost; ask the operator for a token: fl site rejoin berlin" in caught.value.details()
 
 
-def test_a_token_that_was_used_says_so_and_leaves_the_thief_nothing(centre, gateway, home, tmp_path):
+def test_a_used_token_is_refused_and_yields_no_credentials(centre, gateway, home, tmp_path):
     token = invite(centre.enrolment, "berlin")
     join(centre, gateway, home, token=token)
     thief = Home(tmp_path / "thief")
@@ -161,27 +161,27 @@ def test_without_a_certificate_there_is_no_connection(centre, gateway):
     assert caught.value.code() == grpc.StatusCode.UNAVAILABLE
 
 
-def test_a_gateway_of_another_authority_is_not_told_anything(centre, gateway, home, tmp_path):
+def test_a_gateway_of_another_ca_is_not_trusted(centre, gateway, home, tmp_path):
     other = members.make_centre(tmp_path / "other", approval="operator")
-    with pytest.raises(UnreachableError, match="its certificate is not of the authority in the token") as caught:
+    with pytest.raises(UnreachableError, match="its certificate is not signed by the token's CA") as caught:
         join(other, gateway, home)
-    assert "goes on where it stopped" in caught.value.hint
+    assert "run the same command to resume" in caught.value.hint
 
 
-def test_an_expired_token_is_told_by_the_centre(centre, gateway, home):
+def test_an_expired_token_is_refused_by_the_centre(centre, gateway, home):
     token = invite(dataclasses.replace(centre.enrolment, token_hours=-1.0), "berlin")
     with pytest.raises(RefusedError, match="this join token expired at"):
         join(centre, gateway, home, token=token)
 
 
-def test_a_token_long_past_its_date_is_told_here(centre, gateway, home):
+def test_a_long_expired_token_is_detected_by_the_site(centre, gateway, home):
     token = invite(dataclasses.replace(centre.enrolment, token_hours=-24.0 * 14.5), "berlin")
     with pytest.raises(ConfigError, match="the join token for berlin expired at"):
         join(centre, gateway, home, token=token)
 
 
 @pytest.mark.variant
-def test_a_join_that_was_interrupted_goes_on_with_the_same_keys(centre, gateway, home, monkeypatch):
+def test_an_interrupted_join_resumes_with_the_same_keys(centre, gateway, home, monkeypatch):
     token = invite(centre.enrolment, "berlin")
 
     def crash(*_):
@@ -202,17 +202,19 @@ def test_a_site_waits_for_its_operator(tmp_path, home):
     token = invite(centre.enrolment, "berlin")
     with members.running_gateway(centre) as port:
         assert not identity.join(members.at(token, port), home, say=[].append, wait=False)
-        said = []
-        done = threading.Thread(target=identity.join, args=(members.at(token, port), home), kwargs={"say": said.append})
+        output = []
+        done = threading.Thread(
+            target=identity.join, args=(members.at(token, port), home), kwargs={"say": output.append}
+        )
         done.start()
-        while not said:
+        while not output:
             time.sleep(0.02)
         (waits,) = enrolment.waiting(centre.enrolment)
-        assert waits.fingerprint in said[0]
+        assert waits.fingerprint in output[0]
         enrolment.approve(centre.enrolment, "berlin", fingerprint=waits.fingerprint, by="ada")
         done.join(60)
-        assert "has joined" in said[-1]
-        assert len(said) == len(set(said))  # what it waits for is said once
+        assert "has joined" in output[-1]
+        assert len(output) == len(set(output))  # each message is logged once
         assert hello(home, port).site == "berlin"
 
 
@@ -225,7 +227,7 @@ def test_the_keys_stay_when_a_site_joins_again_and_its_transport_key_is_new(cent
     assert hello(home, gateway).site == "berlin"
 
 
-def test_a_revoked_site_makes_all_keys_anew(centre, gateway, home):
+def test_a_revoked_site_replaces_all_keys(centre, gateway, home):
     join(centre, gateway, home)
     before = {name: (home.path / name).read_bytes() for name in private_keys(home.path)}
     centre.registry.revoke("berlin", "")
@@ -244,13 +246,13 @@ def test_a_renamed_site_takes_its_new_id(centre, gateway, home):
     assert tomllib.loads(home.site_file.read_text())["data_dir"] == "/data"  # what the owner wrote stays
 
 
-def test_the_home_of_another_site_is_left_alone(centre, gateway, home):
+def test_the_state_directory_of_another_site_is_left_alone(centre, gateway, home):
     join(centre, gateway, home)
-    with pytest.raises(ConfigError, match="is the home of the site berlin, the token is for paris"):
+    with pytest.raises(ConfigError, match="is the state directory of the site berlin, the token is for paris"):
         join(centre, gateway, home, "paris")
 
 
-def test_another_roster_authority_than_the_pinned_one_is_refused(centre, gateway, home):
+def test_a_roster_signing_key_other_than_the_pinned_one_is_refused(centre, gateway, home):
     join(centre, gateway, home)
     token = dataclasses.replace(reinvite(centre.enrolment, "berlin"), roster_authority=bytes(32))
     with pytest.raises(ConfigError, match="this site has pinned"):
@@ -263,24 +265,24 @@ def test_two_joins_with_one_home_do_not_mix(centre, gateway, home):
         join(centre, gateway, home)
 
 
-def test_nobody_there_is_said_and_the_next_address_is_tried(centre, gateway, home):
+def test_an_unreachable_gateway_is_logged_and_the_next_address_is_tried(centre, gateway, home):
     token = invite(centre.enrolment, "berlin")
     nobody = f"127.0.0.1:{ports.free_port()}"
-    said = []
-    identity.join(dataclasses.replace(token, gateways=(nobody, f"127.0.0.1:{gateway}")), home, say=said.append)
-    assert any(f"no gateway answers at {nobody}" in line for line in said)
-    assert "has joined" in said[-1]
+    output = []
+    identity.join(dataclasses.replace(token, gateways=(nobody, f"127.0.0.1:{gateway}")), home, say=output.append)
+    assert any(f"no gateway answers at {nobody}" in line for line in output)
+    assert "has joined" in output[-1]
 
 
-def test_nobody_anywhere_is_unreachable(centre, home):
+def test_join_fails_if_no_gateway_is_reachable(centre, home):
     token = dataclasses.replace(invite(centre.enrolment, "berlin"), gateways=(f"127.0.0.1:{ports.free_port()}",))
-    with pytest.raises(UnreachableError, match="nobody listens there"):
+    with pytest.raises(UnreachableError, match="connection refused"):
         identity.join(token, home, say=[].append)
     assert not home.site_file.exists()
 
 
-def test_a_proxy_is_asked_and_kept(centre, gateway, home):
-    """A proxy that connects as RFC 9110 says, and remembers where to."""
+def test_a_proxy_is_used_and_saved(centre, gateway, home):
+    """Uses an RFC 9110 CONNECT proxy that records its target."""
     asked = []
     with socket.create_server(("127.0.0.1", 0)) as server:
 
@@ -312,7 +314,7 @@ def test_a_proxy_is_asked_and_kept(centre, gateway, home):
     assert home.site().proxy == proxy
 
 
-# ---- a centre that lies ----
+# ---- a dishonest centre ----
 
 
 @pytest.fixture
@@ -333,7 +335,7 @@ def lie(honest, **changes):
     identity.check_reply(changed, token, keys.public)
 
 
-def test_what_an_honest_centre_sends_is_taken(honest):
+def test_an_honest_reply_is_accepted(honest):
     lie(honest)
 
 
@@ -352,13 +354,13 @@ def test_another_sites_certificate_is_refused(centre, honest):
         lie(honest, site="paris")
 
 
-def test_a_roster_of_another_authority_is_refused(honest, tmp_path):
+def test_a_roster_signed_with_another_key_is_refused(honest, tmp_path):
     other = Rosters(tmp_path / "other")
     other.create(None)
     other.update(lambda: {"berlin": honest[1].public.identity})
     with pytest.raises(RosterSignatureError):
         lie(honest, roster=other.signed())
-    with pytest.raises(RefusedError, match="another roster authority"):
+    with pytest.raises(RefusedError, match="a different roster signing key"):
         lie(honest, roster_authority=other.authority)
 
 
@@ -380,17 +382,18 @@ def test_the_command_takes_a_token_from_a_file_and_from_stdin(centre, gateway, t
 
 
 @pytest.mark.parametrize(
-    ("argument", "words"), [("@/nowhere", "cannot read /nowhere"), ("hello", "no join token"), ("fl1.AAAA", "damaged")]
+    ("argument", "words"),
+    [("@/nowhere", "cannot read /nowhere"), ("hello", "not a join token"), ("fl1.AAAA", "damaged")],
 )
-def test_the_command_refuses_what_is_no_token(argument, words, tmp_path, capsys):
+def test_the_command_refuses_an_invalid_token(argument, words, tmp_path, capsys):
     assert cli.run(["site", "join", argument, "--home", str(tmp_path / "site")]) == 2
     assert words in capsys.readouterr().err
     assert not (tmp_path / "site").exists()
 
 
-def test_a_gateway_that_does_not_answer_has_the_status_of_one(centre, tmp_path, capsys):
+def test_an_unreachable_gateway_exits_with_status_4(centre, tmp_path, capsys):
     token = dataclasses.replace(invite(centre.enrolment, "berlin"), gateways=(f"127.0.0.1:{ports.free_port()}",))
     assert cli.run(["site", "join", token.encode(), "--home", str(tmp_path / "site")]) == 4
-    said = capsys.readouterr().err
-    assert "nobody listens there" in said
-    assert token.key.hex() not in said
+    output = capsys.readouterr().err
+    assert "connection refused" in output
+    assert token.key.hex() not in output

@@ -41,14 +41,14 @@ def test_only_named_apps_may_run(tmp_path):
         rules.check_app(policy(tmp_path, "[apps]\nallow = []"), DIGEST)
 
 
-def test_hours_are_refused_with_the_next_ones(tmp_path):
+def test_a_refusal_outside_the_window_names_the_next_window(tmp_path):
     found = policy(tmp_path, '[hours]\ntime_zone = "Europe/Berlin"\nwork = ["daily 22:00-06:00"]\ntransfer = []')
     rules.check_work_hours(found, NIGHT)
     rules.check_transfer_hours(found, NOON)
     with pytest.raises(RefusedError) as caught:
         rules.check_work_hours(found, NOON)
     assert caught.value.message == (
-        "outside hours.work of this site's policy; the next begin Mon 2026-01-05 22:00 Europe/Berlin"
+        "outside hours.work of this site's policy; the next starts Mon 2026-01-05 22:00 Europe/Berlin"
     )
     assert caught.value.until_s == datetime.datetime(2026, 1, 5, 21, tzinfo=datetime.UTC).timestamp()
 
@@ -71,8 +71,8 @@ def test_a_spent_budget_holds_until_the_first_hours_of_the_next_day(tmp_path):
         ("[apps]\nalow = []", "unknown key apps.alow"),
         ('[apps]\nallow = ["abc"]', "apps.allow[0] is 'abc', must be a SHA-256"),
         (f'[apps]\nallow = ["{DIGEST.upper()}"]', "apps.allow[0]"),
-        ('[hours]\nwork = ["weekends"]', "hours.work: 'weekends' is no window"),
-        ('[hours]\ntime_zone = "Mars"', "no time zone 'Mars'"),
+        ('[hours]\nwork = ["weekends"]', "hours.work: 'weekends' is not a time window"),
+        ('[hours]\ntime_zone = "Mars"', "unknown time zone 'Mars'"),
         ("[limits]\nupload_mbit_per_s = 0", "limits.upload_mbit_per_s is 0.0, must be at least 0.01"),
         ("[limits]\nmib_per_day = -1", "limits.mib_per_day is -1.0"),
         ("[secagg]\nmin_sites = 1", "min_sites is 1, must be at least"),
@@ -86,7 +86,7 @@ def test_a_wrong_key_is_named(tmp_path, text, complaint):
     assert complaint in caught.value.message
 
 
-def test_budgets_count_down_and_start_anew_at_midnight_of_the_owners_zone(tmp_path):
+def test_budgets_count_down_and_reset_at_midnight_in_the_owners_time_zone(tmp_path):
     text = '[hours]\ntime_zone = "Asia/Tokyo"\n[limits]\nmib_per_day = 10\ngpu_minutes_per_day = 2'
     usage = Usage(tmp_path / "usage.json", policy(tmp_path, text))
     before = datetime.datetime(2026, 1, 5, 14, 59, tzinfo=datetime.UTC)  # 23:59 in Tokyo
@@ -105,7 +105,7 @@ def test_budgets_count_down_and_start_anew_at_midnight_of_the_owners_zone(tmp_pa
         usage.check(after)
 
 
-def test_a_damaged_count_begins_anew_instead_of_stopping_the_site(tmp_path):
+def test_a_damaged_usage_file_is_reset_instead_of_stopping_the_site(tmp_path):
     usage = Usage(tmp_path / "usage.json", Policy())
     (tmp_path / "usage.json").write_text('{"day": 1')
     assert usage.today().up_bytes == 0
@@ -129,26 +129,26 @@ def test_two_writers_lose_no_count(tmp_path):
 
 @pytest.fixture
 def owner(tmp_path):
-    """A home that takes a signed policy only, and the owner's key."""
+    """A state directory that requires a signed policy, and the owner's key."""
     key = Ed25519PrivateKey.generate()
     (tmp_path / "keys").mkdir()
     (tmp_path / "keys" / "policy.pub").write_text(key.public_key().public_bytes_raw().hex())
     return Home(tmp_path), key
 
 
-def test_a_signed_policy_is_taken_and_any_other_is_not(owner):
+def test_only_a_correctly_signed_policy_is_accepted(owner):
     home, key = owner
     home.policy.write_text("[limits]\nmib_per_day = 5\n")
-    with pytest.raises(RefusedError, match="takes a signed policy only") as caught:
+    with pytest.raises(RefusedError, match="requires a signed policy") as caught:
         Policy.from_file(home.policy)
     assert "fl site policy sign" in caught.value.hint
     rules.sign(home.policy, key)
     assert Policy.from_file(home.policy).limits.mib_per_day == 5
     home.policy.write_text("[limits]\nmib_per_day = 5000\n")
-    with pytest.raises(RefusedError, match=r"no signature of policy.toml by the pinned key"):
+    with pytest.raises(RefusedError, match=r"not a signature of policy.toml by the pinned key"):
         Policy.from_file(home.policy)
     rules.sign(home.policy, Ed25519PrivateKey.generate())
-    with pytest.raises(RefusedError, match="no signature"):
+    with pytest.raises(RefusedError, match="not a signature"):
         Policy.from_file(home.policy)
 
 
@@ -168,7 +168,7 @@ def test_a_policy_that_cannot_be_used_is_not_signed(tmp_path):
     assert not (tmp_path / "policy.toml.sig").exists()
 
 
-def test_an_empty_or_cut_policy_forbids_work_and_one_that_only_comments_allows_it(tmp_path):
+def test_an_empty_or_truncated_policy_forbids_work_and_one_with_only_comments_allows_it(tmp_path):
     for whole in (FIRST_POLICY, FIRST_POLICY.strip(), FIRST_POLICY.replace("\n", "\r\n"), "# all of ours may run here"):
         assert policy(tmp_path, whole) == Policy()
     half = len(FIRST_POLICY) // 2
@@ -184,8 +184,8 @@ def test_an_empty_or_cut_policy_forbids_work_and_one_that_only_comments_allows_i
             policy(tmp_path, damaged)
         assert caught.value.public == rules.UNUSABLE
     (tmp_path / "policy.toml").write_bytes(bytes(400))  # what some file systems leave after a power cut
-    with pytest.raises(ConfigError, match="nothing but zeros"):
+    with pytest.raises(ConfigError, match="contains only zero bytes"):
         Policy.from_file(tmp_path / "policy.toml")
     (tmp_path / "policy.toml").write_text("")
-    with pytest.raises(ConfigError, match="is empty: what it forbids is unknown"):
+    with pytest.raises(ConfigError, match="is empty, so the site's restrictions are unknown"):
         SitePolicy.from_file(tmp_path / "policy.toml")

@@ -30,9 +30,9 @@ def site(**changes):
         ({"threads": 0}, "threads is 0, must be at least 1"),
         ({"node_config": {"site": "other"}}, "node_config.site is set by the site itself"),
         ({"node_config": {"a b": 1}}, "node_config has the key 'a b'"),
-        ({"node_config": {"sizes": [1]}}, "node_config.sizes is [1], must be a number, a text, true or false"),
+        ({"node_config": {"sizes": [1]}}, "node_config.sizes is [1], must be a number, a string, true or false"),
         ({"node_config": {"rate": float("inf")}}, "node_config.rate is inf"),
-        ({"node_config": {"path": 'a"b'}}, "node_config.path has a quotation mark"),
+        ({"node_config": {"path": 'a"b'}}, "node_config.path contains a quotation mark"),
     ],
 )
 def test_a_wrong_option_is_refused_with_its_value(changes, complaint):
@@ -41,7 +41,7 @@ def test_a_wrong_option_is_refused_with_its_value(changes, complaint):
     assert complaint in caught.value.message
 
 
-def test_the_secret_is_new_in_every_life_and_only_the_owner_can_read_it(home):
+def test_the_secret_is_new_at_every_start_and_only_the_owner_can_read_it(home):
     supernode.make_secret(home)
     first = home.executor_secret.read_bytes()
     assert stat.S_IMODE(home.executor_secret.stat().st_mode) == 0o600
@@ -49,24 +49,24 @@ def test_the_secret_is_new_in_every_life_and_only_the_owner_can_read_it(home):
     assert home.executor_secret.read_bytes() != first
 
 
-def test_apps_are_told_about_the_site_in_flowers_own_syntax(home, tmp_path):
+def test_node_config_describes_the_site_in_flowers_syntax(home, tmp_path):
     from flwr.common.config import parse_config_args
 
     (tmp_path / "my data").mkdir()
     config = site(id="clinic_7", partition_id=2, num_partitions=5, data_dir=tmp_path / "my data")
-    told = {
+    node_config_values = {
         "site": "clinic_7",
         "partition-id": 2,
         "num-partitions": 5,
         "data-dir": str(tmp_path / "my data"),
     }
-    assert parse_config_args([supernode.node_config(home, config)]) == told
+    assert parse_config_args([supernode.node_config(home, config)]) == node_config_values
     more = {"dataset-path": "/srv/a b", "rate": 1e-05, "is-large": True, "partition-id": 4}
     config = site(id="clinic_7", partition_id=2, num_partitions=5, data_dir=tmp_path / "my data", node_config=more)
-    assert parse_config_args([supernode.node_config(home, config)]) == told | more
+    assert parse_config_args([supernode.node_config(home, config)]) == node_config_values | more
     config = site(id="clinic_7", partition_id=2, num_partitions=5, data_dir=tmp_path / "my data")
     (home.secagg / "authority.pub").touch()
-    secured = told | {"secagg-dir": str(home.secagg)}
+    secured = node_config_values | {"secagg-dir": str(home.secagg)}
     assert parse_config_args([supernode.node_config(home, config)]) == secured
     assert "data-dir" not in supernode.node_config(home, site())
 
@@ -78,12 +78,12 @@ def test_apps_are_told_about_the_site_in_flowers_own_syntax(home, tmp_path):
         SiteTask(value_map={"sex": {"male": ["M", 1]}}, missing_values=(-999,), header=("sex", "ill")),
     ],
 )
-def test_apps_are_told_what_the_site_calls_columns(home, tmp_path, own):
+def test_node_config_carries_the_sites_column_mapping(home, tmp_path, own):
     from flwr.app import Context, RecordDict
     from flwr.common.config import parse_config_args
 
     config = site(data_dir=tmp_path, task=own, node_config={"rename": "an app's own"})
-    told = parse_config_args([supernode.node_config(home, config)])
-    assert told["rename"] == "an app's own"
-    context = Context(run_id=1, node_id=1, node_config=told, state=RecordDict(), run_config={})
+    node_config_values = parse_config_args([supernode.node_config(home, config)])
+    assert node_config_values["rename"] == "an app's own"
+    context = Context(run_id=1, node_id=1, node_config=node_config_values, state=RecordDict(), run_config={})
     assert site_of(context).task == own

@@ -8,13 +8,13 @@ import ssl
 def shake_hands(
     server_context: ssl.SSLContext, client_context: ssl.SSLContext, name: str
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Let a client that asks for this name meet a server, in memory.
+    """Perform an in-memory handshake between a server and a client that requests ``name``.
 
     Returns:
         Server and client, both done with the handshake.
 
     Raises:
-        ssl.SSLError: What either side says against the other.
+        ssl.SSLError: If either side rejects the other.
     """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = client_context.wrap_bio(to_client, to_server, server_hostname=name)

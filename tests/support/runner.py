@@ -17,7 +17,7 @@ from tests.support.waiting import wait_until
 
 
 class Site:
-    """A SuperNode's parts and a real runner beside them."""
+    """SuperNode components with a real runner."""
 
     def __init__(self, home, start=True, preload=(), **options):
         self.home = home
@@ -46,7 +46,7 @@ class Site:
         self.start()
 
     def children(self, pid=None):
-        """Process numbers of the base's children: the runner first, then zygotes."""
+        """Return the process ids of the base's children: the runner first, then zygotes."""
         base = pid or self.process.pid
         return [int(word) for word in Path(f"/proc/{base}/task/{base}/children").read_text().split()]
 
@@ -55,7 +55,7 @@ class Site:
         return self.children()[-1]
 
     def deliver(self, fab, *arguments, run_id=None, **options):
-        """Deliver a message and tell the runner of it, as the link does."""
+        """Deliver a message and notify the runner, as the link does."""
         run_id = run_id or int(hashlib.sha256(fab).hexdigest()[:12], 16)
         send(self.home / "runner.sock", {"mail": "a message", "run": run_id})
         return self.node.deliver(fab, *arguments, run_id=run_id, **options)
@@ -66,7 +66,7 @@ class Site:
         return self.node.take()
 
     def wait_said(self, words, within_s=30):
-        """Until its log has some words: the reply leaves a moment before."""
+        """Wait until the log contains ``words``, which are written shortly after the reply is sent."""
         wait_until(lambda: words in self.log.read_text(), within_s, f"never said: {words}")
 
     def close(self):
@@ -78,7 +78,7 @@ class Site:
 
 @contextlib.contextmanager
 def sites(directory):
-    """Makes sites, and ends them all."""
+    """Yield a factory for sites, and stop them all afterwards."""
     made = []
 
     def make(**options):

@@ -1,6 +1,6 @@
-"""A SuperNode's own parts in this process: its memory, its Runtime API on a port, its steps for a message and a reply.
+"""Real SuperNode components in this process: its state, its Runtime API, and its message handling.
 
-Only the connection to a SuperLink is left out: ``ask`` stands in for it.
+Only the connection to a SuperLink is left out: ``ask`` replaces it.
 """
 
 import hashlib
@@ -61,7 +61,7 @@ class Node:
     """A SuperNode without a SuperLink.
 
     Args:
-        home: Of the site; the secret for the runner is made there.
+        home: The site's state directory, in which the runner's secret is created.
     """
 
     def __init__(self, home: Path, **node_config):
@@ -81,7 +81,7 @@ class Node:
         return f"127.0.0.1:{self.port}"
 
     def start(self):
-        """Begin a life with an empty memory."""
+        """Start with empty state."""
         factory = NodeStateFactory(ObjectStoreFactory())
         self.state, self.store = factory.state(), factory.objectstore_factory.store()
         self.state.set_node_id(7)
@@ -93,7 +93,7 @@ class Node:
             time.sleep(0.01)
 
     def stop(self):
-        """End this life."""
+        """Stop the server."""
         self._server.should_exit = True
         self._thread.join()
 
@@ -135,7 +135,7 @@ class Node:
         def push(_run, _session, object_id, content):
             sent[object_id] = content
 
-        # Its own wait for a reply looks twice a second, and has no limit.
+        # The SuperNode's own wait for a reply polls twice a second, and has no timeout.
         wait_until(self.has_reply, timeout_s, "no reply came")
         thread = threading.Thread(target=steps._push_messages, args=(self.state, self.store, send, push), daemon=True)
         thread.start()

@@ -75,9 +75,7 @@ class Agent:
         bundle = self._work / "bundle.fab"
         secagg = Path(order["secagg"])
         limits_ = Limits(**order["limits"])
-        executor = Executor(
-            self._zygotes, self._base, limits_, order["threads"] or threads.wanted(given, None)
-        )
+        executor = Executor(self._zygotes, self._base, limits_, order["threads"] or threads.wanted(given, None))
         try:
             if order.get("model"):  # first, because fetching the message starts the task's clock
                 self._runner.fetch(number, "model", model)
@@ -103,7 +101,11 @@ class Agent:
                     self._runner.bring(number, "file", file)
                 self._runner.bring(number, "answered", answered)
             report = {"failure": outcome.failure, "raised": outcome.raised, "passed_s": outcome.passed_s}
-            report |= {"peak_mib": outcome.peak_mib, "used_gpu": outcome.used_gpu, "paid": cached.name if cached else ""}
+            report |= {
+                "peak_mib": outcome.peak_mib,
+                "used_gpu": outcome.used_gpu,
+                "paid": cached.name if cached else "",
+            }
             self._runner.tell(number, "outcome", report)
             console.say(f"task {number}: {outcome.failure or outcome.raised or 'answered'}; {outcome.passed_s:.2f} s")
         except OSError as err:

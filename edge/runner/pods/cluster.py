@@ -106,9 +106,7 @@ class Cluster:
             )
         except FLError:
             return []
-        return [
-            " ".join(str(event.get("message", "")).split())[:LONGEST] for event in answer.get("items") or ()
-        ]
+        return [" ".join(str(event.get("message", "")).split())[:LONGEST] for event in answer.get("items") or ()]
 
     def allocatable(self, selector: Mapping[str, str]) -> list[dict[str, str]] | None:
         """Return the allocatable resources of each matching node, or ``None`` without permission to list nodes."""

@@ -249,7 +249,7 @@ class PodExecutor:
                 "answered": answered,
                 "file": parcel.file_beside(answered),
                 "secagg": self._work / "secagg.in",
-                "paid": self._work / "cached.in",
+                "paid": self._work / "paid.in",
             },
         )
 

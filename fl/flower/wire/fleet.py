@@ -212,9 +212,9 @@ def confirmed(body: bytes) -> str:
 # ---- fetching the app ----
 
 
-def get_run(mail: Mail) -> bytes:
+def get_run(message: Mail) -> bytes:
     """Encode a ``get-run`` request for a message's run."""
-    return _bytes(run_pb2.GetRunRequest(node=_node(mail.node_id), run_id=mail.run_id))
+    return _bytes(run_pb2.GetRunRequest(node=_node(message.node_id), run_id=message.run_id))
 
 
 def app_of(body: bytes) -> str:

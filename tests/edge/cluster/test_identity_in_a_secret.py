@@ -1,4 +1,4 @@
-"""A site's identity in a Secret: kept, restored into an empty home, and never another site's."""
+"""A site's identity is saved to a Secret, restored into an empty state directory, and never mixed with another's."""
 
 import tomllib
 
@@ -12,7 +12,7 @@ from fl.privacy.ledger import FILE, Ledger, Payment
 
 
 class Kept(dict):
-    """A store that is as strict as a Secret: whole or not at all."""
+    """An in-memory store that, like a Secret, replaces its contents atomically."""
 
     def read(self):
         return dict(self)
@@ -24,7 +24,7 @@ class Kept(dict):
 
 
 def joined(path, site="berlin"):
-    """A home as fl site join leaves it."""
+    """Create a state directory as fl site join leaves it."""
     home = Home(path)
     for directory in (home.keys, home.certificates, home.secagg):
         directory.mkdir(parents=True)
@@ -39,7 +39,7 @@ def joined(path, site="berlin"):
     return home
 
 
-def test_an_empty_home_becomes_the_site_again_with_keys_that_only_its_owner_reads(tmp_path):
+def test_an_empty_state_directory_is_restored_with_private_key_permissions(tmp_path):
     kept = Kept()
     assert identity.keep(joined(tmp_path / "old"), kept)
     home = Home(tmp_path / "new")
@@ -60,7 +60,7 @@ def test_nothing_is_written_when_nothing_has_changed(tmp_path):
     assert kept["chain.pem"] == b"renewed"
 
 
-def test_a_home_that_outlived_its_pod_keeps_its_own_ledger(tmp_path):
+def test_a_state_directory_that_outlived_its_pod_keeps_its_own_ledger(tmp_path):
     home, kept = joined(tmp_path / "home"), Kept()
     identity.keep(home, kept)
     (home.secagg / "ledger.json").write_text("one, two")
@@ -70,7 +70,7 @@ def test_a_home_that_outlived_its_pod_keeps_its_own_ledger(tmp_path):
     assert home.chain.read_text() == "chain"
 
 
-def test_a_new_home_has_paid_what_the_old_one_paid_for_privacy_or_takes_no_private_work(tmp_path, monkeypatch):
+def test_a_restored_site_keeps_its_spent_privacy_budget_or_refuses_private_runs(tmp_path, monkeypatch):
     old, kept = joined(tmp_path / "old"), Kept()
     Ledger(old.secagg / FILE).pay(Payment(run="digits", round=1, rho=0.1, answers=9, terms="", question=""))
     for name, most in (("whole", 10_000), ("too long for a Secret", 10)):
@@ -85,7 +85,7 @@ def test_a_new_home_has_paid_what_the_old_one_paid_for_privacy_or_takes_no_priva
                 Ledger(new.secagg / FILE).read()
 
 
-def test_settings_of_the_chart_replace_what_the_file_has_and_a_dropped_one_falls_back(tmp_path):
+def test_chart_settings_override_the_file_and_removed_ones_revert_to_defaults(tmp_path):
     home, settings = joined(tmp_path / "home"), tmp_path / "settings.toml"
     settings.write_text('id = "berlin"\nhealth = "0.0.0.0:8080"\n')
     identity.apply_settings(home, settings)
@@ -96,7 +96,7 @@ def test_settings_of_the_chart_replace_what_the_file_has_and_a_dropped_one_falls
 @pytest.mark.parametrize(
     ("text", "words"), [('id = "lyon"', "the Secret is 'berlin'"), ("thraeds = 1", "unknown key thraeds")]
 )
-def test_settings_that_are_wrong_leave_the_site_as_it_was(tmp_path, text, words):
+def test_invalid_settings_leave_the_site_unchanged(tmp_path, text, words):
     home, settings = joined(tmp_path / "home"), tmp_path / "settings.toml"
     before = home.site_file.read_text()
     settings.write_text(text)
@@ -105,12 +105,12 @@ def test_settings_that_are_wrong_leave_the_site_as_it_was(tmp_path, text, words)
     assert home.site_file.read_text() == before
 
 
-def test_without_a_token_an_empty_secret_is_no_site(tmp_path):
+def test_an_empty_secret_without_a_token_is_an_error(tmp_path):
     with pytest.raises(ConfigError, match="there is no join token"):
         identity.enrol(Home(tmp_path / "home"), Kept(), "", None, say=print)
 
 
-def test_the_token_is_not_looked_at_once_the_secret_knows_the_site(tmp_path):
+def test_the_token_is_ignored_once_the_secret_has_an_identity(tmp_path):
     kept = Kept()
     identity.keep(joined(tmp_path / "old"), kept)
     said = []

@@ -5,7 +5,7 @@ from edge.link import limits, outbox, renewal, status, trust
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch):
-    """Look ten times as often as a site does, so that tests need not wait."""
+    """Poll ten times as often as a real site, to keep the tests fast."""
     monkeypatch.setattr(status, "TICK_S", 0.1)
     monkeypatch.setattr(limits, "LOOK_AGAIN_S", 0.1)
     monkeypatch.setattr(renewal, "LOOK_EVERY_S", 0.1)

@@ -1,4 +1,4 @@
-"""The connection: found again, renewed, refused, through a proxy, by another address."""
+"""The link's connection: reconnection, certificate renewal, refusal, proxies and failover."""
 
 import asyncio
 import base64
@@ -34,22 +34,22 @@ def channel(it):
 
 
 @pytest.mark.variant
-def test_it_comes_back_when_the_gateway_does(tmp_path):
+def test_the_link_reconnects_when_the_gateway_is_back(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             await it.server.stop(0)
             await until(lambda: channel(it).connection is None)
-            await until(lambda: "nobody listens there" in channel(it).words)
+            await until(lambda: "connection refused" in channel(it).words)
             async with serving(it.centre, it.authority, port=it.centre_port):
                 await it.connected()
                 it.centre.post([b"mail"])
                 assert (await SuperNode(it).pull()).messages_list
-            assert len({hello.instance for hello in it.centre.hellos}) == 1  # the same life of the link
+            assert len({hello.instance for hello in it.centre.hellos}) == 1  # the link did not restart
 
     asyncio.run(scenario())
 
 
-def test_a_held_question_survives_a_lost_connection(tmp_path):
+def test_a_long_poll_survives_a_lost_connection(tmp_path):
     async def scenario():
         async with world(tmp_path, line=Line) as it:
             pulling = asyncio.create_task(SuperNode(it).pull())
@@ -62,17 +62,17 @@ def test_a_held_question_survives_a_lost_connection(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_call_that_could_not_be_written_to_its_end_is_lost_and_cancels_nobody(tmp_path):
+def test_an_incompletely_written_call_raises_lost_error_instead_of_cancelling(tmp_path):
     async def broken():
         yield link_pb2.PushPiece(data=b"a part")
-        raise asyncio.InvalidStateError("the call is over")  # what gRPC says of a connection that broke meanwhile
+        raise asyncio.InvalidStateError("the call is over")  # gRPC's error for a connection that broke
 
     async def scenario():
         async with world(tmp_path) as it:
             with pytest.raises(LostError):
                 async with channel(it).calling() as stub:
                     await stub.Push(broken())
-            assert (await SuperNode(it).beat()).success  # the connection itself is as good as before
+            assert (await SuperNode(it).beat()).success  # the connection itself still works
 
     asyncio.run(scenario())
 
@@ -114,7 +114,7 @@ def test_an_ipv6_address_is_reached(tmp_path):
 
 
 @pytest.mark.parametrize("login", ["", "ada:secret"])
-def test_a_proxy_finds_a_name_that_the_site_cannot(tmp_path, login):
+def test_a_proxy_resolves_a_name_that_the_site_cannot(tmp_path, login):
     async def scenario():
         names = {}
         async with Proxy(names, login) as proxy:
@@ -144,7 +144,7 @@ def test_a_proxy_that_refuses_is_named(tmp_path):
 
 
 @pytest.mark.variant
-def test_a_revoked_site_is_told_so_and_comes_back_when_it_is_let_in(tmp_path):
+def test_a_revoked_site_reports_it_and_reconnects_after_approval(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             it.centre.denied = "site-1 was revoked on 2026-01-31"
@@ -163,7 +163,7 @@ def test_a_revoked_site_is_told_so_and_comes_back_when_it_is_let_in(tmp_path):
 
 
 @pytest.mark.variant
-def test_a_site_in_quarantine_asks_for_no_mail(tmp_path):
+def test_a_quarantined_site_does_not_poll_for_messages(tmp_path):
     async def scenario():
         centre = FleetCentre()
         centre.state = "quarantined"
@@ -174,7 +174,7 @@ def test_a_site_in_quarantine_asks_for_no_mail(tmp_path):
             await asyncio.sleep(0.3)
             assert not it.calls("pull-messages")
             centre.state = "active"
-            it.status.change()  # the next report brings the news
+            it.status.change()  # the next report returns the new state
             assert (await pulling).messages_list
 
     asyncio.run(scenario())
@@ -187,11 +187,11 @@ def test_the_certificate_is_renewed_without_dropping_a_message(tmp_path):
             pulling = asyncio.create_task(SuperNode(it).pull())
             await until(lambda: it.calls("pull-messages"))
             first = channel(it).connection
-            # Said until it is done: the answer to each report says another time.
+            # Set it repeatedly, because the response to each report overwrites the renewal time.
             await until(lambda: it.centre.renewals or setattr(channel(it), "renew_at_s", 1.0), 60)
             await until(lambda: channel(it).connection not in (None, first))
             assert not pulling.done()
-            it.centre.post([b"mail"])  # over the old connection, which still has the question
+            it.centre.post([b"mail"])  # over the old connection, which still has the long poll
             assert (await pulling).messages_list
             assert len(it.calls("pull-messages")) == 1
             after = x509.load_pem_x509_certificate(it.home.chain.read_bytes())
@@ -202,7 +202,7 @@ def test_the_certificate_is_renewed_without_dropping_a_message(tmp_path):
 
 
 def aged(it, days):
-    """A certificate for seven days that was made so many days ago."""
+    """Install a seven-day certificate that was issued ``days`` ago."""
     made = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=days)
     name = x509.UniformResourceIdentifier("urn:fedfleet:site:site-1")
     signed = certificates.issue(
@@ -228,7 +228,7 @@ def test_a_certificate_is_renewed_at_two_thirds_of_its_life(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_site_that_asks_too_early_and_gets_the_same_certificate_waits_and_keeps_its_connection(tmp_path):
+def test_an_early_renewal_that_returns_the_same_certificate_keeps_the_connection(tmp_path):
     async def scenario():
         async with world(tmp_path, start=False) as it:
             aged(it, 5)
@@ -248,7 +248,7 @@ def test_a_site_that_asks_too_early_and_gets_the_same_certificate_waits_and_keep
     asyncio.run(scenario())
 
 
-def test_a_renewed_certificate_comes_into_use_though_the_first_connection_with_it_fails(tmp_path):
+def test_a_renewed_certificate_is_used_even_if_its_first_connection_fails(tmp_path):
     async def scenario():
         async with world(tmp_path, start=False) as it:
             aged(it, 5)
@@ -260,7 +260,7 @@ def test_a_renewed_certificate_comes_into_use_though_the_first_connection_with_i
     asyncio.run(scenario())
 
 
-def test_a_certificate_is_not_renewed_before(tmp_path):
+def test_a_certificate_is_not_renewed_early(tmp_path):
     async def scenario():
         async with world(tmp_path, start=False) as it:
             aged(it, 4)
@@ -276,33 +276,33 @@ def test_a_certificate_is_not_renewed_before(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_certificate_for_another_key_is_not_taken(tmp_path):
+def test_a_certificate_for_another_key_is_rejected(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             other = it.authority.issue(ec.generate_private_key(ec.SECP256R1()), uri="urn:fedfleet:site:site-1")
             before = it.home.chain.read_bytes()
             it.centre.issue = lambda csr: link_pb2.Certificates(transport_chain=other, authorities=it.authority.pem)
-            with pytest.raises(RefusedError, match="for another key than this site's"):
+            with pytest.raises(RefusedError, match="not for this site's key"):
                 await Renewal(channel(it), tell=print).renew()
             assert it.home.chain.read_bytes() == before
 
     asyncio.run(scenario())
 
 
-def test_a_certificate_that_ran_out_while_the_site_slept_is_said_plainly(tmp_path):
+def test_an_expired_certificate_gives_a_clear_error(tmp_path):
     home, authority, site = make_home(tmp_path / "site", ["127.0.0.1:9"])
     home.chain.write_bytes(authority.issue(site.node_key, uri="urn:fedfleet:site:site-1", days=0))
-    with pytest.raises(RefusedError, match=r"this site's certificate ran out on 20.* fl site rejoin ID"):
+    with pytest.raises(RefusedError, match=r"this site's certificate expired on 20.* fl site rejoin ID"):
         credentials(home)
 
 
-def test_a_site_that_slept_past_its_certificate_says_so_and_works_once_it_has_joined_again(tmp_path):
+def test_a_site_with_an_expired_certificate_reports_it_and_recovers_after_rejoining(tmp_path):
     async def scenario():
         async with world(tmp_path, start=False) as it:
             good = it.home.chain.read_bytes()
             it.home.chain.write_bytes(it.authority.issue(it.site.node_key, uri="urn:fedfleet:site:site-1", days=0))
             async with link(it) as status:
-                await until(lambda: "certificate ran out on 20" in status.waits_for())
+                await until(lambda: "certificate expired on 20" in status.waits_for())
                 assert not it.centre.hellos
                 it.home.chain.write_bytes(good)
                 await until(lambda: it.centre.hellos)
@@ -317,18 +317,18 @@ def test_a_key_that_others_can_read_is_not_used(tmp_path):
         credentials(home)
 
 
-def test_a_gateway_of_another_authority_is_not_trusted(tmp_path):
+def test_a_gateway_of_another_ca_is_not_trusted(tmp_path):
     async def scenario():
         async with world(tmp_path, start=False) as it:
             it.home.authorities.write_bytes(real.Authority("another").pem)
             async with link(it):
-                await until(lambda: "not of an authority that this site trusts" in channel(it).words)
+                await until(lambda: "not signed by a CA that this site trusts" in channel(it).words)
             assert not it.centre.hellos
 
     asyncio.run(scenario())
 
 
-def test_a_clock_that_is_off_is_said_and_signatures_are_made_by_the_centres(tmp_path):
+def test_clock_skew_is_reported_and_signatures_use_the_centres_clock(tmp_path):
     async def scenario():
         centre = FleetCentre()
         centre.clock_offset_s = 3600.0
@@ -343,7 +343,7 @@ def test_a_clock_that_is_off_is_said_and_signatures_are_made_by_the_centres(tmp_
     asyncio.run(scenario())
 
 
-def test_flower_takes_the_signature_that_the_link_makes(tmp_path):
+def test_flower_accepts_the_links_signature(tmp_path):
     home, _, _ = make_home(tmp_path / "site", ["127.0.0.1:9"])
     made = NodeKey(home.node_key).sign(1_800_000_000.0)
     public = bytes_to_public_key(base64.b64decode(made.public_key))
@@ -351,13 +351,13 @@ def test_flower_takes_the_signature_that_the_link_makes(tmp_path):
     assert datetime.datetime.fromisoformat(made.timestamp).timestamp() == 1_800_000_000.0
 
 
-def test_a_call_from_long_ago_is_not_taken_again(tmp_path):
+def test_an_old_signature_cannot_be_replayed(tmp_path):
     home, _, _ = make_home(tmp_path / "site", ["127.0.0.1:9"])
     key = NodeKey(home.node_key)
     made = key.sign(1_800_000_000.0)
     headers = {"flwr-public-key": made.public_key, "flwr-timestamp": made.timestamp, "flwr-signature": made.signature}
     key.check(headers, 1_800_000_100.0)
-    with pytest.raises(RefusedError, match="long ago"):
+    with pytest.raises(RefusedError, match="signature has expired"):
         key.check(headers, 1_800_000_400.0)
     with pytest.raises(RefusedError, match="not signed by this site's SuperNode"):
         key.check({**headers, "flwr-timestamp": headers["flwr-timestamp"].replace("2027", "2028")}, 1_800_000_100.0)
@@ -365,7 +365,7 @@ def test_a_call_from_long_ago_is_not_taken_again(tmp_path):
         key.check({}, 1_800_000_100.0)
 
 
-def test_pauses_between_tries_grow_to_a_bound_and_differ(tmp_path):
+def test_backoff_grows_to_a_limit_with_jitter(tmp_path):
     home, _, _ = make_home(tmp_path / "site", ["127.0.0.1:9"], longest_backoff_s=30)
     it = Channel(home, home.site(), tell=print)
     pauses = [[it._backoff_s(failures) for _ in range(200)] for failures in range(12)]
@@ -375,7 +375,7 @@ def test_pauses_between_tries_grow_to_a_bound_and_differ(tmp_path):
         assert max(drawn) - min(drawn) > longest / 4
 
 
-def test_a_newer_roster_is_fetched_and_only_the_pinned_authoritys_is_taken(tmp_path):
+def test_a_newer_roster_is_fetched_and_accepted_only_if_signed_with_the_pinned_key(tmp_path):
     async def scenario():
         authority, other = Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate()
         async with world(tmp_path) as it:

@@ -1,4 +1,4 @@
-"""The SuperNode's side: what it is told, what is held, what is refused."""
+"""The link's endpoint for the SuperNode: forwarded, held and refused calls."""
 
 import asyncio
 import ssl
@@ -35,7 +35,7 @@ def test_a_supernode_activates_takes_a_message_and_answers_it(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_question_for_mail_is_asked_once_and_held(tmp_path):
+def test_pull_messages_is_a_single_long_poll(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             node = SuperNode(it)
@@ -50,7 +50,7 @@ def test_a_question_for_mail_is_asked_once_and_held(tmp_path):
 
 
 @pytest.mark.variant
-def test_the_next_question_waits_until_the_last_reply_has_gone(tmp_path):
+def test_the_next_poll_waits_until_the_last_reply_is_uploaded(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             node = SuperNode(it)
@@ -69,7 +69,7 @@ def test_the_next_question_waits_until_the_last_reply_has_gone(tmp_path):
     asyncio.run(scenario())
 
 
-def test_the_runner_is_told_of_mail_and_its_answer_ends_the_wait(tmp_path):
+def test_the_runner_is_notified_of_a_message_and_its_reply_releases_the_confirmation(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             runner = Mailbox(it.home.runner_socket)
@@ -89,7 +89,7 @@ def test_the_runner_is_told_of_mail_and_its_answer_ends_the_wait(tmp_path):
     asyncio.run(scenario())
 
 
-def test_without_a_runner_nothing_waits_for_one(tmp_path):
+def test_a_confirmation_is_not_held_without_a_runner(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             node = SuperNode(it)
@@ -101,7 +101,7 @@ def test_without_a_runner_nothing_waits_for_one(tmp_path):
     asyncio.run(scenario())
 
 
-def test_an_object_that_the_centre_lacks_is_told_as_flower_tells_it(tmp_path):
+def test_a_missing_object_is_reported_as_flower_reports_it(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             assert not (await SuperNode(it).pull_object("0" * 64)).object_found
@@ -109,7 +109,7 @@ def test_an_object_that_the_centre_lacks_is_told_as_flower_tells_it(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_large_object_comes_whole(tmp_path):
+def test_a_large_object_arrives_intact(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             content = bytes(range(256)) * 20_000
@@ -162,7 +162,7 @@ def anybody(it):
     return httpx.AsyncClient(verify=ssl.create_default_context(cafile=it.home.local_ca))
 
 
-def test_a_body_that_is_no_message_of_flowers_is_refused(tmp_path):
+def test_a_malformed_body_is_refused(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             node = SuperNode(it)
@@ -197,7 +197,7 @@ def test_a_heartbeat_is_answered_without_a_connection(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_node_that_the_superlink_does_not_know_any_more_is_told(tmp_path):
+def test_an_unknown_node_receives_superlinks_401(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             it.centre.statuses["pull-messages"] = 401

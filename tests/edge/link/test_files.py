@@ -1,4 +1,4 @@
-"""Models and updates as files: whole or not at all, each byte once, the file before its reply."""
+"""File transfers are atomic, send each byte once, and upload an attachment before its reply."""
 
 import asyncio
 import errno
@@ -21,7 +21,7 @@ DIGEST = hashlib.sha256(CONTENT).hexdigest()
 
 
 def leave(home, reply_id, content=CONTENT, digest=DIGEST):
-    """What the runner does before the SuperNode hears of a reply."""
+    """Queue an attachment, as the runner does before it pushes a reply."""
     (home.files / "up" / f"{reply_id}.{digest}").write_bytes(content)
 
 
@@ -36,7 +36,7 @@ def slow_line(port):
 
 
 @pytest.mark.variant
-def test_a_model_is_here_when_the_message_names_it_and_goes_on_at_the_byte_after_a_cut(tmp_path):
+def test_a_model_download_resumes_at_the_next_byte_after_an_outage(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre, line=slow_line) as it:
@@ -58,7 +58,7 @@ def test_a_model_is_here_when_the_message_names_it_and_goes_on_at_the_byte_after
     asyncio.run(scenario())
 
 
-def test_a_reply_comes_after_its_file_and_nothing_of_it_stays_at_the_site(tmp_path):
+def test_a_reply_is_sent_after_its_attachment_and_both_are_removed(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
@@ -77,7 +77,7 @@ def test_a_reply_comes_after_its_file_and_nothing_of_it_stays_at_the_site(tmp_pa
 
 
 @pytest.mark.variant
-def test_a_link_that_is_started_again_sends_the_rest_of_a_file(tmp_path):
+def test_a_restarted_link_uploads_the_rest_of_a_file(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre, line=slow_line, start=False) as it:
@@ -92,13 +92,13 @@ def test_a_link_that_is_started_again_sends_the_rest_of_a_file(tmp_path):
             async with link(it):
                 await until(lambda: centre.is_whole(reply_id))
             assert centre.came("m" * 64, CONTENT)
-            assert centre.counters.total.up_bytes == len(CONTENT), "a byte travelled twice"
+            assert centre.counters.total.up_bytes == len(CONTENT), "a byte was sent twice"
 
     asyncio.run(scenario())
 
 
 @pytest.mark.variant
-def test_what_the_disk_made_of_a_half_model_is_found_and_fetched_anew(tmp_path):
+def test_a_damaged_partial_model_is_downloaded_again(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre, start=False) as it:
@@ -113,7 +113,7 @@ def test_what_the_disk_made_of_a_half_model_is_found_and_fetched_anew(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_model_that_the_centre_has_no_more_is_said_to_the_runner(tmp_path):
+def test_the_runner_is_notified_if_the_centre_no_longer_has_the_model(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
@@ -124,13 +124,13 @@ def test_a_model_that_the_centre_has_no_more_is_said_to_the_runner(tmp_path):
             notes = []
             await until(lambda: notes.extend(runner.receive()) or any("missing" in note for note in notes))
             (note,) = [note for note in notes if "missing" in note]
-            assert note == {"missing": DIGEST, "reason": f"the model {DIGEST[:16]} is not needed any more"}
+            assert note == {"missing": DIGEST, "reason": f"the model {DIGEST[:16]} is no longer needed"}
             runner.close()
 
     asyncio.run(scenario())
 
 
-def test_a_file_that_is_not_what_its_name_says_is_given_up_and_its_reply_too(tmp_path):
+def test_a_reply_with_a_damaged_attachment_is_abandoned(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
@@ -146,7 +146,7 @@ def test_a_file_that_is_not_what_its_name_says_is_given_up_and_its_reply_too(tmp
 
 
 @pytest.mark.variant
-def test_a_budget_that_is_spent_in_the_middle_of_a_file_ends_it_there_until_there_is_more(tmp_path):
+def test_an_upload_pauses_while_the_daily_budget_is_spent(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
@@ -169,12 +169,17 @@ def test_a_budget_that_is_spent_in_the_middle_of_a_file_ends_it_there_until_ther
 @pytest.mark.parametrize(
     ("policy", "up_bytes", "words", "is_for_now"),
     [
-        ("mib_per_day = 5", 3 * MIB, "6.0 MiB would have to travel, and limits.mib_per_day is 5", False),
-        ("mib_per_day = 7", 3 * MIB, "6.0 MiB would have to travel, and 5.0 are left of limits.mib_per_day", True),
+        ("mib_per_day = 5", 3 * MIB, "6.0 MiB would have to be transferred, and limits.mib_per_day is 5", False),
+        (
+            "mib_per_day = 7",
+            3 * MIB,
+            "6.0 MiB would have to be transferred, and 5.0 are left of limits.mib_per_day",
+            True,
+        ),
         ("upload_mbit_per_s = 100", 1 << 55, "of disk, and", False),
     ],
 )
-def test_a_round_that_would_not_fit_is_refused_before_a_byte_of_it(tmp_path, policy, up_bytes, words, is_for_now):
+def test_a_round_that_would_not_fit_is_refused_before_any_transfer(tmp_path, policy, up_bytes, words, is_for_now):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
@@ -194,7 +199,7 @@ def test_a_round_that_would_not_fit_is_refused_before_a_byte_of_it(tmp_path, pol
     asyncio.run(scenario())
 
 
-def test_a_model_that_is_here_neither_travels_nor_counts_again(tmp_path):
+def test_a_cached_model_is_neither_downloaded_nor_counted_again(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
@@ -209,7 +214,7 @@ def test_a_model_that_is_here_neither_travels_nor_counts_again(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_disk_that_fills_up_under_a_model_is_said_without_a_path(tmp_path, monkeypatch):
+def test_a_full_disk_during_a_download_is_reported_without_a_path(tmp_path, monkeypatch):
     def full(descriptor, piece):
         if len(piece) >= MIB:
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -222,7 +227,7 @@ def test_a_disk_that_fills_up_under_a_model_is_said_without_a_path(tmp_path, mon
             centre.post_model(CONTENT)
             await SuperNode(it).pull()
             await until(lambda: notes.extend(runner.receive()) or any("missing" in note for note in notes))
-            assert {"missing": DIGEST, "reason": "the site's disk does not take it"} in notes
+            assert {"missing": DIGEST, "reason": "it cannot be written to the site's disk"} in notes
             runner.close()
 
     write = os.write

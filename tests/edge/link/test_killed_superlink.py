@@ -1,7 +1,6 @@
-"""SuperLink dies right after it has written something down and before anybody hears of it: no round waits for it.
+"""No round stalls when SuperLink crashes between a database write and its response.
 
-Each instant is one at which Flower by itself loses a message: it marks one as delivered, dies, and never gives it to
-anybody again.
+At each of these points, unmodified Flower loses a message: it marks the message as delivered and never resends it.
 """
 
 import pytest
@@ -29,7 +28,7 @@ INSTANTS = [
 
 @pytest.fixture(scope="module")
 def it(tmp_path_factory):
-    """A centre with a site, and a run that goes on from round to round."""
+    """A centre with one site and an endless run."""
     home = tmp_path_factory.mktemp("killed")
     with pytest.MonkeyPatch.context() as patch:
         for name, value in killed_superlink.environment(home / "wish").items():
@@ -46,7 +45,7 @@ def it(tmp_path_factory):
 
 @pytest.mark.variant
 @pytest.mark.parametrize(("step", "call"), INSTANTS)
-def test_no_round_waits_for_a_message_that_died_with_superlink(it, step, call):
+def test_no_round_waits_for_a_message_lost_in_a_superlink_crash(it, step, call):
     before = len(it.run.rounds)
     lives = it.group.children["superlink"].lives
     killed_superlink.die_after(it.wish, step, call)
@@ -56,5 +55,5 @@ def test_no_round_waits_for_a_message_that_died_with_superlink(it, step, call):
     it.run.until(at + 2)
     for facts in it.run.rounds[before:]:
         assert facts["missing"] == 0, f"the round waited for its timeout: {facts}\n{it.site.logs()}"
-        # The only thing that can't be brought back: Flower deletes a reply before it hands it over.
+        # The only unrecoverable case: Flower deletes a reply before it returns it.
         assert facts["answered"] or step == "runtime.pull_messages", facts

@@ -1,4 +1,4 @@
-"""The owner's rates, measured by the amount that passes on a clock of our own."""
+"""The owner's rate limits and budgets, measured with a fake clock."""
 
 import asyncio
 import random
@@ -10,7 +10,7 @@ from edge.link.limits import Bucket, Limits, PolicyFile
 
 
 class Clock:
-    """Monotonic time that passes only while somebody sleeps."""
+    """Monotonic time that advances only during sleeps."""
 
     def __init__(self):
         self.now = 100.0
@@ -27,7 +27,7 @@ def clock(monkeypatch):
     return made
 
 
-def test_a_rate_is_kept_whatever_the_pieces(clock):
+def test_the_rate_limit_holds_for_any_chunk_size(clock):
     rate = 125_000.0  # 1 Mbit/s
     bucket = Bucket(lambda: rate)
     chance, sent = random.Random(3), 0
@@ -43,7 +43,7 @@ def test_a_rate_is_kept_whatever_the_pieces(clock):
     assert clock.now - 100.0 == pytest.approx(sent / rate, rel=0.01)
 
 
-def test_an_idle_line_saves_up_no_more_than_a_burst(clock):
+def test_an_idle_bucket_accumulates_at_most_one_burst(clock):
     bucket = Bucket(lambda: 1000.0)
     clock.now += 3600
     asyncio.run(bucket.take(1000))
@@ -55,7 +55,7 @@ def test_without_a_rate_nothing_waits(clock):
     assert clock.now == 100.0
 
 
-def test_pieces_get_smaller_on_a_slow_line():
+def test_chunks_get_smaller_at_a_low_rate():
     assert Bucket(lambda: None).piece_bytes(512 * 1024) == 512 * 1024
     assert Bucket(lambda: 125_000.0).piece_bytes(512 * 1024) == 31_250
     assert Bucket(lambda: 10.0).piece_bytes(512 * 1024) == 4096
@@ -75,7 +75,7 @@ def test_a_policy_that_becomes_unusable_stops_work_and_keeps_the_rates(tmp_path)
     made.check_new_work()
 
 
-def test_a_spent_day_holds_what_is_on_its_way(tmp_path):
+def test_a_spent_daily_budget_pauses_transfers(tmp_path):
     path = tmp_path / "policy.toml"
     path.write_text("[limits]\nmib_per_day = 1.0\n")
     made = Limits(PolicyFile(path), tmp_path / "usage.json")

@@ -1,7 +1,7 @@
-"""The link over lines as they are: packets lost, late, slow; partitions in the middle of an upload; deaths.
+"""The link on realistic networks: packet loss, latency, low bandwidth, partitions during an upload, and crashes.
 
-Each test prints how long it took. The partition lasts until the link has lost its connection and tried in vain for a
-new one; set FEDFLEET_PARTITION_S to 600 for one of ten minutes.
+Each test prints its duration. A partition lasts until the link has lost its connection and failed to reconnect; set
+FEDFLEET_PARTITION_S to 600 for a ten-minute one.
 """
 
 import asyncio
@@ -41,13 +41,13 @@ async def site_behind(wire, tmp_path, centre=None):
 
 @contextlib.asynccontextmanager
 async def link_of(it):
-    """One life of the link's process; ends by SIGKILL."""
+    """Run the link's process, and kill it with SIGKILL afterwards."""
     argv = [*it.line.prefix, sys.executable, "-m", "edge.link", "--home", str(it.home.path), "--port", str(it.port)]
     with (it.home.path / "link.log").open("ab") as log:
         process = await asyncio.create_subprocess_exec(*argv, stdout=log, stderr=log)
     try:
-        lives = len(it.centre.hellos)
-        await until(lambda: len(it.centre.hellos) > lives, 90)
+        hellos_before = len(it.centre.hellos)
+        await until(lambda: len(it.centre.hellos) > hellos_before, 90)
         yield process
     finally:
         with contextlib.suppress(ProcessLookupError):
@@ -56,7 +56,7 @@ async def link_of(it):
 
 
 async def work(it, kib=KIB, count=COUNT):
-    """A SuperNode in the namespace takes a message and hands its reply over; the reply's id."""
+    """Have a SuperNode in the namespace pull a message and push its reply; return the reply's id."""
     it.centre.post([os.urandom(kib * 1024)])
     return await hand_over(it, kib, count)
 
@@ -71,7 +71,7 @@ async def hand_over(it, kib, count):
     return out.decode().split()[-1]
 
 
-def told(what, began, it):
+def print_timing(what, began, it):
     print(
         f"{what}: {time.monotonic() - began:.1f} s, {it.line.lost} packets lost, {it.centre.bytes_in} bytes of objects"
     )
@@ -84,7 +84,7 @@ def test_loss_of_5_percent_80_ms_and_1_mbit(tmp_path):
                 began = time.monotonic()
                 reply = await work(it)
                 await until(lambda: it.centre.is_whole(reply), 300)
-                told("1 MiB up over a bad line", began, it)
+                print_timing("1 MiB up over a bad connection", began, it)
                 assert wire.lost > 10
                 assert set(it.centre.received.values()) == {1}
 
@@ -99,7 +99,7 @@ def test_a_long_partition_in_the_middle_of_an_upload(tmp_path):
                 await until(lambda: 2 <= len(it.centre.objects) < COUNT, 120)
                 wire.cut()
                 cut_at = time.monotonic()
-                await until(lambda: "no answer in time" in read(it.home.status)["waits_for"], 90)
+                await until(lambda: "timed out" in read(it.home.status)["waits_for"], 90)
                 await asyncio.sleep(max(0.0, cut_at + PARTITION_S - time.monotonic()))
                 had = set(it.centre.objects)
                 assert len(had) < COUNT
@@ -109,7 +109,7 @@ def test_a_long_partition_in_the_middle_of_an_upload(tmp_path):
                 wire.mend()
                 began = time.monotonic()
                 await until(lambda: it.centre.is_whole(reply), 120)
-                told(f"whole again after {began - cut_at:.0f} s of silence", began, it)
+                print_timing(f"whole again after {began - cut_at:.0f} s of silence", began, it)
                 assert all(it.centre.received[name] == 1 for name in had), "an acknowledged object was sent again"
                 assert it.centre.bytes_in <= (COUNT + 1 + outbox.AT_ONCE) * KIB * 1024 * (2 if not had else 1)
 
@@ -129,7 +129,7 @@ def test_the_link_is_killed_in_the_middle_of_an_upload(tmp_path):
                 began = time.monotonic()
                 async with link_of(it):
                     await until(lambda: it.centre.is_whole(reply), 120)
-                told("whole after the link's death", began, it)
+                print_timing("whole after the link's death", began, it)
                 assert all(it.centre.received[name] == 1 for name in had)
 
     asyncio.run(scenario())
@@ -151,13 +151,13 @@ def test_the_gateway_is_replaced_in_the_middle_of_an_upload(tmp_path):
                 began = time.monotonic()
                 async with serving(it.centre, it.authority, host=wire.here, port=it.centre_port):
                     await until(lambda: it.centre.is_whole(reply), 120)
-                told("whole after the gateway's restart", began, it)
+                print_timing("whole after the gateway's restart", began, it)
                 assert all(it.centre.received[name] == 1 for name in had)
 
     asyncio.run(scenario())
 
 
-def test_a_dead_line_is_noticed_and_a_new_one_used_at_once(tmp_path):
+def test_a_dead_connection_is_detected_and_replaced_promptly(tmp_path):
     async def scenario():
         with Wire(delay_s=0.01) as wire:
             async with site_behind(wire, tmp_path) as it:
@@ -167,12 +167,12 @@ def test_a_dead_line_is_noticed_and_a_new_one_used_at_once(tmp_path):
                 wire.mend()
                 began, before = time.monotonic(), len(it.centre.hellos)
                 await until(lambda: len(it.centre.hellos) > before, 60)
-                told("found again", began, it)
+                print_timing("found again", began, it)
 
     asyncio.run(scenario())
 
 
-def test_files_cross_a_bad_line_and_go_on_at_the_byte_after_a_long_partition(tmp_path):
+def test_file_transfers_survive_packet_loss_and_resume_after_a_long_partition(tmp_path):
     async def scenario():
         centre, content = FileCentre(tmp_path / "files"), os.urandom(600 * 1024)
         with Wire(loss=0.05, delay_s=0.04, bits_per_s=1_000_000) as wire:
@@ -185,7 +185,7 @@ def test_files_cross_a_bad_line_and_go_on_at_the_byte_after_a_long_partition(tmp
                 await until(lambda: centre.counters.total.up_bytes > 100_000, 120)
                 wire.cut()
                 cut_at = time.monotonic()
-                await until(lambda: "no answer in time" in read(it.home.status)["waits_for"], 90)
+                await until(lambda: "timed out" in read(it.home.status)["waits_for"], 90)
                 await asyncio.sleep(max(0.0, cut_at + PARTITION_S - time.monotonic()))
                 assert not centre.came(message_id, content)
                 wire.mend()

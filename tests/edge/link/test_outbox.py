@@ -1,4 +1,4 @@
-"""Uploads through losses: resumed at the object, no byte twice after an acknowledgement."""
+"""Uploads resume after a failure, and never resend an acknowledged object."""
 
 import asyncio
 import logging
@@ -17,7 +17,7 @@ KIB = 1024
 
 
 def update(objects=12, kib=64):
-    """Contents that no compression makes small."""
+    """Return incompressible objects."""
     chance = random.Random(SEED)
     return [chance.randbytes(kib * KIB) for _ in range(objects)]
 
@@ -27,7 +27,7 @@ def size(contents):
 
 
 @pytest.mark.variant
-def test_an_upload_goes_on_at_the_object_after_a_partition(tmp_path):
+def test_an_upload_resumes_at_the_next_object_after_a_partition(tmp_path):
     async def scenario():
         line = lambda port: Line(port, bytes_per_s=400 * KIB)  # noqa: E731
         async with world(tmp_path, line=line) as it:
@@ -38,7 +38,7 @@ def test_an_upload_goes_on_at_the_object_after_a_partition(tmp_path):
             await until(lambda: it.line.when_up is None)
             before = dict(it.centre.received)
             assert not it.centre.is_whole(reply)
-            it.line.reset()  # the connection is dead; what comes now waits
+            it.line.reset()  # drop the connection; new ones hang
             it.line.bytes_per_s = None
             await until(lambda: it.status.centre.channel.connection is None)
             acknowledged = set(it.centre.objects)
@@ -46,14 +46,14 @@ def test_an_upload_goes_on_at_the_object_after_a_partition(tmp_path):
             await until(lambda: it.centre.is_whole(reply))
             assert before
             assert set(it.centre.received.values()) == {1}, "an acknowledged object was sent again"
-            # Only what was on its way when the line was cut goes twice: at most one object a worker.
+            # Only objects in flight during the outage are sent twice: at most one per worker.
             assert it.centre.bytes_in <= size(contents) + outbox.AT_ONCE * 64 * KIB + 100
             assert acknowledged < set(contents)
 
     asyncio.run(scenario())
 
 
-def test_a_session_that_ran_out_is_begun_anew_and_everything_comes(tmp_path):
+def test_an_expired_session_is_reopened_and_the_upload_completes(tmp_path):
     async def scenario():
         async def forget_once(centre):
             if len(centre.objects) == 5:
@@ -73,7 +73,7 @@ def test_a_session_that_ran_out_is_begun_anew_and_everything_comes(tmp_path):
 
 
 @pytest.mark.variant
-def test_a_session_is_kept_alive_while_one_object_takes_longer_than_it_lives(tmp_path, monkeypatch):
+def test_a_session_is_renewed_during_a_slow_object(tmp_path, monkeypatch):
     monkeypatch.setattr(outbox, "FRESH_S", 0.4)
 
     async def scenario():
@@ -90,7 +90,7 @@ def test_a_session_is_kept_alive_while_one_object_takes_longer_than_it_lives(tmp
     asyncio.run(scenario())
 
 
-def test_a_link_that_was_ended_goes_on_where_it_was(tmp_path):
+def test_a_restarted_link_resumes_its_uploads(tmp_path):
     async def scenario():
         async with world(tmp_path, start=False) as it:
             request, contents = reply_to("m" * 64, update())
@@ -117,7 +117,7 @@ def test_a_link_that_was_ended_goes_on_where_it_was(tmp_path):
     asyncio.run(scenario())
 
 
-def test_what_the_power_cut_short_is_left_out_and_asked_for_again(tmp_path):
+def test_an_object_truncated_by_a_power_failure_is_requested_again(tmp_path):
     async def scenario():
         async with world(tmp_path, start=False) as it:
             request, contents = reply_to("m" * 64, update(3))
@@ -141,7 +141,7 @@ def test_what_the_power_cut_short_is_left_out_and_asked_for_again(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_new_life_of_the_supernode_drops_what_it_had_not_handed_over_whole(tmp_path):
+def test_a_supernode_restart_drops_its_incomplete_replies(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             it.centre.statuses["push-messages"] = 503
@@ -184,7 +184,7 @@ def test_an_upload_outlives_a_channel_that_is_closed_under_it(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_reply_that_the_disk_does_not_give_back_is_lost_and_told_and_the_next_one_goes(tmp_path, caplog):
+def test_an_unreadable_reply_is_logged_as_lost_and_the_next_one_is_sent(tmp_path, caplog):
     caplog.set_level(logging.INFO)
 
     async def scenario():
@@ -207,7 +207,7 @@ def test_a_reply_that_the_disk_does_not_give_back_is_lost_and_told_and_the_next_
 
 
 @pytest.mark.parametrize("status", [400, 403, 404])
-def test_a_reply_that_nobody_wants_any_more_is_given_up_and_told(tmp_path, status):
+def test_a_permanently_refused_reply_is_abandoned_and_reported(tmp_path, status):
     async def scenario():
         async with world(tmp_path) as it:
             it.centre.statuses["push-messages"] = status
@@ -224,7 +224,7 @@ def test_a_reply_that_nobody_wants_any_more_is_given_up_and_told(tmp_path, statu
     asyncio.run(scenario())
 
 
-def test_a_reply_waits_while_the_site_is_not_let_in(tmp_path):
+def test_a_reply_waits_while_the_site_is_refused(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             it.centre.denied = "revoked by the operator"
@@ -252,7 +252,7 @@ def test_a_full_outbox_makes_the_supernode_wait(tmp_path, monkeypatch):
     asyncio.run(scenario())
 
 
-def test_what_lies_in_the_outbox_is_for_the_owner_only(tmp_path):
+def test_outbox_files_are_readable_only_by_the_owner(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             it.centre.statuses["push-messages"] = 503
@@ -280,7 +280,7 @@ def test_objects_that_the_centre_has_already_are_not_sent(tmp_path):
     asyncio.run(scenario())
 
 
-def test_the_status_tells_what_is_still_to_be_sent(tmp_path):
+def test_the_status_shows_pending_replies(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             it.centre.statuses["push-messages"] = 503
@@ -289,7 +289,7 @@ def test_the_status_tells_what_is_still_to_be_sent(tmp_path):
             array, message = contents.values()
             await node.push_object(session, array)
             await until(lambda: it.home.status.exists() and read(it.home.status)["outbox"]["bytes"] == len(array))
-            await node.push_object(session, message)  # too small to change the KiB in its words
+            await node.push_object(session, message)  # too small to change the KiB in waits_for
             await until(lambda: read(it.home.status)["outbox"]["bytes"] == size(contents), 15)
             assert "replies to reach" in read(it.home.status)["waits_for"]
 

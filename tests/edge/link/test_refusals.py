@@ -1,4 +1,4 @@
-"""What the owner's policy refuses: told to the run, to the centre and to the owner, and counted."""
+"""Refusals by the owner's policy are counted, and reported to the run, the centre and the owner."""
 
 import asyncio
 import datetime
@@ -16,7 +16,7 @@ from tests.support.link.fleet_centre import FleetCentre, object_id, reply_to
 from tests.support.link.world import SuperNode, read, until, world
 
 ALLOWS_ALL = "# nothing is forbidden\n"
-"""An empty file is one that a full disk left, and forbids all."""
+"""Not empty, because an empty file counts as truncated and forbids everything."""
 
 
 def an_hour_that_is_not_now():
@@ -26,7 +26,7 @@ def an_hour_that_is_not_now():
 
 
 async def refused(it):
-    """The one error reply that came."""
+    """Wait for the only error reply, and return it."""
     await until(lambda: it.centre.replies)
     ((message_id, reply),) = it.centre.replies.items()
     await until(lambda: it.centre.is_whole(message_id))
@@ -45,7 +45,7 @@ async def refused(it):
         ("[limits]\nmib_per_dya = 0", "this site's policy file cannot be used: fl site status tells its owner why"),
     ],
 )
-def test_mail_that_the_owner_does_not_want_is_answered_in_the_supernodes_place(tmp_path, policy, words):
+def test_the_link_sends_an_error_reply_for_a_message_that_the_policy_refuses(tmp_path, policy, words):
     async def scenario():
         async with world(tmp_path) as it:
             it.home.policy.write_text(policy)
@@ -63,9 +63,9 @@ def test_mail_that_the_owner_does_not_want_is_answered_in_the_supernodes_place(t
             assert "again from" not in reason
             # the owner and the centre
             await until(lambda: it.home.status.exists() and read(it.home.status)["refused"])
-            (told,) = read(it.home.status)["refused"]
-            assert words in told["reason"]
-            assert (told["count"], told["run_id"]) == (1, 7)
+            (entry,) = read(it.home.status)["refused"]
+            assert words in entry["reason"]
+            assert (entry["count"], entry["run_id"]) == (1, 7)
             await until(lambda: it.centre.reports and report.from_json(it.centre.reports[-1]).refused)
             (passed_on,) = report.from_json(it.centre.reports[-1]).refused
             assert words in passed_on.reason
@@ -124,12 +124,12 @@ def test_an_app_under_another_ones_digest_is_refused(tmp_path):
                 await node.get_fab(centre.fab_name)
             assert caught.value.response.status_code == 403
             reply = await refused(it)
-            assert f"the app that came is {object_id(b'another app')}" in reply.error.reason
+            assert f"the received app is {object_id(b'another app')}" in reply.error.reason
 
     asyncio.run(scenario())
 
 
-def test_a_policy_that_changes_counts_at_once(tmp_path):
+def test_a_policy_change_applies_immediately(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             node = SuperNode(it)
@@ -146,7 +146,7 @@ def test_a_policy_that_changes_counts_at_once(tmp_path):
     asyncio.run(scenario())
 
 
-def test_an_upload_waits_until_the_owner_lets_it_travel(tmp_path):
+def test_an_upload_waits_for_the_transfer_window(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             it.home.policy.write_text(f'[hours]\ntransfer = ["{an_hour_that_is_not_now()}"]')
@@ -159,7 +159,7 @@ def test_an_upload_waits_until_the_owner_lets_it_travel(tmp_path):
     asyncio.run(scenario())
 
 
-def test_what_travels_is_counted(tmp_path):
+def test_transferred_bytes_are_counted(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             it.home.policy.write_text("[limits]\nmib_per_day = 100")

@@ -1,4 +1,4 @@
-"""What the owner sees: fl site status, fl site policy check, the probes' paths."""
+"""The owner's view: fl site status, fl site policy check and the probe endpoints."""
 
 import asyncio
 import importlib.metadata
@@ -35,7 +35,7 @@ def test_probes_are_answered(tmp_path):
     asyncio.run(scenario())
 
 
-def test_the_status_tells_a_connected_site(tmp_path, capsys):
+def test_the_status_shows_a_connected_site(tmp_path, capsys):
     async def scenario():
         async with world(tmp_path) as it:
             await SuperNode(it).activate()
@@ -45,12 +45,12 @@ def test_the_status_tells_a_connected_site(tmp_path, capsys):
             return await asyncio.to_thread(cli.run, ["site", "status", "--home", str(it.home.path)])
 
     assert asyncio.run(scenario()) == 0
-    said = capsys.readouterr().out
+    output = capsys.readouterr().out
     for words in ("site-1", "connected to 127.0.0.1:", "waits for", "nothing", "7.0 days left", "GPU"):
-        assert words in said
+        assert words in output
 
 
-def test_a_site_whose_link_ended_is_not_called_connected(tmp_path, capsys):
+def test_a_site_whose_link_has_stopped_is_not_shown_as_connected(tmp_path, capsys):
     home, _, _ = make_home(tmp_path / "site", ["127.0.0.1:9"])
     assert cli.run(["site", "status", "--home", str(home.path), "--json"]) == 4
     assert json.loads(capsys.readouterr().out)["state"] == "stopped"
@@ -58,14 +58,14 @@ def test_a_site_whose_link_ended_is_not_called_connected(tmp_path, capsys):
         json.dumps({"version": 1, "site": "site-1", "state": "connected", "pid": 2**22 + 1, "at_s": 0})
     )
     assert cli.run(["site", "status", "--home", str(home.path)]) == 4
-    assert "fl site run: the link ended" in capsys.readouterr().out
+    assert "fl site run: the link has stopped" in capsys.readouterr().out
 
 
-def test_the_lines_of_a_site_in_trouble():
-    said = {
+def test_the_status_rows_of_a_refused_site():
+    output = {
         "site": "clinic",
         "state": "refused",
-        "waits_for": "the centre to let it in: revoked",
+        "waits_for": "the centre to accept this site: revoked",
         "message": "call the operator",
         "clock": "the site's clock is 10 min ahead of the centre's",
         "last_contact_s": 1000.0,
@@ -79,17 +79,17 @@ def test_the_lines_of_a_site_in_trouble():
         "gpus": [{"name": "NVIDIA L4", "memory_used_mib": 5, "memory_mib": 23034, "busy_percent": 12}],
         "gpu_problem": "",
     }
-    assert show.rows(said, 1060.0) == [
+    assert show.rows(output, 1060.0) == [
         ("site", "clinic"),
         ("state", "refused"),
-        ("waits for", "the centre to let it in: revoked"),
-        ("the centre says", "call the operator"),
+        ("waits for", "the centre to accept this site: revoked"),
+        ("centre's message", "call the operator"),
         ("clock", "the site's clock is 10 min ahead of the centre's"),
         ("last contact", "1 min 00 s ago"),
-        ("certificate", "ran out 2 min 40 s ago"),
-        ("works on run", "7"),
+        ("certificate", "expired 2 min 40 s ago"),
+        ("current run", "7"),
         ("outbox", "1 replies, 2.0 KiB; 3 sent"),
-        ("given up", "the run is over"),
+        ("abandoned", "the run is over"),
         ("today", "1.0 MiB up, 0 B down"),
         ("left today", "1.0 GiB"),
         ("GPU time left today", "1 min 05 s"),
@@ -98,7 +98,7 @@ def test_the_lines_of_a_site_in_trouble():
     ]
 
 
-def test_a_policy_is_checked_and_told_in_words(tmp_path, capsys):
+def test_a_policy_is_validated_and_summarised(tmp_path, capsys):
     path = tmp_path / "policy.toml"
     path.write_text(
         f'[apps]\nallow = ["{"ab" * 32}"]\n[hours]\nwork = ["Sat 01:00–05:00 Europe/Berlin"]\n'
@@ -106,18 +106,18 @@ def test_a_policy_is_checked_and_told_in_words(tmp_path, capsys):
     )
     arguments = ["site", "policy", "check", str(path), "--home", str(tmp_path), "--at", "2026-01-05T12:00:00"]
     assert cli.run(arguments) == 0
-    said = " ".join(capsys.readouterr().out.split())
+    output = " ".join(capsys.readouterr().out.split())
     for words in (
         "1 allowed",
         "ab" * 32,
         "closed now; opens Sat 2026-01-10 01:00 Europe/Berlin",
         "at any hour",
         "at most 10 Mbit/s",
-        "as fast as the line",
+        "download no limit",
         "4096 MiB, 4.0 GiB left",
         "required = true, min_sites = 5",
     ):
-        assert words in said
+        assert words in output
 
 
 def test_a_policy_check_says_whether_an_app_may_run(tmp_path, capsys):
@@ -132,7 +132,7 @@ def test_a_policy_check_says_whether_an_app_may_run(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("text", ["[limit]\n", "nonsense", '[hours]\nwork = ["now"]'])
-def test_a_policy_that_cannot_be_used_ends_with_status_2(tmp_path, text, capsys):
+def test_an_invalid_policy_exits_with_status_2(tmp_path, text, capsys):
     (tmp_path / "policy.toml").write_text(text)
     assert cli.run(["site", "policy", "check", "--home", str(tmp_path)]) == 2
     assert capsys.readouterr().err.startswith("fl: error: ")
@@ -151,7 +151,7 @@ def test_the_owner_signs_a_policy(tmp_path, capsys):
     assert cli.run(check) == 0
 
 
-def test_the_probe_tells_what_it_found_or_why_not(tmp_path, monkeypatch):
+def test_the_probe_reports_the_machine_and_why_it_found_no_gpu(tmp_path, monkeypatch):
     found = probe.facts(tmp_path)
     assert found["cores"] >= 1
     assert found["memory_mib"] > 100
@@ -177,7 +177,7 @@ def test_the_probe_tells_what_it_found_or_why_not(tmp_path, monkeypatch):
     assert probe.nvidia_gpus() == ([], "Failed to initialize NVML: Driver/library version mismatch")
 
 
-def test_a_status_says_how_old_it_is(tmp_path):
+def test_a_stale_status_is_shown_as_stopped(tmp_path):
     home, _, _ = make_home(tmp_path / "site", ["127.0.0.1:9"])
     now = time.time()
     home.status.write_text(json.dumps({"version": 1, "site": "site-1", "state": "connected", "pid": 1, "at_s": now}))

@@ -1,4 +1,4 @@
-"""A real site before a real gateway and SuperLink, whose processes are killed in the middle of a run."""
+"""A real site with a real gateway and SuperLink, whose processes are killed during a run."""
 
 import json
 import signal
@@ -18,7 +18,7 @@ def it(tmp_path):
         yield made
 
 
-def test_a_run_goes_on_whatever_dies(it, tmp_path):
+def test_a_run_survives_the_crash_of_any_process(it, tmp_path):
     site = RunningSite(it.group, it.sites["site-1"].home, [it.address])
     wait(it, lambda: online(it))
     run = Echo(it, tmp_path, rounds=12, nodes=1, **{"size-mib": 1.0, "timeout-s": 120.0})
@@ -46,7 +46,7 @@ def test_a_run_goes_on_whatever_dies(it, tmp_path):
     assert sum(bool(facts["failed"]) for facts in run.rounds) <= 2
 
 
-def test_what_the_policy_refuses_is_told_to_the_run(it, tmp_path):
+def test_a_policy_refusal_is_reported_to_the_run(it, tmp_path):
     home = it.sites["site-1"].home
     (home / "policy.toml").write_text("[apps]\nallow = []\n")
     site = RunningSite(it.group, home, [it.address])

@@ -1,4 +1,4 @@
-"""Whatever happens to a task, to who forks it, or to the runner: an answer that says so, and the next task runs."""
+"""A crash of a task, its zygote or the runner produces an error reply with the cause, and the next task runs."""
 
 import os
 import signal
@@ -16,7 +16,7 @@ FINE = """
 def train(message, context):
     return reply(message, fine=True)
 """
-# Long before Flower itself would give a silent task up, which takes a minute.
+# Less than Flower's own heartbeat timeout of a minute.
 SOON_S = 50
 
 
@@ -32,22 +32,22 @@ def error_of(message):
 @pytest.mark.parametrize(
     ("how", "code", "said"),
     [
-        ("raise ValueError('a wrong number')", 2, "ValueError: the site's log says more"),
-        ("return 'no message'", 2, "the app answered with a str, not with a Message"),
-        ("sys.exit('enough')", 8, "the app ended its own process: SystemExit: the site's log says more"),
+        ("raise ValueError('a wrong number')", 2, "ValueError: see the site's log"),
+        ("return 'no message'", 2, "the app returned a str, not a Message"),
+        ("sys.exit('enough')", 8, "the app exited: SystemExit: see the site's log"),
         pytest.param(
-            "os._exit(0)", 8, "the app's process ended with status 0 before it answered", marks=pytest.mark.variant
+            "os._exit(0)", 8, "the app's process exited with status 0 before it answered", marks=pytest.mark.variant
         ),
-        ("os._exit(3)", 8, "the app's process ended with status 3 before it answered"),
-        ("os.kill(os.getpid(), signal.SIGKILL)", 8, "the app's process was ended by SIGKILL"),
+        ("os._exit(3)", 8, "the app's process exited with status 3 before it answered"),
+        ("os.kill(os.getpid(), signal.SIGKILL)", 8, "the app's process was killed by SIGKILL"),
         pytest.param(
             "os.kill(os.getpid(), signal.SIGTERM)",
             8,
-            "the app's process was ended by SIGTERM",
+            "the app's process was killed by SIGTERM",
             marks=pytest.mark.variant,
         ),
-        ("ctypes.string_at(0)", 8, "the app's process was ended by SIGSEGV, in native code"),
-        pytest.param("os.abort()", 8, "the app's process was ended by SIGABRT", marks=pytest.mark.variant),
+        ("ctypes.string_at(0)", 8, "the app's process was killed by SIGSEGV, in native code"),
+        pytest.param("os.abort()", 8, "the app's process was killed by SIGABRT", marks=pytest.mark.variant),
     ],
 )
 def test_a_task_that_fails_is_an_error_reply_that_names_what_happened(site, how, code, said):
@@ -61,7 +61,7 @@ def test_a_task_that_fails_is_an_error_reply_that_names_what_happened(site, how,
 @pytest.mark.parametrize(
     ("at_import", "said"),
     [
-        ("raise ValueError('while it is imported')", "ValueError: the site's log"),
+        ("raise ValueError('while it is imported')", "ValueError: see the site's log"),
         pytest.param("import no_such_module", "no_such_module is not installed", marks=pytest.mark.variant),
         ("from flwr.common import ClientApp", "flwr.common has no ClientApp: Flower"),
         ("import sys; sys.exit(4)", "sys.exit(4)"),
@@ -104,14 +104,14 @@ def narrow(tmp_path_factory):
         ("while True: pass", "the app used the 2 s of processor time that the site allows"),
     ],
 )
-def test_a_task_over_a_limit_is_ended_and_told(narrow, how, said):
+def test_a_task_over_a_limit_is_killed_and_the_limit_is_named(narrow, how, said):
     narrow.deliver(failing(how))
     assert said in error_of(narrow.node.take(SOON_S)).reason
     assert narrow.ask(app_of(FINE)).content["answer"]["fine"]
 
 
 @pytest.mark.slow
-def test_an_import_without_end_is_ended_too(narrow, tmp_path):
+def test_an_endless_import_is_killed_too(narrow, tmp_path):
     mark = tmp_path / "runs"
     narrow.deliver(app_of(f"import os, time\nopen({str(mark)!r}, 'w').write(str(os.getpid()))\ntime.sleep(60)"))
     assert "longer than the 6 s" in error_of(narrow.node.take(SOON_S)).reason
@@ -120,7 +120,7 @@ def test_an_import_without_end_is_ended_too(narrow, tmp_path):
 
 
 def sleeper(directory):
-    """An app that says when it runs, and does for long; and the file that it makes."""
+    """Return a long-running app, and the marker file that it writes when it starts."""
     mark = directory / "runs"
     mark.unlink(missing_ok=True)
     how = f"open({str(mark)!r}, 'w').write(str(os.getpid())); time.sleep(100)"
@@ -129,7 +129,7 @@ def sleeper(directory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("who", ["runner", "base"])
-def test_a_killed_runner_is_started_again_and_answers_for_the_task_in_hand(make_site, tmp_path, who):
+def test_a_restarted_runner_sends_an_error_reply_for_the_interrupted_task(make_site, tmp_path, who):
     site = make_site()
     fab, mark = sleeper(tmp_path)
     site.deliver(fab)
@@ -138,7 +138,7 @@ def test_a_killed_runner_is_started_again_and_answers_for_the_task_in_hand(make_
     site.restart()
     error = error_of(site.node.take(SOON_S))
     assert error.code == 8
-    assert "runner ended while it had this message" in error.reason
+    assert "runner was restarted while it was handling this message" in error.reason
     wait_until(lambda: not os.path.exists(f"/proc/{mark.read_text()}"), otherwise="the app outlives its runner")
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
 
@@ -149,14 +149,14 @@ def test_a_killed_zygote_of_an_app_is_replaced(site, tmp_path):
     site.deliver(fab)
     wait_until(lambda: mark.exists() and mark.read_text())
     os.kill(site.zygote(), signal.SIGKILL)
-    assert "were ended by somebody" in error_of(site.node.take(SOON_S)).reason
+    assert "were killed at the site" in error_of(site.node.take(SOON_S)).reason
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
     os.kill(site.zygote(), signal.SIGKILL)
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
 
 
 @pytest.mark.slow
-def test_a_supernode_that_forgot_the_task_has_the_app_ended(site, tmp_path):
+def test_the_app_is_killed_when_the_supernode_loses_the_task(site, tmp_path):
     fab, mark = sleeper(tmp_path)
     site.deliver(fab)
     wait_until(lambda: mark.exists() and mark.read_text())
@@ -169,11 +169,11 @@ def test_a_supernode_that_forgot_the_task_has_the_app_ended(site, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pushed", [pytest.param(0, marks=pytest.mark.variant), 1])
-def test_a_reply_that_was_announced_is_pushed_to_its_end_by_the_next_life(make_site, pushed):
-    """Else the SuperNode would wait for its pieces for ever."""
+def test_a_restarted_runner_finishes_pushing_an_announced_reply(make_site, pushed):
+    """Otherwise the SuperNode would wait forever for its objects."""
     site = make_site(start=False)
     site.node.deliver(app_of(FINE))
-    # What a runner does until it is killed between two pieces of the reply.
+    # Act as a runner that is killed between two objects of the reply.
     api = RuntimeApi(site.node.address, site.node.secret.read_bytes())
     task, _, _ = api.begin(api.acquire())
     task = api.head(task)

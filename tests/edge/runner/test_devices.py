@@ -1,4 +1,4 @@
-"""GPUs as the cluster offers them: the runner asks a Kubernetes API, the owner and the centre are told."""
+"""The runner queries a Kubernetes API for GPUs, and reports them to the owner and the centre."""
 
 import http.server
 import json
@@ -21,7 +21,7 @@ IMAGE = "registry.example/fl-site@sha256:" + "0" * 64
 
 
 class Api(http.server.BaseHTTPRequestHandler):
-    """The one question that is asked, answered as Kubernetes does."""
+    """A fake API server that only lists nodes."""
 
     def do_GET(self):
         path, _, query = self.path.partition("?")
@@ -42,7 +42,7 @@ class Api(http.server.BaseHTTPRequestHandler):
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    """A site's home, whose runner's cluster has the nodes that ``site.nodes`` says."""
+    """A state directory, and the responses of its fake cluster."""
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Api)
     server.answers = {}
     threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -59,12 +59,12 @@ def site(tmp_path, monkeypatch):
 
 
 def look(site, limits, **keys):
-    """What the runner says, and what ``fl site status`` shows."""
-    home, said = Home(site[0]), []
+    """Return the runner's log messages, and the GPUs that ``fl site status`` shows."""
+    home, logged = Home(site[0]), []
     config = load(PodConfig, {"image": IMAGE, "limits": {"memory": "4Gi", **limits}, **keys})
-    DeviceWatch(Cluster("fl-tasks"), config, home, said.append).look()
+    DeviceWatch(Cluster("fl-tasks"), config, home, logged.append).look()
     now = show.status_now(home)
-    return said, [words for name, words in show.rows(now, 0.0) if name == "GPU"], now["gpus"]
+    return logged, [words for name, words in show.rows(now, 0.0) if name == "GPU"], now["gpus"]
 
 
 @pytest.mark.variant
@@ -84,10 +84,10 @@ def look(site, limits, **keys):
         ({"example.com/fpga": "2"}, [{"example.com/fpga": "1k"}], ""),
     ],
 )  # fmt: skip
-def test_what_tasks_ask_for_and_the_cluster_lacks_is_said_before_any_round(site, limits, nodes, problem):
+def test_missing_devices_are_reported_before_any_round(site, limits, nodes, problem):
     site[1][""] = (200, nodes)
-    said, _, _ = look(site, limits)
-    assert said == ([f"the cluster lacks {problem}"] if problem else [])
+    logged, _, _ = look(site, limits)
+    assert logged == ([f"the cluster lacks {problem}"] if problem else [])
 
 
 def test_gpus_are_shown_as_the_cluster_offers_them(site):
@@ -97,7 +97,7 @@ def test_gpus_are_shown_as_the_cluster_offers_them(site):
     assert gpu_words(gpus) == "8 × nvidia.com/gpu"
 
 
-def test_the_centre_is_told_what_the_cluster_offers_and_what_it_lacks(site):
+def test_available_and_missing_devices_are_reported_to_the_centre(site):
     site[1][""] = (200, [{"nvidia.com/mig-1g.10gb": "7"}])
     look(site, {"nvidia.com/gpu": "1"})
     home = Home(site[0])
@@ -107,24 +107,25 @@ def test_the_centre_is_told_what_the_cluster_offers_and_what_it_lacks(site):
     status.node_seen_s = time.time()
     assert status.facts["gpus"] == [{"name": "nvidia.com/mig-1g.10gb", "count": 7}]
     assert status.waits_for() == (
-        "what its cluster lacks: 1 nvidia.com/gpu for a task: no node has one; there are 7 nvidia.com/mig-1g.10gb"
+        "devices that the cluster lacks: 1 nvidia.com/gpu for a task: no node has one; "
+        "there are 7 nvidia.com/mig-1g.10gb"
     )
 
 
 def test_only_nodes_on_which_tasks_may_run_count(site):
     site[1][""] = (200, [{"nvidia.com/gpu": "6"}])
     site[1]["labelSelector=pool%3Dsmall"] = (200, [{}])
-    said, _, _ = look(site, {"nvidia.com/gpu": "1"}, node_selector={"pool": "small"})
-    assert said == ["the cluster lacks 1 nvidia.com/gpu for a task: no node has one"]
+    logged, _, _ = look(site, {"nvidia.com/gpu": "1"}, node_selector={"pool": "small"})
+    assert logged == ["the cluster lacks 1 nvidia.com/gpu for a task: no node has one"]
 
 
-def test_a_site_that_may_not_see_nodes_works_on_and_says_so(site):
+def test_a_site_that_may_not_list_nodes_keeps_working_and_reports_it(site):
     site[1][""] = (403, [])
-    said, shown, _ = look(site, {"nvidia.com/gpu": "1"})
-    assert said == []
+    logged, shown, _ = look(site, {"nvidia.com/gpu": "1"})
+    assert logged == []
     assert shown == ["none: the cluster does not let the site see nodes"]
 
 
-def test_a_site_whose_tasks_ask_for_none_asks_the_cluster_nothing(site):
+def test_a_site_that_requests_no_devices_does_not_query_the_cluster(site):
     look(site, {})
     assert not Home(site[0]).devices.exists()

@@ -1,4 +1,4 @@
-"""Task pods without a cluster: what is asked of one, what its fate is read from, its way to the runner and back."""
+"""Task pods without a cluster: the manifest, the interpretation of pod status, and the runner's endpoint."""
 
 import hashlib
 import json
@@ -45,23 +45,23 @@ def made(**keys):
 @pytest.mark.parametrize(
     ("keys", "words"),
     [
-        ({"image": "fl-site"}, "which may be another image tomorrow"),
-        ({"image": "registry:5000/fl-site:latest"}, "which may be another image tomorrow"),
-        ({"image": "registry:5000/fl-site"}, "which may be another image tomorrow"),
-        ({"image": "fl-site@sha256:12"}, "whose digest is none"),
-        ({"namespace": "Tasks"}, "must be a name as Kubernetes has them"),
-        ({"mounts": {"data": "/data"}}, "which is none of the volumes"),
-        ({"volumes": [{"name": "data"}]}, "is mounted nowhere"),
+        ({"image": "fl-site"}, "which is not pinned to one image"),
+        ({"image": "registry:5000/fl-site:latest"}, "which is not pinned to one image"),
+        ({"image": "registry:5000/fl-site"}, "which is not pinned to one image"),
+        ({"image": "fl-site@sha256:12"}, "whose digest is invalid"),
+        ({"namespace": "Tasks"}, "must be a valid Kubernetes name"),
+        ({"mounts": {"data": "/data"}}, "which is not one of the volumes"),
+        ({"volumes": [{"name": "data"}]}, "is not mounted"),
         ({"user": 0}, "user is 0, must be at least 1"),
         ({"idel_s": 3}, "unknown key idel_s"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_refused_in_words(keys, words):
+def test_an_invalid_pod_config_is_refused_with_the_reason(keys, words):
     with pytest.raises(ConfigError, match=words):
         made(**keys)
 
 
-def test_a_pod_is_restricted_and_holds_no_account():
+def test_a_pod_is_restricted_and_has_no_service_account_token():
     spec = made()["spec"]
     (container,) = spec["containers"]
     assert spec["automountServiceAccountToken"] is False
@@ -76,7 +76,7 @@ def test_a_pod_is_restricted_and_holds_no_account():
     assert made()["metadata"]["ownerReferences"][0]["uid"] == "uid-1"
 
 
-def test_no_secret_is_in_a_pod_but_in_a_file_of_its_own():
+def test_the_token_is_in_the_pods_secret_and_not_in_its_manifest():
     secret = spec.secret(load(PodConfig, {"image": IMAGE}), WANTED, Owner("Pod", WANTED.name, "u"), {"token": b"hush"})
     assert "hush" not in json.dumps(made())
     assert secret["metadata"]["ownerReferences"][0] == {
@@ -85,7 +85,7 @@ def test_no_secret_is_in_a_pod_but_in_a_file_of_its_own():
     assert {"name": "secrets", "secret": {"secretName": WANTED.name, "defaultMode": 0o440}} in made()["spec"]["volumes"]
 
 
-def test_what_a_cluster_must_know_is_passed_on_and_the_rest_left_out():
+def test_optional_settings_appear_in_the_manifest_only_when_set():
     spec = made(
         runtime_class="nvidia", priority_class="training", queue="gpus", node_selector={"gpu": "a100"},
         tolerations=[{"key": "nvidia.com/gpu", "operator": "Exists"}], image_pull_secrets=["registry"],
@@ -122,7 +122,7 @@ def test_what_a_cluster_must_know_is_passed_on_and_the_rest_left_out():
         ({"limits": {"amd.com/gpu": "1"}, "idle_s": 5}, 5),
     ],
 )
-def test_a_pod_with_a_gpu_waits_for_no_further_task_unless_told_to(keys, kept_s):
+def test_a_pod_with_a_gpu_is_not_kept_warm_unless_configured(keys, kept_s):
     assert load(PodConfig, {"image": IMAGE, **keys}).keeps_s == kept_s
 
 
@@ -143,7 +143,7 @@ def container(**now):
         (state(phase="Failed", reason="NodeShutdown"), "its node was shut down", "lost"),
         (
             state(conditions=[{"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}]),
-            "give way to a pod of higher priority",
+            "preempted by a pod of higher priority",
             "lost",
         ),
         (
@@ -153,7 +153,7 @@ def container(**now):
         ),
         (
             state(phase="Failed", reason="OutOfcpu", message="Node didn't have enough"),
-            "no room for it any more",
+            "no longer had enough resources",
             "lost",
         ),
         (state(phase="Failed", reason="DeadlineExceeded"), "longer than the site allows", "final"),
@@ -183,12 +183,12 @@ def container(**now):
         ),
         (
             state(phase="Failed", **container(terminated={"reason": "OOMKilled", "exitCode": 137})),
-            "its pod's memory ran out",
+            "its pod exceeded the site's memory limit",
             "final",
         ),
         (
             state(phase="Failed", **container(terminated={"reason": "Error", "exitCode": 1})),
-            "process ended with status 1",
+            "process exited with status 1",
             "final",
         ),
         (
@@ -208,20 +208,20 @@ def container(**now):
         ),
         (
             state(phase="Pending", **container(waiting={"reason": "ImagePullBackOff", "message": "not found"})),
-            "the image cannot be had .ImagePullBackOff.: not found",
+            "the image cannot be pulled .ImagePullBackOff.: not found",
             "waiting",
         ),
         (
             state(phase="Pending", **container(waiting={"reason": "InvalidImageName"})),
-            "the image cannot be had",
+            "the image cannot be pulled",
             "final",
         ),
     ],
 )
-def test_what_became_of_a_pod_is_told_in_words_and_a_lost_one_is_tried_again(pod, words, kind):
-    trouble = failures.look(pod)
-    assert re.search(words, f"{trouble.words}: {trouble.detail}")
-    assert kind == ("lost" if trouble.is_lost else "waiting" if trouble.is_waiting else "final")
+def test_a_pod_failure_is_described_and_classified(pod, words, kind):
+    problem = failures.look(pod)
+    assert re.search(words, f"{problem.words}: {problem.detail}")
+    assert kind == ("lost" if problem.is_lost else "waiting" if problem.is_waiting else "final")
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_what_became_of_a_pod_is_told_in_words_and_a_lost_one_is_tried_again(pod
         state(phase="Unknown"),
     ],
 )
-def test_a_pod_that_starts_or_runs_is_in_no_trouble(pod):
+def test_a_starting_or_running_pod_has_no_problem(pod):
     assert failures.look(pod) is None
 
 
@@ -279,13 +279,13 @@ def test_a_pod_sees_its_own_task_and_no_other(endpoint, tmp_path):
 
 
 @pytest.mark.parametrize("token", ["", "wrong", "é"])
-def test_who_has_no_token_gets_nothing(endpoint, tmp_path, token):
+def test_a_request_without_a_valid_token_gets_nothing(endpoint, tmp_path, token):
     endpoint.seat().offer(job_of(tmp_path))
     assert ask(endpoint, token.encode().decode("latin-1"), "/v1/task") == (410, b"")
     assert ask(endpoint, token.encode().decode("latin-1"), "/v1/task/1/received") == (410, b"")
 
 
-def test_a_token_is_worth_nothing_when_its_pod_is_gone(endpoint, tmp_path):
+def test_a_token_is_revoked_with_its_pod(endpoint, tmp_path):
     seat = endpoint.seat()
     seat.offer(job_of(tmp_path))
     assert ask(endpoint, seat.token, "/v1/task")[0] == 200
@@ -293,7 +293,7 @@ def test_a_token_is_worth_nothing_when_its_pod_is_gone(endpoint, tmp_path):
     assert ask(endpoint, seat.token, "/v1/task")[0] == 410
 
 
-def test_a_task_that_is_taken_back_takes_no_answer(endpoint, tmp_path):
+def test_a_cancelled_task_accepts_no_reply(endpoint, tmp_path):
     seat, job = endpoint.seat(), job_of(tmp_path)
     seat.offer(job)
     assert ask(endpoint, seat.token, "/v1/task/1/alive", b"{}")[0] == 200
@@ -303,7 +303,7 @@ def test_a_task_that_is_taken_back_takes_no_answer(endpoint, tmp_path):
     assert not job.outputs["answered"].exists()
 
 
-def test_a_pod_that_waits_is_told_at_once(endpoint, tmp_path):
+def test_a_long_poll_returns_as_soon_as_there_is_a_task(endpoint, tmp_path):
     seat = endpoint.seat()
     threading.Timer(0.3, lambda: seat.offer(job_of(tmp_path, 7))).start()
     assert json.loads(ask(endpoint, seat.token, "/v1/task")[1]) == {"number": 7}
@@ -312,7 +312,7 @@ def test_a_pod_that_waits_is_told_at_once(endpoint, tmp_path):
     assert ask(endpoint, seat.token, "/v1/task")[0] == 410
 
 
-def test_an_answer_that_is_cut_short_is_none(endpoint, tmp_path):
+def test_a_truncated_upload_is_discarded(endpoint, tmp_path):
     seat, job = endpoint.seat(), job_of(tmp_path)
     seat.offer(job)
     import socket
@@ -364,8 +364,8 @@ def test_a_pod_of_an_earlier_release_gets_the_model_inside_its_message(endpoint,
 
 
 @pytest.mark.slow
-def test_a_pods_processes_run_a_task_to_its_answer_and_end_when_sent_away(endpoint, tmp_path):
-    """The agent itself, as a process of this machine: what a container does is what is left out."""
+def test_the_agent_executes_a_task_and_exits_when_dismissed(endpoint, tmp_path):
+    """Runs the real agent as a local process, without a container."""
     seat = endpoint.seat()
     secrets, work, secagg = tmp_path / "secrets", tmp_path / "work", tmp_path / "home" / "secagg"
     secrets.mkdir()
@@ -414,13 +414,13 @@ def train(message, context):
     ledger = home / "ledger.json"
     ledger.write_text(ledger.read_text() + " and " + (home / "identity.key").read_text())
     from fl.flower import files
-    files._desk.reply.write_bytes(files._desk.model.read_bytes() + b", trained")
+    files._store.reply.write_bytes(files._store.model.read_bytes() + b", trained")
     return reply(message, done=True)
 """
 
 
 def write_message(path, digest):
-    """A message for a task as the runner writes it down."""
+    """Write a task's input file, as the runner does."""
     from flwr.app import ConfigRecord, Context, Message, RecordDict
     from flwr.app.message import remove_content_from_message
     from flwr.common.serde import context_to_proto, message_to_proto
@@ -446,7 +446,7 @@ def write_message(path, digest):
     writer.finish()
 
 
-def test_what_a_pod_paid_for_privacy_is_kept_and_nothing_of_it_is_taken_back(tmp_path):
+def test_a_pod_can_only_append_to_the_privacy_ledger(tmp_path):
     home, pod, parcelled = tmp_path / "home", tmp_path / "pod", tmp_path / "parcel"
     home.mkdir()
 
@@ -464,12 +464,12 @@ def test_what_a_pod_paid_for_privacy_is_kept_and_nothing_of_it_is_taken_back(tmp
 
     (pod / FILE).write_bytes(first)
     assert secagg_files.changed(pod, {}, parcelled)
-    with pytest.raises(StorageError, match="payments are missing"):
+    with pytest.raises(StorageError, match="entries are missing"):
         secagg_files.keep(parcelled, home)
     assert Ledger(home / FILE).read().runs["digits"].answers == 2
 
 
-def test_the_last_paid_answer_of_a_pod_is_kept_under_an_answers_name_only_and_lent_for_a_day(tmp_path):
+def test_a_cached_answer_needs_a_valid_name_and_expires_after_a_day(tmp_path):
     home, brought = tmp_path / "home", tmp_path / "brought"
     home.mkdir()
     assert paid_answers.newest(home) is None
@@ -482,7 +482,7 @@ def test_the_last_paid_answer_of_a_pod_is_kept_under_an_answers_name_only_and_le
     assert paid_answers.newest(home) is None
 
 
-def test_a_pod_may_bring_a_ledger_and_receipts_and_nothing_else(tmp_path):
+def test_a_pod_may_upload_only_ledgers_and_receipts(tmp_path):
     home = tmp_path / "home"
     home.mkdir()
     (home / "identity.key").write_text("mine")
@@ -490,7 +490,7 @@ def test_a_pod_may_bring_a_ledger_and_receipts_and_nothing_else(tmp_path):
         writer = parcel.Writer(tmp_path / "forged")
         writer.add(name, b"forged")
         writer.finish()
-        with pytest.raises(StorageError, match="is none of its own"):
+        with pytest.raises(StorageError, match="which it may not change"):
             secagg_files.keep(tmp_path / "forged", home)
     assert (home / "identity.key").read_text() == "mine"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["forged", "home"]

@@ -1,4 +1,4 @@
-"""A real runner beside a SuperNode's own parts: apps run as under Flower's executor, and keep apart."""
+"""A real runner with real SuperNode components: apps run as under Flower's executor, isolated from each other."""
 
 import hashlib
 import io
@@ -96,7 +96,7 @@ def test_without_warm_apps_each_task_imports_the_app_itself(make_site):
 
 
 @pytest.mark.variant
-def test_what_a_task_had_to_import_the_next_one_finds_imported(site):
+def test_a_lazily_imported_module_is_preloaded_for_the_next_task(site):
     app = """
 import sys
 @app.train()
@@ -110,20 +110,20 @@ def train(message, context):
 
 @pytest.mark.variant
 @pytest.mark.parametrize(
-    ("trouble", "said"),
+    ("at_import", "cause"),
     [
         ("import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()", "threads"),
         ("import random; LUCK = random.Random(1)", "random generator"),
         ("import numpy; LUCK = numpy.random.default_rng()", "random generator"),
     ],
 )
-def test_an_app_that_cannot_be_forked_is_imported_in_each_task(site, trouble, said):
-    fab = app_of(trouble + ECHO)
+def test_an_app_that_cannot_be_forked_is_imported_in_each_task(site, at_import, cause):
+    fab = app_of(at_import + ECHO)
     for _ in range(2):
         got = answer_of(site.ask(fab))
         assert got["imported_by"] == got["pid"]
-    assert f"is imported anew in each task: it {'starts' if said == 'threads' else 'holds a'}" in site.log.read_text()
-    assert said in site.log.read_text()
+    assert f"is imported again in each task: it {'starts' if cause == 'threads' else 'holds a'}" in site.log.read_text()
+    assert cause in site.log.read_text()
 
 
 @pytest.mark.variant
@@ -145,7 +145,7 @@ def train(message, context):
     assert first["imported_by"] in site.children()
 
 
-def test_what_a_task_imports_late_is_not_kept_if_it_starts_threads(site):
+def test_a_lazily_imported_module_is_not_preloaded_if_it_starts_threads(site):
     late = "import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()"
     app = """
 @app.train()
@@ -155,7 +155,7 @@ def train(message, context):
 """
     for _ in range(3):
         assert answer_of(site.ask(app_of(app, late=late)))["fine"]
-    assert "cannot be imported beforehand: it starts threads" in site.log.read_text()
+    assert "cannot be preloaded: it starts threads" in site.log.read_text()
 
 
 def test_processes_that_a_task_leaves_behind_are_ended(site):
@@ -169,7 +169,7 @@ def train(message, context):
     wait_until(lambda: not Path(f"/proc/{pid}").exists())
 
 
-def test_what_an_app_asked_for_at_its_exit_is_done(site, tmp_path):
+def test_an_apps_exit_handlers_run(site, tmp_path):
     app = f"""
 import atexit, pathlib
 @app.train()
@@ -193,7 +193,7 @@ def train(message, context):
     assert answer_of(site.ask(app_of(app))) == {"pools": [3], "variable": "3"}
 
 
-def test_a_message_whose_pieces_come_late_is_waited_for(site):
+def test_the_runner_waits_for_a_messages_late_objects(site):
     gate = threading.Event()
     pieces = {}
 
@@ -210,7 +210,7 @@ def test_a_message_whose_pieces_come_late_is_waited_for(site):
     assert answer_of(site.node.take())["n"] == 1
 
 
-def test_the_runner_tells_the_link_which_message_is_answered(site):
+def test_the_runner_notifies_the_link_of_a_reply(site):
     link = Mailbox(site.home / "link.sock")
     message_id = site.deliver(app_of(ECHO))
     assert not site.node.take().has_error()
@@ -241,28 +241,28 @@ def test_an_app_that_cannot_be_unpacked_is_refused(site, tmp_path):
     error = site.ask(fab.getvalue()).error
     assert error.code == 7
     assert "cannot be unpacked: FAB file has incorrect format" in error.reason
-    with pytest.raises(AppError, match="not the one with the digest 000"):
+    with pytest.raises(AppError, match="does not match the digest 000"):
         unpack(app_of(ECHO), "0" * 64, tmp_path)
     with pytest.raises(AppError, match="cannot be unpacked"):
         unpack(b"no zip", hashlib.sha256(b"no zip").hexdigest(), tmp_path)
 
 
 @pytest.mark.slow
-def test_a_message_whose_run_ended_while_it_came_in_does_not_hold_up_the_next(make_site):
-    """The SuperNode then drops the message without a word, and its pieces never come."""
+def test_a_message_whose_run_ended_during_its_download_does_not_block_the_next(make_site):
+    """The SuperNode then silently drops the message, and its objects never arrive."""
     site = make_site()
 
     def ended(_run_id, _object_id):
         raise RunNotRunningException
 
-    for _ in range(3):  # the gateway gives it again, and the SuperNode makes a task each time
+    for _ in range(3):  # the gateway redelivers it, and the SuperNode creates a task each time
         site.deliver(app_of(ECHO), run_id=21, pull_object=ended)
     wait_until((site.home / "runner" / "received.parcel.part").exists, otherwise="the runner did not take the task")
     assert answer_of(site.ask(app_of(ECHO), run_id=22))["n"] == 1
     assert site.log.read_text().count("the SuperNode has dropped its message: the run has ended") == 3
 
 
-def test_a_runner_takes_what_a_supervisor_of_an_earlier_release_passes(tmp_path):
+def test_a_runner_accepts_the_options_of_an_earlier_release(tmp_path):
     argv = ["--home", str(tmp_path), "--runtime-api", "127.0.0.1:9094", "--secret-file", "x", "--warm-apps", "3"]
     found = parse(
         [*argv, "--preload", "torch", "--time-s", "43200.0", "--policy", "p", "--memory-mib", "512", "--late"]

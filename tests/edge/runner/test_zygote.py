@@ -1,4 +1,4 @@
-"""What is forked: one thread, no GPU, and what a task finds ready in it."""
+"""Zygotes have one thread and no GPU context, and preload torch for their tasks."""
 
 import os
 from pathlib import Path
@@ -41,10 +41,10 @@ def test_torch_is_ready_in_a_process_with_one_thread_and_no_gpu(make_site):
     for zygote in (site.process.pid, site.zygote()):
         assert threads_of(zygote) == 1
         assert not limits.holds_gpu(zygote)
-    assert "anew" not in site.log.read_text()
+    assert "imported again" not in site.log.read_text()
 
 
-def test_whoever_has_a_gpu_open_is_noticed(monkeypatch):
+def test_an_open_gpu_device_is_detected(monkeypatch):
     """With another device in its place, because most machines have no GPU."""
     monkeypatch.setattr(limits, "GPU_DEVICES", ("/dev/full",))
     assert not limits.holds_gpu(os.getpid())
@@ -62,5 +62,5 @@ def test_a_task_uses_the_gpu_and_leaves_it_free(make_site, at_import):
         assert site.ask(app_of(CUDA.format(at_import=at_import))).content["answer"]["sum"] == 2**26
     pids = [site.process.pid, *site.children()]
     wait_until(lambda: not any(limits.holds_gpu(pid) for pid in pids))
-    assert ("imported anew in each task" in site.log.read_text()) == ("zeros" in at_import)
+    assert ("imported again in each task" in site.log.read_text()) == ("zeros" in at_import)
     assert (site.home / FILE).exists()

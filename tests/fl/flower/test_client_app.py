@@ -52,7 +52,7 @@ def test_a_site_initialises_trains_and_evaluates() -> None:
     assert 0 <= evaluated.metrics["accuracy"] <= 1
 
 
-def test_the_same_request_gives_the_same_update_to_the_bit() -> None:
+def test_the_same_request_gives_a_bit_identical_update() -> None:
     begun = ask(Request(phase="initialise", round=0, attempt=1, seed=3), None)
     assert begun.arrays
     request = Request(phase="train", round=1, attempt=1, seed=4)
@@ -70,9 +70,9 @@ def test_the_same_request_gives_the_same_update_to_the_bit() -> None:
         ({"name": "tabular", "target": "y", "columns": ["x"]}, "ward-7"),
     ],
 )
-def test_a_task_that_cannot_be_made_is_a_reply_with_the_reason(task: dict[str, object], words: str) -> None:
+def test_a_task_that_cannot_be_created_is_a_reply_with_the_reason(task: dict[str, object], words: str) -> None:
     reply = ask(Request(phase="initialise", round=0, attempt=1, seed=3), None, task)
-    if reply.failure is None:  # the model alone can be made; it is the data that is not there
+    if reply.failure is None:  # the model can be created; only the data is missing
         assert reply.arrays
         reply = ask(Request(phase="train", round=1, attempt=1, seed=3), dict(reply.arrays), task)
     assert reply.failure is not None
@@ -91,23 +91,23 @@ def test_a_site_is_what_its_node_config_says() -> None:
     assert site_of(context()).id == "node-7"
 
 
-def test_an_update_beside_its_message_is_that_of_one_inside_to_the_bit(tmp_path: Path) -> None:
+def test_an_attached_update_is_bit_identical_to_an_embedded_one(tmp_path: Path) -> None:
     begun = ask(Request(phase="initialise", round=0, attempt=1, seed=3), None)
     assert begun.arrays
     request = Request(phase="train", round=1, attempt=1, seed=4)
     inside = ask(request, dict(begun.arrays)).arrays
-    desk = files.Desk(tmp_path / "model", tmp_path / "update")
-    digest = write_arrays(desk.model, Layout.of(begun.arrays), flat_blocks(begun.arrays))
+    store = files.Desk(tmp_path / "model", tmp_path / "update")
+    digest = write_arrays(store.model, Layout.of(begun.arrays), flat_blocks(begun.arrays))
     job = records.Job(
         request=request, task={"name": "digits", "network": "mlp"}, training={"epochs": 1, "learning_rate": 0.05}
     )
     content = records.encode_job(job, None, files=True)
     message = Message(content, 7, "train", group_id=with_file("1", digest))
-    with files.at(desk):
+    with files.at(store):
         reply = app(message, context(site="ward-7", **{"partition-id": 0, "num-partitions": 3}))
     assert not reply.content.array_records
     named = file_named(reply.metadata.group_id)
-    assert named == file_digest(desk.reply)
-    update = files.update_in(desk.reply, named)
+    assert named == file_digest(store.reply)
+    update = files.update_in(store.reply, named)
     assert inside
     assert all(inside[name].tobytes() == update[name].tobytes() for name in inside)

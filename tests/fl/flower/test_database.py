@@ -1,4 +1,4 @@
-"""SuperLink's database, filled by Flower's own code: who has mail, and mail that was marked and reached nobody."""
+"""SuperLink's database, filled by Flower's own code: finding pending messages and requeueing lost ones."""
 
 import contextlib
 import shutil
@@ -14,7 +14,7 @@ from tests.support.superlink_state import SuperLink, state_in
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory):
-    """Flower makes all its tables; that takes most of two seconds."""
+    """Have Flower create its tables once, which takes almost two seconds."""
     path = tmp_path_factory.mktemp("made") / "state.db"
     state_in(path)
     return path
@@ -30,7 +30,7 @@ def release(superlink, known=(), *, replies=True):
 
 
 @pytest.mark.variant
-def test_a_message_whose_delivery_died_is_given_again(superlink):
+def test_a_message_lost_in_delivery_is_requeued(superlink):
     message_id = superlink.send()
     (lost,) = superlink.given()
     assert lost.metadata.message_id == message_id
@@ -41,7 +41,7 @@ def test_a_message_whose_delivery_died_is_given_again(superlink):
 
 
 @pytest.mark.variant
-def test_a_message_that_the_gateway_has_is_not_given_again(superlink):
+def test_a_message_in_the_gateways_ledger_is_not_requeued(superlink):
     message_id = superlink.send()
     superlink.given()
     assert release(superlink, {message_id}) == database.Released()
@@ -49,7 +49,7 @@ def test_a_message_that_the_gateway_has_is_not_given_again(superlink):
 
 
 @pytest.mark.variant
-def test_a_message_that_its_node_confirmed_or_answered_is_not_given_again(superlink):
+def test_a_confirmed_or_answered_message_is_not_requeued(superlink):
     superlink.send()
     superlink.state.object_store.delete(superlink.given()[0].metadata.message_id)
     superlink.send()
@@ -58,7 +58,7 @@ def test_a_message_that_its_node_confirmed_or_answered_is_not_given_again(superl
     assert superlink.given() == []
 
 
-def test_a_reply_that_was_marked_and_not_handed_over_is_there_again(superlink):
+def test_a_reply_lost_in_delivery_is_requeued(superlink):
     message_id = superlink.send()
     superlink.answer(superlink.given()[0])
     assert len(superlink.replies(message_id)) == 1
@@ -75,7 +75,7 @@ def test_a_database_that_is_not_there_or_empty_is_left_alone(tmp_path):
     assert database.release(tmp_path / "empty.db", (), replies=True) == database.Released()
 
 
-def test_a_database_that_is_none_is_a_refusal_in_one_line(tmp_path):
+def test_a_corrupt_database_gives_a_one_line_error(tmp_path):
     (tmp_path / "state.db").write_text("no database at all, but long enough to be taken for one" * 20)
     with pytest.raises(StorageError, match=r"state\.db: file is not a database"):
         database.release(tmp_path / "state.db", (), replies=True)
@@ -95,7 +95,7 @@ def look(superlink):
 
 
 @pytest.mark.variant
-def test_a_look_names_the_nodes_that_superlink_would_give_mail(superlink, look):
+def test_the_query_lists_the_nodes_with_pending_messages(superlink, look):
     assert look() == set()
     superlink.send()
     superlink.send()
@@ -107,7 +107,7 @@ def test_a_look_names_the_nodes_that_superlink_would_give_mail(superlink, look):
 
 
 @pytest.mark.variant
-def test_mail_that_expired_is_none(superlink, look):
+def test_an_expired_message_is_not_pending(superlink, look):
     superlink.send(ttl=3600.0)
     assert look() == {superlink.node}
     with contextlib.closing(sqlite3.connect(superlink.path, isolation_level=None)) as db:
@@ -117,7 +117,7 @@ def test_mail_that_expired_is_none(superlink, look):
 
 
 @pytest.mark.variant
-def test_a_look_finds_a_database_that_took_the_place_of_another(made, superlink, look):
+def test_the_query_follows_a_replaced_database_file(made, superlink, look):
     superlink.send()
     assert look() == {superlink.node}
     shutil.copyfile(made, superlink.path.with_suffix(".new")).replace(superlink.path)
@@ -126,7 +126,7 @@ def test_a_look_finds_a_database_that_took_the_place_of_another(made, superlink,
     assert look() == set()
 
 
-def test_a_look_without_a_database_or_its_table_says_so_and_makes_none(tmp_path):
+def test_the_query_fails_without_a_database_or_table_and_creates_neither(tmp_path):
     undelivered = database.Undelivered(tmp_path / "state.db")
     with pytest.raises(StorageError, match=r"cannot read .*state\.db"):
         undelivered.nodes()

@@ -1,4 +1,4 @@
-"""A ServerApp's process says that it lives before it has imported Flower."""
+"""A ServerApp's process sends heartbeats before it has imported Flower."""
 
 import http.server
 import subprocess
@@ -20,7 +20,7 @@ def test_a_heartbeat_is_what_flower_sends():
     assert set(lease.HEADERS.values()) == {PROTOBUF_MEDIA_TYPE}
 
 
-def test_it_is_sent_at_once_for_the_task_of_the_command_line(tmp_path):
+def test_a_heartbeat_is_sent_immediately_for_the_task_on_the_command_line(tmp_path):
     heard, is_heard = [], threading.Event()
 
     class SuperLink(http.server.BaseHTTPRequestHandler):
@@ -51,12 +51,12 @@ def test_it_is_sent_at_once_for_the_task_of_the_command_line(tmp_path):
     assert heard == [(lease.HEARTBEAT, "of-the-task", 0)]
 
 
-def test_it_waits_for_nothing_of_flower():
+def test_the_module_does_not_import_flower():
     code = "import sys, fl.flower.wire.lease; print([name for name in sys.modules if name.startswith('flwr')])"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"
 
 
-def test_what_is_wrong_with_the_command_line_is_left_to_flower(capsys):
+def test_command_line_errors_are_left_to_flower(capsys):
     with lease.held(["--token"]):
         pass
     assert capsys.readouterr().err == ""

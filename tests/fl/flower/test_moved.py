@@ -1,4 +1,4 @@
-"""Names that Flower has elsewhere: looked up in the installed Flower, whichever it is."""
+"""Names that Flower has moved are looked up in the installed version."""
 
 import importlib
 from importlib.metadata import version
@@ -11,7 +11,7 @@ HAS = f"Flower {version('flwr')} has it"
 
 
 def error_of(tmp_path, monkeypatch, text):
-    """What a module with this text raises when it is imported."""
+    """Return the exception from importing a module with this source."""
     (tmp_path / "of_an_app.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     importlib.invalidate_caches()

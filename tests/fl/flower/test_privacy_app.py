@@ -30,7 +30,7 @@ def by_records(message, context):
     return Message(clipped_sum(model, functional.cross_entropy, *data.tensors), reply_to=message)
 
 
-def as_ever(message, context):
+def ordinary_train(message, context):
     if site_of(context).id == "site-1":
         raise ValueError("row 17")
     moved = ArrayRecord({name: it + 100 for name, it in message.content["arrays"].to_torch_state_dict().items()})
@@ -49,38 +49,40 @@ def start(directory, train, privacy, rounds=1, *, more=0, mod=privacy_mod):
     return FedAvg(fraction_evaluate=0.0).start(grid, zero, num_rounds=rounds + more), grid
 
 
-def paid(directory):
+def charged_answers(directory):
     return [run.answers for path in directory.rglob(FILE) for run in Ledger(path).read().runs.values()]
 
 
 @pytest.mark.variant
-def test_an_app_learns_from_hidden_records_and_keeps_its_last_model_when_the_budget_is_spent(tmp_path):
+def test_an_app_learns_with_record_level_privacy_and_keeps_its_last_model_when_the_budget_is_spent(tmp_path):
     result, grid = start(tmp_path, by_records, PrivacySection(epsilon=8, spare_rounds=0), rounds=4, more=1)
     arrays = {name: array.numpy() for name, array in result.arrays.items()}
     assert evaluate(TASK, arrays, TASK.centre_data(), TrainingConfig()).metrics["accuracy"] > 0.6
     assert result.train_metrics_clientapp[4]["epsilon"] == pytest.approx(8, abs=0.01)
-    assert paid(tmp_path) == [4] * 4
+    assert charged_answers(tmp_path) == [4] * 4
     roster = grid.workflow.credentials.roster
     assert "clipped_sum" in " ".join(
         verify_receipt(grid.workflow.results[0].receipt, parse_roster(roster), roster).in_words()
     )
 
 
-def test_any_train_function_hides_its_site_also_when_it_fails(tmp_path):
+def test_site_level_privacy_protects_any_train_function_even_if_it_fails(tmp_path):
     """Six standard errors: a false alarm in 1e8 runs."""
-    result, grid = start(tmp_path, as_ever, PrivacySection(epsilon=50, protects="site", clip=2.0, spare_rounds=0))
+    result, grid = start(
+        tmp_path, ordinary_train, PrivacySection(epsilon=50, protects="site", clip=2.0, spare_rounds=0)
+    )
     moved = np.concatenate([it.ravel() for it in result.arrays.to_numpy_ndarrays()])
     noise = grid.workflow.terms.cost.noise_multiplier * 2**0.5 * 2 / 4
     assert moved.std() == pytest.approx(noise, rel=0.17)
     assert moved.mean() * 650**0.5 == pytest.approx(2 * 3 / 4, abs=6 * noise)
     assert set(result.train_metrics_clientapp[1]) == {"epsilon"}
-    assert paid(tmp_path) == [1] * 4
+    assert charged_answers(tmp_path) == [1] * 4
 
 
 @pytest.mark.parametrize(
     ("train", "privacy", "mod", "words"),
     [
-        (as_ever, PrivacySection(epsilon=4), privacy_mod, "the app's reply does not bound one"),
+        (ordinary_train, PrivacySection(epsilon=4), privacy_mod, "the app's reply is not clipped per record"),
         pytest.param(
             by_records,
             PrivacySection(epsilon=4, protects="patient"),
@@ -92,10 +94,10 @@ def test_any_train_function_hides_its_site_also_when_it_fails(tmp_path):
         (by_records, PrivacySection(epsilon=4), secagg_mod, "secagg_mod does not add"),
     ],
 )
-def test_nothing_leaves_that_the_noise_was_not_made_for(tmp_path, caplog, train, privacy, mod, words):
+def test_nothing_is_sent_that_the_noise_is_not_calibrated_for(tmp_path, caplog, train, privacy, mod, words):
     with pytest.raises(RunError):
         start(tmp_path, train, privacy, mod=mod)
-    heard = " ".join(it.getMessage() for it in caplog.records if it.name.endswith("secagg.grid"))
-    assert words in heard
-    assert "row 17" not in heard
-    assert not paid(tmp_path)
+    logged = " ".join(it.getMessage() for it in caplog.records if it.name.endswith("secagg.grid"))
+    assert words in logged
+    assert "row 17" not in logged
+    assert not charged_answers(tmp_path)

@@ -40,7 +40,7 @@ def test_a_job_comes_back_as_it_was_sent() -> None:
     assert all(model[name].tobytes() == array.tobytes() for name, array in arrays().items())
 
 
-def test_a_site_is_told_its_own_work_and_not_that_of_others() -> None:
+def test_a_site_receives_only_its_own_work_options() -> None:
     options = {"proximal_mu": 0.5, "work": {"a": (1, 2)}, "effort": {"a": 0.5, "b": 2.0}}
     request = dataclasses.replace(REQUEST, options=options)
     assert as_sent(request, "a").options == options | {"effort": {"a": 0.5}}
@@ -71,7 +71,7 @@ def test_a_small_model_is_one_array_on_the_wire() -> None:
     assert sent.numpy().tobytes() == b"".join(array.tobytes() for array in arrays().values())
 
 
-def test_packs_hold_whole_arrays_and_no_more_than_they_may() -> None:
+def test_packs_hold_whole_arrays_up_to_the_size_limit() -> None:
     sizes = {"a": 400, "b": 3 << 20, "c": 2 << 20, "d": 9 << 20, "e": 4, "f": records.PACK_BYTES - 4, "g": 0, "h": 4}
     layout = Layout(tuple((name, (size // 4,)) for name, size in sizes.items()))
     assert records.pack_names(layout) == [["a", "b"], ["c"], ["d"], ["e", "f", "g"], ["h"]]
@@ -159,19 +159,19 @@ def test_flower_reads_our_arrays_and_we_read_flowers() -> None:
     ],
     ids=["empty", "no metrics", "no report", "a list of counts", "garbage", "float64", "cut short"],
 )
-def test_a_message_that_is_no_reply_of_ours_becomes_a_failure(content: RecordDict) -> None:
+def test_a_malformed_reply_becomes_a_failure(content: RecordDict) -> None:
     reply = records.decode_reply("site-1", REQUEST, content)
     assert reply.failure is not None
     assert reply.failure.code == "malformed"
 
 
 @pytest.mark.parametrize("job", ["", "[]", "{}", json.dumps({"request": {"phase": "train"}})])
-def test_a_message_that_is_no_request_of_ours_is_refused(job: str) -> None:
+def test_a_malformed_request_is_refused(job: str) -> None:
     with pytest.raises(records.MalformedRecordError, match="not a request of fedfleet"):
         records.decode_job(RecordDict({"request": ConfigRecord({"job": job})}))
 
 
-def test_each_error_code_of_flower_has_its_word() -> None:
+def test_each_flower_error_code_has_a_failure_code() -> None:
     codes = {value for name, value in vars(ErrorCode).items() if name.isupper()}
     assert codes - {ErrorCode.UNKNOWN} == set(FAILURES)
 
@@ -184,7 +184,7 @@ def test_a_site_is_known_by_its_name_if_that_can_name_a_file(name: str, expected
     assert site_id(name, 12) == expected
 
 
-def test_a_brief_reply_is_one_record_and_says_the_same() -> None:
+def test_a_brief_reply_is_one_record_with_the_same_content() -> None:
     request = Request(phase="evaluate", round=1, attempt=1, seed=1)
     numbers = {"metrics": {"loss": float("inf"), "third": 1 / 3}, "sums": {"a/b": 2.0}}
     reply = Reply(site="a", request=request, num_examples=7, payload=b"\0\xff", **numbers)

@@ -1,4 +1,4 @@
-"""What a site's refusal says of time, on its way through Flower's errors, which have a code and a text."""
+"""A refusal's retry time survives being encoded in a Flower error, which has only a code and a text."""
 
 import pytest
 from flwr.app import Error, Message
@@ -41,21 +41,21 @@ def failure_of(code, reason):
     ("code", "reason", "failure"),
     [
         (messages.REFUSED, messages.for_now(WORDS, UNTIL_S), Failure(code="refused", reason=WORDS, until_s=UNTIL_S)),
-        # A site of the last release, a reason that no owner's hours gave, and a task that raises such words.
+        # A site of the previous release, an invalid date, and a task whose exception looks like a retry time.
         (messages.REFUSED, messages.for_now(WORDS, None), Failure(code="refused", reason=WORDS)),
         (messages.REFUSED, "at [again from 2026-02-31T00:00:00Z]", None),
         (messages.RAISED, messages.for_now(WORDS, UNTIL_S), None),
     ],
 )
-def test_a_refusal_for_now_says_until_when_and_any_other_is_a_failure(code, reason, failure):
+def test_only_a_temporary_refusal_has_a_retry_time(code, reason, failure):
     found = failure_of(code, reason)
     assert found == (failure or Failure(code=found.code, reason=reason))
 
 
-def test_a_long_reason_does_not_cost_the_moment():
+def test_truncating_a_long_reason_keeps_the_retry_time():
     found = failure_of(messages.REFUSED, messages.for_now("x" * 1000, UNTIL_S))
     assert found == Failure(code="refused", reason="x" * 256, until_s=UNTIL_S)
 
 
-def test_an_older_centre_reads_the_moment_as_words():
+def test_an_older_centre_sees_the_retry_time_as_text():
     assert messages.for_now(WORDS, UNTIL_S) == f"{WORDS} [again from 2026-01-05T21:00:00Z]"

@@ -1,4 +1,4 @@
-"""Rounds that the centre has no room for, and the shelf of two runs."""
+"""The centre's capacity checks before a round, and the blob stores of two runs."""
 
 import errno
 import os
@@ -21,14 +21,14 @@ def model(tmp_path):
     return ArrayFile(tmp_path / "model")
 
 
-def test_more_updates_than_the_disk_takes_are_refused(model, tmp_path):
+def test_a_round_that_exceeds_the_disk_space_is_refused(model, tmp_path):
     room.check_disk(3, model, 2, tmp_path)
     sites = shutil.disk_usage(tmp_path).total >> 20
     with pytest.raises(RunError, match=rf"round 3 needs .* for {sites + 1} files .* disk of {tmp_path} has"):
         room.check_disk(3, model, sites, None)
 
 
-def test_an_update_above_the_gateways_bound_names_the_value_that_would_do():
+def test_an_update_above_the_gateways_limit_names_the_required_value():
     room.check_bound(1, 2 << 20, 2 << 20)
     with pytest.raises(RunError, match=r"gateway\.reply_mib is 2") as raised:
         room.check_bound(1, (2 << 20) + 1, 2 << 20)

@@ -28,7 +28,7 @@ from simulations.engine.secure import secure_federation
 NAMES = [f"site-{i}" for i in range(1, 5)]
 CLIP = 20.0
 BOUND = 1e-5
-"""What quantisation may be off by here, and more."""
+"""An upper bound on the quantisation error in these tests."""
 
 
 @pytest.fixture(autouse=True)
@@ -64,7 +64,7 @@ class Sites(Grid):
         }
         self.asked: list[tuple[str, str]] = []
         self.replies: list[RecordDict] = []
-        self._landed: dict[str, Message] = {}
+        self._pending_replies: dict[str, Message] = {}
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         ids = []
@@ -78,9 +78,9 @@ class Sites(Grid):
             if wrong == "forgets":
                 self.contexts[node_id].state = RecordDict()
             if wrong != "silent":
-                # A site gets a copy of its own, so that nothing travels but what is in a message.
+                # Give each site its own copy, so that only the message's content reaches it.
                 copy = Message(RecordDict(dict(message.content)), node_id, message.metadata.message_type)
-                self._landed[ids[-1]] = self._answer(copy, node_id, crashes=wrong == "crashed")
+                self._pending_replies[ids[-1]] = self._answer(copy, node_id, crashes=wrong == "crashed")
         return ids
 
     def _answer(self, message: Message, node_id: int, *, crashes: bool) -> Message:
@@ -96,7 +96,7 @@ class Sites(Grid):
         return reply
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        return [self._landed.pop(number) for number in message_ids if number in self._landed]
+        return [self._pending_replies.pop(number) for number in message_ids if number in self._pending_replies]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
         return self.pull_messages(self.push_messages(messages))
@@ -119,7 +119,7 @@ class Sites(Grid):
 
 
 def train(message: Message, context: Context) -> Message:
-    """A train function as anybody would write it: a step from the model that came towards the site's own numbers."""
+    """An ordinary train function: one step from the received model towards the site's own value."""
     rate, own = float(message.content["config"]["rate"]), 1.0 + int(context.node_config["partition-id"])
     model = message.content["arrays"].to_numpy_ndarrays()
     after = ArrayRecord([array + (rate * (own - array)).astype(array.dtype) for array in model])
@@ -161,9 +161,9 @@ def secure_grid(sites: Sites, **options: Any) -> SecureGrid:
 
 @pytest.mark.variant
 @pytest.mark.parametrize("strategy", [FedAvg, FedAdam])
-def test_a_strategy_of_flowers_ends_where_it_does_in_clear(tmp_path: Path, strategy: Any) -> None:
+def test_a_flower_strategy_gives_the_same_result_as_without_masking(tmp_path: Path, strategy: Any) -> None:
     clear = Sites(client(secure=False), tmp_path / "clear")
-    initial = INITIAL if strategy is FedAvg else INITIAL[:1]  # Flower's FedAdam makes one type of all
+    initial = INITIAL if strategy is FedAvg else INITIAL[:1]  # Flower's FedAdam converts all arrays to one dtype
     expected = start(strategy(fraction_evaluate=0.0), clear, initial)
     sites = Sites(client(), tmp_path / "secure")
     found = start(strategy(fraction_evaluate=0.0), secure_grid(sites), initial)
@@ -194,7 +194,7 @@ def test_the_types_of_the_model_are_kept(tmp_path: Path) -> None:
     np.testing.assert_allclose(after[1], 0.25, atol=BOUND)
 
 
-def test_nothing_of_one_site_travels_in_clear(tmp_path: Path) -> None:
+def test_no_site_sends_anything_unmasked(tmp_path: Path) -> None:
     sites = Sites(client(), tmp_path / "keys")
     start(FedAvg(fraction_evaluate=0.0), secure_grid(sites), rounds=1)
     assert len(sites.replies) == 5 * len(NAMES)
@@ -226,7 +226,7 @@ def test_a_site_that_drops_out_leaves_the_exact_mean_of_the_others(tmp_path: Pat
     np.testing.assert_allclose(found.arrays.to_numpy_ndarrays()[0], expected, atol=BOUND)
 
 
-def test_an_attempt_that_fails_is_made_again_with_fresh_keys(tmp_path: Path) -> None:
+def test_a_failed_attempt_is_retried_with_fresh_keys(tmp_path: Path) -> None:
     first = {"site-1", "site-2"}
 
     def goes_wrong(site: str, stage: str) -> str | None:
@@ -243,7 +243,7 @@ def test_an_attempt_that_fails_is_made_again_with_fresh_keys(tmp_path: Path) -> 
 
 
 @pytest.mark.variant
-def test_sites_that_revealed_in_vain_take_part_again(tmp_path: Path) -> None:
+def test_sites_that_revealed_shares_in_a_failed_attempt_take_part_again(tmp_path: Path) -> None:
     first = {"site-1", "site-2"}
 
     def goes_wrong(site: str, stage: str) -> str | None:
@@ -278,9 +278,7 @@ def test_a_site_that_refuses_is_left_out_of_the_next_attempt(tmp_path: Path) -> 
     assert [stage for site, stage in sites.asked if site == "site-5"] == stages
 
 
-def test_a_reply_that_secure_aggregation_cannot_take_names_the_fault(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_invalid_app_reply_is_logged_with_the_cause(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     faults = {
         0: {"metrics": MetricRecord({"num-examples": 1})},
         1: {"arrays": ArrayRecord([np.zeros(2, np.float32)]), "metrics": MetricRecord({"num-examples": 1})},
@@ -297,10 +295,10 @@ def test_a_reply_that_secure_aggregation_cannot_take_names_the_fault(
         assert words in caplog.text
 
 
-def test_a_site_with_the_mod_refuses_to_train_in_clear(tmp_path: Path) -> None:
+def test_a_site_with_the_mod_refuses_to_train_unmasked(tmp_path: Path) -> None:
     sites = Sites(client(), tmp_path / "keys")
     message = Message(RecordDict({"arrays": ArrayRecord(INITIAL), "config": ConfigRecord({"rate": 1.0})}), 1, "train")
-    with pytest.raises(SecAggError, match="asks for an update in clear"):
+    with pytest.raises(SecAggError, match="asks for an unmasked update"):
         sites.app(message, sites.contexts[1])
     del sites.contexts[1].node_config["secagg-dir"]
     asked = Message(RecordDict({"fedfleet.secagg": ConfigRecord({"stage": "advertise"})}), 1, "train")
@@ -311,10 +309,10 @@ def test_a_site_with_the_mod_refuses_to_train_in_clear(tmp_path: Path) -> None:
 def test_sites_without_the_mod_are_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(RunError, match="0 sites advertised keys"):
         start(FedAvg(fraction_evaluate=0.0), secure_grid(Sites(client(secure=False), tmp_path / "keys")), rounds=1)
-    assert "site-1 is out" in caplog.text
+    assert "site-1 dropped out" in caplog.text
 
 
-def test_evaluation_in_clear_has_to_be_asked_for(tmp_path: Path) -> None:
+def test_unmasked_evaluation_must_be_enabled_explicitly(tmp_path: Path) -> None:
     sites = Sites(client(), tmp_path / "keys")
     with pytest.raises(ConfigError, match="would show the server each site's metrics"):
         start(FedAvg(), secure_grid(sites), rounds=1)
@@ -323,7 +321,7 @@ def test_evaluation_in_clear_has_to_be_asked_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("table", ["secagg", "privacy"])
-def test_a_site_that_requires_masks_or_noise_does_not_evaluate_in_clear(tmp_path: Path, table: str) -> None:
+def test_a_site_that_requires_masks_or_noise_refuses_unmasked_evaluation(tmp_path: Path, table: str) -> None:
     sites = Sites(client(), tmp_path / "keys")
     (tmp_path / "keys" / "site-1" / "policy.toml").write_text(f"[{table}]\nrequired = true\n")
     asked = Message(RecordDict(), 1, "evaluate")
@@ -338,11 +336,11 @@ def test_a_node_that_the_roster_lacks_is_not_sampled(tmp_path: Path, caplog: pyt
     grid = secure_grid(sites)
     assert list(grid.get_node_ids()) == [1, 2, 3, 4]
     assert [node.name for node in grid.get_nodes()] == NAMES
-    assert "stranger takes no part" in caplog.text
+    assert "stranger is excluded" in caplog.text
 
 
 def test_two_sites_are_too_few(tmp_path: Path) -> None:
-    with pytest.raises(RunError, match="2 sites can take part, secure aggregation needs 3"):
+    with pytest.raises(RunError, match="2 sites can take part, but secure aggregation needs 3"):
         start(FedAvg(fraction_evaluate=0.0), secure_grid(Sites(client(), tmp_path / "keys", NAMES[:2])), rounds=1)
 
 

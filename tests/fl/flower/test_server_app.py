@@ -68,7 +68,7 @@ def test_an_initial_model_that_is_no_model_fails_the_run_once(play, tmp_path):
     fail(play, name)
     run = play.run(name)
     assert (run.state, run.lives) == ("failed", 1)
-    assert "is not a whole safetensors file" in run.reason
+    assert "is not a complete safetensors file" in run.reason
 
 
 @dataclasses.dataclass(frozen=True)
@@ -93,7 +93,7 @@ def test_warnings_and_errors_of_libraries_are_redacted_too(tmp_path, caplog):
     assert "cannot convert 'Meier'" in private.read_text()
 
 
-def test_a_question_does_not_read_the_centres_data():
+def test_a_query_does_not_read_the_centres_data():
     task = {"name": "tabular", "columns": ["x"], "target": "y", "centre": "/nowhere/held_out.csv"}
     config = RunConfig.from_dict({"task": task, "measure": {"question": "readiness"}, **AT_CENTRE})
     assert centre_evaluation(config) is None

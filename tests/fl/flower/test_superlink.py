@@ -71,7 +71,7 @@ def test_the_routes_of_the_long_poll_are_flowers(module):
             assert client.get(path).status_code == 405
 
 
-def test_that_there_is_no_task_is_said_when_a_run_starts_and_a_task_is_given_at_once(monkeypatch):
+def test_an_empty_response_is_delayed_until_a_run_starts_and_a_task_is_returned_immediately(monkeypatch):
     def client(body):
         return httpx.AsyncClient(
             transport=httpx.ASGITransport(superlink._long_poll(Response(body))), base_url="http://it"

@@ -1,4 +1,4 @@
-"""Flower's private parts take what we pass and do what we rely on: what breaks first when flwr is upgraded."""
+"""Contract tests for the private Flower APIs that fedfleet uses. These fail first after an flwr upgrade."""
 
 import ast
 import importlib
@@ -26,7 +26,7 @@ def private(name):
 
 
 def lacks(found, use):
-    """What of a private name is not as we use it."""
+    """Return the parameters or attributes in which a private name differs from its recorded use."""
     if use.startswith("("):
         passed = {word.strip() for word in use.strip("()").split(",")} - {"", "*"}
         parameters = inspect.signature(found).parameters
@@ -37,7 +37,7 @@ def lacks(found, use):
     return {word for word in use.split() if not hasattr(found, word)}
 
 
-def test_every_private_name_is_there_and_is_what_we_use_it_for():
+def test_every_private_name_exists_with_the_expected_signature():
     wrong = {}
     for name, use in PRIVATE.items():
         try:
@@ -71,7 +71,7 @@ def imported(path):
             yield f"{modules[node.value.id]}:{node.attr}"
 
 
-def test_private_names_are_used_in_one_package_and_all_stand_in_its_table():
+def test_private_names_are_used_in_one_package_and_all_listed_in_its_table():
     used = {
         (path.relative_to(ROOT).as_posix(), name)
         for package in ("fl", "server", "edge", "simulations")
@@ -100,7 +100,7 @@ def test_the_grid_of_a_deployed_server_has_the_client_that_we_call():
     assert "self.node" in inspect.getsource(grid.__init__)
 
 
-def test_every_code_of_an_error_reply_has_a_word():
+def test_every_flower_error_code_is_mapped():
     codes = vars(private("flwr.common.constant:ErrorCode"))
     assert {code for name, code in codes.items() if name.isupper()} == {0, *messages.FAILURES}
 
@@ -117,7 +117,7 @@ def test_a_process_without_a_task_is_given_an_identity_to_make_messages():
     assert isinstance(identity.node_id, int)
 
 
-def test_messages_are_made_in_the_name_that_we_set_and_the_one_before_comes_back():
+def test_messages_use_the_current_identity_and_the_previous_one_is_restored():
     with messages.identity(7, simulation.SUPERLINK_NODE_ID):
         with messages.identity(7, 1234):
             assert Message(RecordDict(), 1, "train").metadata.src_node_id == 1234
@@ -129,7 +129,7 @@ def test_messages_are_made_in_the_name_that_we_set_and_the_one_before_comes_back
     assert Message(RecordDict(), reply_to=message).metadata.reply_to_message_id == "number"
 
 
-def test_a_message_that_was_taken_apart_is_put_together_again():
+def test_a_split_message_can_be_reassembled():
     with messages.identity(7, 1234):
         message = Message(RecordDict({"words": ConfigRecord({"a": "b"})}), 5, "train")
     parts = messages.take_apart(message)
@@ -149,7 +149,7 @@ def test_records_hold_their_entries_where_we_write():
         assert type(pickle.loads(pickle.dumps(record))) is type(record)
 
 
-def test_a_run_and_a_node_of_a_simulation_have_what_we_say_of_them():
+def test_a_simulations_run_and_node_have_the_expected_fields():
     run = simulation.Run.create_empty(3)
     assert {"fab_id", "fab_version", "override_config", "primary_task_id", "federation_id"} <= set(vars(run))
     assert simulation.NodeInfo(node_id=2**63).node_id == 2**63

@@ -59,28 +59,28 @@ def test_what_is_public_passes(ca, key):
     check_no_secrets({"roster": b'{"sites": {}}', "authorities": ca.bundle()})
 
 
-def test_a_key_behind_a_certificate_is_found(ca, key):
+def test_a_key_appended_to_a_certificate_is_found(ca, key):
     issued = ca.issue_site("berlin", spki(key.public_key()), days=7)
     with pytest.raises(RefusedError, match="holds a secret"):
         check_certificates(issued.pem + next(forms(key)), ca.bundle(), site="berlin", public=spki(key.public_key()))
 
 
-def test_a_certificate_of_another_site_key_or_authority_is_refused(ca, key, tmp_path):
+def test_a_certificate_of_another_site_key_or_ca_is_refused(ca, key, tmp_path):
     public = spki(key.public_key())
     issued = ca.issue_site("berlin", public, days=7)
     with pytest.raises(RefusedError, match="is for 'berlin', this site is 'paris'"):
         check_certificates(issued.pem, ca.bundle(), site="paris", public=public)
-    with pytest.raises(RefusedError, match="is for another key"):
+    with pytest.raises(RefusedError, match="is not for this site's key"):
         check_certificates(issued.pem, ca.bundle(), site="berlin", public=spki(KEYS[0].public_key()))
     other = TransportCA(tmp_path / "other")
     other.create()
-    with pytest.raises(RefusedError, match="is not signed by an authority"):
+    with pytest.raises(RefusedError, match="is not signed by any of the accompanying CAs"):
         check_certificates(issued.pem, other.bundle(), site="berlin", public=public)
-    with pytest.raises(RefusedError, match="is a certificate that is none"):
+    with pytest.raises(RefusedError, match="one of the CA certificates is not a CA"):
         check_certificates(issued.pem, ca.bundle() + issued.pem, site="berlin", public=public)
 
 
 @pytest.mark.parametrize("chain", [b"", b"hello", b"-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n"])
-def test_what_is_no_certificate_is_refused(ca, key, chain):
+def test_an_invalid_certificate_is_refused(ca, key, chain):
     with pytest.raises(RefusedError, match="the bundle's certificate"):
         check_certificates(chain, ca.bundle(), site="berlin", public=spki(key.public_key()))

@@ -1,4 +1,4 @@
-"""Pieces of files are on the wire what protobuf makes of them."""
+"""File chunks have the same wire format as protobuf's."""
 
 import random
 
@@ -10,7 +10,7 @@ from fl.link.pieces import DataPiece, decode, encode
 
 
 @pytest.mark.parametrize("size", [0, 1, 2**14 - 1, 2**14, 123_457, 2**20, 2**21 - 1, 2**21])
-def test_either_end_may_be_protobufs(size):
+def test_chunks_are_compatible_with_protobuf_in_both_directions(size):
     data = random.Random(size).randbytes(size)
     raw = FilePiece(data=data).SerializeToString()
     assert encode(DataPiece(data)) == raw
@@ -19,6 +19,6 @@ def test_either_end_may_be_protobufs(size):
     assert decode(ask + raw) == decode(raw + ask) == FilePiece(ask=FileAsk(offset=3), data=data)
 
 
-def test_a_piece_that_is_cut_short_is_refused():
+def test_a_truncated_chunk_is_refused():
     with pytest.raises(DecodeError):
         decode(encode(DataPiece(bytes(2**20)))[:-1])

@@ -1,4 +1,4 @@
-"""Join tokens: read back as written, and refused in words when anything in them was changed."""
+"""Join tokens round-trip, and any modification is detected."""
 
 import base64
 import dataclasses
@@ -42,7 +42,7 @@ def test_a_token_is_one_line_that_reads_back(ca):
     assert decode(line) == token
 
 
-def test_line_breaks_of_a_mail_do_no_harm(ca):
+def test_line_breaks_from_an_email_are_ignored(ca):
     line = make(ca).encode()
     broken = "\n".join(line[start : start + 72] for start in range(0, len(line), 72))
     assert decode(f"  {broken}\r\n") == decode(line)
@@ -65,13 +65,13 @@ def test_any_changed_letter_is_found(ca):
 
 
 @pytest.mark.parametrize("cut", [1, 5, 100, 1000])
-def test_a_token_that_was_cut_is_found(ca, cut):
+def test_a_truncated_token_is_detected(ca, cut):
     with pytest.raises(ConfigError, match="damaged"):
         decode(make(ca).encode()[:-cut])
 
 
-def test_what_is_no_token_is_told_from_one_of_a_newer_version():
-    with pytest.raises(ConfigError, match="no join token"):
+def test_other_text_is_distinguished_from_a_token_of_a_newer_version():
+    with pytest.raises(ConfigError, match="not a join token"):
         decode("hello")
     with pytest.raises(ConfigError, match="newer fedfleet"):
         decode("fl2.abc")
@@ -91,24 +91,24 @@ def test_what_is_no_token_is_told_from_one_of_a_newer_version():
     ],
     ids=lambda changes: next(iter(changes)),
 )
-def test_parts_that_do_not_fit_each_other_are_refused(ca, changes):
+def test_inconsistent_parts_are_refused(ca, changes):
     with pytest.raises(ConfigError, match="damaged"):
         decode(make(ca, **changes).encode())
 
 
-def test_an_authority_put_in_place_of_the_real_one_does_not_fit(ca, tmp_path):
+def test_a_substituted_ca_is_refused(ca, tmp_path):
     other = TransportCA(tmp_path / "other")
     other.create()
     with pytest.raises(ConfigError, match="damaged"):
         decode(make(ca, authorities=(other.serving().der,)).encode())
 
 
-def test_a_longer_line_than_any_token_is_not_looked_at():
+def test_an_overlong_token_is_refused():
     with pytest.raises(ConfigError, match="damaged"):
         decode("fl1." + base64.urlsafe_b64encode(bytes(100_000)).decode())
 
 
-def test_a_token_past_its_date_is_named_with_both_clocks(ca):
+def test_an_expired_token_is_reported_with_both_times(ca):
     token = make(ca, expires_s=1_000_000_000)
     with pytest.raises(ConfigError, match=r"for berlin expired at 2001-09-09 01:46 UTC, .* says 2001-09-09 02:46 UTC"):
         token.check_time(1_000_003_600)
@@ -121,6 +121,6 @@ def test_addresses(address):
 
 
 @pytest.mark.parametrize("address", ["a", "a:", ":1", "a:0", "a:65536", "::1:443", "http://a:1", "a:1/x", "a b:1"])
-def test_what_is_no_address(address):
-    with pytest.raises(ConfigError, match="is no address"):
+def test_an_invalid_address_is_refused(address):
+    with pytest.raises(ConfigError, match="is not an address"):
         check_address(address)

@@ -1,4 +1,4 @@
-"""A centre in memory that takes and gives files with the gateway's own code, and counts their bytes."""
+"""An in-memory centre that transfers files with the gateway's own code, and counts the bytes."""
 
 import hashlib
 
@@ -18,10 +18,10 @@ RUN = 7
 
 
 class FileCentre(FleetCentre):
-    """See above.
+    """A ``FleetCentre`` that also serves and receives files.
 
     Args:
-        directory: Where its files lie.
+        directory: The directory for its files.
     """
 
     def __init__(self, directory):
@@ -30,10 +30,10 @@ class FileCentre(FleetCentre):
         self.files = files.Files(GatewayConfig(), directory, self.counters)
         self.node = Node("site-1", NODE_ID, b"")
         self.order = []
-        """What came: ``file`` and the names of calls."""
+        """The received requests in order: ``file``, or the name of a call."""
 
     def post_model(self, content, up_bytes=0):
-        """Put a message into the node's mail that names a model; returns its id and the model's digest."""
+        """Queue a message with an attached model; return its id and the model's digest."""
         digest = hashlib.sha256(content).hexdigest()
         message_id = self.post([b"small", digest.encode()])
         message, _ = self.mail[-1]
@@ -49,7 +49,7 @@ class FileCentre(FleetCentre):
         self.node.deliveries[message_id] = Delivery(message_id, NODE_ID, RUN, 1e12, head, None)
 
     def came(self, message_id, content):
-        """Whether what the node answered a message with is here."""
+        """Return whether this attachment of the reply to a message has been received."""
         digest = hashlib.sha256(content).hexdigest()
         path = self.files.directory / str(RUN) / f"{message_id}.{digest}"
         return path.exists() and path.read_bytes() == content

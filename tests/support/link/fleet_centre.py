@@ -1,6 +1,6 @@
-"""A centre in memory that speaks link.proto, with faults on demand; it stores objects as Flower's SuperLink does.
+"""An in-memory centre that implements link.proto, with injectable faults. It stores objects as SuperLink does.
 
-What it does not do is in tests/server/gateway and in the tests marked ``federation``, which use the real ones.
+Everything else is covered by tests/server/gateway and the tests marked ``federation``, which use the real components.
 """
 
 import asyncio
@@ -23,12 +23,12 @@ def object_id(content):
 
 
 class FleetCentre(link_pb2_grpc.LinkServicer):
-    """Answers a site."""
+    """A fake gateway for one site."""
 
     def __init__(self):
         self.hellos, self.reports, self.calls = [], [], []
         self.mail = []
-        """``(message, tree, objects)`` that wait for the node."""
+        """The node's pending messages, as ``(message, tree)``."""
         self.arrived = asyncio.Event()
         self.downloads = {}
         self.fab = b"an app"
@@ -36,7 +36,7 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         self.trees, self.sessions, self.objects = {}, {}, {}
         self.replies = {}
         self.received = Counter()
-        """How often each object came whole."""
+        """How often each object was received completely."""
         self.bytes_in = 0
         self.denied = ""
         self.busy_at_hello = 0
@@ -56,7 +56,7 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
     # ---- what tests do ----
 
     def post(self, objects, *, run_id=7, model=()):
-        """Put a message with these contents into the node's mail; returns its id."""
+        """Queue a message with these objects for the node; return its id."""
         for content in (*objects, *model):
             self.downloads[object_id(content)] = content
         tree = message_pb2.ObjectTree(
@@ -82,7 +82,7 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         return tree is not None and all(name in self.objects for name in _ids(tree))
 
     def lose_sessions(self):
-        """What SuperLink does 180 s after the last object: the session, its message and its objects go."""
+        """Drop incomplete replies and all sessions, as SuperLink does 180 s after the last object."""
         for message_id in list(self.sessions.values()):
             if not self.is_whole(message_id):
                 for name in _ids(self.trees.pop(message_id)):
@@ -187,7 +187,7 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         assert len(content) == head.size_bytes
         if self.before_object:
             await self.before_object(self)
-        # As the gateway does, for an object that took longer than the session in its head lives.
+        # Like the gateway, accept an object whose session was renewed during its upload.
         stored = self.owners.get(head.session_id) in self.sessions.values()
         if stored:
             self.objects[head.object_id] = content

@@ -1,6 +1,6 @@
 """``python -m tests.support.link.handover HOME PORT KIB COUNT``: a SuperNode in a namespace of its own.
 
-It takes one message, pulls its objects, and hands a reply of COUNT objects of KIB each over, with Flower's own client.
+It pulls one message and its objects, and pushes a reply of COUNT objects of KIB each, with Flower's own client.
 """
 
 import random

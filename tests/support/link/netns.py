@@ -1,7 +1,7 @@
-"""A bad line, packet by packet: a network namespace for the site, and a TUN device on each side of it.
+"""An unreliable network, emulated per packet: a network namespace for the site, and a TUN device on each side.
 
-This process carries the packets across, and loses, delays and throttles them as it is told. So the kernel's TCP at
-both ends sees a real line, without netem. Needs root, ``ip`` and ``/dev/net/tun``.
+This process forwards the packets, and drops, delays and throttles them as configured. The kernel's TCP at both ends
+thus sees a realistic network, without netem. Needs root, ``ip`` and ``/dev/net/tun``.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ import time
 import pytest
 
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
-QUEUE_S = 2.0  # what a router keeps when more comes than the line takes; the rest is lost
+QUEUE_S = 2.0  # the router's buffer; packets beyond it are dropped
 
 
 def why_not():
@@ -37,18 +37,18 @@ needs_namespaces = pytest.mark.skipif(bool(why_not()), reason=why_not() or "-")
 
 
 class Wire:
-    """The line between this machine and a site's namespace.
+    """The network between this machine and a site's namespace.
 
     Args:
-        loss: Part of the packets that is lost, each way.
-        delay_s: Of each packet, each way.
-        bits_per_s: Of the line, each way; ``None`` has no bound.
-        seed: Of what is lost.
+        loss: Fraction of packets that is dropped, in each direction.
+        delay_s: One-way latency.
+        bits_per_s: Bandwidth in each direction; ``None`` is unlimited.
+        seed: Seed for the packet loss.
 
     Attributes:
-        here: The address of this machine's end: where the gateway listens.
-        namespace: The site's; prefix its commands with ``prefix``.
-        up_bytes: Bytes of packets that the site sent into the line.
+        here: This machine's address, on which the gateway listens.
+        namespace: The site's namespace; prefix its commands with ``prefix``.
+        up_bytes: Bytes that the site has sent.
     """
 
     def __init__(self, *, loss=0.0, delay_s=0.0, bits_per_s=None, seed=1):
@@ -91,16 +91,16 @@ class Wire:
         self._ends.close()
 
     def cut(self):
-        """Lose everything from now on."""
+        """Start a partition: drop all packets."""
         self.is_cut = True
 
     def mend(self):
-        """Lose no more than before."""
+        """End the partition."""
         self.is_cut = False
 
     def _carry(self):
         waiting, number = [], 0
-        free_at = [0.0, 0.0]  # when the line takes the next packet, each way
+        free_at = [0.0, 0.0]  # when the next packet can be sent, per direction
         while not self._stop.is_set():
             now = time.monotonic()
             while waiting and waiting[0][0] <= now:

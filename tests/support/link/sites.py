@@ -1,4 +1,4 @@
-"""Real sites, ``fl site run``, before a real centre."""
+"""Real sites (``fl site run``) connected to a real centre."""
 
 import contextlib
 import json
@@ -18,10 +18,10 @@ class RunningSite:
     """A site's processes, started by its command.
 
     Args:
-        group: Who starts it.
-        home: Its home; the site has joined.
-        prefix: What runs the command: ``ip netns exec …``, say.
-        keys: Of ``site.toml``.
+        group: The process group that starts it.
+        home: The state directory of an enrolled site.
+        prefix: A command prefix, such as ``ip netns exec …``.
+        keys: Settings for ``site.toml``.
     """
 
     def __init__(self, group, home, gateways, prefix=(), **keys):
@@ -71,7 +71,7 @@ class Echo:
         wait(self.centre, lambda: len(self.rounds) >= rounds, seconds)
 
     def end(self, seconds=180):
-        """Wait for its end; how it was."""
+        """Wait for the run to finish, and return it."""
         wait(self.centre, lambda: self.centre.control.run(self.run_id).is_finished, seconds)
         return self.centre.control.run(self.run_id)
 

@@ -1,4 +1,4 @@
-"""Networks for tests: a TCP line that can be cut, slowed and delayed, and an HTTP proxy that takes CONNECT."""
+"""Test networks: a TCP forwarder with partitions, throttling and latency, and an HTTP CONNECT proxy."""
 
 import asyncio
 import base64
@@ -7,12 +7,12 @@ import time
 
 
 class Line:
-    """A TCP forwarder. Cut, it is silent as a dead router is: connections hang, and new ones are not answered.
+    """A TCP forwarder. While cut, it behaves like a dead router: connections hang, and new ones get no response.
 
     Args:
-        port: Where it goes, on 127.0.0.1.
-        bytes_per_s: Each way; ``None`` as fast as it goes.
-        delay_s: Each way.
+        port: The target port on 127.0.0.1.
+        bytes_per_s: Bandwidth in each direction; ``None`` is unlimited.
+        delay_s: One-way latency.
     """
 
     def __init__(self, port, *, bytes_per_s=None, delay_s=0.0):
@@ -92,8 +92,8 @@ class Proxy:
     """An HTTP proxy that takes CONNECT only.
 
     Args:
-        names: Host names that it can find, with the port on 127.0.0.1 that is meant.
-        login: ``user:password`` that it wants.
+        names: Maps the host names that it resolves to ports on 127.0.0.1.
+        login: The required ``user:password``.
     """
 
     def __init__(self, names, login=""):

@@ -1,4 +1,4 @@
-"""A site's link at work, between a SuperNode's own client and a centre in memory."""
+"""A running link between Flower's own SuperNode client and an in-memory centre."""
 
 import asyncio
 import contextlib
@@ -108,12 +108,12 @@ async def world(tmp_path, *, line=None, start=True, gateways=None, centre=None, 
     """A centre, and a link that is connected with it.
 
     Args:
-        tmp_path: For the site's home.
-        line: Makes the line between the two, given the centre's port.
+        tmp_path: Parent of the site's state directory.
+        line: Creates the network between the two, given the centre's port.
         start: Whether to start the link.
-        gateways: Makes the addresses, given the port; the line's or the centre's own if not given.
-        centre: The centre, if the test made one.
-        keys: Of ``site.toml``.
+        gateways: Creates the gateway addresses from the port; defaults to the network's or the centre's address.
+        centre: The centre, if the test created one.
+        keys: Settings for ``site.toml``.
     """
     centre = centre or FleetCentre()
     centre_port = ports.free_port()
@@ -128,14 +128,14 @@ async def world(tmp_path, *, line=None, start=True, gateways=None, centre=None, 
         if start:
             made.status = await ends.enter_async_context(link(made))
             await made.connected()
-        # Before the link ends: it waits a moment for those who are still connected.
+        # Close the clients first, because the link's shutdown waits for open connections.
         ends.callback(lambda: [client.close() for client in made.clients])
         yield made
 
 
 @contextlib.asynccontextmanager
 async def link(made):
-    """One life of the link, in this process."""
+    """Run the link in this process."""
     async with process.running(made.home, made.port) as status:
         made.status = status
         await until(lambda: ports.accepts_connections("127.0.0.1", made.port))
@@ -202,7 +202,7 @@ class SuperNode:
         return await self._do(self.http.PushObject, request)
 
     async def reply(self, request, contents):
-        """Hand a whole reply over; returns its message id."""
+        """Push a complete reply; return its message id."""
         answer = await self.announce(request)
         for name in answer.objects_to_push:
             assert (await self.push_object(answer.session_id, contents[name])).stored
@@ -210,7 +210,7 @@ class SuperNode:
 
 
 def answered(made, message_id):
-    """What the runner says when a reply is in the SuperNode."""
+    """Notify the link that a reply is ready, as the runner does."""
     assert datagrams.send(made.home.link_socket, {"answered": message_id})
 
 
