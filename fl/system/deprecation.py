@@ -2,7 +2,7 @@
 
 ``fl/deprecated.txt`` lists them and describes its own format. The import hook below handles only the modules in that
 table: it creates a forwarding module for a path that no longer exists, and adds a module ``__getattr__`` (PEP 562) to
-a module that lost some of its names.
+a module that lost some of its names. ``fl.system.deprecated_members`` handles renamed methods and parameters.
 """
 
 from __future__ import annotations
@@ -20,8 +20,14 @@ from typing import Any
 TABLE = os.path.join(os.path.dirname(os.path.dirname(__file__)), "deprecated.txt")
 
 
-def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]]]:
-    """The new path of each moved module, and by old module the ``module:name`` or ``= literal`` of each moved name."""
+def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]], dict[str, dict[str, str]]]:
+    """Parse the table.
+
+    Returns:
+        The new path of each moved module; by old module, the ``module:name`` or ``= literal`` of each moved name; and
+        by current module, the new name of each renamed member or parameter.
+    """
+    members: dict[str, dict[str, str]] = {}
     modules: dict[str, str] = {}
     names: dict[str, dict[str, str]] = {}
     with open(TABLE, encoding="utf-8") as lines:
@@ -33,14 +39,18 @@ def _read_table() -> tuple[dict[str, str], dict[str, dict[str, str]]]:
             if not listed:
                 modules[module] = new
                 continue
+            if "." in listed or "(" in listed:
+                members.setdefault(module, {})[listed] = new
+                continue
             for name in listed.split(","):
                 target = f"= {new}" if sign == "=" else new if ":" in new else f"{new}:{name}"
                 names.setdefault(module, {})[name] = target
-    return modules, names
+    return modules, names, members
 
 
-MOVED_MODULES, MOVED_NAMES = _read_table()
+MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS = _read_table()
 _PARENTS = {module.rpartition(".")[0] for module in MOVED_MODULES}
+_CHANGED = {*MOVED_NAMES, *RENAMED_MEMBERS}
 
 
 def warn(old: str, new: str | None) -> None:
@@ -60,7 +70,7 @@ def warn(old: str, new: str | None) -> None:
 
 
 def _is_internal(module: str) -> bool:
-    return module == __name__ or module.partition(".")[0] == "importlib"
+    return module in (__name__, "fl.system.deprecated_members", "abc") or module.partition(".")[0] == "importlib"
 
 
 def _resolve(module: str, name: str) -> Any:
@@ -133,10 +143,14 @@ class _MovedNamesLoader(SourceFileLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
+        if self.name in RENAMED_MEMBERS:
+            from fl.system import deprecated_members
+
+            deprecated_members.install(module, RENAMED_MEMBERS[self.name], warn)
         own = vars(module).get("__getattr__")
 
         def look_up(name: str) -> Any:
-            if name in MOVED_NAMES[self.name]:
+            if name in MOVED_NAMES.get(self.name, ()):
                 return _resolve(self.name, name)
             if own:
                 return own(name)
@@ -152,12 +166,12 @@ class Finder:
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """See ``importlib.abc.MetaPathFinder``."""
-        if "." not in fullname or not (fullname in MOVED_MODULES or fullname in MOVED_NAMES or fullname in _PARENTS):
+        if "." not in fullname or not (fullname in MOVED_MODULES or fullname in _CHANGED or fullname in _PARENTS):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is None or spec.origin is None:  # without an origin, it is a directory that an upgrade left behind
             loader: Any = _MovedModuleLoader()
             return ModuleSpec(fullname, loader, is_package=fullname in _PARENTS)
-        if fullname in MOVED_NAMES and isinstance(spec.loader, SourceFileLoader):
+        if fullname in _CHANGED and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _MovedNamesLoader(fullname, spec.origin)
         return spec
