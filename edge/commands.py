@@ -149,7 +149,9 @@ def privacy_spent(
 def new(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="Name for the new dataset, such as a year.")],
-    because: Annotated[str, typer.Option(help="Why earlier spending does not apply; recorded in the ledger.")],
+    because: Annotated[
+        str, typer.Option("--reason", "--because", help="Why earlier spending does not apply; recorded in the ledger.")
+    ],
 ) -> None:
     """Start a new privacy budget for a new dataset.
 

@@ -1,8 +1,8 @@
-"""The ``fl`` command: finds its sub-commands in entry points, and turns errors into lines and exit statuses.
+"""The ``fl`` command: loads subcommands from entry points, and turns errors into messages and exit statuses.
 
-A sub-command is an entry point of the group ``fl.commands``: a typer app (a group of commands) or a function (one
-command). So an install without ``server`` or ``edge`` has fewer commands and no broken ones. What stands before a dot
-in an entry point's name is the command's: ``site.edge`` and ``site.server`` both bring commands of ``fl site``.
+A subcommand is an entry point in the group ``fl.commands``: a Typer app (a command group) or a function (one command).
+An installation without ``server`` or ``edge`` therefore has fewer commands, and no broken ones. The part of an entry
+point's name before the dot is the command's name: ``site.edge`` and ``site.server`` both add commands to ``fl site``.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ import click
 import typer
 
 from fl import console
+from fl.commands.help import Command, Group
 from fl.errors import FLError, InputError, StorageError
 
-# Dependencies neither phone home nor look for updates, in this process and in those that it starts.
+# Disable Flower's telemetry and update check, in this process and in its children.
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 os.environ.setdefault("FLWR_DISABLE_UPDATE_CHECK", "1")
 
@@ -37,9 +38,10 @@ def build(
     load: Callable[[importlib.metadata.EntryPoint], Any] = operator.methodcaller("load"),
     markup: Literal["rich"] | None = "rich",
 ) -> typer.Typer:
-    """The command with all sub-commands that this install has, or those of some entry points."""
+    """Build the Typer app with all installed subcommands, or with those of the given entry points."""
     app = typer.Typer(
         name="fl",
+        cls=Group,
         help="Federated learning across Kubernetes edge sites.",
         no_args_is_help=True,
         pretty_exceptions_enable=False,
@@ -69,44 +71,53 @@ def build(
             groups[name].registered_groups += command.registered_groups
         else:
             groups[name] = _copy(command)
-            app.add_typer(groups[name], name=name)
+            app.add_typer(groups[name], name=name, cls=Group)
+    _use_help_layout(app)
     return app
 
 
+def _use_help_layout(app: typer.Typer) -> None:
+    for command in app.registered_commands:
+        command.cls = Command
+    for group in app.registered_groups:
+        if group.typer_instance:
+            _use_help_layout(group.typer_instance)
+
+
 def _entries() -> tuple[importlib.metadata.EntryPoint, ...]:
-    """Those of fedfleet itself: to look through all packages takes longer than some commands."""
+    """Return fedfleet's own entry points; scanning all packages takes longer than some commands."""
     ours = importlib.metadata.distribution("fedfleet").entry_points.select(group="fl.commands")
     return tuple(sorted(ours, key=lambda entry: entry.name))
 
 
-def _wanted(arguments: list[str]) -> tuple[importlib.metadata.EntryPoint, ...]:
-    """The entry points of the sub-command that is called; all of them for help, and for a word that is none.
+def _entries_for(arguments: list[str]) -> tuple[importlib.metadata.EntryPoint, ...]:
+    """Return the entry points of the subcommand being called, or all of them for help and for an unknown name.
 
-    Importing what nobody called would take longer than some commands. A shell that completes a line calls nothing: what
-    is typed stands in the environment, and may be the beginning of a word.
+    Importing unused subcommands would take longer than some commands. During shell completion, the command line is in
+    the environment, and its last word may be incomplete.
     """
-    line = _typed()
+    line = _completion_line()
     word = next((argument for argument in arguments or line.split()[1:] if not argument.startswith("-")), "")
     names = {entry: entry.name.partition(".")[0] for entry in _entries()}
     named = tuple(entry for entry, name in names.items() if name == word)
-    begun = tuple(entry for entry, name in names.items() if line and name.startswith(word))
-    return named or begun or tuple(names)
+    by_prefix = tuple(entry for entry, name in names.items() if line and name.startswith(word))
+    return named or by_prefix or tuple(names)
 
 
-def _typed() -> str:
-    """The line that a shell wants to have completed, if that is what it wants."""
+def _completion_line() -> str:
+    """Return the command line that a shell asks to complete, or an empty string."""
     return os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS") or ""
 
 
-def _outline(entry: importlib.metadata.EntryPoint) -> Any:
-    """A sub-command with its help, which does nothing: read from its source, because imports take seconds."""
+def _placeholder(entry: importlib.metadata.EntryPoint) -> Any:
+    """Return a placeholder with a subcommand's help text, parsed from its source because imports take seconds."""
     package, *rest = entry.module.split(".")
     spec = importlib.util.find_spec(package)
     if spec is None or not spec.submodule_search_locations:
         raise ModuleNotFoundError(f"no package {package}", name=package)
     place = Path(spec.submodule_search_locations[0], *rest)
     source = place / "__init__.py" if place.is_dir() else place.with_suffix(".py")
-    # One statement is parsed, not its whole module, which would take a fifth of the time of ``fl --help``.
+    # Parsing the whole module instead of one statement would take a fifth of the time of ``fl --help``.
     begins = rf"(def {entry.attr}\(|{entry.attr} = )"
     statement = re.search(rf"(?ms)^{begins}.*?\n(?=[^\s)]|\Z)", source.read_text(encoding="utf-8"))
     for node in ast.parse(statement[0]).body if statement else ():
@@ -125,31 +136,31 @@ def _outline(entry: importlib.metadata.EntryPoint) -> Any:
 
 @functools.lru_cache(maxsize=4)
 def _command(entries: tuple[importlib.metadata.EntryPoint, ...], *, is_called: bool = True) -> click.Command:
-    """The command of these entry points; put together once a process, because that takes a tenth of a second."""
+    """Build the click command for these entry points; cached, because it takes 0.1 s."""
     if is_called:
         return typer.main.get_command(build(entries))
-    # Without markup, because what draws it takes half as long to import as all the rest.
-    command = typer.main.get_command(build(entries, _outline, markup=None))
+    # Without markup, because importing Typer's rich help would add half to the start-up time.
+    command = typer.main.get_command(build(entries, _placeholder, markup=None))
     assert isinstance(command, click.Group)
-    command.commands = {name: _Outlined(name, outline.help) for name, outline in command.commands.items()}
+    command.commands = {name: _LazyCommand(name, outline.help) for name, outline in command.commands.items()}
     return command
 
 
-class _Outlined(click.Group):
-    """A sub-command of which the help is known; options and commands are imported when somebody looks at them."""
+class _LazyCommand(click.Group):
+    """A subcommand with only its help text; its options and subcommands are imported on first access."""
 
     def __init__(self, name: str, text: str | None) -> None:
         super().__init__(name, help=text)
         del self.params, self.commands
 
     def get_short_help_str(self, limit: int = 0) -> str:
-        """The first paragraph, whole: a sentence that is cut tells a newcomer nothing."""
+        """Return the whole first paragraph, which click would truncate."""
         return " ".join((self.help or "").partition("\n\n")[0].split())
 
     def __getattr__(self, attribute: str) -> Any:
         if attribute not in ("params", "commands"):
             raise AttributeError(attribute)
-        group = _command(_wanted([self.name or ""]))
+        group = _command(_entries_for([self.name or ""]))
         assert isinstance(group, click.Group)
         whole = group.commands[self.name or ""]
         self.params, self.commands = whole.params, getattr(whole, "commands", {})
@@ -157,7 +168,7 @@ class _Outlined(click.Group):
 
 
 def _copy(group: typer.Typer) -> typer.Typer:
-    """A group with the same commands, to which those of other packages can be added."""
+    """Copy a group, so that other packages' commands can be added without changing the original."""
     copied = typer.Typer(no_args_is_help=True)
     copied.info, copied.registered_callback = group.info, group.registered_callback
     copied.registered_commands, copied.registered_groups = [*group.registered_commands], [*group.registered_groups]
@@ -165,7 +176,7 @@ def _copy(group: typer.Typer) -> typer.Typer:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the command and leave with the status of its class of outcome."""
+    """Run the command and exit with its status."""
     sys.exit(run(sys.argv[1:] if arguments is None else arguments))
 
 
@@ -173,11 +184,11 @@ def run(arguments: list[str]) -> int:
     """Run the command and return its exit status: 0, or that of the error (see ``fl.errors``)."""
     as_json = "--json" in arguments
     verbose = "--verbose" in arguments
-    # --verbose is accepted anywhere, because that is where one adds it: at the end of the last line.
+    # Accept --verbose anywhere, because users append it to the command that just failed.
     arguments = (["--verbose"] if verbose else []) + [word for word in arguments if word != "--verbose"]
     try:
-        is_called = bool(_typed()) or any(not argument.startswith("-") for argument in arguments)
-        result = _command(_wanted(arguments), is_called=is_called).main(
+        is_called = bool(_completion_line()) or any(not argument.startswith("-") for argument in arguments)
+        result = _command(_entries_for(arguments), is_called=is_called).main(
             arguments, prog_name="fl", standalone_mode=False
         )
         return result if isinstance(result, int) else 0
@@ -191,14 +202,12 @@ def run(arguments: list[str]) -> int:
         return 2
     except click.ClickException as error:
         command = error.ctx.command_path if isinstance(error, click.UsageError) and error.ctx else "fl"
-        console.report_error(
-            _as_fl_error(error.format_message(), f"{command} --help lists what there is"), as_json=as_json
-        )
+        console.report_error(_as_fl_error(error.format_message(), f"see {command} --help"), as_json=as_json)
         return 2
     except (KeyboardInterrupt, click.Abort):
         console.say("fl: interrupted")
         return INTERRUPTED
-    except BrokenPipeError:  # the reader of our output went away, e.g. `| head`
+    except BrokenPipeError:  # the reader closed the pipe, e.g. `| head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except OSError as error:
@@ -211,7 +220,7 @@ def run(arguments: list[str]) -> int:
 
 
 def _as_fl_error(message: str, hint: str) -> FLError:
-    """An error of the command line's own parser, in our shape; what it suggests becomes the hint."""
+    """Convert a click usage error to an ``FLError``, with click's suggestion as the hint."""
     message, _, suggestion = message.partition("Did you mean ")
     if suggestion:
         hint = f"did you mean {suggestion.split('?')[0].strip()}?"

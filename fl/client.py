@@ -1,4 +1,4 @@
-"""The control room's API for Python programs.
+"""The Python client for the control plane's REST API.
 
 Example::
 
@@ -6,8 +6,8 @@ Example::
 
     from fl.client import Client
 
-    with Client.of_home(Path(".fedfleet/server")) as room:
-        for run in room.runs(state="active"):
+    with Client.of_home(Path(".fedfleet/server")) as client:
+        for run in client.runs(state="active"):
             print(run.name, run.words)
 """
 

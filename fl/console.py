@@ -1,7 +1,7 @@
-"""How the ``fl`` command speaks: results to stdout, everything else to stderr, one line an error.
+"""Terminal output of the ``fl`` command: results go to stdout; progress, warnings and errors go to stderr.
 
-Errors follow one shape: ``fl: error: <what and where>``, then ``fl: hint: <what to type>``; lower case, no full stop.
-With ``--json`` the result is one JSON document on stdout, and an error is one too.
+An error is ``fl: error: <cause and location>``, then ``fl: hint: <fix>``, in lower case and without a full stop.
+With ``--json``, the result or the error is one JSON document on stdout.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ err = Console(stderr=True, highlight=False, emoji=False)
 
 
 WIDEST = 10_000
-"""Columns that a table may have; a terminal wraps what is wider than itself."""
+"""Maximum width of a table in columns; the terminal wraps longer lines."""
 
 
 SILENCE_S = 2.0
-"""After which somebody who waits wonders whether anything happens."""
+"""Time without output after which ``busy`` logs its first line."""
 
 LONG_SILENCE_S = 30.0
-"""The same of somebody who has been told again and again."""
+"""Time without output after which ``busy`` logs each further line."""
 
-_said_s = 0.0
-"""When the last line of progress was said, on the monotonic clock."""
+_last_output_s = 0.0
+"""Monotonic time of the last ``say``."""
 
 
 def say(text: str) -> None:
-    """One line of progress, on stderr."""
-    global _said_s
-    _said_s = time.monotonic()
+    """Print one line of progress on stderr."""
+    global _last_output_s
+    _last_output_s = time.monotonic()
     err.print(text, markup=False, soft_wrap=True)
 
 
@@ -53,41 +53,47 @@ def warn(text: str) -> None:
 
 
 @contextlib.contextmanager
-def busy(what: str) -> Iterator[Callable[[str], None]]:
-    """Show that something goes on: a terminal by a moving sign, a log by lines, the first after two seconds.
+def busy(what: str) -> Iterator[Callable[..., None]]:
+    """Show progress: a progress bar on a terminal; otherwise one line after 2 s, and a heartbeat every 30 s.
 
     Yields:
-        What to call with other words, as it goes on.
+        ``update(description, completed=0, total=None)``. Without a total, the bar pulses.
     """
     if err.is_terminal:
-        with err.status(_escape(what)) as status:
-            yield lambda words: status.update(_escape(words))
+        from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+
+        columns = TextColumn("{task.description}", markup=False), BarColumn(), TimeElapsedColumn()
+        with Progress(*columns, console=err, transient=True, redirect_stdout=out.is_terminal) as progress:
+            bar = progress.add_task(what, total=None)
+            yield lambda text, completed=0, total=None: progress.update(
+                bar, description=text, completed=completed, total=total
+            )
         return
 
-    def change(words: str) -> None:
+    def update(text: str, completed: int = 0, total: int | None = None) -> None:
         nonlocal what
-        what = words
+        what = text
 
     began, done = time.monotonic(), threading.Event()
 
-    def tell() -> None:
+    def log_heartbeats() -> None:
         silence_s = SILENCE_S
         while not done.wait(SILENCE_S / 10):
-            if time.monotonic() - max(began, _said_s) >= silence_s * 0.9:
-                say(f"{what}, {human_seconds(time.monotonic() - began)} so far")
-                silence_s = min(2 * silence_s, LONG_SILENCE_S)
+            if time.monotonic() - max(began, _last_output_s) >= silence_s * 0.9:
+                say(f"{what} ({human_seconds(time.monotonic() - began)})")
+                silence_s = LONG_SILENCE_S
 
-    teller = threading.Thread(target=tell, daemon=True)
-    teller.start()
+    thread = threading.Thread(target=log_heartbeats, daemon=True)
+    thread.start()
     try:
-        yield change
+        yield update
     finally:
         done.set()
-        teller.join()
+        thread.join()
 
 
 def report_error(error: FLError, *, as_json: bool = False) -> None:
-    """Print an error and its hint in the one shape that all commands share."""
+    """Print an error and its hint."""
     if as_json:
         print_json(error.as_dict())
         return
@@ -97,27 +103,27 @@ def report_error(error: FLError, *, as_json: bool = False) -> None:
 
 
 def print_json(value: Any) -> None:
-    """One JSON document on stdout; a number that is not finite, which JSON doesn't know, is ``null``."""
-    text = json.dumps(_known(value), indent=2, ensure_ascii=False, default=str, allow_nan=False)
+    """Print one JSON document on stdout. NaN and infinity, which JSON lacks, become ``null``."""
+    text = json.dumps(_finite_or_null(value), indent=2, ensure_ascii=False, default=str, allow_nan=False)
     sys.stdout.write(text + "\n")
 
 
 def print_runnable(what: object, facts: Mapping[str, Any], *, as_json: bool) -> None:
-    """What was understood of something that can be run, for commands that only check it."""
+    """Print the summary of a valid run file or scenario, for the ``check`` commands."""
     if as_json:
         print_json(facts)
     else:
-        said = ", ".join(f"{key} {value}" for key, value in facts.items())
-        out.print(f"{what} can be run: {said}", markup=False, soft_wrap=True)
+        summary = ", ".join(f"{key} {value}" for key, value in facts.items())
+        out.print(f"{what} can be run: {summary}", markup=False, soft_wrap=True)
 
 
 def check_finite(run: str, lost: Sequence[str], *, as_json: bool) -> None:
-    """End a command about a run that has all its rounds, and a last evaluation that says its model is lost.
+    """Fail a command whose run completed with a diverged model.
 
     Args:
-        run: Its name.
-        lost: Metrics of that evaluation that are not finite; see ``fl.metrics.last_not_finite``.
-        as_json: Whether the metrics were printed as JSON, so that the exit status alone says the rest.
+        run: The run's name.
+        lost: The metrics of the last evaluation that are not finite; see ``fl.metrics.last_not_finite``.
+        as_json: Whether the metrics were already printed as JSON, so that only the exit status is set.
 
     Raises:
         RunError: If there are any.
@@ -129,25 +135,24 @@ def check_finite(run: str, lost: Sequence[str], *, as_json: bool) -> None:
     if lost:
         verb = "is" if len(lost) == 1 else "are"
         raise RunError(
-            f"run {run} has all its rounds, but {' and '.join(lost)} of its last evaluation {verb} not finite"
+            f"run {run} completed all rounds, but {' and '.join(lost)} of its last evaluation {verb} not finite"
         )
 
 
-def _known(value: Any) -> Any:
+def _finite_or_null(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {key: _known(entry) for key, entry in value.items()}
+        return {key: _finite_or_null(entry) for key, entry in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_known(entry) for entry in value]
+        return [_finite_or_null(entry) for entry in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def print_table(
     columns: Sequence[str], rows: Iterable[Sequence[str]], *, title: str | None = None, prose: bool = False
 ) -> None:
-    """A plain table on stdout, as wide as its cells: a path that is cut short helps nobody.
+    """Print a borderless table on stdout, without truncating cells.
 
-    With ``prose`` the cells are sentences, which a terminal gets in lines of whole words. In a file no line
-    ends in spaces.
+    With ``prose``, cells are word-wrapped to the terminal's width. Redirected output has no trailing spaces.
     """
     table = Table(*columns, title=title, box=None, header_style="bold", pad_edge=False, show_header=any(columns))
     for row in rows:
@@ -161,7 +166,7 @@ def print_table(
 
 
 def human_bytes(size_bytes: float) -> str:
-    """A size for people: ``1.4 MiB``.
+    """Format a size: ``1.4 MiB``.
 
     Example:
         >>> human_bytes(512), human_bytes(1_500_000)
@@ -175,7 +180,7 @@ def human_bytes(size_bytes: float) -> str:
 
 
 def human_seconds(seconds: float) -> str:
-    """A duration for people: ``2 min 05 s``.
+    """Format a duration: ``2 min 05 s``.
 
     Example:
         >>> human_seconds(0.25), human_seconds(125)

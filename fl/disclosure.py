@@ -1,15 +1,15 @@
-"""What of an error at a site its centre is told: the one place that decides it.
+"""Redacts errors before they leave a site. This module alone decides which text the centre receives.
 
-An error at a site has two texts. The site's own log and ``fl site status`` have everything that helps its owner: the
-file, the row, the value. The centre gets words of the run file and of this code only, because what reaches it stands
-in its journal, reports, dashboard and databases. So a message leaves a site if
+The site's own log and ``fl site status`` show the full error, with file, row and value. The centre receives only text
+from the run file or from fedfleet's code, because it stores errors in journals, reports and databases. A message is
+sent to the centre if
 
-* the error brings a text for the centre: ``TaskError("b.csv: age is 'x' in row 7", public="row 7: age is no number")``,
-  or ``public=True`` where the message itself is one,
-* it was written for the other side: its class has ``is_public``, as refusals by policy have.
+* the error has a public text: ``TaskError("b.csv: age is 'x' in row 7", public="row 7: age is not a number")``, or
+  ``public=True`` if the message itself is safe, or
+* its class sets ``is_public``, as policy refusals do.
 
-Hints are ours and go along with a message that leaves as it is. Of anything else, what a library or a task of one's
-own raised for instance, the centre learns the class and a code, under which the site's log has the rest.
+Hints never contain data, and accompany a message that is sent unchanged. For any other exception, such as one from a
+library or a custom task, the centre receives the class name and an error code that identifies it in the site's log.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 def tell(err: BaseException) -> str:
-    """Log at the site what an error says, and return what its centre may be told, in one line."""
+    """Log the full error at the site, and return one line that is safe to send to the centre."""
     code = code_of(err)
     if isinstance(err, FLError):
         log.error("%s (%s)", private(err), code)
@@ -38,8 +38,8 @@ def tell(err: BaseException) -> str:
 
 @contextlib.contextmanager
 def heard() -> Iterator[list[str]]:
-    """What ``tell`` logs meanwhile, a line an error."""
-    handler = _Heard()
+    """Collect the errors that ``redact_error`` logs during the block, one line each."""
+    handler = _CollectingHandler()
     log.addHandler(handler)
     try:
         yield handler.lines
@@ -47,7 +47,7 @@ def heard() -> Iterator[list[str]]:
         log.removeHandler(handler)
 
 
-class _Heard(logging.Handler):
+class _CollectingHandler(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self.lines: list[str] = []
@@ -57,7 +57,7 @@ class _Heard(logging.Handler):
 
 
 def public(err: BaseException) -> str:
-    """What the centre may be told of an error, in one line."""
+    """Return one line about an error that is safe to send to the centre."""
     if isinstance(err, FLError):
         if err.public and err.public != err.message:
             return _one_line(err.public)
@@ -66,23 +66,23 @@ def public(err: BaseException) -> str:
     what = type(err).__name__
     if isinstance(err, ModuleNotFoundError) and err.name:
         what += f", {err.name} is not installed"
-    return f"{what}: the site's log says more, under {code_of(err)}"
+    return f"{what}: see the site's log, error code {code_of(err)}"
 
 
 def private(err: BaseException) -> str:
-    """The whole text, in one line: for the site only."""
+    """Return the full error in one line. It must not leave the site."""
     if isinstance(err, FLError):
         return _one_line(f"{err.message}; {err.hint}" if err.hint else err.message)
     return f"{type(err).__name__}: {_one_line(str(err))}"
 
 
 def _one_line(text: str) -> str:
-    """A second line would be one of its own in a log, with the level that it names."""
+    """Join the lines, so that a message cannot forge a separate log entry."""
     return " ".join(line.strip() for line in text.splitlines() if line.strip())
 
 
 def code_of(err: BaseException) -> str:
-    """The same eight digits wherever the same code raises the same class of error; made of nothing else."""
+    """Return eight hex digits that depend only on the exception's class and stack, and never on data."""
     frames = traceback.extract_tb(err.__traceback__)
     places = [f"{PurePath(frame.filename).name}:{frame.lineno}" for frame in frames]
     return hashlib.sha256("\n".join([type(err).__qualname__, *places]).encode()).hexdigest()[:8]

@@ -1,25 +1,24 @@
-"""The error tree. Each class has the exit status with which the ``fl`` command ends.
+"""The exception hierarchy. Each class defines the exit status of the ``fl`` command.
 
 ::
 
-    FLError                     1  failed
-    ├── InputError              2  refused input: nothing was started or changed
-    │   ├── ConfigError            a run file, an option, a value
-    │   ├── RefusedError           the centre, a site or its policy says no, and why
-    │   │   └── NotNowError        … and from when on it says yes: hours, a budget of the day
-    │   ├── TaskError              an unknown task, data that does not fit it
-    │   └── JournalError           a journal that cannot be trusted or read
-    ├── BusyError               1  somebody else holds it: a lock, a port
-    ├── StorageError            1  the disk is full or refuses
-    ├── ProcessError            1  a process that we started ended
-    ├── RunError                1  the run ended without its model
-    │   ├── BudgetError         5  because sites' privacy budget was spent; the model until then stands
+    FLError                     1  failure
+    ├── InputError              2  invalid input; nothing was started or changed
+    │   ├── ConfigError            in a run file, an option or a value
+    │   ├── RefusedError           refused by the centre, a site or its policy
+    │   │   └── NotNowError        … until a later time: training window, daily limit
+    │   ├── TaskError              an unknown task, or data that does not fit it
+    │   └── JournalError           a journal that is corrupt or unreadable
+    ├── BusyError               1  a lock or port is in use
+    ├── StorageError            1  the disk is full or not writable
+    ├── ProcessError            1  a child process exited
+    ├── RunError                1  the run ended without its final model
+    │   ├── BudgetError         5  because the privacy budget was spent; the last model is kept
     │   └── TooFewSitesError    3  because too few sites took part
-    ├── SitesError              3  the command did its work, but not at every site
-    └── UnreachableError        4  a server that did not answer
+    ├── SitesError              3  the command failed at some sites
+    └── UnreachableError        4  a server did not respond
 
-Statuses: 0 done, 1 failed, 2 refused input, 3 some sites failed, 4 unreachable, 5 privacy budget spent, 130
-interrupted. Anything that is not an ``FLError`` is a bug, and ends with its traceback.
+Success is 0, and an interrupt is 130. Any other exception is a bug, and is printed with its traceback.
 """
 
 from __future__ import annotations
@@ -28,19 +27,19 @@ from typing import ClassVar, Literal
 
 
 class FLError(Exception):
-    """What went wrong in one line: lower case, with the value and the place at fault, no full stop.
+    """Base class of fedfleet's errors: one lower-case line with the value and location at fault, no full stop.
 
     Args:
-        message: What and where.
-        hint: What to type or change instead, if there is such a thing. Words of ours, never of a site's data.
-        public: What a site's centre may be told instead of the message, if the error is raised at a site: words of
-            the run file, never a value, a file's name or another library's words. ``True`` if that is the message
-            itself. ``fl.disclosure`` says more.
+        message: The cause and its location.
+        hint: The command or change that fixes it, if any. It must not contain a site's data.
+        public: For an error raised at a site, the text that the centre may receive instead of the message. It may
+            quote the run file, but no data value, file name or other library's message. ``True`` if the message
+            itself is safe. See ``fl.disclosure``.
     """
 
     exit_status: ClassVar[int] = 1
     is_public: ClassVar[bool] = False
-    """Whether messages of the class are written for the other side, and may leave a site as they are."""
+    """Whether all messages of this class may leave a site unchanged."""
     public: str | None = None
 
     def __init__(self, message: str, *, hint: str | None = None, public: str | Literal[True] | None = None) -> None:
@@ -51,7 +50,7 @@ class FLError(Exception):
             self.public = message if public is True else public
 
     def as_dict(self) -> dict[str, object]:
-        """The same facts for a program: ``error``, ``class``, ``hint``, ``exit_status``."""
+        """Return the error for JSON output: ``error``, ``class``, ``hint`` and ``exit_status``."""
         return {
             "error": self.message,
             "class": type(self).__name__,
@@ -61,27 +60,27 @@ class FLError(Exception):
 
 
 class InputError(FLError):
-    """Input that was refused; nothing was started or changed."""
+    """Invalid input; nothing was started or changed."""
 
     exit_status = 2
 
 
 class ConfigError(InputError):
-    """A key or value in a file or option that cannot be used."""
+    """An invalid key or value in a file or option."""
 
 
 class RefusedError(InputError):
-    """The centre, a site or its owner's policy says no, in words that are told to who asked."""
+    """The centre, a site or its owner's policy refused a request. The requester receives the reason."""
 
     is_public = True
 
 
 class NotNowError(RefusedError):
-    """A site's owner allows it, but not at this hour, or not today.
+    """A site's policy allows the request only later: in a training window, or after a daily limit resets.
 
     Args:
-        message: What and where.
-        until_s: From when on it is allowed, seconds since 1970 by the site's clock; ``None`` if no hour is.
+        message: The cause and its location.
+        until_s: The Unix time, by the site's clock, from which it is allowed; ``None`` if there is no such time.
     """
 
     def __init__(self, message: str, *, until_s: float | None) -> None:
@@ -94,21 +93,21 @@ class TaskError(InputError):
 
 
 class JournalError(InputError):
-    """A journal that is damaged, foreign or from a newer version."""
+    """A journal that is corrupt, not fedfleet's, or from a newer version."""
 
 
 class BusyError(FLError):
-    """A lock or port that somebody else holds."""
+    """A lock or port is in use by another process."""
 
 
 class StorageError(FLError):
-    """The disk is full or refuses to write; what was committed before stays whole."""
+    """The disk is full or not writable. Data that was already committed is intact."""
 
-    public = "a disk is full or refuses to write"
+    public = "a disk is full or is not writable"
 
 
 class ProcessError(FLError):
-    """A process that we started ended, or never became ready."""
+    """A child process exited, or never became ready."""
 
 
 class RunError(FLError):
@@ -116,24 +115,24 @@ class RunError(FLError):
 
 
 class BudgetError(RunError):
-    """The owners' privacy budget was spent before the last round; the model until then stands."""
+    """The sites' privacy budget was spent before the last round. The last committed model is kept."""
 
     exit_status = 5
 
 
 class TooFewSitesError(RunError):
-    """Fewer sites took part than the quorum asks, for longer than the run waits."""
+    """Fewer sites than the quorum took part, for longer than the run waits."""
 
     exit_status = 3
 
 
 class SitesError(FLError):
-    """The work was done, but not at every site."""
+    """The command finished, but failed at some sites."""
 
     exit_status = 3
 
 
 class UnreachableError(FLError):
-    """A server did not answer."""
+    """A server did not respond."""
 
     exit_status = 4

@@ -15,7 +15,7 @@ from typing import Any
 
 from edge.fleet.config import Fleet
 from edge.fleet.site_config import Site
-from fl.config import field_docs
+from fl.config import DOCUMENTED_KEYS, field_docs
 from fl.system.files import write_atomic
 
 FILE = Path(__file__).parent / "fleet.schema.json"
@@ -47,6 +47,8 @@ def _object(cls: type) -> dict[str, Any]:
     for field in dataclasses.fields(cls):
         value = _value(hints[field.name])
         properties[field.name] = {**value, "description": " ".join(docs[field.name].split())}
+        if key := DOCUMENTED_KEYS.get(field.name):
+            properties |= {key: properties[field.name], field.name: {**value, "deprecated": True}}
         if field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
             required.append(field.name)
         elif isinstance(field.default, (str, int, float, bool)):

@@ -1,1 +1,1 @@
-"""The sub-commands that need nothing but the library. Imports stay inside functions, so that ``fl --help`` is quick."""
+"""Subcommands that need only the ``fl`` package. Heavy imports are inside functions, so that help is fast."""

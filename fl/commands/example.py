@@ -1,4 +1,4 @@
-"""``fl example``: the examples that came with this install, to copy and change."""
+"""``fl example``: lists and copies the examples that are installed with fedfleet."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from fl.errors import ConfigError
 from fl.system import resources
 from fl.system.files import storage_error
 
-app = typer.Typer(help="List the examples that come with fedfleet, and copy one.", no_args_is_help=True)
+app = typer.Typer(help="List and copy the bundled examples.", no_args_is_help=True)
 
 
 @app.command("list")
 def list_examples() -> None:
-    """List the examples, with what each is."""
+    """List the examples."""
     rows = [(name, _title(resources.folder("examples") / name)) for name in resources.names("examples")]
-    console.print_table(("example", "what it is"), rows)
+    console.print_table(("example", "description"), rows)
 
 
 @app.command()
 def copy(
-    name: Annotated[str, typer.Argument(help="Which one; fl example list has all.")],
+    name: Annotated[str, typer.Argument(help="The example; see fl example list.")],
     to: Annotated[
-        Path | None, typer.Argument(metavar="[DIR]", help="The new folder. [dim]default: examples/NAME[/]")
+        Path | None, typer.Argument(metavar="[DIR]", help="The directory to create. [dim]default: examples/NAME[/]")
     ] = None,
 ) -> None:
-    """Copy an example into a folder of your own, and print where it is."""
+    """Copy an example into a new directory, and print its path."""
     known = resources.names("examples")
     if name not in known:
-        raise ConfigError(f"there is no example {name}", hint=f"there are {', '.join(known)}")
+        raise ConfigError(f"unknown example {name}", hint=f"available: {', '.join(known)}")
     to = to or Path("examples") / name
     if to.exists():
-        raise ConfigError(f"{to} is there already", hint=f"name another folder: fl example copy {name} DIR")
+        raise ConfigError(f"{to} already exists", hint=f"choose another directory: fl example copy {name} DIR")
     part = to.with_name(f".{to.name}.part")
     try:
         shutil.rmtree(part, ignore_errors=True)

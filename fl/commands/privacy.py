@@ -1,4 +1,4 @@
-"""``fl privacy``: what differential privacy will cost a run, what it has cost, and whether it holds."""
+"""``fl privacy``: plans a differentially private run, reports its spent budget, and audits its guarantee."""
 
 from __future__ import annotations
 
@@ -16,30 +16,31 @@ if TYPE_CHECKING:
     from fl.runfile import RunConfig
 
 FEW_SITES = 100
-"""With fewer, the noise that hides a whole site hides what there is to learn, too."""
+"""With fewer sites, site-level differential privacy adds so much noise that the model does not learn."""
 
 RunFile = Annotated[Path, typer.Argument(metavar="FILE", help="The run file, with a privacy table.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
-app = typer.Typer(no_args_is_help=True, help="Differential privacy: what a run may tell about one record.")
+app = typer.Typer(no_args_is_help=True, help="Plan and audit differential privacy.")
 
 
 @app.callback()
 def privacy() -> None:
-    """Differential privacy: what a run may tell about one record."""
+    """Plan and audit differential privacy."""
 
 
 @app.command()
 def plan(
     file: RunFile,
-    sites: Annotated[int, typer.Option(min=1, help="How many sites will take part.")],
-    examples: Annotated[int, typer.Option(min=1, help="Training records, or patients, of all sites together.")],
+    sites: Annotated[int, typer.Option(min=1, help="Number of participating sites.")],
+    examples: Annotated[int, typer.Option(min=1, help="Total training records, or patients, at all sites.")],
     as_json: AsJson = False,
     trial: Annotated[
-        bool, typer.Option("--try", help="Also simulate the run on the task's common data, with and without noise.")
+        bool,
+        typer.Option("--simulate", "--try", help="Also simulate the run with and without noise, on the task's data."),
     ] = False,
 ) -> None:
-    """Say what a run's privacy means, and what its noise costs in accuracy, before anybody trains."""
+    """Estimate a run's privacy guarantee and accuracy loss."""
     from fl.config import share_or_count
     from fl.privacy.cost import found_of_100
     from fl.privacy.plan import GOOD_RATIO
@@ -48,23 +49,21 @@ def plan(
 
     config, section = _read(file, sites)
     terms, unit = section.terms(config.run.rounds), section.protects
-    there = max(1, sites // (terms.turns or 1)) if unit == "site" else sites
-    asked = min(there, share_or_count(config.round.cohort, there))
+    available = max(1, sites // (terms.turns or 1)) if unit == "site" else sites
+    asked = min(available, share_or_count(config.round.cohort, available))
     summed = asked if unit == "site" else max(1, examples * asked // sites // (terms.turns or 1))
     parameters = _parameters(config, file, unit)
-    found = _planned(config, section.mode, asked, parameters, summed)
+    estimate = _planned(config, section.mode, asked, parameters, summed)
     evaluated = round(summed * EVALUATION_SHARE / (1 - EVALUATION_SHARE))
-    errors = {name: found.metric_error(limit, evaluated) for name, limit in terms.limits.items()}
+    errors = {name: estimate.metric_error(limit, evaluated) for name, limit in terms.limits.items()}
     colluding = thresholds(asked).corrupt if section.mode == "distributed" else sites - 1
     warnings = []
-    if found.ratio > GOOD_RATIO:
-        warnings.append(
-            f"noise ratio {found.ratio:.2f}: expect to lose {found.loss}; --try measures it, also with other run.rounds"
-        )
+    if estimate.ratio > GOOD_RATIO:
+        warnings.append(f"noise ratio {estimate.ratio:.2f}: expect to lose {estimate.loss}; check with --simulate")
     if unit == "site" and sites < FEW_SITES:
-        warnings.append(f'{sites} sites are too few to hide one of them: protects = "patient" or "record"')
+        warnings.append(f'{sites} sites are too few for site-level privacy; set protects = "patient" or "record"')
     if section.delta * (sites if unit == "site" else examples) >= 1:
-        warnings.append(f"privacy.delta is {_short(section.delta)}, and should be below one over the number of {unit}s")
+        warnings.append(f"privacy.delta is {_short(section.delta)}, but should be below 1 / number of {unit}s")
     facts: dict[str, Any] = {
         "epsilon": section.epsilon,
         "delta": section.delta,
@@ -77,10 +76,10 @@ def plan(
         "colluding_sites": colluding,
         "parameters": parameters,
         "noise_multiplier": terms.cost.noise_multiplier,
-        "noise_records": found.noise,
-        "noise_over_centre": found.over_centre,
-        "noise_ratio": found.ratio,
-        "rounding": found.rounding,
+        "noise_records": estimate.noise,
+        "noise_over_centre": estimate.over_centre,
+        "noise_ratio": estimate.ratio,
+        "rounding": estimate.rounding,
         "metric_errors": errors,
         "initial_model_is_outside": config.run.initial_model is not None,
         "warnings": warnings,
@@ -93,49 +92,52 @@ def plan(
     if as_json:
         console.print_json(facts)
         return
-    alone = _planned(config, "local", asked, parameters, summed) if section.mode == "distributed" else None
-    console.print_table(("", ""), _rows(facts, found, alone, evaluated))
+    local_estimate = _planned(config, "local", asked, parameters, summed) if section.mode == "distributed" else None
+    console.print_table(("", ""), _rows(facts, estimate, local_estimate, evaluated))
     for warning in warnings:
         console.say(f"warning: {warning}")
 
 
-def _rows(facts: dict[str, Any], found: Plan, alone: Plan | None, evaluated: int) -> list[tuple[str, str]]:
-    """A plan in words."""
+def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, evaluated: int) -> list[tuple[str, str]]:
+    """Format a plan as table rows."""
     from fl.privacy.plan import GOOD_RATIO
 
     unit = facts["protects"]
     against = {
-        "distributed": f"the server and any {facts['colluding_sites']} of {found.sites} sites working together",
-        "local": "the server and all other sites working together",
-        "central": "whoever gets a model; the server sees everything",
+        "distributed": f"the server and any {facts['colluding_sites']} of {estimate.sites} sites, colluding",
+        "local": "the server and all other sites, colluding",
+        "central": "anyone who receives a model; the server is trusted",
     }
     rows = [
         (f"each {unit}", f"ε ≤ {facts['epsilon']:.2f} at δ = {_short(facts['delta'])} after {facts['rounds']} rounds, "
                          f"{facts['spare_rounds']} of them may be repeated"),
-        ("in guesses", f"of 100 {unit}s that were in, the best guesser finds {facts['found_of_100']:.0f}, "
-                       "and wrongly names 1 of 100 that were not"),
+        ("in an attack", f"the best membership inference attack finds {facts['found_of_100']:.0f} of 100 {unit}s, "
+                         "at a false positive rate of 1 %"),
         ("against", against[facts["mode"]]),
-        ("noise", f"{found.noise:.1f} {unit}s' worth on each sum; "
-                  f"{found.over_centre:.2f} times that of a trusted centre"),
+        ("noise", f"standard deviation of {estimate.noise:.1f} clipped {unit}s per sum; "
+                  f"{estimate.over_centre:.2f} times that with a trusted server"),
     ]  # fmt: skip
-    if found.rounding > 1.01:
-        rows.append(("", f"rounding to integers has made it {100 * (found.rounding - 1):.0f} % larger"))
+    if estimate.rounding > 1.01:
+        rows.append(("", f"quantisation adds {100 * (estimate.rounding - 1):.0f} % to the noise"))
     rows.append(
-        ("noise ratio", f"{found.ratio:.2f} for {found.parameters:,} parameters: {found.loss}, by rule of thumb")
+        (
+            "noise ratio",
+            f"{estimate.ratio:.2f} for {estimate.parameters:,} parameters: {estimate.loss}, by rule of thumb",
+        )
     )
-    if alone:
-        rows.append(("", f'with mode = "local": {alone.ratio:.2f}, {alone.loss}'))
+    if local_estimate:
+        rows.append(("", f'with mode = "local": {local_estimate.ratio:.2f}, {local_estimate.loss}'))
     for name, error in facts["metric_errors"].items():
-        rows.append((f"{name} per round", f"known to ± {error:.2g} ({evaluated:,} evaluation {unit}s)"))
+        rows.append((f"{name} per round", f"standard error {error:.2g} ({evaluated:,} evaluation {unit}s)"))
     if facts["initial_model_is_outside"]:
-        rows.append(("not protected", "records behind run.initial_model"))
-    if found.ratio > GOOD_RATIO:
-        better = f"{found.enough_examples:,} {unit}s a round or {found.few_parameters:,} trained parameters"
-        rows.append(("to do better", f"{better} make the ratio {GOOD_RATIO}"))
+        rows.append(("not protected", "the training data of run.initial_model"))
+    if estimate.ratio > GOOD_RATIO:
+        better = f"{estimate.enough_examples:,} {unit}s per round or {estimate.few_parameters:,} trained parameters"
+        rows.append(("to improve", f"{better} give a ratio of {GOOD_RATIO}"))
     if tried := facts.get("tried"):
         for name, value in tried["with_noise"].items():
             both = f"{value:.3f} with noise, {tried['without_noise'][name]:.3f} without"
-            rows.append((f"{name} tried", f"{both}, from {tried['examples']:,} {unit}s a round"))
+            rows.append((f"{name} simulated", f"{both}, from {tried['examples']:,} {unit}s a round"))
     return rows
 
 
@@ -146,16 +148,17 @@ def _read(file: Path, sites: int) -> tuple[RunConfig, PrivacySection]:
 
     config = RunConfig.from_file(file)
     if config.privacy is None:
-        raise ConfigError(f"{file} has no table [privacy]", hint="[privacy]\nepsilon = 4.0")
+        raise ConfigError(f"{file} has no [privacy] table", hint="[privacy]\nepsilon = 4.0")
     if config.secagg and sites < MIN_SITES:
         raise ConfigError(
-            f"--sites is {sites}, secure aggregation needs {MIN_SITES}", hint='mode = "local" does without'
+            f"--sites is {sites}, but secure aggregation needs {MIN_SITES}",
+            hint='mode = "local" works with fewer sites',
         )
     return config, config.privacy
 
 
 def _parameters(config: RunConfig, file: Path, unit: str) -> int:
-    """How many are trained. What sites would refuse is refused here, as far as that takes no data."""
+    """Count the trainable parameters. Raises for a task that sites would refuse, as far as that needs no data."""
     from fl.runfile import options
     from fl.system.extras import import_torch
     from fl.tasks.registry import create
@@ -189,11 +192,14 @@ def _planned(config: RunConfig, mode: str, sites: int, parameters: int, examples
 @app.command()
 def audit(
     file: RunFile,
-    sites: Annotated[int, typer.Option(min=2, help="How many sites are simulated.")] = 5,
-    canaries: Annotated[int, typer.Option(min=200, max=50_000, help="More of them find smaller errors.")] = 5000,
+    sites: Annotated[int, typer.Option(min=2, help="Number of simulated sites.")] = 5,
+    canaries: Annotated[int, typer.Option(min=200, max=50_000, help="More canaries detect smaller errors.")] = 5000,
     as_json: AsJson = False,
 ) -> None:
-    """Simulate a run with planted records, and measure how much it tells of them; fails if more than it promises."""
+    """Measure a run's privacy loss empirically, with canaries.
+
+    Simulates the run with canary records, and fails if the measured loss exceeds the configured guarantee.
+    """
     from fl.errors import RunError
     from fl.privacy.audit import BOUND_DELTA, GUESSES
     from fl.privacy.cost import epsilon_of
@@ -214,28 +220,31 @@ def audit(
             facts | dataclasses.asdict(found) | {"at_least": found.least_epsilon, "passed": found.passed}
         )
     else:
-        guessed = f"{found.right} of the {GUESSES} surest guesses are right"
-        fails = f"noise too small by a factor of {found.most_mu / found.allowed_mu:.2f} or more fails"
+        guessed = f"{found.right} of the {GUESSES} most confident guesses are correct"
+        fails = f"the audit detects noise that is too small by a factor of {found.most_mu / found.allowed_mu:.2f}"
         rows = [
-            ("promised", section.terms(config.run.rounds).in_words()),
+            ("guaranteed", section.terms(config.run.rounds).in_words()),
             ("measured", f"ε = {measured:.2f} ({low:.2f} to {high:.2f}) on {canaries:,} canaries, in the worst case"),
-            ("without assumptions", f"ε ≥ {found.least_epsilon:.2f} at δ = {_short(BOUND_DELTA)}: {guessed}"),
+            ("lower bound", f"ε ≥ {found.least_epsilon:.2f} at δ = {_short(BOUND_DELTA)}: {guessed}"),
             ("verdict", f"{'passed' if found.passed else 'failed'}; {fails}"),
         ]
         console.print_table(("", ""), rows)
     if not found.passed:
         raise RunError(
-            f"the canaries stand out by {found.mu:.3g} deviations, and the promise allows {found.allowed_mu:.3g}",
-            hint="train nothing on real data with this run file, and report it as SECURITY.md says",
+            f"the canaries differ by {found.mu:.3g} standard deviations; the guarantee allows {found.allowed_mu:.3g}",
+            hint="do not use this run file on real data, and report the result as described in SECURITY.md",
         )
 
 
 @app.command()
 def spent(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The journal of a run, also of one in progress.")],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The journal of a finished or active run.")],
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Say what a run has told about one record so far, by the server's own count; what binds is the sites'."""
+    """Show the privacy budget that a run has spent.
+
+    This is the server's accounting. The privacy ledgers of the sites are authoritative.
+    """
     from fl.aggregation.private import epsilon_so_far, terms_of
     from fl.errors import ConfigError
     from fl.journal.event_log import load_config, load_state
@@ -244,7 +253,7 @@ def spent(
     config, state = RunConfig.from_dict(load_config(directory)), load_state(directory)
     terms = terms_of(config)
     if terms is None:
-        raise ConfigError(f"the run of {directory} has no [privacy]: nothing bounds what it tells")
+        raise ConfigError(f"the run in {directory} has no [privacy] table, so its privacy loss is unbounded")
     epsilon = epsilon_so_far(terms, state, state.committed_rounds + 1)
     if config.measure and config.measure.question != "readiness":
         epsilon = terms.epsilon

@@ -1,4 +1,4 @@
-"""``fl report``."""
+"""``fl report``: renders a run's journal as HTML, JSON, CSV or PNG files."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fl.report.facts import Format
 
 
 class Choice(enum.StrEnum):
-    """What ``--format`` takes."""
+    """The values of ``--format``."""
 
     HTML = "html"
     JSON = "json"
@@ -26,20 +26,23 @@ class Choice(enum.StrEnum):
 
 
 def report(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The journal of a run, also of one in progress.")],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The journal of a finished or active run.")],
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE|DIR", help="Where to write. [dim]default: DIR/report.html[/]")
+        Path | None, typer.Option(metavar="FILE|DIR", help="Output path. [dim]default: DIR/report.html[/]")
     ] = None,
     formats: Annotated[
-        list[Choice] | None, typer.Option("--format", help="What to write; can be repeated. [dim]default: html[/]")
+        list[Choice] | None, typer.Option("--format", help="Output format; repeatable. [dim]default: html[/]")
     ] = None,
     prices: Annotated[
-        Path | None, typer.Option(metavar="FILE.toml", help="File with a table of prices, such as server.toml.")
+        Path | None, typer.Option(metavar="FILE.toml", help="File with a prices table, such as server.toml.")
     ] = None,
     open_it: Annotated[bool, typer.Option("--open", help="Open the page in the browser.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print what was written as JSON.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="List the written files as JSON.")] = False,
 ) -> None:
-    """Draw a run from its journal: one page that needs no network, or JSON, CSV and PNG files."""
+    """Write a report of a run.
+
+    The report is a self-contained HTML page, or JSON, CSV and PNG files, made from the run's journal.
+    """
     from fl.report.export import write_files
     from fl.report.gather import gather
     from fl.report.prices import NO_PRICES, read_prices
@@ -48,11 +51,11 @@ def report(
     where, file = (directory, None) if out is None else (out, None) if out.is_dir() else (out.parent, out)
     if file and len(chosen) > 1:
         raise ConfigError(
-            f"{file} is no directory, and several formats do not go into one file",
+            f"{file} is not a directory, and several formats cannot be written to one file",
             hint=f"mkdir {shlex.quote(str(file))}",
         )
     if open_it and "html" not in chosen:
-        raise ConfigError("--open needs the page", hint="add --format html")
+        raise ConfigError("--open needs the HTML report", hint="add --format html")
     facts = gather(directory, prices=read_prices(prices) if prices else NO_PRICES)
     written = write_files(facts, chosen, where, file=file)
     if as_json:
@@ -69,7 +72,7 @@ def report(
 
 
 def _chosen(formats: list[Choice] | None, out: Path | None) -> list[Format]:
-    """The formats asked for, each once; without any, the one that the file's name asks for."""
+    """Return the requested formats without duplicates; by default, the one that the output's suffix implies."""
     if formats is None:
         ending = out.suffix[1:] if out is not None and not out.is_dir() else ""
         formats = [Choice(ending) if ending in set(Choice) - {Choice.ALL} else Choice.HTML]

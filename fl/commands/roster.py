@@ -1,7 +1,7 @@
-"""``fl roster``: who takes part in secure aggregation, under the key of an authority that is not the server.
+"""``fl roster``: manages the signed list of sites that may take part in secure aggregation.
 
-``add`` and ``remove`` leave the roster unsigned; ``sign`` gives it the next version and a signature. So the roster can
-be edited anywhere, and the authority's key stays where only ``init`` and ``sign`` run.
+``add`` and ``remove`` leave the roster unsigned; ``sign`` increments its version and signs it. The roster can therefore
+be edited anywhere, and only ``init`` and ``sign`` need the roster signing key, which should be kept off the server.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from fl.secagg.roster import Entry, Roster, iso, parse_roster, read_roster, sign
 from fl.secagg.storage import read_identity, read_public_key, read_roster_file, write_private_key
 from fl.system.files import write_atomic
 
-app = typer.Typer(no_args_is_help=True, help="Keep the signed list of sites that take part in secure aggregation.")
+app = typer.Typer(no_args_is_help=True, help="Manage the signed list of sites for secure aggregation.")
 
 DAY_S = 86_400
 
-File = Annotated[Path, typer.Option("--roster", help="The roster's file.")]
-Key = Annotated[Path, typer.Option("--key", help="The authority's private key.")]
-Password = Annotated[Path | None, typer.Option("--password-file", help="Holds the key's password.")]
+File = Annotated[Path, typer.Option("--roster", help="The roster file.")]
+Key = Annotated[Path, typer.Option("--key", help="The private roster signing key.")]
+Password = Annotated[Path | None, typer.Option("--password-file", help="File with the key's password.")]
 
 ROSTER = Path("fleet.roster")
 KEY = Path("roster-authority.key")
@@ -38,7 +38,10 @@ KEY = Path("roster-authority.key")
 
 @app.command()
 def init(roster: File = ROSTER, key: Key = KEY, password_file: Password = None, days: int = 365) -> None:
-    """Make the authority's key and an empty, signed roster. Keep the key off the aggregation server."""
+    """Create a signing key and an empty, signed roster.
+
+    Keep the key off the aggregation server.
+    """
     if roster.exists():
         raise ConfigError(f"{roster} exists", hint="fl roster show")
     authority = Identity("authority", Ed25519PrivateKey.generate())
@@ -46,31 +49,34 @@ def init(roster: File = ROSTER, key: Key = KEY, password_file: Password = None, 
     now_s = int(time.time())
     empty = Roster(version=1, authority=authority.public, issued_s=now_s, expires_s=now_s + days * DAY_S, sites={})
     write_atomic(roster, sign_roster(empty, authority))
-    console.say(f"wrote {roster} and the authority's private key {key}; sites pin this public key:")
+    console.say(f"wrote {roster} and the roster signing key {key}; sites pin this public key:")
     console.out.print(authority.public.hex(), markup=False, soft_wrap=True)
 
 
 @app.command()
 def add(
-    site: Annotated[str, typer.Argument(help="The site's id.")],
+    site: Annotated[str, typer.Argument(help="The site ID.")],
     public_key: Annotated[str, typer.Argument(metavar="KEY", help="Its public key: 64 hex digits, or a file.")],
     roster: File = ROSTER,
 ) -> None:
-    """Add a site, or give it a new key. The roster is then unsigned."""
+    """Add a site or replace its key; sign the roster afterwards."""
     check_site_name(site)
     content = parse_roster(read_roster_file(roster))
     public = read_public_key(public_key)
     for other, entry in content.sites.items():
         if entry.key == public and other != site:
-            raise RosterSiteError(f"the site {other} has this key already")
+            raise RosterSiteError(f"site {other} already has this key")
     sites = {**content.sites, site: Entry(public, content.version + 1)}
     _write_draft(roster, dataclasses.replace(content, sites=sites))
     console.say(f"added {site} with key {fingerprint(public)}; now run fl roster sign")
 
 
 @app.command()
-def remove(site: Annotated[str, typer.Argument(help="The site's id.")], roster: File = ROSTER) -> None:
-    """Revoke a site. Its entry stays, so that it cannot come back unnoticed. The roster is then unsigned."""
+def remove(site: Annotated[str, typer.Argument(help="The site ID.")], roster: File = ROSTER) -> None:
+    """Revoke a site; sign the roster afterwards.
+
+    The entry is kept, so that the site cannot return unnoticed.
+    """
     content = parse_roster(read_roster_file(roster))
     content.key_of(site)
     sites = {**content.sites, site: dataclasses.replace(content.sites[site], revoked=True)}
@@ -83,7 +89,7 @@ def sign(
     roster: File = ROSTER,
     key: Key = KEY,
     password_file: Password = None,
-    days: Annotated[int, typer.Option(min=1, help="Valid for so many days.")] = 365,
+    days: Annotated[int, typer.Option(min=1, help="Validity period in days.")] = 365,
 ) -> None:
     """Sign the roster as its next version."""
     content = parse_roster(read_roster_file(roster))
@@ -103,7 +109,7 @@ def show(
     authority: Annotated[str | None, typer.Option(help="The pinned public key: 64 hex digits, or a file.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Show the sites of a roster and whether its signature holds."""
+    """List the sites of a roster, and verify its signature."""
     data = read_roster_file(roster)
     content = parse_roster(data)
     signed = text_of(data) != data
@@ -130,9 +136,9 @@ def show(
     ]
     console.print_table(["site", "key", "since version", "state"], rows)
     state = f"version {content.version}, valid until {iso(content.expires_s)}" if signed else "not signed yet"
-    console.out.print(f"{state}; authority {fingerprint(content.authority)}", markup=False)
+    console.out.print(f"{state}; signing key {fingerprint(content.authority)}", markup=False)
     if signed and not authority:
-        console.say("compare the authority's fingerprint with the one that was told to you")
+        console.say("compare the signing key's fingerprint with one that you received through a trusted channel")
 
 
 def _password(path: Path | None) -> bytes | None:

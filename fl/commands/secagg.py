@@ -1,4 +1,4 @@
-"""``fl secagg``: a site's identity key, and receipts of rounds checked offline."""
+"""``fl secagg``: creates a site's identity key, and verifies the receipts of secure rounds offline."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import parse_roster, read_roster
 from fl.secagg.storage import read_identity, read_public_key, read_roster_file, write_private_key
 
-app = typer.Typer(no_args_is_help=True, help="Keys and receipts of secure aggregation.")
+app = typer.Typer(no_args_is_help=True, help="Create keys and verify receipts of secure aggregation.")
 
 
 @app.command()
 def key(
-    path: Annotated[Path, typer.Argument(help="The private key's file; made if it is missing.")],
+    path: Annotated[Path, typer.Argument(help="The private key file; created if it does not exist.")],
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Make a site's identity key, or read the one that is there, and print its public key for the roster."""
+    """Create or read a site's identity key; print its public key."""
     if not path.exists():
         write_private_key(path, Ed25519PrivateKey.generate())
         console.say(f"wrote {path}; it never leaves this site")
@@ -40,11 +40,11 @@ def verify(
     receipt: Annotated[Path, typer.Argument(help="A round's receipt.")],
     roster: Annotated[Path, typer.Option("--roster", help="The signed roster of that round.")],
     authority: Annotated[
-        str | None, typer.Option(help="The pinned public key of the roster authority: 64 hex digits, or a file.")
+        str | None, typer.Option(help="The pinned public roster signing key: 64 hex digits, or a file.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Check a round's receipt offline, and say what it proves."""
+    """Verify a round's receipt offline, and list what it proves."""
     try:
         data = receipt.read_bytes()
     except OSError as err:
@@ -59,6 +59,6 @@ def verify(
         console.out.print(sentence, markup=False)
     if not authority:
         console.say(
-            f"the roster is signed by the authority {fingerprint(pinned)}: compare that with what was told to you, "
-            "or pass it as --authority"
+            f"the roster is signed by key {fingerprint(pinned)}: compare this fingerprint with a trusted copy, "
+            "or pass the key as --authority"
         )

@@ -1,4 +1,4 @@
-"""``fl task``: the tasks that there are, and one of them trained on this machine, without a federation."""
+"""``fl task``: lists the built-in tasks, validates a site's data, and trains a task locally, without a federation."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from fl.tasks import Site, Task, TrainingConfig, available, create
 from fl.tasks.summary import DataSummary, check_data
 from fl.tasks.trainer.loop import CentralResult, centralised
 
-app = typer.Typer(no_args_is_help=True, help="List tasks, check a site's data, or train on this machine.")
+app = typer.Typer(no_args_is_help=True, help="List tasks, validate a site's data, or train locally.")
 
 EPOCHS = 10
-"""Passes over the data unless ``--epochs`` says otherwise; a run file's epochs are those of one round."""
+"""The default of ``--epochs``. ``training.epochs`` of a run file is not used, because it applies per round."""
 
 SIMULATION_TABLES = ("population", "split", "devices", "links", "faults", "hostile", "engine", "scenario", "sweep")
 """The tables that a scenario adds to a run file. They describe simulated sites, so these commands ignore them."""
@@ -41,20 +41,23 @@ def list_tasks(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.
     if as_json:
         console.print_json(tasks)
         return
-    console.print_table(["task", "what it is"], tasks.items())
-    console.say("A task of your own is named my_module:MyTask; see docs/how-to/write-a-task.md")
+    console.print_table(["task", "description"], tasks.items())
+    console.say("Refer to a custom task as my_module:MyTask; see docs/how-to/write-a-task.md")
 
 
 @app.command()
 def train(
     task: Annotated[str, typer.Argument(help="A task's name, my_module:MyTask, or a run file (.toml).")],
-    epochs: Annotated[int, typer.Option(min=1, help="Passes over the data.")] = EPOCHS,
-    data: Annotated[Path | None, typer.Option(help="A site's data: its directory, or the one file in it.")] = None,
-    seed: Annotated[int, typer.Option(min=0, help="Everything random hangs on it.")] = 1,
-    device: Annotated[str | None, typer.Option(help="cuda, xpu, mps or cpu; by default the first there is.")] = None,
+    epochs: Annotated[int, typer.Option(min=1, help="Number of epochs.")] = EPOCHS,
+    data: Annotated[Path | None, typer.Option(help="A site's data directory, or its only file.")] = None,
+    seed: Annotated[int, typer.Option(min=0, help="Random seed.")] = 1,
+    device: Annotated[str | None, typer.Option(help="cuda, xpu, mps or cpu; default: the first available.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Train a task centrally, on all its data at once, and evaluate it: the way to check a task before a run."""
+    """Train and evaluate a task locally, on all of its data.
+
+    Use it to check a task before a federated run, or as a centralised baseline.
+    """
     the_task, training, local = _read(task)
     if device is not None:
         training = dataclasses.replace(training, device=device)  # type: ignore[arg-type]  # ``choose`` refuses others
@@ -100,15 +103,15 @@ def train(
 @app.command()
 def check(
     task: Annotated[str, typer.Argument(help="A run file (.toml), a task's name, or my_module:MyTask.")],
-    data: Annotated[Path | None, typer.Option(help="A site's data: its directory, or the one file in it.")] = None,
+    data: Annotated[Path | None, typer.Option(help="A site's data directory, or its only file.")] = None,
     site: Annotated[
-        Path | None, typer.Option(metavar="site.toml", help="What the site calls columns: its table task.rename.")
+        Path | None, typer.Option(metavar="site.toml", help="Apply this file's column mapping (task.rename).")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Read a site's data as a run would, without training: what it understood, and what it would refuse.
+    """Validate a site's data as a run would, without training.
 
-    What this prints has values of the data and leaves this machine nowhere. Exit status 2 if a run would refuse it.
+    The output contains data values and is not sent anywhere. Exits with status 2 if a run would refuse the data.
     """
     the_task, _, local = _read(task)
     check_exists(data)
@@ -126,7 +129,7 @@ def check(
 def _print_summary(summary: DataSummary) -> None:
     for note in summary.notes:
         console.out.print(note, markup=False, soft_wrap=True)
-    people = "" if summary.groups is None else f", of {summary.groups:,} groups"
+    people = "" if summary.groups is None else f", in {summary.groups:,} groups"
     console.out.print(f"{summary.training:,} examples for training, {summary.evaluation:,} for evaluation{people}")
     if summary.classes:
         console.print_table(["class", "examples"], [(name, f"{number:,}") for name, number in summary.classes.items()])
@@ -191,10 +194,10 @@ def _print(result: CentralResult, undefined: Mapping[str, str]) -> None:
         f"{report.device} in {report.precision}",
         f"{report.samples_per_s:,.0f} examples/s",
         console.human_seconds(report.wall_s),
-        f"{console.human_bytes(report.peak_memory_bytes)} of memory at most",
+        f"peak memory {console.human_bytes(report.peak_memory_bytes)}",
     ]
     if report.energy_j is not None:
         parts.append(f"{report.energy_j:.0f} J")
     if report.out_of_memory:
-        parts.append(f"out of memory {report.out_of_memory} times, ended with {report.micro_batch_size} at once")
+        parts.append(f"out of memory {report.out_of_memory} times, final micro-batch size {report.micro_batch_size}")
     console.out.print(", ".join(parts), markup=False)

@@ -1,4 +1,4 @@
-"""``fl version``."""
+"""``fl version``: prints the installed versions, for bug reports."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fl import __version__, console
 
 
 def version(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False) -> None:
-    """Name the versions of fedfleet, Flower, torch and CUDA, and the device that training would use."""
+    """Show the installed versions and the training device."""
     facts = {
         "fedfleet": __version__,
         "python": platform.python_version(),
@@ -31,7 +31,9 @@ def version(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")]
     if as_json:
         console.print_json(facts)
     else:
-        console.print_table(["part", "version"], [(part, value or "not there") for part, value in facts.items()])
+        console.print_table(
+            ["component", "version"], [(part, value or "not available") for part, value in facts.items()]
+        )
 
 
 def _installed(package: str) -> str | None:

@@ -1,8 +1,8 @@
-"""Configuration: one TOML table is one frozen dataclass, and an object that exists is valid.
+"""Loads configuration: each TOML table is a frozen dataclass that validates itself on construction.
 
-A config class lists its keys as annotated fields, names its table in ``TABLE`` and checks ranges in
-``__post_init__`` with the helpers below. ``load`` turns a mapping into such an object and refuses what it does not
-know, naming the key that was meant. ``to_dict`` is its inverse, so a resolved configuration is stored as data.
+A config class declares its keys as annotated fields, names its table in ``TABLE``, and checks ranges in
+``__post_init__`` with the helpers below. ``load`` builds such an object from a mapping, and rejects unknown keys with a
+suggestion. ``to_dict`` is its inverse, used to store a resolved configuration.
 """
 
 from __future__ import annotations
@@ -30,20 +30,34 @@ from fl.errors import ConfigError
 T = TypeVar("T")
 
 SITE_NAME = names.SITE.pattern
-"""What a site's id looks like."""
+"""The pattern of a site ID."""
+
+DOCUMENTED_KEYS: Mapping[str, str] = {
+    "calls_at_once": "max_concurrent_calls",
+    "question_epsilon": "query_epsilon",
+    "questions_per_day": "queries_per_day",
+    "room": "control_plane",
+    "runs_at_once": "max_concurrent_runs",
+    "site_away_minutes": "site_offline_minutes",
+    "teaches": "description",
+}
+"""By field name, the documented key where the two differ. ``load`` accepts both.
+
+``to_dict`` writes the field name, so that stored files and the messages to older sites do not change.
+"""
 
 
 def check_site_name(name: str) -> str:
-    """A site's id, if it is one.
+    """Return the name if it is a valid site ID.
 
     Raises:
-        ConfigError: If it has other characters, or is too long.
+        ConfigError: If it has invalid characters or is too long.
     """
     return names.SITE.check(name)
 
 
 def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
-    """An object of ``cls`` from the keys of a table.
+    """Build an instance of ``cls`` from a table.
 
     Args:
         cls: A dataclass whose fields are the keys; a field that is itself a dataclass is a sub-table.
@@ -56,10 +70,16 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
     assert dataclasses.is_dataclass(cls)
     hints = type_hints(cls)
     fields = {field.name: field for field in dataclasses.fields(cls) if field.init}
+    documented = {DOCUMENTED_KEYS.get(name, name): name for name in fields}
+    arguments = {}
     for key in values:
-        if key not in fields:
-            raise unknown("key", dotted(table, key), [dotted(table, name) for name in fields])
-    arguments = {key: _convert(hints[key], value, dotted(table, key)) for key, value in values.items()}
+        if key not in fields and key not in documented:
+            raise unknown("key", dotted(table, key), [dotted(table, name) for name in documented])
+    for key, value in values.items():
+        name = documented.get(key, key)
+        if name != key and name in values:
+            raise ConfigError(f"{dotted(table, key)} is also set under its old name, {name}", hint=f"remove {name}")
+        arguments[name] = _convert(hints[name], value, dotted(table, key))
     for name, field in fields.items():
         if (
             name not in arguments
@@ -71,7 +91,7 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
 
 
 def to_dict(config: Any) -> dict[str, Any]:
-    """A config object as plain data (dicts, lists, strings, numbers), keys without a value left out."""
+    """Convert a config object to dicts, lists, strings and numbers, omitting keys that are ``None``."""
 
     def plain(value: Any) -> Any:
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
@@ -90,7 +110,7 @@ def to_dict(config: Any) -> dict[str, Any]:
 
 
 def unknown(kind: str, name: str, known: Iterable[str]) -> ConfigError:
-    """The error for a name that does not exist, with the nearest one that does."""
+    """Return the error for an unknown name, with the closest known name as the hint."""
     known = sorted(known)
     near = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
     hint = f"did you mean {near[0]}?" if near else f"known: {', '.join(known) or 'none'}"
@@ -98,7 +118,7 @@ def unknown(kind: str, name: str, known: Iterable[str]) -> ConfigError:
 
 
 def dotted(table: str, key: str) -> str:
-    """``key`` with its table before it."""
+    """Prefix ``key`` with its table's name."""
     return f"{table}.{key}" if table else key
 
 
@@ -132,7 +152,7 @@ def check_range(
 
 
 def check_share_or_count(name: str, value: int | float) -> None:
-    """Refuse what is neither a share in (0, 1.0] written as a float nor a count from 1 written as an integer."""
+    """Refuse a value that is neither a float fraction in (0, 1] nor an integer count of at least 1."""
     if isinstance(value, float):
         check_range(name, value, above=0, at_most=1)
     else:
@@ -140,18 +160,18 @@ def check_share_or_count(name: str, value: int | float) -> None:
 
 
 def share_or_count(value: int | float, whole: int) -> int:
-    """How many of ``whole`` are meant: a float is a share (rounded up, at least 1), an integer a count."""
+    """Resolve a fraction of ``whole`` (a float; rounded up, at least 1) or a count (an integer) to a count."""
     return max(1, math.ceil(value * whole - 1e-9)) if isinstance(value, float) else int(value)
 
 
 def first_sentence(cls: type, field: str) -> str | None:
-    """The first line of the docstring under a field, without its markup; ``None`` if there is none."""
+    """Return the first line of a field's docstring without markup, or ``None``."""
     doc = field_docs(cls).get(field)
     return doc.split("\n", 1)[0].rstrip(".").replace("``", "") if doc else None
 
 
 def field_docs(cls: type) -> dict[str, str]:
-    """The docstring under each field of a config class, for hints and for the reference page."""
+    """Return the docstring of each field of a config class, for hints and the reference pages."""
     return dict(_field_docs(cls))
 
 
@@ -182,21 +202,21 @@ def _field_docs(cls: type) -> dict[str, str]:
 
 @functools.cache
 def type_hints(cls: type) -> dict[str, Any]:
-    """What each key holds; remembered, because a journal is read an event a dataclass."""
+    """Return the field types; cached, because reading a journal loads one dataclass per event."""
     return get_type_hints(cls)
 
 
 def resolve_types() -> None:
-    """Remember ``type_hints`` of the dataclasses of ``fl`` that are imported, so that no fork has to find them."""
+    """Cache ``type_hints`` for all imported dataclasses of ``fl``, so that forked processes inherit them."""
     for module in [module for name, module in sys.modules.items() if name.startswith("fl.")]:
         for cls in list(vars(module).values()):
             if isinstance(cls, type) and dataclasses.is_dataclass(cls):
-                with contextlib.suppress(NameError):  # a type that only the type checker imports: no table has it
+                with contextlib.suppress(NameError):  # a TYPE_CHECKING import, so not a config class
                     type_hints(cls)
 
 
 def _convert(hint: Any, value: Any, name: str) -> Any:
-    """``value`` as the type a field asks for; TOML's own types are kept apart (``true`` is no number)."""
+    """Convert ``value`` to a field's type. TOML types stay distinct: ``true`` is not a number."""
     if isinstance(value, Retyped):
         value = as_typed(hint, value, name)
     if isinstance(hint, type) and dataclasses.is_dataclass(hint):
@@ -211,7 +231,7 @@ def _convert(hint: Any, value: Any, name: str) -> Any:
     if origin is Literal:
         if value not in get_args(hint):
             hinted = unknown("value", f"{value}", [str(arg) for arg in get_args(hint)])
-            raise ConfigError(f"{name} is {value!r}, which is none of its values", hint=hinted.hint)
+            raise ConfigError(f"{name} is {value!r}, which is not an allowed value", hint=hinted.hint)
         return value
     if origin in (tuple, list):
         if not isinstance(value, (list, tuple)):
@@ -227,7 +247,7 @@ def _convert(hint: Any, value: Any, name: str) -> Any:
 
 
 def _convert_union(options: list[Any], value: Any, name: str) -> Any:
-    """The first option that takes the value; an exact type wins, so that 1 stays a count and 1.0 a share."""
+    """Convert to the first type that fits. An exact match wins, so that 1 stays a count and 1.0 a fraction."""
     for option in options:
         if option is type(value):
             return value
@@ -239,7 +259,7 @@ def _convert_union(options: list[Any], value: Any, name: str) -> Any:
             errors.append(err)
     if len(errors) == 1:
         raise errors[0]
-    words = " or ".join(_word(option) for option in options)
+    words = " or ".join(_describe_type(option) for option in options)
     raise ConfigError(f"{name} is {value!r}, must be {words}")
 
 
@@ -247,10 +267,10 @@ _NUMBERS: Mapping[type, set[type]] = {RetypedBool: {bool}, RetypedInt: {int, flo
 
 
 def as_typed(hint: Any, value: Any, name: str) -> Any:
-    """A value of a YAML file, refused if it was typed as something else and no number is asked for, at any depth."""
+    """Refuse a value, at any depth, that YAML converted implicitly, unless the field expects that type."""
     if isinstance(value, Retyped):
         is_number = not _NUMBERS[type(value)].isdisjoint({hint, *get_args(hint)})
-        # ``010`` is 8 to YAML and 10 to who wrote it.
+        # YAML reads ``010`` as 8, but its author probably meant 10.
         is_octal = re.fullmatch(r"[-+]?0[0-9_]+", value.typed) and int(value.typed) != value.number
         if is_number and not is_octal:
             return value.number
@@ -278,13 +298,13 @@ def _convert_scalar(hint: Any, value: Any, name: str) -> Any:
         return Path(value)
     if isinstance(hint, type) and isinstance(value, hint) and (hint is bool or not isinstance(value, bool)):
         return value
-    raise ConfigError(f"{name} is {value!r}, must be {_word(hint)}")
+    raise ConfigError(f"{name} is {value!r}, must be {_describe_type(hint)}")
 
 
-def _word(hint: Any) -> str:
+def _describe_type(hint: Any) -> str:
     if get_origin(hint) is Literal:
         return " or ".join(repr(arg) for arg in get_args(hint))
     if get_origin(hint) in (tuple, list):
         return "a list"
-    words = {int: "a whole number", float: "a number", str: "a text", bool: "true or false", Path: "a path"}
+    words = {int: "an integer", float: "a number", str: "a string", bool: "true or false", Path: "a path"}
     return words.get(hint, getattr(hint, "__name__", str(hint)))

@@ -1,4 +1,4 @@
-"""What people give names to, and how these look: one rule for each kind, checked where a name enters."""
+"""Validation rules for the names of sites, runs, models, labels, projects and users, applied on input."""
 
 from __future__ import annotations
 
@@ -10,39 +10,39 @@ from fl.errors import ConfigError
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rule:
-    """How names of one kind look."""
+    """The allowed form of one kind of name."""
 
     what: str
-    """What has the name, with its article."""
+    """The kind of name, with its article, for messages."""
     pattern: re.Pattern[str]
-    """What the whole name matches; its length is part of it."""
+    """Must match the whole name; includes the length limit."""
     form: str
-    """The same in words."""
+    """The pattern in words, for hints."""
 
     def check(self, name: str, *, key: str = "") -> str:
-        """The name, if it is one.
+        """Return the name if it is valid.
 
         Args:
-            name: What somebody wrote.
-            key: Where in a file, for the message.
+            name: The user's input.
+            key: Its configuration key, for the message.
 
         Raises:
-            ConfigError: If it has other characters, or is too long.
+            ConfigError: If it has invalid characters or is too long.
         """
         if not self.pattern.fullmatch(name):
             written = f"{key} is {name[:80]!r}, which" if key else repr(name[:80])
-            raise ConfigError(f"{written} cannot be {self.what}", hint=self.form)
+            raise ConfigError(f"{written} is not valid as {self.what}", hint=self.form)
         return name
 
 
 SITE = Rule(
-    "a site's id",
+    "a site ID",
     re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"),
     "up to 63 letters, digits, dots, dashes and underscores",
 )
-RUN = Rule("a run's name", re.compile(r"[\w.-]{1,128}"), "up to 128 letters, digits, dots, dashes and underscores")
+RUN = Rule("a run name", re.compile(r"[\w.-]{1,128}"), "up to 128 letters, digits, dots, dashes and underscores")
 MODEL = Rule(
-    "a model's name",
+    "a model alias",
     re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,62}"),
     "a letter, then up to 62 letters, digits, dots, dashes and underscores",
 )
@@ -52,14 +52,14 @@ LABEL = Rule(
     "up to 63 letters, digits, dots, slashes, dashes and underscores, for key and value each",
 )
 PROJECT = Rule("a project", SITE.pattern, SITE.form)
-USER = Rule("a user's name", re.compile(r"[A-Za-z0-9][A-Za-z0-9._@+-]{0,63}"), "up to 64 letters, digits and . _ @ + -")
+USER = Rule("a user name", re.compile(r"[A-Za-z0-9][A-Za-z0-9._@+-]{0,63}"), "up to 64 letters, digits and . _ @ + -")
 KUBERNETES = Rule(
-    "a name in Kubernetes",
+    "a Kubernetes name",
     re.compile(r"[a-z0-9]([a-z0-9-]{0,51}[a-z0-9])?"),
-    "up to 53 small letters, digits and dashes",
+    "up to 53 lower-case letters, digits and dashes",
 )
 
 RULES = (SITE, RUN, MODEL, LABEL, PROJECT, USER, KUBERNETES)
 
 MOST_LABELS = 50
-"""Of one site."""
+"""Maximum number of labels per site."""

@@ -1,4 +1,4 @@
-"""Changes to a Flower app's run config, written as ``flwr run --run-config`` takes them."""
+"""Parses overrides of a Flower app's run config, in the syntax of ``flwr run --run-config``."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ KEY = re.compile(r"[A-Za-z0-9_.-]+=.")
 
 
 def parse_overrides(options: Sequence[str]) -> dict[str, bool | int | float | str]:
-    """Values for an app's run config from the command line.
+    """Parse run config values from the command line.
 
     Args:
-        options: Each ``key=value``, or several of them with spaces between, as ``flwr run -c`` takes them. A value is
-            TOML (``5``, ``0.1``, ``true``, ``"a text"``); what is not is a text as it stands. Or one TOML file.
+        options: Either one TOML file, or strings of space-separated ``key=value`` pairs, as for ``flwr run -c``. A
+            value is parsed as TOML (``5``, ``0.1``, ``true``, ``"text"``), or else taken as a literal string.
 
     Raises:
-        ConfigError: If one cannot be read.
+        ConfigError: If an option cannot be parsed.
 
     Example:
         >>> parse_overrides(["rounds=5 name='two words'", "title=two words", "path=./here"])
@@ -31,11 +31,11 @@ def parse_overrides(options: Sequence[str]) -> dict[str, bool | int | float | st
     values: dict[str, bool | int | float | str] = {}
     if any(_is_file(option) for option in options):
         if len(options) > 1:
-            raise ConfigError("a TOML file is given beside other values", hint="write them all into the file")
+            raise ConfigError("a TOML file cannot be combined with other values", hint="put all values in the file")
         found = flattened(read_toml(Path(options[0]).expanduser()))
         for key, value in found.items():
             if not isinstance(value, bool | int | float | str):
-                raise ConfigError(f"{options[0]}: {key} must be a number, a text, true or false")
+                raise ConfigError(f"{options[0]}: {key} must be a number, a string, true or false")
             values[key] = value
         return values
     for option in options:
@@ -60,7 +60,7 @@ def _value(text: str) -> bool | int | float | str:
 
 
 def flattened(table: Mapping[str, object], prefix: str = "") -> dict[str, object]:
-    """A run config with its tables as dotted keys, as Flower has it.
+    """Flatten nested tables into dotted keys, as Flower does.
 
     Example:
         >>> flattened({"rounds": 3, "optimizer": {"rate": 0.1}})

@@ -1,7 +1,7 @@
-"""Tasks and strategies of one's own: classes that a run file names by import path, ``my_module:MyClass``.
+"""Imports custom tasks and strategies: classes that a run file names by import path, as ``my_module:MyClass``.
 
-Their module lies beside the run file, or is installed. One that lies beside it is kept with the run's journal, so that
-the run can be taken up from anywhere.
+The module is either installed or in the run file's directory. In the second case it is copied into the run's journal,
+so that the run can be resumed from any directory.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from fl.errors import ConfigError, FLError, InputError
 T = TypeVar("T")
 
 KEPT = "app"
-"""Directory of a journal with the modules that its run file names."""
+"""The journal's subdirectory for copies of the run file's modules."""
 
 
 def import_module(path: str, what: str, search_path: Path | None, error: type[InputError]) -> ModuleType:
-    """The module of an import path.
+    """Import the module of an import path.
 
     Args:
         path: ``package.module:Class``.
         what: ``task`` or ``strategy``, for messages.
-        search_path: A directory to look in before installed packages; it stays on ``sys.path``.
-        error: What is raised.
+        search_path: A directory to search before installed packages; it stays on ``sys.path``.
+        error: The exception class to raise.
 
     Raises:
-        InputError: The given one, if it cannot be imported; an error of our own that it raises comes as it is.
+        InputError: ``error``, if the import fails. An ``FLError`` that the module raises is passed on unchanged.
     """
     name = path.partition(":")[0]
     if search_path:
@@ -52,17 +52,17 @@ def import_module(path: str, what: str, search_path: Path | None, error: type[In
 def find_class(
     path: str, base: type[T], what: str, *, search_path: Path | None = None, error: type[InputError]
 ) -> type[T]:
-    """The class behind an import path, checked to be whole, and a dataclass if it has options.
+    """Import a class, and check that it is concrete, and a dataclass if it has options.
 
     Args:
         path: ``package.module:Class``.
-        base: What it must be derived from.
-        what: As for ``import_module``, and the rest too.
-        search_path: Where to look first.
-        error: What is raised.
+        base: The required base class.
+        what: ``task`` or ``strategy``, for messages.
+        search_path: A directory to search before installed packages.
+        error: The exception class to raise.
 
     Raises:
-        InputError: The given one, saying what is wrong with it.
+        InputError: ``error``, if the class cannot be used.
     """
     module = import_module(path, what, search_path, error)
     module_name, _, class_name = path.partition(":")
@@ -78,15 +78,15 @@ def find_class(
             hint=f"the module has {', '.join(f'{module_name}:{name}' for name in names)}" if names else None,
         )
     if inspect.isabstract(cls):
-        lacking = sorted(getattr(cls, "__abstractmethods__", ()))
-        raise error(f"the {what} {path} lacks {', '.join(lacking)}")
+        abstract_methods = sorted(getattr(cls, "__abstractmethods__", ()))
+        raise error(f"the {what} {path} does not implement {', '.join(abstract_methods)}")
     if _has_options(cls) and "__dataclass_fields__" not in cls.__dict__:
-        raise error(f"the {what} {path} has options but is no dataclass", hint="put @dataclass(frozen=True) above it")
+        raise error(f"the {what} {path} has options but is not a dataclass", hint="add @dataclass(frozen=True)")
     return cls
 
 
 def module_files(name: str, directory: Path | None) -> dict[str, bytes]:
-    """The files of a task of one's own: the module, or the package, that its import path begins with.
+    """Read the files of a custom task: the top-level module or package of its import path.
 
     Raises:
         ConfigError: If there is no such module in the directory.
@@ -99,7 +99,7 @@ def module_files(name: str, directory: Path | None) -> dict[str, bytes]:
 
 
 def files_beside(name: str, directory: Path | None) -> dict[str, bytes]:
-    """The same of anything that is named by an import path; none if the module is not there, but installed."""
+    """Read the top-level module or package of an import path; empty if it is not in ``directory``."""
     package = name.partition(":")[0].partition(".")[0]
     if directory is None or ":" not in name:
         return {}
@@ -109,7 +109,7 @@ def files_beside(name: str, directory: Path | None) -> dict[str, bytes]:
 
 
 def keep(files: Mapping[str, bytes], directory: Path) -> None:
-    """Write the files to a directory, made if need be."""
+    """Write the files to a directory, creating it if needed."""
     for name, content in files.items():
         path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -117,32 +117,32 @@ def keep(files: Mapping[str, bytes], directory: Path) -> None:
 
 
 def _has_options(cls: type[Any]) -> bool:
-    """Whether a class declares fields of its own; constants of the class are none."""
+    """Return whether a class declares its own fields, not counting class variables."""
     return any(
         not str(hint).startswith(("ClassVar", "typing.ClassVar")) for hint in inspect.get_annotations(cls).values()
     )
 
 
-def _behind_python() -> int:
-    """Where the directories of installed packages begin on ``sys.path``."""
+def _after_stdlib() -> int:
+    """Return the index in ``sys.path`` that follows the standard library."""
     standard = {sysconfig.get_path("stdlib"), sysconfig.get_config_var("DESTSHARED")}
     return max((place + 1 for place, entry in enumerate(sys.path) if entry in standard), default=0)
 
 
 def _put_first(directory: Path, package: str, error: type[InputError]) -> None:
-    """Look in ``directory`` first, also for a module of that name that was imported from somewhere else.
+    """Give ``directory`` precedence over installed packages, and unload a same-named module from elsewhere.
 
-    Python's own modules come before it: a ``statistics.py`` that lies there is not for those who mean Python's.
+    The standard library still comes first, so that a user's ``statistics.py`` cannot shadow Python's.
     """
     if str(directory) in sys.path:
         sys.path.remove(str(directory))
-    sys.path.insert(_behind_python(), str(directory))
+    sys.path.insert(_after_stdlib(), str(directory))
     importlib.invalidate_caches()
     file = next((p for p in (directory / package / "__init__.py", directory / f"{package}.py") if p.exists()), None)
     if file is None:
         return
     if package in sys.stdlib_module_names:
-        raise error(f"{file} has the name of a module of Python itself", hint="give it another name")
+        raise error(f"{file} has the name of a standard library module", hint="rename it")
     imported = sys.modules.get(package)
     if imported is not None and imported.__file__ != str(file):
         for name in [name for name in sys.modules if name == package or name.startswith(f"{package}.")]:

@@ -1,9 +1,9 @@
-"""Hours in which a site's owner allows something: ``Sat 01:00-05:00 Europe/Berlin``.
+"""Weekly time windows in which a site's owner allows training or maintenance: ``Sat 01:00-05:00 Europe/Berlin``.
 
-A window is days, a span of the clock, and optionally a time zone: ``Mon-Fri 18:00–07:00``, ``Sat,Sun 00:00-24:00 UTC``,
-``daily 22:00-06:00``. Hyphen and en dash mean the same. A span that ends before it starts goes on into the next day,
-and belongs to the day on which it starts. What counts is the clock on the wall of that zone, also on the two days a
-year on which it is moved.
+A window has days, a time range and an optional time zone: ``Mon-Fri 18:00–07:00``, ``Sat,Sun 00:00-24:00 UTC``,
+``daily 22:00-06:00``. A hyphen and an en dash are equivalent. A range that ends before it starts continues into the
+next day, and belongs to the day on which it starts. Times are local wall-clock times, also on the days on which
+daylight saving time begins or ends.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ _FORM = re.compile(
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Window:
-    """One window.
+    """A weekly time window.
 
     Attributes:
-        text: As it was written.
-        days: On which it starts, 0 is Monday.
+        text: The window as it was written.
+        days: The weekdays on which it starts; 0 is Monday.
         start: Minutes after midnight.
         end: Minutes after midnight of the day on which it starts; above 1440 it ends on the next day.
-        zone: Whose clock.
+        zone: The time zone of ``start`` and ``end``.
     """
 
     text: str
@@ -46,7 +46,7 @@ class Window:
     zone: zoneinfo.ZoneInfo
 
     def is_open(self, now: datetime.datetime) -> bool:
-        """Whether ``now`` (with its time zone) lies in it; its end does not."""
+        """Return whether the timezone-aware ``now`` is in the window, whose end is exclusive."""
         local = now.astimezone(self.zone)
         minute = local.hour * 60 + local.minute
         today, yesterday = local.weekday(), (local.weekday() - 1) % 7
@@ -55,9 +55,9 @@ class Window:
         )
 
     def next_start(self, now: datetime.datetime) -> datetime.datetime:
-        """When it opens next after ``now``, in its zone."""
+        """Return the first start after ``now``, in the window's time zone."""
         today = now.astimezone(self.zone).date()
-        for ahead in range(16):  # a week, or two if the clock is moved over the whole window
+        for ahead in range(16):  # a week, or two if a daylight saving change skips the whole window
             day = today + datetime.timedelta(days=ahead)
             for start in self._starts(day) if day.weekday() in self.days else ():
                 if start > now:
@@ -65,13 +65,13 @@ class Window:
         raise AssertionError("a window opens every week")
 
     def _starts(self, day: datetime.date) -> Iterator[datetime.datetime]:
-        """When it opens on a day: once, but for the two nights a year on which the clock is moved."""
+        """Yield the window's starts on a day: one, except that a daylight saving change can give none or two."""
         start = datetime.datetime.combine(day, datetime.time(*divmod(self.start, 60)), self.zone)
         first, second = (start.replace(fold=fold).astimezone(datetime.UTC) for fold in (0, 1))
         if first <= second:
             yield from {first: None, second: None}
             return
-        # The clock jumps over its start, so what is left of it begins with the jump.
+        # The change skips the start time, so the rest of the window begins at the change.
         while second.astimezone(self.zone).replace(tzinfo=None) < start.replace(tzinfo=None):
             second += datetime.timedelta(minutes=1)
         if self.is_open(second):
@@ -79,14 +79,14 @@ class Window:
 
 
 def parse(text: str, zone: str = "UTC") -> Window:
-    """The window that a text means.
+    """Parse a time window.
 
     Args:
-        text: Days, a span, and optionally a zone.
-        zone: Whose clock, if the text names none.
+        text: Days, a time range and an optional time zone.
+        zone: The default time zone.
 
     Raises:
-        ConfigError: If it cannot be read, saying which part.
+        ConfigError: If a part is invalid.
 
     Example:
         >>> parse("Sat 01:00–05:00 Europe/Berlin").is_open(datetime.datetime(2026, 1, 3, 0, 30, tzinfo=datetime.UTC))
@@ -94,30 +94,30 @@ def parse(text: str, zone: str = "UTC") -> Window:
     """
     match = _FORM.fullmatch(text.strip())
     if match is None:
-        raise ConfigError(f"{text!r} is no window", hint="Sat 01:00-05:00 Europe/Berlin, or daily 22:00-06:00")
+        raise ConfigError(f"{text!r} is not a time window", hint="Sat 01:00-05:00 Europe/Berlin, or daily 22:00-06:00")
     start, end = (_minutes(match[key], text) for key in ("start", "end"))
     if start == end:
-        raise ConfigError(f"{text!r} starts when it ends", hint="daily 00:00-24:00 is always")
+        raise ConfigError(f"{text!r} starts when it ends", hint="for all hours, write daily 00:00-24:00")
     if start == MINUTES:
-        raise ConfigError(f"{text!r} starts at 24:00", hint="that is 00:00 of the next day")
+        raise ConfigError(f"{text!r} starts at 24:00", hint="write 00:00 of the next day")
     return Window(
         text, _days(match["days"], text), start, end if end > start else end + MINUTES, find_zone(match["zone"] or zone)
     )
 
 
 def is_open(windows: Sequence[Window], now: datetime.datetime) -> bool:
-    """Whether one of the windows is open; no windows at all allow any hour."""
+    """Return whether any of the windows is open. An empty list allows all hours."""
     return not windows or any(window.is_open(now) for window in windows)
 
 
 def opens_next(windows: Sequence[Window], now: datetime.datetime) -> str:
-    """When the first of them opens, in words: ``Sat 2026-01-03 01:00 Europe/Berlin``."""
+    """Format the next start of any of the windows: ``Sat 2026-01-03 01:00 Europe/Berlin``."""
     first = min((window.next_start(now) for window in windows), key=lambda start: start.timestamp())
     return f"{DAYS[first.weekday()]} {first:%Y-%m-%d %H:%M} {first.tzinfo}"
 
 
 def all_open(groups: Iterable[Sequence[Window]], after: datetime.datetime) -> datetime.datetime | None:
-    """The first moment from ``after`` on at which one window of each group is open; ``None`` if there is none."""
+    """Return the first time from ``after`` at which each group has an open window, or ``None``."""
     groups = [group for group in groups if group]
     moment = after
     while moment - after <= LOOK_AHEAD:
@@ -133,7 +133,7 @@ def all_open(groups: Iterable[Sequence[Window]], after: datetime.datetime) -> da
 def spans(
     groups: Sequence[Sequence[Window]], now: datetime.datetime, *, days: int = 8
 ) -> tuple[tuple[float, float], ...] | None:
-    """When one window of each group is open in the next days: from and to, in seconds since 1970.
+    """Return the intervals of the next ``days`` in which each group has an open window, as Unix times.
 
     Returns:
         ``None`` if no group has a window, so that any hour is allowed.
@@ -143,7 +143,9 @@ def spans(
         return None
     begins_s, ends_s = now.timestamp(), now.timestamp() + days * 86_400
     marks = {begins_s, ends_s, *(float(mark) for mark in range(int(begins_s) // 900 * 900 + 900, int(ends_s), 900))}
-    for window in {window for group in groups for window in group}:  # a clock is moved at one of the marks so far
+    for window in {
+        window for group in groups for window in group
+    }:  # daylight saving changes fall on the quarter hours above
         for ahead in range(-1, days + 2):
             midnight = datetime.datetime.combine(now.astimezone(window.zone).date(), datetime.time(), window.zone)
             for minute in (window.start, window.end):
@@ -160,21 +162,21 @@ def spans(
 
 
 def find_zone(name: str) -> zoneinfo.ZoneInfo:
-    """A time zone by its name.
+    """Look up a time zone by its IANA name.
 
     Raises:
-        ConfigError: If there is none of that name.
+        ConfigError: If the name is unknown.
     """
     try:
         return zoneinfo.ZoneInfo(name)
     except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError) as err:
-        raise ConfigError(f"no time zone {name!r}", hint="Europe/Berlin, America/New_York, UTC") from err
+        raise ConfigError(f"unknown time zone {name!r}", hint="Europe/Berlin, America/New_York, UTC") from err
 
 
 def _minutes(text: str, window: str) -> int:
     hours, minutes = map(int, text.split(":"))
     if minutes > 59 or hours * 60 + minutes > MINUTES:
-        raise ConfigError(f"{window!r}: there is no {text} o'clock")
+        raise ConfigError(f"{window!r}: {text} is not a valid time")
     return hours * 60 + minutes
 
 
@@ -185,7 +187,7 @@ def _days(text: str, window: str) -> frozenset[int]:
     for part in text.replace("–", "-").split(","):
         ends = [_day(name.strip(), window) for name in part.split("-")]
         if len(ends) > 2:
-            raise ConfigError(f"{window!r}: {part.strip()!r} has more than two ends")
+            raise ConfigError(f"{window!r}: {part.strip()!r} is not a range of two days")
         found.update((ends[0] + step) % 7 for step in range((ends[-1] - ends[0]) % 7 + 1))
     return frozenset(found)
 
@@ -194,4 +196,4 @@ def _day(name: str, window: str) -> int:
     for number, day in enumerate(DAYS):
         if day.lower() == name.lower():
             return number
-    raise ConfigError(f"{window!r}: {name!r} is no day", hint=", ".join(DAYS))
+    raise ConfigError(f"{window!r}: {name!r} is not a weekday", hint=", ".join(DAYS))

@@ -1,7 +1,7 @@
-"""The files that people write, as editors save them: their text, and the one reader of TOML (YAML: ``fl.config.yaml``).
+"""Reads configuration files as editors save them, and parses TOML. ``fl.config.yaml`` parses YAML.
 
-A byte order mark, UTF-16 and the line ends of any system are read. What cannot be read is refused with its place and
-its cause, and what would take a parser long before it starts: the limits are below.
+A byte order mark, UTF-16 and all line endings are accepted. Errors give the location and the cause. Input that would
+take a parser too long is refused before parsing, by the limits below.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from typing import Any, Self
 from fl.errors import ConfigError
 
 MOST_BYTES = 4 * 1024 * 1024
-"""Size of a file: a fleet of 20,000 sites has half of it."""
+"""Maximum file size; a fleet file with 20,000 sites needs half of it."""
 
 MOST_DEPTH = 50
-"""Tables and lists within each other, and the parts of a dotted key."""
+"""Maximum nesting depth of tables, lists and dotted keys."""
 
 MOST_VALUES = 1_000_000
-"""Values of a YAML file, those that its aliases repeat counted each time."""
+"""Maximum number of values in a YAML file, after expanding aliases."""
 
 MOST_LETTERS = 1000
-"""Length of a word without quotes in TOML, and of a number."""
+"""Maximum length of a number, or of an unquoted word in TOML."""
 
 LOOKALIKES = {
     **dict.fromkeys("“”„‟«»″", '"'),
@@ -33,11 +33,11 @@ LOOKALIKES = {
     **dict.fromkeys("\u200b\u200c\u200d\u2060\ufeff", "nothing"),
     **dict.fromkeys("–—−", "-"),
 }
-"""Signs that word processors, chats and web pages put in place of those that count here."""
+"""Characters that word processors, chat tools and web pages substitute for TOML and YAML syntax."""
 
 
 def read_text(path: Path) -> str:
-    """The text of a file that somebody wrote: UTF-8, or UTF-16 with its mark; lines end as on Linux.
+    """Read a text file in UTF-8, or UTF-16 with a byte order mark, and normalise its line endings.
 
     Raises:
         ConfigError: If the file is missing, unreadable, too large, or in another encoding.
@@ -50,24 +50,24 @@ def read_text(path: Path) -> str:
     except OSError as err:
         raise ConfigError(f"cannot read {path}: {err.strerror}") from err
     if len(data) > MOST_BYTES:
-        raise ConfigError(f"{path} has more than {MOST_BYTES // 1024 // 1024} MiB, too much for a file of settings")
+        raise ConfigError(f"{path} exceeds {MOST_BYTES // 1024 // 1024} MiB, the limit for a configuration file")
     return _decoded(data, path)
 
 
 def _decoded(data: bytes, path: Path) -> str:
     is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     if data and not data.strip(b"\0"):
-        raise ConfigError(f"{path} holds nothing but zeros: it was not written to its end", hint="write it again")
+        raise ConfigError(f"{path} contains only zero bytes, so it was not fully written", hint="write it again")
     if b"\0" in data and not is_wide:
-        raise ConfigError(f"{path} is no text, or UTF-16 without its mark", hint="save it as UTF-8")
+        raise ConfigError(f"{path} is binary, or UTF-16 without a byte order mark", hint="save it as UTF-8")
     try:
         text = data.decode("utf-16" if is_wide else "utf-8-sig")
     except UnicodeDecodeError as err:
         if is_wide:
-            raise ConfigError(f"{path} is UTF-16 and damaged: {err.reason}", hint="save it as UTF-8") from err
+            raise ConfigError(f"{path} is not valid UTF-16: {err.reason}", hint="save it as UTF-8") from err
         line = data.count(b"\n", 0, err.start) + 1
         raise ConfigError(
-            f"cannot read {path}: byte 0x{data[err.start]:02x} in line {line} is no UTF-8", hint="save it as UTF-8"
+            f"cannot read {path}: byte 0x{data[err.start]:02x} in line {line} is not UTF-8", hint="save it as UTF-8"
         ) from err
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
@@ -76,23 +76,23 @@ def _decoded(data: bytes, path: Path) -> str:
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """The tables of a TOML file.
+    """Read and parse a TOML file.
 
     Raises:
-        ConfigError: If the file is missing, unreadable, past a limit, or not TOML (with line and column).
+        ConfigError: If the file is missing, unreadable, over a limit, or not TOML (with line and column).
     """
     return parse_toml(read_text(path), str(path))
 
 
 def parse_toml(text: str, what: str) -> dict[str, Any]:
-    """The tables of a TOML text.
+    """Parse TOML text.
 
     Args:
-        text: The text.
-        what: What it is, for messages: a path, or ``the run file``.
+        text: The document.
+        what: Its name in messages: a path, or ``the run file``.
 
     Raises:
-        ConfigError: If it is past a limit, or not TOML (with line and column).
+        ConfigError: If it is over a limit, or not TOML (with line and column).
     """
     text = text.removeprefix("\ufeff")
     _check_toml(text, what)
@@ -111,22 +111,22 @@ _TOML = re.compile(
 
 
 def _check_toml(text: str, what: str) -> None:
-    """Refuse what the parser takes very long for, or falls over: it works on nested values by recursion."""
+    """Refuse input that would make the recursive parser slow or overflow its stack."""
     if len(text) > MOST_BYTES:
-        raise ConfigError(f"{what} has more than {MOST_BYTES // 1024 // 1024} MiB, too much for settings")
+        raise ConfigError(f"{what} exceeds {MOST_BYTES // 1024 // 1024} MiB, the limit for a configuration file")
     depth = dots = 0
     for found in _TOML.finditer(text):
         sign = found["sign"]
         if found["word"] and found.end() - found.start() > MOST_LETTERS:
             length = found.end() - found.start()
-            raise ConfigError(f"{what}, line {_line(text, found.start())}: a word of {length} letters without quotes")
+            raise ConfigError(f"{what}, line {_line(text, found.start())}: an unquoted word of {length} characters")
         if sign is None:
             continue
         dots = dots + 1 if sign == "." else 0
         depth += (sign in "[{") - (sign in "]}")
         if max(depth, dots + 1) > MOST_DEPTH:
             where = f"{what}, line {_line(text, found.start())}"
-            raise ConfigError(f"{where}: more than {MOST_DEPTH} tables or lists within each other")
+            raise ConfigError(f"{where}: more than {MOST_DEPTH} nested tables or lists")
 
 
 def _line(text: str, place: int) -> int:
@@ -134,9 +134,9 @@ def _line(text: str, place: int) -> int:
 
 
 def lookalike(text: str, complaint: str) -> str | None:
-    """A hint, if the line that a parser complains about has a sign that only looks right.
+    """Return a hint if the line in a parser's error contains a look-alike character.
 
-    Invisible ones count on the line before it, too: YAML notices a key without its colon at the next.
+    Invisible characters on the previous line count too, because YAML reports a missing colon one line later.
     """
     lines = text.rstrip().split("\n")
     place = re.search(r"line (\d+)", complaint)
@@ -146,39 +146,39 @@ def lookalike(text: str, complaint: str) -> str | None:
     before = [letter for letter in "".join(lines[last - 2 : last - 1]) if not letter.isprintable()]
     for letter in (*lines[last - 1], *before):
         if letter in LOOKALIKES:
-            return f"{named(letter)} is not the sign that counts here: type {LOOKALIKES[letter]}"
+            return f"{named(letter)} is a look-alike character: replace it with {LOOKALIKES[letter]}"
     return None
 
 
 def named(letter: str) -> str:
-    """A letter as a message can show it."""
+    """Return a printable form of a character."""
     return letter if letter.isprintable() and not letter.isspace() else f"the invisible U+{ord(letter):04X}"
 
 
 class Retyped:
-    """A value without quotes that a reader takes for something else than was typed; otherwise the number it reads."""
+    """An unquoted YAML value that was converted implicitly; it behaves as the number and keeps its source text."""
 
     typed: str
-    """What stands in the file."""
+    """The text in the file."""
 
     number: bool | int | float
-    """What was read."""
+    """The parsed value."""
 
     @classmethod
     def of(cls, typed: str, number: bool | int | float) -> Self:
-        """The number, with its text."""
+        """Wrap a parsed value together with its source text."""
         found = cls(number)  # type: ignore[call-arg]
         found.typed, found.number = typed, number
         return found
 
     @property
     def plain(self) -> str:
-        """What was read, as it is written plainly."""
+        """The canonical spelling of the parsed value."""
         return str(self.number).lower()
 
 
 class RetypedInt(Retyped, int):
-    """A whole number such as ``007``."""
+    """An integer such as ``007``."""
 
 
 class RetypedFloat(Retyped, float):

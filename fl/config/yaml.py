@@ -1,8 +1,8 @@
-"""The one reader of YAML that people write: plain YAML only, each key once, within the limits of ``fl.config.toml``.
+"""Reads and writes YAML configuration: the safe subset, no duplicate keys, and the limits of ``fl.config.toml``.
 
-YAML reads some words as something else than was typed: ``no`` as false, ``007`` as 7, ``1.10`` as 1.1. Such a value
-comes as a number that remembers its text (``Retyped``). ``fl.config.load`` takes it where a number or a truth value is
-asked for, and refuses it where it would stand for a text.
+YAML converts some words implicitly: ``no`` to false, ``007`` to 7, ``1.10`` to 1.1. Such a value is returned as a
+number that keeps its source text (``Retyped``). ``fl.config.load`` accepts it for a numeric or boolean field, and
+refuses it for a string field.
 """
 
 from __future__ import annotations
@@ -29,23 +29,22 @@ from fl.config.toml import (
 from fl.errors import ConfigError
 
 NUMBERS = re.compile(r"(?:[-+]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)[eE][-+]?[0-9]+|0o[0-7]+)\Z")
-"""What YAML 1.2 has for numbers and PyYAML for texts: https://yaml.org/spec/1.2.2/#1032-tag-resolution"""
+"""Numbers in YAML 1.2 that PyYAML reads as strings: https://yaml.org/spec/1.2.2/#1032-tag-resolution"""
 
 WORDS = re.compile(r"(?:0[0-9]+|[yYnN])\Z")
-"""What readers written in Go have for a number and for truth values, besides."""
+"""Further strings that Go's YAML parsers read as numbers or booleans."""
 
 _BOOL, _INT, _FLOAT, _TIME = (f"tag:yaml.org,2002:{name}" for name in ("bool", "int", "float", "timestamp"))
 
 
 def read_yaml(path: Path) -> dict[str, Any]:
-    """The tables of a YAML file.
+    """Read and parse a YAML file.
 
     Returns:
-        Its keys, which are texts as they were typed, and their values. One that YAML reads as something else than was
-        typed is a ``Retyped`` number.
+        The top-level mapping. Keys are strings, exactly as written. Implicitly converted values are ``Retyped``.
 
     Raises:
-        ConfigError: If the file is missing, unreadable, past a limit or not YAML (with line and column), or no table.
+        ConfigError: If the file is missing, unreadable, over a limit, not YAML (with line and column) or not a mapping.
     """
     text = read_text(path)
     try:
@@ -60,18 +59,18 @@ def read_yaml(path: Path) -> dict[str, Any]:
     except yaml.YAMLError as err:
         raise ConfigError(f"{path} is not YAML: {' '.join(str(err).split())}") from err
     if not isinstance(value, dict):
-        raise ConfigError(f"{path} holds no table of keys", hint=lookalike(text, "") or "key: value")
+        raise ConfigError(f"{path} does not contain a mapping", hint=lookalike(text, "") or "key: value")
     return value
 
 
 def dump_yaml(value: Any) -> str:
-    """A value as YAML that readers of version 1.1 and 1.2 take for the same: Helm's has ``1e5`` for a number."""
+    """Serialise a value so that YAML 1.1 and 1.2 parsers agree on it; Helm reads ``1e5`` as a number."""
     text: str = yaml.dump(value, Dumper=_Dumper, sort_keys=True, allow_unicode=True)
     return text
 
 
 class _Refused(yaml.MarkedYAMLError):  # type: ignore[misc]
-    """Plain YAML that we do not take."""
+    """Valid YAML that fedfleet does not accept."""
 
     def __init__(self, problem: str, node: Any, hint: str | None = None) -> None:
         super().__init__(problem=problem, problem_mark=node.start_mark)
@@ -79,34 +78,36 @@ class _Refused(yaml.MarkedYAMLError):  # type: ignore[misc]
 
 
 class _Loader(yaml.SafeLoader):  # type: ignore[misc]
-    """YAML's safe subset, without a key that silently wins over its namesake."""
+    """A safe loader that refuses duplicate keys and enforces the limits."""
 
     _depth = 0
 
     def compose_node(self, parent: Any, index: Any) -> Any:
-        """A node and those below it, which are composed by recursion."""
+        """Compose a node recursively, up to the depth limit."""
         if self._depth > MOST_DEPTH:
-            raise _Refused(f"more than {MOST_DEPTH} tables or lists within each other", self.peek_event())
+            raise _Refused(f"more than {MOST_DEPTH} nested tables or lists", self.peek_event())
         self._depth += 1
         node = super().compose_node(parent, index)
         self._depth -= 1
         return node
 
     def get_single_node(self) -> Any:
-        """The document, if its aliases do not multiply it beyond the limit."""
+        """Return the document, unless its aliases expand it beyond the limits."""
         node = super().get_single_node()
         if node is not None:
             _measure(node, {})
         return node
 
     def construct_mapping(self, node: Any, deep: bool = False) -> dict[Any, Any]:
-        """A table; its keys are texts, as they were typed."""
+        """Construct a mapping whose keys are strings, exactly as written."""
         seen = set()
         for key, _ in node.value if isinstance(node, yaml.MappingNode) else ():
             if not isinstance(key, yaml.ScalarNode):
-                raise _Refused("a key is a table or a list, must be a text", key, hint="quote what begins with { or [")
+                raise _Refused(
+                    "a key is a table or a list, but must be a string", key, hint="quote what begins with { or ["
+                )
             if key.value in seen:
-                raise yaml.constructor.ConstructorError(None, None, f"the key {key.value} stands twice", key.start_mark)
+                raise yaml.constructor.ConstructorError(None, None, f"the key {key.value} occurs twice", key.start_mark)
             seen.add(key.value)
             if key.tag != "tag:yaml.org,2002:merge":
                 key.tag = "tag:yaml.org,2002:str"
@@ -114,7 +115,7 @@ class _Loader(yaml.SafeLoader):  # type: ignore[misc]
         return mapping
 
     def construct_plain(self, node: Any) -> Any:
-        """A number, truth value or date; one without quotes remembers what was typed, if that reads otherwise."""
+        """Construct a number or boolean, as ``Retyped`` if its spelling is not canonical. Dates are refused."""
         text, is_plain = node.value, node.style is None
         kind = node.tag.rpartition(":")[2]
         if len(text) > MOST_LETTERS:
@@ -131,15 +132,15 @@ class _Loader(yaml.SafeLoader):  # type: ignore[misc]
         return kinds[type(value)].of(text, value)
 
     def construct_text(self, node: Any) -> str:
-        """A text; one without quotes has none that only look like quotes, and no invisible ends."""
+        """Construct a string; an unquoted one must not start or end with a look-alike or invisible character."""
         text: str = self.construct_scalar(node)
         if node.style is None and text:
             for letter in (text[0], text[-1]):
                 if letter in LOOKALIKES and LOOKALIKES[letter] != "-":
                     raise _Refused(
-                        f"{named(letter)} at an end of a text would be part of it",
+                        f"{named(letter)} at the start or end would become part of the string",
                         node,
-                        hint=f"type {LOOKALIKES[letter]} instead, or quote the whole",
+                        hint=f"replace it with {LOOKALIKES[letter]}, or quote the string",
                     )
         return text
 
@@ -151,10 +152,10 @@ _Loader.add_implicit_resolver(_FLOAT, NUMBERS, list("-+.0123456789"))
 
 
 def _measure(node: Any, known: dict[int, tuple[int, int]]) -> tuple[int, int]:
-    """How many values a node holds and how deep, those behind an alias counted wherever it stands."""
+    """Return the number of values in a node and its depth, after expanding aliases."""
     if id(node) in known:
         if known[id(node)] == (0, 0):
-            raise _Refused("a value that holds itself", node)
+            raise _Refused("a value that contains itself", node)
         return known[id(node)]
     known[id(node)] = 0, 0
     total, depth = 1, 0
@@ -163,19 +164,19 @@ def _measure(node: Any, known: dict[int, tuple[int, int]]) -> tuple[int, int]:
             more, below = _measure(one, known)
             total, depth = total + more, max(depth, below + 1)
         if total > MOST_VALUES:
-            raise _Refused(f"more than {MOST_VALUES} values, with what its aliases repeat", node)
+            raise _Refused(f"more than {MOST_VALUES} values after expanding aliases", node)
         if depth > MOST_DEPTH:
-            raise _Refused(f"more than {MOST_DEPTH} tables or lists within each other", node)
+            raise _Refused(f"more than {MOST_DEPTH} nested tables or lists", node)
     known[id(node)] = total, depth
     return total, depth
 
 
 class _Dumper(yaml.SafeDumper):  # type: ignore[misc]
-    """Quotes what some reader would take for something else than a text."""
+    """Quotes strings that some parsers would read as another type."""
 
 
 def _text(dumper: Any, text: str) -> Any:
-    """A text; one with line ends that only YAML 1.1 knows is quoted so that these are escaped."""
+    """Represent a string; quote it to escape line breaks that only YAML 1.1 recognises."""
     return dumper.represent_scalar(
         "tag:yaml.org,2002:str", text, style='"' if set(text) & set("\x85\u2028\u2029") else None
     )

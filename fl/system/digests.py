@@ -1,6 +1,6 @@
-"""Digests of files: written down when a file is made, compared when it is read again.
+"""File digests, recorded when a file is written and verified when it is read.
 
-SHA-256 identifies a file; CRC-32 finds damage in a third of the time (docs/design/rounds.md).
+SHA-256 identifies a file; CRC-32 detects corruption in a third of the time (docs/design/rounds.md).
 """
 
 from __future__ import annotations
@@ -17,30 +17,30 @@ from typing import Literal, Protocol
 from fl.errors import JournalError
 
 READ_BACK_BYTES = 1 << 20
-"""How much is read back and hashed at a time: little enough to stay in the processor's cache between the two."""
+"""Chunk size for hashing; small enough to stay in the CPU cache between the read and the hash."""
 
 HASH_AHEAD_BYTES = 1 << 20
-"""How much is written before the hash is taken on; a smaller file is hashed at its end."""
+"""Bytes written before background hashing continues; a smaller file is hashed when it is complete."""
 
 
 class Digest(Protocol):
-    """What hashlib's objects have in common with ``Crc32``."""
+    """The interface that hashlib's objects and ``Crc32`` share."""
 
     def update(self, data: memoryview, /) -> None:
-        """Take more bytes into account."""
+        """Add bytes to the digest."""
 
     def hexdigest(self) -> str:
         """The digest as text."""
 
 
 class Crc32:
-    """CRC-32 (ISO 3309, as zlib computes it) with the face of hashlib; its text says that it is one."""
+    """CRC-32 (ISO 3309, as in zlib) with hashlib's interface. Its digest has the prefix ``crc32:``."""
 
     def __init__(self) -> None:
         self._value = 0
 
     def update(self, data: memoryview | bytes, /) -> None:
-        """Take more bytes into account."""
+        """Add bytes to the digest."""
         self._value = zlib.crc32(data, self._value)
 
     def hexdigest(self) -> str:
@@ -53,10 +53,10 @@ DIGESTS: Mapping[str, Callable[[], Digest]] = {"sha256": hashlib.sha256, "crc32"
 
 
 class FollowingHasher:
-    """Hashes a file while it grows, in a thread that reads back what was just written.
+    """Hashes a file while it is being written, in a thread that reads the new bytes back.
 
-    It may lag behind the writer: a block belongs to its owner again as soon as it is written, and hashing goes on
-    while the disk works. Reading back from the page cache costs a tenth of the hashing itself.
+    The thread may lag behind, so the writer can reuse its buffer immediately and hashing overlaps with disk I/O.
+    Reading back from the page cache costs a tenth of the hashing itself.
     """
 
     def __init__(self, descriptor: int, digest: Digest) -> None:
@@ -65,7 +65,7 @@ class FollowingHasher:
         self._thread: ThreadPoolExecutor | None = None
 
     def follow(self, written_bytes: int) -> None:
-        """So much more was written; small files are not worth a thread, and wait for ``finish``."""
+        """Record that more bytes were written. Small files get no thread, and are hashed in ``finish``."""
         self._written_bytes += written_bytes
         if self._written_bytes - self._expected_bytes >= HASH_AHEAD_BYTES:
             self._expected_bytes = self._written_bytes
@@ -73,14 +73,14 @@ class FollowingHasher:
             self._thread.submit(self._catch_up, self._written_bytes)
 
     def finish(self) -> str:
-        """Hash what is left and return the digest; ``OSError`` if the file cannot be read back."""
+        """Hash the remaining bytes and return the digest. Raises ``OSError`` if the file cannot be read back."""
         if self._thread:
             self._thread.shutdown()
         self._catch_up(self._written_bytes)
         return self._digest.hexdigest()
 
     def stop(self) -> None:
-        """End the thread, so that nobody reads from the descriptor when it is closed."""
+        """Stop the thread, so that the descriptor can be closed safely."""
         if self._thread:
             self._thread.shutdown(cancel_futures=True)
 
@@ -113,7 +113,7 @@ def file_digest(path: Path, algorithm: Algorithm = "sha256") -> str:
 
 
 def is_intact(path: Path, digest: str) -> bool:
-    """Whether a file still has the digest that was written down for it.
+    """Return whether a file still matches its recorded digest.
 
     Raises:
         JournalError: If it cannot be read.

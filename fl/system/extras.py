@@ -1,4 +1,4 @@
-"""Packages that an install may lack: torch and its company come with an extra, as a server needs none."""
+"""Checks for optional dependencies. torch is an extra, because a server does not need it."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from fl.system import installing
 
 
 def require(*modules: str, extra: str = "torch") -> None:
-    """Refuse to go on without these modules, which an extra brings.
+    """Check that the modules of an extra are installed.
 
     Raises:
-        TaskError: Naming the first that is not installed, with the line that installs it.
+        TaskError: Naming the first missing module, with the pip command as the hint.
     """
     for module in modules:
         if importlib.util.find_spec(module) is None:
@@ -21,7 +21,7 @@ def require(*modules: str, extra: str = "torch") -> None:
 
 
 def import_torch() -> None:
-    """Import torch, a tenth sooner than a plain import does: what it makes is no garbage, so nobody looks for any.
+    """Import torch with garbage collection disabled, which is about 10 % faster.
 
     Raises:
         TaskError: If it is not installed.

@@ -1,4 +1,4 @@
-"""Files that other processes rely on: replaced as a whole or not at all, held by one process at a time."""
+"""File helpers: atomic writes, secret files, and locks between processes."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ def check_exists(*paths: Path | None) -> None:
 
 
 def write_atomic(path: Path, data: bytes | str, *, mode: int = 0o644, sync: bool = True) -> None:
-    """Write a file so that every reader, and every crash, finds the old content or the new one.
+    """Write a file atomically: after a crash, and for any reader, it has either the old or the new content.
 
-    The bytes go to a temporary file beside it (``.<name>.<random>.part``), are synced, renamed over ``path``,
-    and the directory is synced too, so the content survives a power failure once this returns.
+    The data is written to a temporary file in the same directory (``.<name>.<random>.part``), synced and renamed over
+    ``path``. The directory is synced too, so the content survives a power failure once this function returns.
 
     Args:
         path: The file; its directory must exist.
         data: The content; text is written as UTF-8.
         mode: Permissions of a file that is created or replaced, before the umask.
-        sync: Without it the content survives a crash of the process, and not one of the machine.
+        sync: If false, the content survives a process crash but not a power failure.
 
     Raises:
-        StorageError: If the disk is full or refuses; ``path`` is then as it was.
+        StorageError: If the disk is full or not writable; ``path`` is then unchanged.
     """
     content = data.encode() if isinstance(data, str) else data
     part = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
@@ -61,7 +61,7 @@ def write_atomic(path: Path, data: bytes | str, *, mode: int = 0o644, sync: bool
 
 
 def read_secret(path: Path) -> str:
-    """A secret in a file that only its owner can read.
+    """Read a secret from a file that only its owner can read.
 
     Raises:
         ConfigError: If it cannot be read, others can read it, or it is empty.
@@ -78,7 +78,7 @@ def read_secret(path: Path) -> str:
 
 
 def storage_error(path: Path, err: OSError) -> StorageError:
-    """The error for a disk that refused to write ``path``, with the room that is left on it."""
+    """Return the error for a failed write to ``path``, with the free space on its disk."""
     try:
         status = os.statvfs(path.parent)
         left = f", {status.f_bavail * status.f_frsize >> 20} MiB left on that disk"
@@ -86,14 +86,14 @@ def storage_error(path: Path, err: OSError) -> StorageError:
         left = ""
     return StorageError(
         f"cannot write {path}: {err.strerror or err}{left}",
-        hint="make room there; a run goes on with fl run resume" if err.errno in _FULL else None,
+        hint="free some disk space, then continue a run with fl run resume" if err.errno in _FULL else None,
     )
 
 
 def dated(parent: Path, name: str) -> Path:
-    """A directory that does not exist yet, named after this second (UTC) and what is in it.
+    """Return an unused directory path that starts with the current UTC time and ends with ``name``.
 
-    Of a long name it has the beginning, so that it fits into file systems, addresses and tables: 100 bytes in all.
+    A long name is truncated to 100 bytes in total, so that it fits file systems, URLs and tables.
     """
     stamp = datetime.datetime.now(datetime.UTC).strftime("%Y%m%d-%H%M%S")
     name = name.encode()[:80].decode(errors="ignore")
@@ -105,7 +105,7 @@ def dated(parent: Path, name: str) -> Path:
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable: after this, files created, renamed or removed in it stay so."""
+    """Sync a directory, so that the creation, renaming and removal of its files is durable."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
@@ -115,7 +115,7 @@ def sync_directory(path: Path) -> None:
 
 @contextlib.contextmanager
 def socket_name(path: Path) -> Iterator[str]:
-    """A name for a unix socket to bind or connect to, however long its path is (the kernel takes 107 bytes)."""
+    """Yield a short path for a Unix socket, because the kernel limits socket paths to 107 bytes."""
     fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{fd}/{path.name}"
@@ -124,10 +124,10 @@ def socket_name(path: Path) -> Iterator[str]:
 
 
 class Lock:
-    """A file that one process at a time holds, and whose content is that process's number.
+    """An exclusive file lock (``flock``). The file contains the holder's PID.
 
-    The kernel drops the lock when its holder ends, however it ends, so a file left behind by a crash is taken
-    over. Two objects on one path exclude each other even within one process.
+    The kernel releases the lock when its holder exits, so a file left by a crash is taken over. Two objects for one
+    path exclude each other even within one process.
 
     Example:
         >>> import tempfile
@@ -136,7 +136,7 @@ class Lock:
 
     Args:
         path: The lock file; its directory must exist.
-        hint: What to do when somebody else holds it, for the error.
+        hint: The hint of the error that is raised if the lock is already held.
     """
 
     def __init__(self, path: Path, *, hint: str | None = None) -> None:
@@ -145,10 +145,10 @@ class Lock:
         self._fd: int | None = None
 
     def acquire(self) -> None:
-        """Take the lock, or fail at once.
+        """Take the lock without blocking.
 
         Raises:
-            BusyError: If somebody holds it, naming the process.
+            BusyError: If the lock is held; the message names the PID.
             StorageError: If the file cannot be created.
         """
         assert self._fd is None, "already held by this object"
@@ -167,21 +167,21 @@ class Lock:
                 self._fd = fd
             else:  # its last holder removed the file between our open and our flock
                 os.close(fd)
-        with contextlib.suppress(OSError):  # the number is for people; a full disk must not keep the lock from us
+        with contextlib.suppress(OSError):  # the PID is informational, so a full disk must not prevent locking
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
 
     def release(self) -> None:
-        """Give the lock back and remove its file; nothing happens if it is not held."""
+        """Release the lock and remove its file, if it is held."""
         if self._fd is None:
             return
-        # Removed while still held: whoever opened it before finds, once it is locked, that it is gone.
+        # Unlink before closing: a process that opened the file earlier notices, once it has the lock, that it is stale.
         self.path.unlink(missing_ok=True)
         os.close(self._fd)
         self._fd = None
 
     def fileno(self) -> int:
-        """The open file, for a child that is to hold the lock with us; it must be held."""
+        """Return the descriptor of the held lock, for a child process to inherit."""
         assert self._fd is not None, "not held"
         return self._fd
 
@@ -196,7 +196,7 @@ class Lock:
 
 
 def _is_at(fd: int, path: Path) -> bool:
-    """Whether the open file is the one that the path names now."""
+    """Return whether the path still refers to the open file."""
     try:
         return os.path.samestat(os.fstat(fd), path.stat())
     except FileNotFoundError:

@@ -1,11 +1,11 @@
-"""Python programs as forks of one process that has imported their libraries: ServerApps, and all of ``fl demo``.
+"""A fork server that starts Python programs with their libraries preloaded: ServerApps, and all of ``fl demo``.
 
-Importing Flower and torch takes longer than a question to the sites, and is most of what the demo computes. So one
-starts a *stand-in*, which hands its arguments, environment, directory, process group and standard streams to the
-server. That forks a *keeper*, which forks the program. The stand-in passes SIGTERM on and ends with the program's
-status; when it is killed, so is the program. Without a server it becomes the program itself.
+Importing Flower and torch takes longer than a federated query, and is most of the demo's CPU time. The caller therefore
+starts a small *proxy* process, which sends its arguments, environment, directory, process group and standard streams to
+the fork server. The server forks a *supervisor*, which forks the program. The proxy forwards SIGTERM and exits with the
+program's status; if the proxy is killed, so is the program. Without a server, the proxy executes the program directly.
 
-Standard library only, to start fast. The socket lies in a directory that only its owner can enter.
+Uses only the standard library, to start fast. The socket is in a directory that only its owner can enter.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ LONGEST_BYTES = 1 << 20
 
 
 def shared(argv: Sequence[str], env: Mapping[str, str] = os.environ) -> list[str]:
-    """The command that runs a script or ``processes.python(…)`` as a fork; unchanged if there is no fork server."""
+    """Wrap a script or ``processes.python(…)`` command to run as a fork; unchanged if there is no fork server."""
     return [sys.executable, "-I", "-S", __file__, "as", *argv] if VARIABLE in env else list(argv)
 
 
 def server(modules: Sequence[str]) -> list[str]:
-    """The command of a server at the socket that ``VARIABLE`` names."""
+    """Return the command that starts a fork server on the socket that ``VARIABLE`` names."""
     return [sys.executable, "-P", __file__, "serve", *modules]
 
 
 def spare_exit() -> None:
-    """Keep torch from taking back each of its operators when a fork ends, which takes longer than a small task."""
+    """Skip torch's deregistration of its operators at exit, which takes longer than a small task."""
     for finalizer in list(getattr(weakref.finalize, "_registry", ())):
         if (held := finalizer.peek()) and getattr(held[1], "__module__", "") == "torch.library":
             finalizer.atexit = False
@@ -47,7 +47,7 @@ def spare_exit() -> None:
 
 @contextlib.contextmanager
 def _address() -> Iterator[str]:
-    """As ``fl.system.files.socket_name``, which a stand-in cannot import."""
+    """As ``fl.system.files.socket_name``, which the proxy cannot import."""
     path, name = os.path.split(os.environ[VARIABLE])
     directory = os.open(path, os.O_PATH)
     try:
@@ -56,29 +56,31 @@ def _address() -> Iterator[str]:
         os.close(directory)
 
 
-def _stand_in(argv: list[str]) -> None:
-    line = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+def _run_proxy(argv: list[str]) -> None:
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         with _address() as address:
-            line.connect(address)
+            connection.connect(address)
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-        socket.send_fds(line, [json.dumps([argv, dict(os.environ), os.getcwd(), os.getpgrp()]).encode()], [0, 1, 2])
+        socket.send_fds(
+            connection, [json.dumps([argv, dict(os.environ), os.getcwd(), os.getpgrp()]).encode()], [0, 1, 2]
+        )
     except OSError:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-        os.execv(argv[0], argv)  # noqa: S606, what ``shared`` was given
-    line.setblocking(False)
-    signal.set_wakeup_fd(line.fileno())  # a handler in Python would miss a signal that comes just before the wait
+        os.execv(argv[0], argv)  # noqa: S606, the caller's own command
+    connection.setblocking(False)
+    signal.set_wakeup_fd(connection.fileno())  # a handler in Python would miss a signal that comes just before the wait
     signal.signal(signal.SIGTERM, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     with contextlib.suppress(OSError):
-        select.select([line], [], [])
-        status = int(line.recv(16) or 1)
+        select.select([connection], [], [])
+        status = int(connection.recv(16) or 1)
         sys.exit(status if status >= 0 else 128 - status)
     sys.exit(1)
 
 
 def _serve(modules: list[str]) -> socket.socket:
-    """Returns in each keeper, with the line to its stand-in."""
+    """Accept connections forever. Returns only in a forked supervisor, with the connection to its proxy."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listening:
         os.fchmod(listening.fileno(), 0o600)
         with _address() as address:
@@ -88,24 +90,24 @@ def _serve(modules: list[str]) -> socket.socket:
         listening.listen(socket.SOMAXCONN)
         gc.disable()
         for name in modules:
-            with contextlib.suppress(ImportError):  # who needs it will say so
+            with contextlib.suppress(ImportError):  # a program that needs the module reports the error
                 importlib.import_module(name)
         spare_exit()
         gc.freeze()
         gc.enable()
-        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for keepers
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the supervisors
         while True:
-            line, _ = listening.accept()
+            connection, _ = listening.accept()
             if os.fork() == 0:
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                return line
-            line.close()
+                return connection
+            connection.close()
 
 
-def _keep(line: socket.socket) -> list[str]:
-    """Returns in the program, with its command."""
-    said, streams, _, _ = socket.recv_fds(line, LONGEST_BYTES, 3)
-    argv, environment, directory, group = json.loads(said)
+def _supervise(connection: socket.socket) -> list[str]:
+    """Fork the program and report its exit status. Returns only in the program, with its command."""
+    request, streams, _, _ = socket.recv_fds(connection, LONGEST_BYTES, 3)
+    argv, environment, directory, group = json.loads(request)
     os.setpgid(0, group)
     os.chdir(directory)
     os.environ.clear()
@@ -114,19 +116,19 @@ def _keep(line: socket.socket) -> list[str]:
         os.dup2(stream, number)
         os.close(stream)
     if (pid := os.fork()) == 0:
-        line.close()
+        connection.close()
         return list(argv)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    threading.Thread(target=_pass_signals, args=(line, pid)).start()
+    threading.Thread(target=_pass_signals, args=(connection, pid)).start()
     status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with contextlib.suppress(OSError):
-        line.send(b"%d" % status)
+        connection.send(b"%d" % status)
     os._exit(0)
 
 
-def _pass_signals(line: socket.socket, pid: int) -> None:
+def _pass_signals(connection: socket.socket, pid: int) -> None:
     with contextlib.suppress(OSError):
-        while line.recv(1):
+        while connection.recv(1):
             os.kill(pid, signal.SIGTERM)
     with contextlib.suppress(OSError):
         os.kill(pid, signal.SIGKILL)
@@ -138,7 +140,7 @@ def _run(argv: list[str]) -> None:
         del sys.argv[0]
     with contextlib.suppress(OSError), open("/proc/self/comm", "wb") as name:
         name.write(os.fsencode(sys.argv[0].rpartition("/")[2]))
-    from fl.system.random_state import reseed  # not at the top: a stand-in cannot import ``fl``
+    from fl.system.random_state import reseed  # not at the top: the proxy cannot import ``fl``
 
     reseed()
     if is_module:
@@ -149,6 +151,6 @@ def _run(argv: list[str]) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        _run(_keep(_serve(sys.argv[2:])))
+        _run(_supervise(_serve(sys.argv[2:])))
     else:
-        _stand_in(sys.argv[2:])
+        _run_proxy(sys.argv[2:])

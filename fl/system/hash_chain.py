@@ -1,4 +1,4 @@
-"""Lines of JSON, each with a check value chained to the line before: damage in the middle of a file cannot hide."""
+"""Hash-chained JSON lines. Each checksum covers the previous one, so corruption anywhere in a file is detected."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ _ENCODER = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
 
 
 def encode_line(fields: Mapping[str, Any], previous: str) -> tuple[bytes, str]:
-    """A line of these fields with its newline, and its check value.
+    """Return the encoded line, with its newline, and its checksum.
 
     Args:
-        fields: What it says; ``seq`` is its number.
-        previous: The check value of the line before; empty for the first.
+        fields: The line's content; ``seq`` is its sequence number.
+        previous: The previous line's checksum; empty for the first line.
     """
     body = _ENCODER.encode(fields)
     check = _checksum(previous, body)
@@ -24,7 +24,7 @@ def encode_line(fields: Mapping[str, Any], previous: str) -> tuple[bytes, str]:
 
 
 def decode_line(line: bytes, seq: int, previous: str) -> dict[str, Any] | None:
-    """The fields of a line without its newline, ``check`` among them; ``None`` if it is not whole, or not that one."""
+    """Decode a line without its newline, including ``check``; ``None`` if it is corrupt or out of sequence."""
     try:
         body, key, rest = line.decode().rpartition(_KEY)
         check = _checksum(previous, body + "}")

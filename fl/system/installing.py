@@ -1,4 +1,4 @@
-"""The line that installs what an extra of fedfleet brings; it works wherever fedfleet itself came from."""
+"""Builds the pip command for an extra's packages, which works however fedfleet itself was installed."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import shlex
 
 
 def command(extra: str) -> str:
-    """The packages of an extra, as pip takes them.
+    """Return the pip command that installs the packages of an extra.
 
-    A lower bound alone is left out: the newest version will do.
+    A requirement with only a lower bound is given without it, because pip installs the newest version.
 
     Example:
         >>> command("plot"), command("edge")
@@ -19,5 +19,12 @@ def command(extra: str) -> str:
     parts = [line.partition(";") for line in importlib.metadata.requires("fedfleet") or ()]
     packages = [package.strip() for package, _, condition in parts if mark in condition.replace("'", '"')]
     return shlex.join(
-        ["pip", "install", *(one if "==" in one or "<" in one else one.partition(">=")[0] for one in packages)]
+        [
+            "pip",
+            "install",
+            *(
+                requirement if "==" in requirement or "<" in requirement else requirement.partition(">=")[0]
+                for requirement in packages
+            ),
+        ]
     )

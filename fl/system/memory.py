@@ -1,26 +1,26 @@
-"""When a process of ours gives memory back: the defaults of Python and of the C library suit small programs."""
+"""Tunes Python's garbage collector and glibc's allocator, whose defaults suit small programs."""
 
 import atexit
 import gc
 
 YOUNG = 20_000
-"""New objects between two collections; Python's own 700 has it walk all that is imported again and again."""
+"""Allocations between two collections. With Python's default of 700, large imports trigger many full scans."""
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
-"""Of glibc's ``mallopt(3)``."""
+"""Parameters of glibc's ``mallopt(3)``."""
 
 
 def collect_seldom() -> None:
-    """Call it before the large imports. Not where a user's models are trained: dead ones could pile up."""
+    """Collect garbage less often. Call it before large imports, but not where models train: they could pile up."""
     gc.set_threshold(YOUNG)
 
 
 def leave_at_exit() -> None:
-    """Let what is left go with the process, unsearched. Not where a user's code runs: its open files would be cut."""
+    """Skip garbage collection at exit. Not for processes that run user code, whose open files would not be flushed."""
     atexit.register(gc.freeze)
 
 
 def reuse_buffers() -> None:
-    """Keep freed pieces of files for the next ones, up to 32 MiB: the kernel would clear each page anew."""
+    """Let malloc reuse up to 32 MiB of freed buffers, because the kernel zeroes every page that it maps again."""
     import ctypes
 
     if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):

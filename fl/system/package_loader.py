@@ -62,7 +62,7 @@ class _AliasFinder:
 def load(package: str) -> None:
     """Import a package as it was installed with ``fl``, under its own name, which worker processes need.
 
-    Python looks into a program's own folder first, so a ``simulations.py`` there would be taken for the package.
+    Python searches a program's own directory first, so a ``simulations.py`` there would be taken for the package.
 
     Raises:
         ImportError: If the program has imported a module of its own under that name.

@@ -1,4 +1,4 @@
-"""TCP ports of this computer's loopback: a free one, one that was asked for, and whether anybody answers."""
+"""Finds free TCP ports on loopback, and checks whether a port is in use."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import socket
 
 from fl.errors import BusyError
 
-# Ports of this range are never handed out by the kernel for outgoing connections (from 32768 on Linux), so
-# nobody takes one by chance between our choice and the start of the server.
+# Linux assigns ephemeral ports from 32768, so no outgoing connection can take a port of this range between its
+# selection and the start of the server.
 CHOSEN_PORTS = range(20_000, 32_768)
 
 
 def free_port() -> int:
-    """A TCP port on 127.0.0.1 that nobody uses.
+    """Return an unused TCP port on 127.0.0.1.
 
     Raises:
         BusyError: If there is none.
@@ -25,20 +25,20 @@ def free_port() -> int:
 
 
 def check_port(port: int) -> int:
-    """Give back a port that was asked for, if it can be used.
+    """Return a requested port if it is free.
 
     Raises:
-        BusyError: If somebody else uses it.
+        BusyError: If it is in use.
     """
     if not is_free(port):
-        raise BusyError(f"port {port} is in use", hint="leave out --port to have a free one chosen")
+        raise BusyError(f"port {port} is in use", hint="omit --port to use a free port")
     return port
 
 
 def is_free(port: int) -> bool:
     """Whether a server could listen on this port of 127.0.0.1 now."""
     with socket.socket() as server:
-        # As servers do, so that connections of an earlier one that are still fading out do not count.
+        # Like a real server, ignore connections in TIME_WAIT.
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             server.bind(("127.0.0.1", port))
@@ -49,7 +49,7 @@ def is_free(port: int) -> bool:
 
 
 def accepts_connections(host: str, port: int) -> bool:
-    """Whether somebody listens there now."""
+    """Return whether a server accepts connections at this address."""
     try:
         with socket.create_connection((host, port), timeout=2):
             return True

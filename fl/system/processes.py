@@ -1,9 +1,9 @@
-"""The one way to start a process: in a group that cannot outlive us, with a log, restarted when it dies.
+"""Supervises child processes: they log to files, are restarted after a crash, and cannot outlive their parent.
 
-A ``Group`` leads its children through a watchdog (``fl.system.watchdog``), which holds a pipe to us. However we
-end, by Ctrl-C, an error or SIGKILL, the pipe closes, and the watchdog ends the group: our children, and
-theirs too, because a process group is inherited. The group is not the terminal's foreground group, so
-Ctrl-C reaches only us, and the order in which things end is ours to choose.
+A ``Group`` starts a watchdog (``fl.system.watchdog``) as the leader of a new process group, and holds a pipe to it.
+However the parent exits, by Ctrl-C, an error or SIGKILL, the pipe closes and the watchdog terminates the group,
+including grandchildren. The group is not the terminal's foreground group, so Ctrl-C reaches only the parent, which
+then chooses the shutdown order.
 """
 
 from __future__ import annotations
@@ -31,33 +31,33 @@ TAIL_BYTES = 8192
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Restart:
-    """When a process that died is started again, and when it is given up."""
+    """The restart policy of a child process."""
 
     most_deaths: int = 5
-    """Deaths within ``within_s`` after which it is given up."""
+    """Number of crashes within ``within_s`` after which the process is not restarted."""
 
     within_s: float = 60.0
-    """The time over which deaths are counted."""
+    """The period over which crashes are counted."""
 
     first_delay_s: float = 0.5
-    """Delay before the first restart; it doubles with each death within ``within_s``."""
+    """Delay before the first restart; it doubles with each crash within ``within_s``."""
 
     longest_delay_s: float = 10.0
-    """Bound on that delay."""
+    """Maximum restart delay."""
 
     expected: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Texts in the last lines of the log that make a death an expected one, each with what to say about it.
+    """Maps text in the last log lines that marks an exit as expected to the message that reports it.
 
-    Such a death is not counted.
+    An expected exit does not count as a crash.
     """
 
     expected_delay_s: float = 2.0
-    """Delay after an expected death."""
+    """Restart delay after an expected exit."""
 
 
 @dataclasses.dataclass(slots=True)
 class Child:
-    """A process of a group, over all its lives."""
+    """A supervised process, across its restarts."""
 
     name: str
     argv: Sequence[str]
@@ -66,26 +66,26 @@ class Child:
     restart: Restart | None
     process: subprocess.Popen[bytes]
     started_at: float
-    """Monotonic time of the start of its present life."""
+    """Monotonic time of its latest start."""
     again_at: float | None = None
     """Monotonic time of its next start; ``None`` while it runs."""
     deaths: deque[float] = dataclasses.field(default_factory=deque)
     lives: int = 1
     expected: str = ""
-    """What was said about its last death, if that was an expected one; it is not said again."""
+    """The message of its last exit, if that was expected; kept so that it is not repeated."""
 
     @property
     def is_running(self) -> bool:
-        """Whether it runs, as far as the last look at it knows."""
+        """Whether it was running at the last poll."""
         return self.again_at is None and self.process.returncode is None
 
 
 class Group:
-    """Processes that end when this object is closed, and also when this process ends in any way.
+    """Child processes that are terminated when this object is closed, or when this process exits for any reason.
 
     Args:
-        grace_s: Time between the request to end and the kill.
-        hold: Open files that stay open until the last process is gone, even if we are killed: a lock, say.
+        grace_s: Time between SIGTERM and SIGKILL.
+        hold: File descriptors, such as a lock, that stay open until the last child has exited.
     """
 
     def __init__(self, *, grace_s: float = 5.0, hold: Sequence[int] = ()) -> None:
@@ -103,11 +103,11 @@ class Group:
 
     @property
     def number(self) -> int:
-        """The process group's number, as ``ps -o pgid`` shows it."""
+        """The process group ID."""
         return self._watchdog.pid
 
     def erase(self, path: Path) -> None:
-        """Have a file or directory removed when the group ends, also after a crash."""
+        """Register a file or directory for removal when the group ends, also after a crash."""
         assert self._watchdog.stdin is not None
         self._to_erase.append(path.resolve())
         self._watchdog.stdin.write(os.fsencode(path.resolve()) + b"\0")
@@ -125,11 +125,11 @@ class Group:
         """Start a process of the group.
 
         Args:
-            name: What messages call it; unique in the group.
-            argv: Program and arguments; no secrets, because everybody on the machine can read them.
-            env: Its whole environment (see ``environment``).
-            log: File that takes what it prints, appended, readable by the owner only.
-            restart: When to start it again; without it, a death is an error.
+            name: The name in messages; unique in the group.
+            argv: Program and arguments. No secrets, because every user of the machine can read them.
+            env: The complete environment (see ``environment``).
+            log: File to which its output is appended, readable by the owner only.
+            restart: The restart policy; without one, any exit is an error.
 
         Raises:
             ProcessError: If the program cannot be started.
@@ -141,31 +141,31 @@ class Group:
         return child
 
     def poll(self) -> list[str]:
-        """Look after the children: notice deaths, start again what is due, keep logs short.
+        """Detect exits, restart the children that are due, and rotate their logs.
 
-        Call it in every loop.
+        Call it regularly.
 
         Returns:
-            A line for each thing that happened.
+            One message per event.
 
         Raises:
-            ProcessError: If a process died that may not, or too often, quoting its last lines.
+            ProcessError: If a child without a restart policy exited, or one crashed too often; quotes its log.
         """
         if self._watchdog.poll() is not None:
             raise ProcessError("the watchdog of the process group ended", hint="start again")
-        happened = []
+        events = []
         now = time.monotonic()
         for child in self.children.values():
             if child.again_at is None and child.process.poll() is not None:
-                happened += self._on_death(child, now)
+                events += self._on_exit(child, now)
             elif child.again_at is not None and now >= child.again_at:
                 child.process = self._spawn(child.name, child.argv, child.env, child.log)
                 child.started_at, child.again_at = now, None
                 child.lives += 1
                 if not child.expected:
-                    happened.append(f"{child.name} was started again")
-            _shorten(child.log)
-        return happened
+                    events.append(f"{child.name} was restarted")
+            _rotate_log(child.log)
+        return events
 
     def wait(
         self,
@@ -176,17 +176,17 @@ class Group:
         say: Callable[[str], None],
         tick_s: float = 0.1,
     ) -> None:
-        """Look after the children until something is true.
+        """Supervise the children until a condition holds.
 
         Args:
-            until: Asked again and again.
-            what: What is waited for, for the error.
-            timeout_s: How long at most.
-            say: Called with a line for each thing that happens meanwhile.
-            tick_s: Pause between two looks.
+            until: The condition, polled repeatedly.
+            what: Its description, for the error.
+            timeout_s: Maximum wait.
+            say: Called with each message of ``poll``.
+            tick_s: Poll interval.
 
         Raises:
-            ProcessError: If it does not come true in time, or a child dies meanwhile (see ``poll``).
+            ProcessError: On a timeout, or if ``poll`` raises.
         """
         deadline = time.monotonic() + timeout_s
         while not until():
@@ -198,7 +198,7 @@ class Group:
             time.sleep(tick_s)
 
     def stop(self, name: str, *, timeout_s: float = 5.0) -> None:
-        """End one process for good: ask, wait, kill."""
+        """Stop one process permanently: SIGTERM, then SIGKILL after the timeout."""
         child = self.children.pop(name)
         if child.process.poll() is None:
             child.process.terminate()
@@ -209,10 +209,10 @@ class Group:
                 child.process.wait()
 
     def close(self) -> None:
-        """End all processes of the group and erase what was to be erased; both are done on return."""
+        """Terminate all processes of the group and remove the registered paths, before returning."""
         assert self._watchdog.stdin is not None
         self._watchdog.stdin.close()
-        if self._watchdog.wait() != 0:  # somebody killed it, so its work is ours
+        if self._watchdog.wait() != 0:  # the watchdog was killed, so clean up here
             watchdog.end(self.number, self._grace_s)
             for path in self._to_erase:
                 watchdog.erase(str(path))
@@ -245,11 +245,11 @@ class Group:
         finally:
             os.close(fd)
 
-    def _on_death(self, child: Child, now: float) -> list[str]:
+    def _on_exit(self, child: Child, now: float) -> list[str]:
         status = describe_status(child.process.returncode)
         policy = child.restart
         if policy is None:
-            raise self._given_up(child, f"{child.name} {status}")
+            raise self._fatal_error(child, f"{child.name} {status}")
         tail = last_lines(child.log, 20)
         for text, meaning in policy.expected.items():
             if text in tail:
@@ -263,30 +263,30 @@ class Group:
             child.deaths.popleft()
         if len(child.deaths) >= policy.most_deaths:
             times = f"{len(child.deaths)} times within {policy.within_s:g} s"
-            raise self._given_up(child, f"{child.name} died {times}, last it {status}")
+            raise self._fatal_error(child, f"{child.name} crashed {times}, and last {status}")
         delay_s = min(policy.first_delay_s * 2 ** (len(child.deaths) - 1), policy.longest_delay_s)
         child.again_at = now + delay_s
-        return [f"{child.name} {status}, starting it again in {delay_s:g} s"]
+        return [f"{child.name} {status}, restarting in {delay_s:g} s"]
 
-    def _given_up(self, child: Child, what: str) -> ProcessError:
+    def _fatal_error(self, child: Child, what: str) -> ProcessError:
         lines = " / ".join(last_lines(child.log, 3).splitlines())
         return ProcessError(f"{what}: {lines or 'it printed nothing'}", hint=f"read {child.log}")
 
 
 def describe_status(returncode: int) -> str:
-    """How a process ended, in words.
+    """Describe a process's return code.
 
     Example:
         >>> describe_status(1), describe_status(-9)
-        ('ended with status 1', 'was ended by SIGKILL')
+        ('exited with status 1', 'was killed by SIGKILL')
     """
     if returncode < 0:
-        return f"was ended by {signal.Signals(-returncode).name}"
-    return f"ended with status {returncode}"
+        return f"was killed by {signal.Signals(-returncode).name}"
+    return f"exited with status {returncode}"
 
 
 def last_lines(path: Path, count: int) -> str:
-    """The last lines of a log that are not empty; an empty text if there is no such file."""
+    """Return the last non-empty lines of a log, or an empty string if the file does not exist."""
     try:
         with path.open("rb") as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))
@@ -298,10 +298,10 @@ def last_lines(path: Path, count: int) -> str:
 
 
 def environment(*, home: Path, threads: int | None = None, extra: Mapping[str, str] | None = None) -> dict[str, str]:
-    """The environment of Flower's processes: ours, with what makes them quiet, offline and findable.
+    """Return the environment for Flower's processes, with telemetry, downloads and loopback proxying disabled.
 
     Args:
-        home: Where Flower keeps what it unpacks (``FLWR_HOME``).
+        home: The value of ``FLWR_HOME``, where Flower unpacks apps.
         threads: Compute threads of each process, unless ``OMP_NUM_THREADS`` is set already.
         extra: More variables; no secrets, because children inherit them.
     """
@@ -312,7 +312,7 @@ def environment(*, home: Path, threads: int | None = None, extra: Mapping[str, s
     env["FLWR_TELEMETRY_ENABLED"] = "0"
     env["FLWR_DISABLE_UPDATE_CHECK"] = "1"
     env["FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION"] = "1"
-    # Only the start of a run waits for such a look, and each costs SuperLink several milliseconds.
+    # Only the start of a run waits for this poll, and each poll costs SuperLink several milliseconds.
     env["FLWR_SUPEREXEC_TASK_POLL_INTERVAL"] = "1"
     env["PYTHONUNBUFFERED"] = "1"
     env["NO_PROXY"] = env["no_proxy"] = without_proxy(env)
@@ -323,7 +323,7 @@ def environment(*, home: Path, threads: int | None = None, extra: Mapping[str, s
 
 
 def without_proxy(env: Mapping[str, str]) -> str:
-    """The hosts to reach directly, as ``NO_PROXY`` lists them: those of ``env``, and this machine.
+    """Return the ``NO_PROXY`` value of ``env``, extended by the loopback addresses.
 
     Example:
         >>> without_proxy({"no_proxy": "intranet"})
@@ -334,24 +334,24 @@ def without_proxy(env: Mapping[str, str]) -> str:
 
 
 def python(module: str, *arguments: str) -> list[str]:
-    """The command line of a module of ours as a process; what lies in the folder that it starts in is not imported."""
+    """Return the command that runs a module, without the working directory on ``sys.path``."""
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
 def program(name: str, *, hint: str = "install fedfleet with its dependencies") -> str:
-    """The path of a program: one that this install brought, or with a hint of its own one of the system.
+    """Return the path of a program, searching this installation's scripts before ``PATH``.
 
     Raises:
-        ProcessError: If it is not there.
+        ProcessError: If it is not found.
     """
     path = shutil.which(name, path=os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", "")]))
     if path is None:
-        raise ProcessError(f"no program {name}", hint=hint)
+        raise ProcessError(f"program {name} was not found", hint=hint)
     return path
 
 
-def _shorten(log: Path) -> None:
-    """Start a log anew when it has grown too long, keeping one earlier part beside it."""
+def _rotate_log(log: Path) -> None:
+    """Truncate a log that has grown too large, and keep its content in one ``.1`` file."""
     try:
         if log.stat().st_size > LONGEST_LOG_BYTES:
             earlier = log.with_suffix(log.suffix + ".1")
@@ -364,10 +364,10 @@ def _shorten(log: Path) -> None:
 
 @contextlib.contextmanager
 def ending_politely() -> Iterator[None]:
-    """Be ended by SIGTERM and by a closed terminal as by Ctrl-C, so that everything is cleared away.
+    """Raise ``KeyboardInterrupt`` on SIGINT, SIGTERM and SIGHUP, so that cleanup code runs.
 
-    A script's shell has what it starts in the background ignore Ctrl-C, which would then end nothing at all. A closed
-    terminal is ignored where ``nohup`` asked for that.
+    SIGINT is included because shell scripts start background jobs with it ignored. SIGHUP stays ignored under
+    ``nohup``.
     """
     numbers = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:

@@ -1,6 +1,6 @@
-"""Folders that come with fedfleet beside its code: the examples and the Helm charts.
+"""Locates the examples and Helm charts that are distributed with fedfleet.
 
-In a clone of the repository they lie beside ``fl``; an installed package has copies of them, made by ``setup.py``.
+In a clone they are next to ``fl``. An installed package contains copies, made by ``setup.py``.
 """
 
 from __future__ import annotations
@@ -13,18 +13,20 @@ HERE = Path(__file__).parents[1]
 
 
 def folder(name: str) -> Path:
-    """Where ``helm`` or ``examples`` lies.
+    """Return the path of ``helm`` or ``examples``.
 
     Raises:
-        StorageError: If this install was made without it.
+        StorageError: If this installation does not include it.
     """
     for place in (HERE / "carried_folders" / name, HERE.parent / name):
         if place.is_dir():
             return place
-    raise StorageError(f"this install of fedfleet has no folder {name}", hint="install it anew from the repository")
+    raise StorageError(
+        f"this installation of fedfleet has no {name} directory", hint="reinstall it from the repository"
+    )
 
 
 def names(name: str) -> list[str]:
-    """What a folder holds that can be asked for by name: folders with a README, or with a chart."""
+    """List the examples or charts in a directory: its subdirectories with a README or a Chart.yaml."""
     marks = ("README.md", "Chart.yaml")
     return sorted(path.name for path in folder(name).iterdir() if any((path / mark).is_file() for mark in marks))

@@ -18,7 +18,10 @@ app = typer.Typer()
 @app.command()
 def api(
     beside: Annotated[
-        str, typer.Option("--beside", metavar="URL", help="URL of the main control plane: https://HOST:8444.")
+        str,
+        typer.Option(
+            "--control-plane", "--beside", metavar="URL", help="URL of the main control plane: https://HOST:8444."
+        ),
     ],
     listen: Annotated[
         str, typer.Option(metavar="HOST:PORT", help="Listen address. [dim]default: control.listen of server.toml[/]")
@@ -31,7 +34,7 @@ def api(
     PostgreSQL store. Any replica can serve any request, and live events reach the clients of all replicas.
     """
     if not beside.startswith(("https://", "http://")):
-        raise ConfigError(f"--beside is {beside[:100]!r}, which is not a control plane URL", hint="https://HOST:8444")
+        raise ConfigError(f"--control-plane is {beside[:100]!r}, which is not a URL", hint="https://HOST:8444")
     from server.control_room.process import run_api
 
     with ending_politely(), contextlib.suppress(KeyboardInterrupt):

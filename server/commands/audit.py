@@ -23,7 +23,7 @@ BY_HAND = "record the last chain hash outside the centre, and check it later wit
 
 @app.command("list")
 def list_rows(
-    who: Annotated[str, typer.Option(help="Only changes by this user.")] = "",
+    who: Annotated[str, typer.Option("--user", "--who", help="Only changes by this user.")] = "",
     action: Annotated[str, typer.Option(help="Only this action, such as run.stop, or run for all run actions.")] = "",
     subject: Annotated[str, typer.Option(help="Only changes to this run, site or user.")] = "",
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of entries.")] = 50,

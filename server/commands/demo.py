@@ -32,7 +32,7 @@ def demo(
     home = choose_home(home)
     console.say(f"starting a SuperLink and {sites} sites in {home}")
     memory.collect_seldom()
-    with console.busy("still loading"):
+    with console.busy("importing Flower and torch"):
         from server.commands.demo_run import run_demo
     result = run_demo(sites=sites, rounds=rounds, seed=seed, home=home, secagg=not no_secagg)
     memory.leave_at_exit()

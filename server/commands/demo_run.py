@@ -56,8 +56,8 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
     federation_config = FederationConfig(home=home, sites=sites, data=data, shares_imports=True)
     with ending_politely(), _background_baseline(config) as central:
         with contextlib.ExitStack() as ends:
-            with console.busy("still starting"):
-                federation = ends.enter_context(LocalFederation(federation_config, say=console.say))
+            with console.busy("starting the federation") as progress:
+                federation = ends.enter_context(LocalFederation(federation_config, say=console.say, progress=progress))
             with Client.of_home(federation.server.path) as client:
                 journal = federation.runs / client.start_run(config=config.to_dict())
             seen = "only the sum of the updates" if secagg else "each site's update"

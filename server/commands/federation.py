@@ -57,7 +57,7 @@ def up(
     check_exists(data)
     home = choose_home(home)
     console.say(f"starting a SuperLink and {sites} sites in {home}")
-    with console.busy("still loading"):
+    with console.busy("importing Flower"):
         from fl.data.partitioning import SplitConfig
         from server.flower.fab import parse_overrides
         from server.local import FederationConfig, LocalFederation
@@ -76,8 +76,8 @@ def up(
     overrides = parse_overrides([node_config]) if node_config else {}
     config = FederationConfig(home=home, sites=sites, port=port, data=shards, node_config=overrides)
     with ending_politely(), contextlib.ExitStack() as ends:
-        with console.busy("still starting"):
-            federation = ends.enter_context(LocalFederation(config, say=console.say))
+        with console.busy("starting the federation") as progress:
+            federation = ends.enter_context(LocalFederation(config, say=console.say, progress=progress))
         if as_json:
             console.print_json(federation.as_dict())
         console.say(f"the control plane is at {federation.control_room}")

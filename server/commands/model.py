@@ -137,7 +137,8 @@ def download(
 def evaluate(
     reference: AnyModel,
     beside: Annotated[
-        str | None, typer.Option(metavar="MODEL", help="A second model to evaluate on the same data.")
+        str | None,
+        typer.Option("--against", "--beside", metavar="MODEL", help="A second model to evaluate on the same data."),
     ] = None,
     sites: Sites = "",
     secagg: Masked = False,

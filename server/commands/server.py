@@ -164,7 +164,10 @@ def roster(
 @app.command("rotate-ca")
 def rotate_ca(
     at_once: Annotated[
-        bool, typer.Option("--at-once", help="Distrust the old CA immediately; every site must enrol again.")
+        bool,
+        typer.Option(
+            "--immediately", "--at-once", help="Distrust the old CA immediately; every site must enrol again."
+        ),
     ] = False,
     home: HomeOption = None,
 ) -> None:
@@ -234,7 +237,7 @@ def restore(
 @app.command()
 def notify(
     is_trial: Annotated[
-        bool, typer.Option("--try", help="Send each recipient a test notification and show the response.")
+        bool, typer.Option("--test", "--try", help="Send each recipient a test notification and show the response.")
     ] = False,
     home: HomeOption = None,
     as_json: AsJson = False,

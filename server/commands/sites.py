@@ -61,7 +61,9 @@ def approve(
     fingerprint: Annotated[
         str | None, typer.Option(help="The fingerprint from the site's owner; approves without a prompt if it matches.")
     ] = None,
-    refuse: Annotated[str | None, typer.Option(metavar="REASON", help="Reject the site with this reason.")] = None,
+    refuse: Annotated[
+        str | None, typer.Option("--reject", "--refuse", metavar="REASON", help="Reject the site with this reason.")
+    ] = None,
     home: HomeOption = None,
     as_json: AsJson = False,
 ) -> None:

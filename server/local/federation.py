@@ -104,6 +104,7 @@ class LocalFederation:
     Args:
         config: The federation's settings.
         say: Called with each progress message.
+        progress: Called with the current start-up stage, its index and the number of stages.
 
     Raises (on entering):
         BusyError: If the state directory or the port is in use, or ``server/`` belongs to a standalone centre.
@@ -111,7 +112,13 @@ class LocalFederation:
         TaskError, ConfigError: If the data cannot be partitioned among the sites.
     """
 
-    def __init__(self, config: FederationConfig, *, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        config: FederationConfig,
+        *,
+        say: Callable[[str], None],
+        progress: Callable[[str, int, int], None] = lambda *_: None,
+    ) -> None:
         self.config = config
         self.home = config.home.resolve()
         self.control: Control
@@ -119,7 +126,7 @@ class LocalFederation:
         """URL of the control plane."""
         self.sites: dict[str, int] = {}
         """Node id of each site, by name."""
-        self._say = say
+        self._say, self._progress = say, progress
         self._ends = contextlib.ExitStack()
         self._group: Group
         self._examples: list[int] | None = None
@@ -210,14 +217,17 @@ class LocalFederation:
             directories = [self._site_home(name) / "data" for name in names]
             self._examples = shards.write(self.config.data, directories)
             step("the data is partitioned among the sites")
+        self._progress("starting SuperLink and the gateway", 1, 4)
         self.control = ends.enter_context(supervisor.start(self._group, self.server, say=self._say))
         step("SuperLink and gateway are ready")
         with contextlib.closing(Registrar(self.server)) as registrar:
             flower_nodes.unregister_unknown(registrar.registry, self.control)
             registrar.apply()  # otherwise sites that enrolled early would wait for the gateway's next sync
         supervisor.start_control_room(self._group, self.server)
+        self._progress("waiting for the sites", 2, 4)
         self._wait(lambda: self._all_online(names), "bringing all sites online", tick_s=0.3)
         step("all sites are online")
+        self._progress("waiting for the control plane", 3, 4)
         self.control_room = supervisor.wait_for_control_room(self._group, self.server, say=self._say)
         task = self.config.data.task if self.config.data else None
         self._facts = write_facts(home, self.control.address, self.server, task=task, sites=self.sites)
