@@ -1,5 +1,5 @@
-# Thin names; each prints the command that works without make.
-# PYTHON picks the interpreter (3.11 or newer); everything is installed into .venv, once.
+# Each target prints the command that it runs, which also works without make.
+# PYTHON selects the interpreter (3.11 or newer). The first target that needs .venv creates it.
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$p && break; done)
@@ -10,12 +10,12 @@ INSTALLED := .venv/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo test test-all test-cluster flower lint format types benchmarks charts proto constraints clean
+.PHONY: help install demo docs test test-all test-cluster flower lint format types benchmarks charts proto constraints clean
 
-help:  ## list what there is
+help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-12s %s\n", $$1, $$2}'
 
-install: $(INSTALLED)  ## make .venv and install everything into it
+install: $(INSTALLED)  ## create .venv and install fedfleet with its development dependencies
 
 $(INSTALLED): pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" || { echo "make: Python 3.11 or newer is needed; name it: make PYTHON=/path/to/python3.12" >&2; exit 2; }
@@ -25,23 +25,35 @@ $(INSTALLED): pyproject.toml constraints.txt
 	@touch $(INSTALLED)
 	@echo "==> installed; next time this is skipped"
 
-demo: $(INSTALLED)  ## a real federation on this computer: three sites learn handwritten digits
+demo: $(INSTALLED)  ## train on handwritten digits with a real federation of three local sites
 	@echo "==> fl demo (without make: .venv/bin/fl demo)"
 	@$(BIN)/fl demo
 
-test: $(INSTALLED)  ## the fast suite, in under 3 minutes
+MERMAID_VERSION := 11.17.2
+# The site includes Mermaid if npm is available; otherwise browsers load it from a CDN.
+.venv/.installed-docs: $(INSTALLED)
+	$(BIN)/python .ci/install.py docs
+	-cd .venv && npm pack --silent mermaid@$(MERMAID_VERSION) && \
+		tar -xzf mermaid-$(MERMAID_VERSION).tgz --strip-components 2 package/dist/mermaid.min.js && rm mermaid-*.tgz
+	@touch $@
+
+docs: .venv/.installed-docs  ## build the documentation site in build/site; fails on broken links
+	$(BIN)/mkdocs build --strict
+	@echo "==> built; to browse and search it: python3 -m http.server --bind 127.0.0.1 -d build/site"
+
+test: $(INSTALLED)  ## run the fast tests, in under 3 minutes
 	$(BIN)/pytest -q -n 2 --dist worksteal --ignore tests/e2e -m "not (variant or heavy or cluster or gpu)"
 
-test-all:  ## every test and check that this machine can run
+test-all:  ## run every test and check that this machine supports
 	@bash .ci/run
 
-test-cluster: $(INSTALLED)  ## the tests on a genuine Kubernetes; root on Debian 12
+test-cluster: $(INSTALLED)  ## run the tests on a real Kubernetes; needs root on Debian 12
 	@bash .ci/cluster
 
-flower: $(INSTALLED)  ## try a version of Flower: make flower VERSION=1.42.0
+flower: $(INSTALLED)  ## test another version of Flower: make flower VERSION=1.42.0
 	$(BIN)/python -m tests.support.flower_versions $(VERSION)
 
-lint: $(INSTALLED)  ## ruff, import contracts, mypy --strict, spelling
+lint: $(INSTALLED)  ## run ruff, the import contracts, mypy --strict and codespell
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
@@ -49,11 +61,11 @@ lint: $(INSTALLED)  ## ruff, import contracts, mypy --strict, spelling
 	$(BIN)/mypy tests/support/selection.py
 	$(BIN)/codespell fl server edge simulations docs benchmarks examples README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md SECURITY.md
 
-format: $(INSTALLED)  ## let ruff write the code its way
+format: $(INSTALLED)  ## format the code and apply ruff's fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-benchmarks: $(INSTALLED)  ## the numbers of the README, measured side by side
+benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.md
 	$(BIN)/python -m benchmarks.rounds
 	$(BIN)/python -m benchmarks.data
 	$(BIN)/python -m benchmarks.measure
@@ -67,18 +79,18 @@ benchmarks: $(INSTALLED)  ## the numbers of the README, measured side by side
 	$(BIN)/python -m benchmarks.control
 	test "$$(id -u)" -ne 0 || $(BIN)/python -m benchmarks.fleet
 
-charts: $(INSTALLED)  ## values, schemas, references and golden files of the Helm charts, regenerated
+charts: $(INSTALLED)  ## regenerate the Helm charts' values, schemas, references and golden files
 	$(BIN)/python helm/make.py
 	$(BIN)/python helm/golden.py
 
-proto:  ## generate fl/link/*_pb2* from link.proto, in an environment of its own
+proto:  ## generate fl/link/*_pb2* from link.proto, in a separate environment
 	test -x .fedfleet/proto/bin/python || $(PYTHON) -m venv .fedfleet/proto
 	.fedfleet/proto/bin/python -m pip install --disable-pip-version-check -q grpcio-tools==1.81.1 mypy-protobuf==5.1.0
 	PATH=.fedfleet/proto/bin:$$PATH .fedfleet/proto/bin/python -m grpc_tools.protoc -I. --python_out=. --grpc_python_out=. \
 		--mypy_out=. --mypy_grpc_out=. fl/link/link.proto
 
-constraints:  ## resolve all versions again into constraints.txt
-	rm -rf .venv && $(PYTHON) -m venv .venv && $(BIN)/pip install -e '.[dev]'
+constraints:  ## update the pinned versions in constraints.txt
+	rm -rf .venv && $(PYTHON) -m venv .venv && $(BIN)/pip install -e '.[dev,docs]'
 	{ head -2 constraints.txt; $(BIN)/pip list --format=freeze | grep -viE '^(fedfleet|pip|setuptools)=' | sed 's/+cpu//' | sort -f; } > constraints.new
 	mv constraints.new constraints.txt
 

@@ -1,4 +1,4 @@
-"""Has the package carry charts and examples, which lie beside it in the repository; all else is in pyproject.toml."""
+"""Adds the Helm charts and examples to the built package. All other settings are in pyproject.toml."""
 
 from pathlib import Path
 from shutil import copytree, ignore_patterns
@@ -8,10 +8,10 @@ from setuptools.command.build_py import build_py
 
 
 class BuildWithFolders(build_py):
-    """Copies the folders of ``fl.system.resources`` to where that module looks for them."""
+    """Copies the charts and examples to the directory in which ``fl.system.resources`` finds them."""
 
     def run(self) -> None:
-        """Build as ever, and then copy; an editable install has the repository itself."""
+        """Build, then copy the directories. An editable install uses those in the repository."""
         super().run()
         if self.editable_mode:
             return

@@ -1,7 +1,7 @@
-"""Install this clone and all that its tests need into the environment of the Python that runs this.
+"""Install this clone into the current Python environment: ``install.py [EXTRA]``, by default with the extra ``dev``.
 
-uv does it in a fifth of pip's time, but knows nothing of pip's settings: it is told from where pip takes packages.
-Where uv can't, pip does it.
+uv needs a fifth of pip's time but ignores pip's configuration, so the index settings are passed to it as environment
+variables. If uv fails, pip is used.
 """
 
 import ast
@@ -11,8 +11,7 @@ import sys
 from pathlib import Path
 
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
-WANTED = ["-c", "constraints.txt", "-e", ".[dev]"]
-AS_UV_CALLS_IT = {
+UV_VARIABLES = {
     "index-url": ("UV_DEFAULT_INDEX", " "),
     "extra-index-url": ("UV_INDEX", " "),
     "find-links": ("UV_FIND_LINKS", ","),
@@ -21,33 +20,34 @@ AS_UV_CALLS_IT = {
     "proxy": ("ALL_PROXY", " "),
     "cert": ("SSL_CERT_FILE", " "),
 }
-"""Settings of pip, the variables in which uv 0.12 takes them, and what is between several values."""
+"""By pip setting, the equivalent environment variable of uv 0.12 and its separator for multiple values."""
 
 
 def settings_for_uv(listed: str) -> dict[str, str]:
-    """Variables for uv from what ``pip config list`` prints; those of the environment come first there, and count."""
+    """Convert the output of ``pip config list`` to uv's variables. The first occurrence of a setting wins."""
     found: dict[str, str] = {}
     for line in listed.splitlines():
         key, _, value = line.partition("=")
-        variable, between = AS_UV_CALLS_IT.get(key.rpartition(".")[2], ("", ""))
+        variable, between = UV_VARIABLES.get(key.rpartition(".")[2], ("", ""))
         if variable:
             found.setdefault(variable, between.join(ast.literal_eval(value).split()))
-    # pip takes the best version of all indexes, and so must uv, or other versions are installed than were tried.
+    # pip picks the best version across all indexes. uv must do the same, or it would install untested versions.
     return {"UV_INDEX_STRATEGY": "unsafe-best-match", **found}
 
 
 def main() -> int:
-    """Install; the exit status of the installer."""
+    """Install, and return the installer's exit status."""
+    wanted = ["-c", "constraints.txt", "-e", f".[{sys.argv[1] if sys.argv[1:] else 'dev'}]"]
     listed = subprocess.run([*PIP, "config", "list"], capture_output=True, text=True, check=True).stdout
     environment = {**settings_for_uv(listed), **os.environ, "VIRTUAL_ENV": sys.prefix}
     uv = Path(sys.executable).with_name("uv")
     has_uv = not subprocess.run([*PIP, "install", "-q", "--no-compile", "-c", "constraints.txt", "uv"]).returncode
-    if has_uv and not subprocess.run([uv, "pip", "install", *WANTED], env=environment).returncode:
+    if has_uv and not subprocess.run([uv, "pip", "install", *wanted], env=environment).returncode:
         return 0
-    sys.stdout.write("==> uv could not; pip takes some minutes\n")
+    sys.stdout.write("==> uv failed; using pip, which takes a few minutes\n")
     sys.stdout.flush()
-    # All 20,000 files here would take a minute or two to compile; Python does it with those that are imported.
-    return subprocess.run([*PIP, "install", "--no-compile", "--progress-bar", "on", *WANTED]).returncode
+    # Compiling all 20,000 files would take a minute or two; Python compiles them on first import instead.
+    return subprocess.run([*PIP, "install", "--no-compile", "--progress-bar", "on", *wanted]).returncode
 
 
 if __name__ == "__main__":

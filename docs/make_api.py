@@ -1,6 +1,6 @@
-"""Writes the table of the API's routes in ``docs/reference/api.md`` from its own OpenAPI document.
+"""Generates the route table of ``docs/reference/api.md`` from the OpenAPI schema.
 
-``python docs/make_api.py`` brings the page up to date; a test fails when it is not.
+Run ``python docs/make_api.py`` to update the page. A test fails if it is outdated.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ BEGIN, END = "<!-- begin routes -->\n", "<!-- end routes -->"
 
 
 def made() -> str:
-    """The page as it should be."""
+    """Return the up-to-date text of the page."""
     before, _, rest = PAGE.read_text(encoding="utf-8").partition(BEGIN)
     _, _, after = rest.partition(END)
     return f"{before}{BEGIN}\n{_routes()}\n\n{END}{after}"
 
 
 def _routes() -> str:
-    # The document needs none of what a control room works with.
+    # The schema does not depend on the app's store or other services.
     nothing: Any = None
     document = create_app(home=nothing, store=nothing, actions=nothing, live=nothing).openapi()
-    rows = ["| | what | with |", "| --- | --- | --- |"]
+    rows = ["| route | description | parameters |", "| --- | --- | --- |"]
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
             words = operation["description"].split("\n\n")[0].replace("\n", " ")

@@ -1,7 +1,7 @@
-"""Writes the parts of the reference that stand in the code already: keys, commands, errors, events.
+"""Generates the reference tables from the code: configuration keys, commands, errors and events.
 
-``python docs/make_reference.py`` brings the pages up to date; a test fails when one is not. Each part lies between two
-marks in its page, ``<!-- begin NAME -->`` and ``<!-- end NAME -->``; everything around them is written by hand.
+Run ``python docs/make_reference.py`` to update the pages; a test fails if one is outdated. Each generated part is between
+the markers ``<!-- begin NAME -->`` and ``<!-- end NAME -->``; everything around them is written by hand.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from edge.policy import Policy
 from edge.runner.pods.config import PodConfig
 from fl import console, errors
 from fl.cli import build
-from fl.config import field_docs, names, toml
+from fl.commands.help import documented_names
+from fl.config import DOCUMENTED_KEYS, field_docs, names, toml
 from fl.errors import FLError
 from fl.journal.events import KINDS
 from fl.report.prices import Prices
@@ -51,71 +52,71 @@ from simulations.world.devices import AVAILABILITY, DEVICES, LINKS
 REFERENCE = Path(__file__).parent / "reference"
 
 FIELDS: Mapping[str, str] = {
-    "agreed": "with `[data]`: keys of `[task]` that hold at all sites, as the header of each model has them",
+    "agreed": "with `[data]`: the `[task]` keys that apply at all sites, as stored in each model's header",
     "at": "`sites` or `centre`",
-    "attempt": "which try at the round, from 1",
+    "attempt": "the attempt at the round, from 1",
     "base": "SHA-256 of the frozen tensors, which stay at the sites",
-    "base_bytes": "how large these are",
-    "because": "why now, in words",
-    "clipped": "how many elements of updates were cut at `secagg.clip`",
-    "code": "one word for programs, see below",
-    "cohort": "who is asked, sorted",
+    "base_bytes": "size of the frozen tensors",
+    "because": "why the round closed",
+    "clipped": "number of update elements that were clipped at `secagg.clip`",
+    "code": "machine-readable failure code; see below",
+    "cohort": "the sampled sites, sorted",
     "config_digest": "SHA-256 of `config.json`",
     "counts": "examples of each class, in the order of the model's outputs",
-    "deadline_s": "how long the attempt lasts at most",
-    "digest": "of the file: SHA-256, and CRC-32 (`crc32:…`) of a single site's update",
-    "dropped": "sites that were lost on the way to the sum",
+    "deadline_s": "maximum duration of the attempt",
+    "digest": "the file's SHA-256, or CRC-32 (`crc32:…`) for a single site's update",
+    "dropped": "sites that dropped out before the sum was complete",
     "each_s": "with `round.work`: seconds from the request to each site's masked update",
-    "effort": "with `round.work` and `[secagg]`: how many times `training.epochs` each site does",
-    "epsilon": "what the run has told so far, at most",
+    "effort": "with `round.work` and `[secagg]`: each site's work as a multiple of `training.epochs`",
+    "epsilon": "upper bound on the run's privacy loss so far",
     "fedfleet": "version that wrote it",
     "fingerprint": "of the site's data, if its [split](../how-to/evaluation-split.md) is not stable",
-    "fold_s": "seconds that the fold took",
+    "fold_s": "aggregation time in seconds",
     "format": "version of the journal's format",
-    "host": "name of the machine",
-    "landed": "how many updates there are",
+    "host": "host name",
+    "landed": "number of updates received",
     "late_from": "with `round.count_late`: the round for which a late update was made",
-    "line": "number of the line",
+    "line": "line number",
     "metrics": "means over the examples, by name",
     "missing": "sites of the cohort without an update",
-    "model_digest": "SHA-256 of the model that is sent out, or of the one that was made",
-    "num_examples": "how many examples are behind it, as sites say",
-    "online": "how many sites could have been asked",
-    "open_until_s": "with `round.open_for_s`: until when sites are asked, seconds since 1970",
-    "parameters": "how many numbers the model has",
+    "model_digest": "SHA-256 of the model that is sent, or of the new model",
+    "num_examples": "number of examples, as reported by the sites",
+    "online": "number of available sites",
+    "open_until_s": "with `round.open_for_s`: Unix time until which sites are asked",
+    "parameters": "number of model parameters",
     "phase": "`initialise`, `train`, `evaluate`, `secagg` or `measure`",
-    "pid": "number of the process",
+    "pid": "process ID",
     "query_digest": "SHA-256 of the encoded query",
     "question": "`readiness`, `statistics`, `evaluation`, `vote`, or `moments` for `[data]`",
-    "quorum": "how few updates still make the round",
-    "reason": "one line for people",
+    "quorum": "minimum number of updates",
+    "reason": "human-readable message",
     "receipt_digest": "SHA-256 of the round's receipt",
-    "report": "what the training cost: device, precision, samples a second, peak memory, time, CPU time, energy",
-    "rho": "what one answer costs: see [notation](../notation.md)",
+    "report": "resource use of training: device, precision, samples per second, peak memory, time, CPU time, energy",
+    "rho": "zCDP cost of one reply; see [notation](../notation.md)",
     "round": "number of the round, from 1; 0 for the initial model",
-    "rounds": "how many rounds are wanted",
+    "rounds": "number of planned rounds",
     "run": "name of the run",
-    "seed": "of the run, or of the round",
-    "site": "whose it is",
-    "sites": "how many sites answered, 1 for the centre; in `stage_closed`, which",
-    "size_bytes": "how large the update is, or what was cut off",
+    "seed": "seed of the run or round",
+    "site": "the site's ID",
+    "sites": "number of sites that replied, 1 for the centre; in `stage_closed`, their IDs",
+    "size_bytes": "size of the update, or of the truncated data",
     "source": "a path, or the site that made it",
     "split": "the train/evaluation split method; absent for `position`",
     "stage": "stage of secure aggregation",
     "state_digests": "SHA-256 of each vector of the strategy's state, by name",
     "status": "`completed`, `failed` or `stopped`",
     "step": "position of a sum in its workflow, from 1",
-    "sums": "what metrics of `[evaluation]` are made of, by name; there only if the run file asks for some",
-    "survivors": "whose updates are folded, sorted",
+    "sums": "the sums behind the metrics of `[evaluation]`, by name; only if the run file requests such metrics",
+    "survivors": "sites whose updates are aggregated, sorted",
     "undefined": "the cause of each metric that the evaluation set cannot define",
-    "until_s": "when its owner allows work again, seconds since 1970",
+    "until_s": "Unix time at which the site's policy allows work again",
     "waited_s": "seconds from the request to the reply",
     "warnings": "about the data or the run; they contain no value of a record",
-    "work": "with `round.work`: epochs, and batches of each, by site; others train as the run file says",
+    "work": "with `round.work`: epochs and batches per epoch, by site; other sites follow the run file",
     "workflow": "`measure`, or `evaluation` for the last model of a run with `[secagg]`",
-    "wanted": "the round closes when so many have answered",
+    "wanted": "number of replies that closes the round",
 }
-"""What each field of an event means; a field that is not here cannot be written down."""
+"""The description of each event field. Generation fails for a field that is missing here."""
 
 SECONDS: Mapping[str, int] = {
     "first-steps": 2,
@@ -131,12 +132,12 @@ SECONDS: Mapping[str, int] = {
     "thousand-sites": 12,
     "unequal-sizes": 2,
 }
-"""What a scenario that ships takes, measured; one that is not here cannot be written down."""
+"""The measured run time of each built-in scenario. Generation fails for a scenario that is missing here."""
 
 WORDS: Mapping[Any, str] = {
-    int: "whole number",
+    int: "integer",
     float: "number",
-    str: "text",
+    str: "string",
     bool: "true or false",
     Path: "path",
     types.NoneType: "",
@@ -145,12 +146,12 @@ WORDS: Mapping[Any, str] = {
 
 
 def stale() -> list[Path]:
-    """Pages that do not say what the code says."""
+    """Return the pages that are outdated."""
     return [path for path, text in _pages() if path.read_text(encoding="utf-8") != text]
 
 
 def main() -> None:
-    """Bring all pages up to date."""
+    """Update all pages."""
     for path, text in list(_pages()):
         if path.read_text(encoding="utf-8") != text:
             path.write_text(text, encoding="utf-8")
@@ -201,11 +202,11 @@ def _names() -> str:
 def _file_limits() -> str:
     limits = {
         "size": f"{toml.MOST_BYTES >> 20} MiB",
-        "tables and lists within each other, parts of a dotted key": f"{toml.MOST_DEPTH}",
-        "values of a YAML file, those that aliases repeat counted each time": f"{toml.MOST_VALUES:,}",
-        "length of a number, or of a word without quotes in TOML": f"{toml.MOST_LETTERS:,}",
+        "nesting depth of tables, lists and dotted keys": f"{toml.MOST_DEPTH}",
+        "values in a YAML file, after expanding aliases": f"{toml.MOST_VALUES:,}",
+        "length of a number, or of an unquoted word in TOML": f"{toml.MOST_LETTERS:,}",
     }
-    return _table(("what", "at most"), limits.items())
+    return _table(("limit", "maximum"), limits.items())
 
 
 # ---- the run file ----
@@ -217,7 +218,7 @@ def _run_file() -> str:
 
 def _server_file() -> str:
     addresses = next(_key_rows(ServerConfig))  # the one key outside of tables, which comes first
-    top = _table(("key", "type", "default", "range", "what it is"), [addresses])
+    top = _table(("key", "type", "default", "range", "description"), [addresses])
     hints = typing.get_type_hints(ServerConfig)
     here = [name for name, hint in hints.items() if dataclasses.is_dataclass(hint) and hint is not GatewayConfig]
     return f"{top}\n\n{_sections(ServerConfig, here)}"
@@ -228,7 +229,7 @@ def _policy() -> str:
 
 
 def _sections(cls: type, names: Iterable[str]) -> str:
-    """A section for each of some tables of a file; a list of tables has two brackets."""
+    """Return one section for each named table of a TOML file."""
     docs, hints = field_docs(cls), typing.get_type_hints(cls)
     sections = []
     for name in names:
@@ -252,7 +253,7 @@ def _tasks() -> str:
 
 
 def _strategies() -> str:
-    columns = ("strategy", "key", "type", "default", "range", "what it is")
+    columns = ("strategy", "key", "type", "default", "range", "description")
     rows = []
     for name, cls in STRATEGIES.items():
         keys = list(_key_rows(cls)) or [("–", "", "", "", "no options")]
@@ -261,18 +262,19 @@ def _strategies() -> str:
 
 
 def _keys(cls: type) -> str:
-    return _table(("key", "type", "default", "range", "what it is"), _key_rows(cls))
+    return _table(("key", "type", "default", "range", "description"), _key_rows(cls))
 
 
 def _key_rows(cls: type) -> Iterator[tuple[str, str, str, str, str]]:
     docs, hints, ranges = field_docs(cls), typing.get_type_hints(cls), _ranges(cls)
     for field in dataclasses.fields(cls):
         default = "required" if _is_required(field) else _value(_default(field))
-        yield f"`{field.name}`", _type(hints[field.name]), default, ranges.get(field.name, ""), docs[field.name]
+        key = DOCUMENTED_KEYS.get(field.name, field.name)
+        yield f"`{key}`", _type(hints[field.name]), default, ranges.get(key, ""), docs[field.name]
 
 
 def _ranges(cls: type) -> dict[str, str]:
-    """What ``__post_init__`` checks with ``check_range`` and ``check_share_or_count``, by key."""
+    """Return each key's range, from the ``check_range`` and ``check_share_or_count`` calls in ``__post_init__``."""
     found: dict[str, str] = {}
     for base in reversed(cls.__mro__):
         if "__post_init__" not in vars(base):
@@ -285,7 +287,7 @@ def _ranges(cls: type) -> dict[str, str]:
             name = call.args[0].value if isinstance(call.args[0], ast.Constant) else ""
             key = str(name).rpartition(".")[2]
             if call.func.id == "check_share_or_count":
-                found[key] = "a share above 0 and at most 1.0, or a count of at least 1"
+                found[key] = "a fraction above 0 and at most 1.0, or a count of at least 1"
             elif call.func.id == "check_range":
                 bounds = (f"{_words(word.arg)} {_bound(word.value, names)}" for word in call.keywords)
                 found[key] = ", ".join(bounds) or "finite"
@@ -357,12 +359,12 @@ def _scenario() -> str:
 
 
 def _shipped() -> str:
-    columns = ("scenario", "what it teaches", "expected", "sites", "rounds", "seconds")
+    columns = ("scenario", "purpose", "expected", "sites", "rounds", "seconds")
     rows = []
     for name, path in shipped().items():
         it = Scenario.from_file(path)
         if name not in SECONDS:
-            raise ValueError(f"say in SECONDS of {__file__} how long {name} takes")
+            raise ValueError(f"add the run time of {name} to SECONDS in {__file__}")
         expected = ", ".join(f"{figure} {bound}".replace("_", " ") for figure, bound in it.scenario.expect.items())
         sizes = (it.population.sites, it.config.run.rounds, SECONDS[name])
         rows.append((f"`{name}`", it.scenario.teaches, expected, *map(str, sizes)))
@@ -401,7 +403,7 @@ def _bundle_file() -> str:
 
 
 def _plain_sections(cls: type, names: Iterable[str]) -> str:
-    """A section a key that is a table, or a list of tables, of a YAML file; tables within them follow."""
+    """Return one section for each key of a YAML file that holds mappings, followed by their nested mappings."""
     hints, docs = typing.get_type_hints(cls), field_docs(cls)
     sections = []
     for name in names:
@@ -440,35 +442,37 @@ def _command(command: click.Command, path: str) -> str:
     if isinstance(command, click.Group):
         subs = sorted(command.commands.items())
         listed = [(f"`{path} {name}`", _plain(sub.help).split("\n", 1)[0]) for name, sub in subs]
-        pieces.append(_table(("command", "what it does"), listed))
+        pieces.append(_table(("command", "description"), listed))
     else:
         usage = " ".join([path, *command.collect_usage_pieces(context)])
         pieces.append(f"```\n{usage}\n```")
     helps = _helps(command)
     rows = [_parameter(parameter, helps) for parameter in command.params if not _is_left_out(parameter)]
     if rows:
-        pieces.append(_table(("argument or option", "default", "what it is"), rows))
+        pieces.append(_table(("argument or option", "default", "description"), rows))
     return "\n\n".join(pieces)
 
 
 def _is_left_out(parameter: click.Parameter) -> bool:
-    """Help itself, and old names that stay."""
+    """Return whether a parameter is ``--help`` or a hidden, deprecated option."""
     return parameter.name == "help" or getattr(parameter, "hidden", False)
 
 
 def _helps(command: click.Command) -> dict[str | None, str]:
     """The help of each parameter, from the function: newer versions of click lose that of arguments."""
     hints = typing.get_type_hints(inspect.unwrap(command.callback), include_extras=True) if command.callback else {}
-    said = {name: hint.__metadata__[0].help for name, hint in hints.items() if hasattr(hint, "__metadata__")}
+    declared = {name: hint.__metadata__[0].help for name, hint in hints.items() if hasattr(hint, "__metadata__")}
     return {
-        parameter.name: said.get(parameter.name or "") or getattr(parameter, "help", None) or ""
+        parameter.name: declared.get(parameter.name or "") or getattr(parameter, "help", None) or ""
         for parameter in command.params
     }
 
 
 def _parameter(parameter: click.Parameter, helps: Mapping[str | None, str]) -> tuple[str, str, str]:
     is_flag = isinstance(parameter, click.Option) and parameter.is_flag
-    names = ", ".join(parameter.opts) if isinstance(parameter, click.Option) else parameter.human_readable_name
+    names = (
+        ", ".join(documented_names(parameter)) if isinstance(parameter, click.Option) else parameter.human_readable_name
+    )
     if parameter.param_type_name == "option":
         names = " / ".join([names, *parameter.secondary_opts])
         if not is_flag:
@@ -506,7 +510,7 @@ def _errors() -> str:
             if sub.__module__ == errors.__name__:
                 yield from rows(sub, depth + 1)
 
-    return _table(("class", "status", "what happened"), rows(FLError, 0))
+    return _table(("class", "status", "description"), rows(FLError, 0))
 
 
 def _events() -> str:
@@ -514,7 +518,7 @@ def _events() -> str:
     for kind, cls in KINDS.items():
         names = ", ".join(f"`{field.name}`" for field in dataclasses.fields(cls))
         rows.append((f"`{kind}`", _one_line(inspect.getdoc(cls) or ""), names))
-    return _table(("event", "what it says", "fields"), rows)
+    return _table(("event", "description", "fields"), rows)
 
 
 def _event_fields() -> str:
@@ -522,10 +526,10 @@ def _event_fields() -> str:
     for cls in KINDS.values():
         for name, hint in typing.get_type_hints(cls).items():
             kinds.setdefault(name, {})[_type(hint)] = None
-    if unsaid := kinds.keys() - FIELDS.keys():
-        raise ValueError(f"say in FIELDS of {__file__} what these are: {', '.join(sorted(unsaid))}")
+    if missing := kinds.keys() - FIELDS.keys():
+        raise ValueError(f"describe these in FIELDS of {__file__}: {', '.join(sorted(missing))}")
     rows = [(f"`{name}`", " or ".join(kinds[name]), FIELDS[name]) for name in sorted(kinds)]
-    return _table(("field", "type", "what it is"), rows)
+    return _table(("field", "type", "description"), rows)
 
 
 # ---- Markdown ----

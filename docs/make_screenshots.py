@@ -1,8 +1,8 @@
-"""Makes the pictures of the dashboard in ``docs/screenshots``: real pages in Chromium, of a store filled from a seed.
+"""Generates the dashboard screenshots in ``docs/screenshots``, from real pages in Chromium.
 
 python docs/make_screenshots.py [NAME …]
 
-Needs Chromium and what ``.[dev]`` brings. What the pages show is drawn from a seed; times are those of today.
+Needs Chromium and the extra ``dev``. The store is filled with seeded sample data, dated today.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ SHOTS: dict[str, tuple[str, str, int, int]] = {
     "models": ("/models", "light", 1180, 760),
     "phone": ("/runs/1", "dark", 390, 844),
 }
-"""A page, its colours, and how many pixels of it are shown."""
+"""By screenshot: the page's path, the colour scheme, and the viewport's width and height."""
 
-MOST_BYTES = 100_000
+MAX_BYTES = 100_000
 VIVID = 60
-"""Least difference of a colour's largest and smallest part that is no grey."""
+"""Minimum difference between the largest and smallest channel of a colour that is not grey."""
 
 
 @contextlib.contextmanager
-def control_room(folder: Path) -> Iterator[str]:
-    """A control room with sites, runs and models, until the block ends; its address."""
+def dashboard(folder: Path) -> Iterator[str]:
+    """Serve a dashboard with sample sites, runs and models; yield its address and an access token."""
     room = rooms.open_room(folder)
     web.install(room.app)
     seeds.fill(room.store, folder / "models", time.time())
@@ -68,25 +68,25 @@ def control_room(folder: Path) -> Iterator[str]:
 
 
 def small(png: bytes) -> bytes:
-    """The same picture with 256 colours: half of them the most frequent, half the most frequent of what is no grey.
+    """Reduce an image to 256 colours: the 128 most frequent, and the 128 most frequent that are not grey.
 
-    A palette by frequency alone would paint the few red and yellow dots, which matter most, in the next grey.
+    A palette by frequency alone would turn the few red and yellow status dots grey.
     """
-    picture = Image.open(io.BytesIO(png)).convert("RGB")
-    counted: Any = sorted(picture.getcolors(1 << 24) or (), reverse=True)
+    image = Image.open(io.BytesIO(png)).convert("RGB")
+    counted: Any = sorted(image.getcolors(1 << 24) or (), reverse=True)
     vivid = [colour for _, colour in counted if max(colour) - min(colour) > VIVID]
     kept = dict.fromkeys([colour for _, colour in counted[:128]] + vivid[:128])
     palette = Image.new("P", (1, 1))
     palette.putpalette([part for colour in kept for part in colour])
     out = io.BytesIO()
-    picture.quantize(palette=palette, dither=Image.Dither.NONE).save(out, "PNG", optimize=True)
+    image.quantize(palette=palette, dither=Image.Dither.NONE).save(out, "PNG", optimize=True)
     return out.getvalue()
 
 
 def main(names: list[str]) -> None:
-    """Make all, or those named."""
+    """Generate the named screenshots, or all of them."""
     FOLDER.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory() as folder, control_room(Path(folder)) as found, launched() as browser:
+    with tempfile.TemporaryDirectory() as folder, dashboard(Path(folder)) as found, launched() as browser:
         address, token = found.split()
         for name in names or SHOTS:
             path, scheme, width, height = SHOTS[name]
@@ -100,7 +100,7 @@ def main(names: list[str]) -> None:
             page.get_by_role("button", name="Sign out").wait_for()
             page.wait_for_timeout(1000)  # parts that are fetched after the page
             content = small(page.screenshot())
-            assert len(content) <= MOST_BYTES, f"{name} has {len(content)} bytes"
+            assert len(content) <= MAX_BYTES, f"{name} has {len(content)} bytes"
             (FOLDER / f"{name}.png").write_bytes(content)
             console.say(f"docs/screenshots/{name}.png: {len(content) / 1000:.0f} KB")
             context.close()

@@ -1,0 +1,80 @@
+"""MkDocs hooks that build the site from the Markdown that GitHub shows, without changing it.
+
+The site mirrors the repository, so relative links work in both. The navigation is the list in ``docs/README.md``. The
+Python API reference has one generated page for each package in ``docs/reference/python-api.md``.
+"""
+
+from __future__ import annotations
+
+import importlib
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+
+ROOT = Path(__file__).resolve().parent.parent
+API_INDEX = "docs/reference/python-api.md"
+PACKAGES = re.findall(r"^## `([\w.]+)`$", (ROOT / API_INDEX).read_text(encoding="utf-8"), re.MULTILINE)
+MERMAID = Path(sys.prefix, "mermaid.min.js")
+"""Downloaded by ``make docs``. Without it, the theme loads Mermaid from a CDN."""
+
+
+def on_config(config: MkDocsConfig) -> None:
+    """Build the navigation, and give headings the anchors that GitHub gives them."""
+    config.nav = [{"Home": "README.md"}, {"Contents": "docs/README.md"}, *_navigation()]
+    config.mdx_configs["toc"]["slugify"] = lambda text, _: re.sub(r"[^\w\- ]", "", text.lower()).replace(" ", "-")
+    if MERMAID.is_file():
+        config.extra_javascript.append(MERMAID.name)
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Replace the content of ``docs_dir`` by the repository's pages, the files they link to, and the API pages."""
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/README.md")]
+    linked = {
+        (page.parent / target).resolve()
+        for page in pages
+        for target in re.findall(r"\]\(([^)#:\s]+)\)", page.read_text(encoding="utf-8"))
+    }
+    site = [file for file in files if file.src_dir != config.docs_dir]
+    for path in sorted({*pages, *filter(Path.is_file, linked)}):
+        site.append(File(path.relative_to(ROOT).as_posix(), str(ROOT), config.site_dir, config.use_directory_urls))
+    site += [File.generated(config, _api_path(package), content=_api_page(package)) for package in PACKAGES]
+    if MERMAID.is_file():
+        site.append(File.generated(config, MERMAID.name, abs_src_path=str(MERMAID)))
+    return Files(site)
+
+
+def on_page_markdown(markdown: str, **_: Any) -> str:
+    """Turn the file name after a code block's language, which GitHub ignores, into the block's title."""
+    return re.sub(r"^( *```\w+) (\S+)$", r'\1 title="\2"', markdown, flags=re.MULTILINE)
+
+
+def _navigation() -> list[dict[str, Any]]:
+    """Return a section for each heading of the index, with the link that starts each of its list items."""
+    sections = []
+    for section in (ROOT / "docs/README.md").read_text(encoding="utf-8").split("\n## ")[1:]:
+        entries: list[dict[str, Any]] = []
+        for title, target in re.findall(r"^\* \[([^\]]+)\]\(([^)]+\.md)\)", section, re.MULTILINE):
+            path = (ROOT / "docs" / target).resolve().relative_to(ROOT).as_posix()
+            packages = [{package: _api_path(package)} for package in PACKAGES]
+            entries.append({title.replace("`", ""): [{"Overview": path}, *packages] if path == API_INDEX else path})
+        sections.append({section.partition("\n")[0]: entries})
+    return sections
+
+
+def _api_path(package: str) -> str:
+    return f"docs/reference/python/{package}.md"
+
+
+def _api_page(package: str) -> str:
+    """Return mkdocstrings directives for the names that a package exports, each resolved to its definition."""
+    module = importlib.import_module(package)
+    lines = [f"# Python API: `{package}`"]
+    for name in module.__all__:
+        value = getattr(module, name)
+        path = f"{value.__module__}.{value.__name__}" if callable(value) else value.__name__
+        lines.append(f"::: {path}\n    options: {{heading: {name}, toc_label: {name}}}")
+    return "\n\n".join(lines)
