@@ -1,4 +1,4 @@
-"""Federations inside one process: the same tasks, strategies, engine and journal as deployment."""
+"""Simulate federations on one machine, with the same tasks, strategies, round engine and journal as a deployment."""
 
 from simulations.run import Progress, simulate
 from simulations.scenario import Scenario

@@ -1,7 +1,7 @@
-"""Run any Flower app, unmodified, on simulated sites: its own ServerApp, strategy and rounds, without Ray.
+"""Run an unmodified Flower app, with its own ServerApp and strategy, on simulated sites and without Ray.
 
-An app that brings its own loop has no journal of ours; what it prints, saves and leaves in its context is its result.
-For tasks and run files of this project, ``simulations.simulate`` runs the deployed round engine.
+Called by ``fl sim run APP`` and exported by ``fl.simulation``. A Flower app has no journal: its result is what it
+prints, saves and leaves in its context. For run files and scenarios, use ``simulations.simulate``.
 """
 
 from __future__ import annotations
@@ -42,40 +42,40 @@ def simulate_app(
     seed: int = 0,
     backend: Backend = "in-process",
 ) -> AppResult:
-    """Run an app of Flower's message API on simulated sites.
+    """Run a Flower Message API app on simulated sites.
 
     Args:
-        app: The directory of its ``pyproject.toml``, or its ServerApp and ClientApp.
-        sites: How many nodes there are; a node's ``node_config`` has its ``partition-id`` and ``num-partitions``.
-        run_config: Other values for keys of the app's run config; for apps given as objects, all of it.
-        workers: Processes that run clients. With 1, they run in this process, when the ServerApp waits for them.
-        threads: Of torch, for a client.
-        seed: What Python's, NumPy's and torch's global generators start from: once for the ServerApp, and anew for
-            each message to a client. Not used by Ray.
+        app: The directory that contains its ``pyproject.toml``, or a ``(ServerApp, ClientApp)`` pair.
+        sites: Number of nodes. Each ``node_config`` contains ``partition-id`` and ``num-partitions``.
+        run_config: Overrides for the app's run config; the whole run config if ``app`` is a pair.
+        workers: Number of client processes. With 1, clients run in this process while the ServerApp waits for them.
+        threads: Number of torch threads per client.
+        seed: Seeds the global generators of Python, NumPy and torch: once for the ServerApp, and again for each
+            message to a client. Ignored by Ray.
         backend: ``in-process``, or ``ray`` for Flower's own simulation, where ``workers`` is the number of CPUs.
 
     Raises:
-        ConfigError: If the directory is no Flower app, a key isn't one of its run config, or a number is impossible.
-        InputError: If it is written for Flower's deprecated API.
-        RunError: If its ServerApp raises. What a ClientApp raises is an error reply, as with Flower.
-        BusyError: If this process simulates an app already.
+        ConfigError: If the directory is not a Flower app, a run config key is unknown, or a number is out of range.
+        InputError: If the app uses Flower's deprecated API.
+        RunError: If the ServerApp raises. An exception in a ClientApp becomes an error reply, as in Flower.
+        BusyError: If this process is already simulating an app.
 
     Guarantees:
-        The same app, seed and ``threads`` give the same result, whatever ``workers``, if it draws from generators that
-        it or this function seeds, and doesn't act on the clock or on the order in which ``pull_messages`` finds
-        replies. It works in a notebook, inside a running event loop. No worker outlives it.
+        The same app, seed and ``threads`` give the same result for any ``workers``, provided that the app uses only
+        seeded generators and depends on neither the clock nor the order of replies from ``pull_messages``. It works
+        inside a running event loop, as in a notebook. All workers have exited when it returns.
     """
     check_range("sites", sites, at_least=1)
     check_range("workers", workers, at_least=1)
     check_range("threads", threads, at_least=1)
     check_range("seed", seed, at_least=0)
     if backend not in ("in-process", "ray"):
-        raise ConfigError(f"unknown backend {backend!r}", hint="in-process or ray")
+        raise ConfigError(f"unknown backend {backend!r}", hint="use in-process or ray")
     os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
     from simulations.engine.flower.run import run_app
 
     source = Path(app) if isinstance(app, str | Path) else app
-    return _beside_event_loop(
+    return _call_outside_event_loop(
         lambda: run_app(
             source,
             sites=sites,
@@ -88,10 +88,10 @@ def simulate_app(
     )
 
 
-def _beside_event_loop(function: Callable[[], T]) -> T:
-    """Call a function; if an event loop runs in this thread, as in a notebook, then in a thread that has none.
+def _call_outside_event_loop(function: Callable[[], T]) -> T:
+    """Call a function, in a new thread if this one runs an event loop, as in a notebook.
 
-    An app may start an event loop of its own, and a thread can have one only.
+    An app may start its own event loop, and a thread can run only one.
     """
     if not _is_event_loop_running():
         return function()
@@ -104,7 +104,7 @@ def _beside_event_loop(function: Callable[[], T]) -> T:
         except BaseException as err:
             raised.append(err)
 
-    # In the context of the caller: a notebook finds the cell to print to there.
+    # Copy the caller's context, which a notebook uses to route output to the right cell.
     thread = threading.Thread(target=contextvars.copy_context().run, args=(call,), name="simulate-app")
     with _interruptible():
         thread.start()
@@ -122,16 +122,16 @@ def _beside_event_loop(function: Callable[[], T]) -> T:
 
 @contextlib.contextmanager
 def _interruptible() -> Iterator[None]:
-    """Let Ctrl-C raise here: ``asyncio.run`` would keep it for the next ``await``, which is after the simulation."""
-    kept = signal.getsignal(signal.SIGINT)
-    if threading.current_thread() is not threading.main_thread() or not callable(kept):
+    """Make Ctrl-C raise immediately; ``asyncio.run`` would defer it to the next ``await``, after the simulation."""
+    previous = signal.getsignal(signal.SIGINT)
+    if threading.current_thread() is not threading.main_thread() or not callable(previous):
         yield
         return
     signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, kept)
+        signal.signal(signal.SIGINT, previous)
 
 
 def _is_event_loop_running() -> bool:

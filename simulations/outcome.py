@@ -1,4 +1,4 @@
-"""What came out of a run, in figures, and whether it is what the scenario expects."""
+"""Summarise a finished simulation, and check it against ``scenario.expect``. Used by ``fl sim run`` and ``sweep``."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from simulations.world.devices import HOUR_S
 
 
 class ExpectationError(FLError):
-    """A run missed what its scenario expects of it."""
+    """A run did not meet its scenario's expectations."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Expected:
-    """One expectation, and what came out.
+    """One expectation and its result.
 
     Attributes:
-        figure: Of what.
-        bound: What is expected.
-        reached: What came out; ``None`` if the run has no such figure.
+        figure: The name of the result, such as ``accuracy``.
+        bound: The expected interval.
+        reached: The actual value; ``None`` if the run has no such result.
     """
 
     figure: str
@@ -39,24 +39,24 @@ class Expected:
 
     @property
     def is_met(self) -> bool:
-        """Whether it holds."""
+        """Whether the value is within the bound."""
         return self.reached is not None and self.bound.holds(self.reached)
 
     def __str__(self) -> str:
-        reached = f"there is no figure {self.figure}" if self.reached is None else f"reached {self.reached:.4g}"
+        reached = f"but the run has no result {self.figure}" if self.reached is None else f"reached {self.reached:.4g}"
         return f"{self.figure} {self.bound} expected, {reached}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outcome:
-    """A run that is over.
+    """The result of a finished simulation.
 
     Attributes:
         directory: Its journal.
-        name: Of the run.
-        status: ``completed``, or how else it ended.
-        figures: See ``figures_of``.
-        expected: What the scenario expects, and what came out.
+        name: The run's name.
+        status: The final status, such as ``completed``.
+        figures: The final model's metrics, ``rounds``, and ``simulated_hours`` if time is simulated.
+        expected: The scenario's expectations and their results.
         model_digest: SHA-256 of the last model's file.
         not_finite: Metrics of its last evaluation that are NaN or infinite because of the model.
         from_training: The figures that were measured on training data, because no evaluation has them.
@@ -97,13 +97,13 @@ class Outcome:
         )
 
     def label(self, figure: str) -> str:
-        """A figure's name for people: ``training accuracy`` if no evaluation measured it."""
+        """Return a result's display name, such as ``training accuracy`` if no evaluation measured it."""
         if figure.startswith(EVALUATION):  # with secure aggregation, sites evaluate the model that a round starts from
-            return f"{figure.removeprefix(EVALUATION)} of the round before"
+            return f"{figure.removeprefix(EVALUATION)} of the previous round"
         return words.labelled(figure, is_training=figure in self.from_training)
 
     def check(self) -> None:
-        """Hold it against what is expected.
+        """Check the scenario's expectations.
 
         Raises:
             ExpectationError: Naming each figure that misses its bound.
@@ -111,11 +111,13 @@ class Outcome:
         missed = [str(expected) for expected in self.expected if not expected.is_met]
         if missed:
             known = ", ".join(sorted(self.figures))
-            hint = f"figures: {known}" if any(expected.reached is None for expected in self.expected) else None
+            hint = (
+                f"available results: {known}" if any(expected.reached is None for expected in self.expected) else None
+            )
             raise ExpectationError(f"{self.name}: {'; '.join(missed)}", hint=hint)
 
     def as_dict(self) -> dict[str, Any]:
-        """As plain data."""
+        """Return the outcome as JSON-compatible data."""
         return {
             "run": self.name,
             "status": self.status,
@@ -138,10 +140,10 @@ class Outcome:
 
 
 def figures_of(records: Sequence[Record], *, is_timed: bool) -> dict[str, float]:
-    """The figures of a run: the metrics of its last model, ``rounds``, and ``simulated_hours`` until that model.
+    """Return a run's results: the final model's metrics, ``rounds``, and ``simulated_hours`` up to that model.
 
-    A metric is that of the centre if it was evaluated there, else the mean over the sites, else over the examples
-    that were trained on in the last round.
+    Each metric comes from the centre's evaluation if there is one, else from the mean over the sites, else from the
+    last round's training examples.
 
     Args:
         records: The run's journal.

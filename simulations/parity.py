@@ -1,8 +1,8 @@
-"""Whether a deployed run and its simulation have the same global model, to the bit, round by round.
+"""Implements ``fl sim parity``: check that a deployed run and its simulation have bit-identical models in every round.
 
-The simulation takes the journal's configuration, seed and sites, and trains on the sites' own data with the code that
-they ran. Only what no seed decides comes from the journal: who was online, and who answered
-(``simulations.world.replay``).
+The simulation uses the journal's configuration, seed and sites, and trains on the sites' own data with the code that
+they ran. Only the events that no seed determines are replayed from the journal: which sites were online, and which
+replied (``simulations.world.replay``).
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ class RoundParity:
 
     Attributes:
         round: Its number.
-        survivors: How many sites' updates are in the deployed model.
+        survivors: The number of updates in the deployed model.
         deployed: SHA-256 of the deployed model's file.
-        simulated: That of the simulated one; ``None`` if the simulation didn't get there.
+        simulated: The same for the simulated model; ``None`` if the simulation did not reach this round.
     """
 
     round: int
@@ -55,17 +55,17 @@ class RoundParity:
 
     @property
     def is_same(self) -> bool:
-        """Whether all bits are the same."""
+        """Whether the models are bit-identical."""
         return self.deployed == self.simulated
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Parity:
-    """What the comparison found.
+    """The result of a parity check.
 
     Attributes:
-        rounds: From 0.
-        reason: Why the first that differs does; ``None`` if none does.
+        rounds: The comparison of each round, from 0.
+        reason: The cause of the first difference; ``None`` if there is none.
     """
 
     rounds: tuple[RoundParity, ...]
@@ -77,20 +77,20 @@ class Parity:
         return next((it.round for it in self.rounds if not it.is_same), None)
 
     def as_dict(self) -> dict[str, Any]:
-        """As plain data."""
+        """Return the result as JSON-compatible data."""
         rounds = [{**dataclasses.asdict(it), "is_same": it.is_same} for it in self.rounds]
         return {"is_same": self.parts_at is None, "parts_at": self.parts_at, "reason": self.reason, "rounds": rounds}
 
     def check(self) -> None:
-        """Hold the two to each other.
+        """Check that the models are identical.
 
         Raises:
-            ParityError: If they part, saying where and why.
+            ParityError: If they diverge, with the round and the cause.
         """
         if self.parts_at is not None:
             raise ParityError(
-                f"the models part in round {self.parts_at}: {self.reason}",
-                hint="the same computer, versions, data and number of sites (--sites, --data) give the same bits",
+                f"the models diverge in round {self.parts_at}: {self.reason}",
+                hint="use the same hardware, package versions, data (--data) and number of sites (--sites)",
             )
 
 
@@ -106,28 +106,30 @@ def prove(
     """Simulate a deployed run, and compare the models of all its committed rounds.
 
     Args:
-        run: Its journal.
-        directory: Where the simulation's journal goes; must not exist, or be empty.
-        sites: How many sites there were; without it, as many as were online at once.
-        data: A directory with one directory of data a site, by its name; without it, those of the federation in whose
-            home the journal is, and the task's common data for sites that have none.
-        search_path: Where a task or strategy that is named by an import path is looked for; without it, where the
-            journal keeps them.
-        progress: Told after each round.
+        run: The deployed run's journal.
+        directory: The directory for the simulation's journal, which must be new or empty.
+        sites: The number of sites. Defaults to the most that were online at once.
+        data: A directory with one data directory per site, named after the site. Defaults to the sites' data in the
+            state directory that contains the journal, and to the task's dataset for sites that have none.
+        search_path: Where to look for a task or strategy that is named by an import path. Defaults to the copies in
+            the journal.
+        progress: Called after each round.
 
     Raises:
-        JournalError: If ``run`` is no journal of a deployed run with a committed round.
-        ConfigError: If it cannot be repeated to the bit, or the sites do not fit it.
-        TaskError: If its task is not there.
+        JournalError: If ``run`` is not the journal of a deployed run with a committed round.
+        ConfigError: If the run is not reproducible, or the sites do not match it.
+        TaskError: If its task cannot be found.
     """
     check_range("sites", sites, at_least=1)
     deployed = Deployed.read(run)
     names = deployed.names(sites)
     known = _data_of(run, names) if data is None else {name: data / name for name in names}
     if missing := next((path for path in known.values() if not path.is_dir()), None):
-        raise ConfigError(f"no such directory: {missing}", hint="--data takes one directory a site, by its name")
-    kept = run / KEPT
-    search_path = search_path or (kept if kept.is_dir() else None)
+        raise ConfigError(
+            f"no such directory: {missing}", hint="--data takes one directory per site, named after the site"
+        )
+    modules = run / KEPT
+    search_path = search_path or (modules if modules.is_dir() else None)
     task = create_task(deployed.config, search_path)
 
     def worker_of(site: Site) -> Worker:
@@ -147,7 +149,7 @@ def prove(
         journal = stack.enter_context(Journal.create(directory, deployed.config.to_dict(), durable=False))
         if progress:
             journal.listener = ProgressReporter(journal, progress, None)
-        alone = Sequential(worker_of)
+        sequential = Sequential(worker_of)
         world = Replay(
             deployed,
             names,
@@ -155,11 +157,11 @@ def prove(
             lambda: sum(len(it.opened) for it in journal.state.rounds.values()),
             lambda: deployed.state.measured is not None and journal.state.measured is None,
         )
-        port = SimulatedSites(world, alone, lambda jobs, model: alone, amend=amend)
+        port = SimulatedSites(world, sequential, lambda jobs, model: sequential, amend=amend)
         stack.callback(port.close)
-        folding = folding_for(deployed.config.strategy, search_path)
-        engine = Engine(journal, _timeless(deployed.config, deployed.state), port, folding)
-        with contextlib.suppress(RunError):  # what there is of it is compared
+        aggregator = folding_for(deployed.config.strategy, search_path)
+        engine = Engine(journal, _replay_config(deployed.config, deployed.state), port, aggregator)
+        with contextlib.suppress(RunError):  # the rounds that did complete are still compared
             engine.run()
         return compare(deployed.state, journal.state)
 
@@ -178,8 +180,8 @@ def compare(deployed: RunState, simulated: RunState) -> Parity:
     return dataclasses.replace(parity, reason=_reason(deployed, simulated, parity.parts_at))
 
 
-def _timeless(config: RunConfig, state: RunState) -> RunConfig:
-    """The configuration with a run's rounds, nothing that waits, and no evaluation: that changes no model."""
+def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
+    """Return the replay's configuration: the committed rounds, no waiting and no evaluation."""
     table = dataclasses.replace(
         config.round,
         deadline_s=NEVER_S,
@@ -188,21 +190,23 @@ def _timeless(config: RunConfig, state: RunState) -> RunConfig:
         rejoin_s=0.0,
         min_online=1,
         open_for_s=None,
-        attempts=100,  # those that lacked hours only did not count
+        attempts=100,  # attempts outside training windows did not count in the deployed run
     )
-    is_whole = not (state.initialised and state.initialised.base)  # as from a site that knows no bases
+    is_whole = not (
+        state.initialised and state.initialised.base
+    )  # as with a site that does not support frozen base models
     split: Literal["hash", "position"] = "position" if state.split == "position" else "hash"
     return dataclasses.replace(
         config,
         run=dataclasses.replace(config.run, rounds=state.committed_rounds, send_frozen=is_whole),
         round=table,
-        data=config.data and dataclasses.replace(config.data, cohort=1.0),  # of those who answered
+        data=config.data and dataclasses.replace(config.data, cohort=1.0),  # all sites that replied
         evaluation=dataclasses.replace(config.evaluation, sites_every=0, centre_every=0, split=split),
     )
 
 
 def _data_of(run: Path, names: Sequence[str]) -> Mapping[str, Path]:
-    """The data of the sites of the local federation in whose home a journal is; of those that have some."""
+    """Return the sites' data directories in the state directory that contains a journal, where they exist."""
     found = {name: run.resolve().parent.parent / "sites" / name / "data" for name in names}
     return {name: path for name, path in found.items() if path.is_dir()}
 
@@ -215,26 +219,26 @@ def _digest(state: RunState, number: int) -> str | None:
 
 
 def _reason(deployed: RunState, simulated: RunState, number: int) -> str:
-    """Why a round's models differ, when those of the round before do not."""
+    """Explain the first round in which the models differ."""
     if number == 0 and deployed.measured and deployed.measured.agreed != getattr(simulated.measured, "agreed", None):
-        return "the scale that was measured differs, so the sites' data does"
+        return "the global standardisation differs, so the sites' data must differ"
     if number == 0:
-        return "the initial parameters differ, so the versions of the packages do"
-    there, here = deployed.round(number), simulated.round(number)
-    asked = [[opened.cohort for opened in entry.opened] for entry in (there, here)]
+        return "the initial parameters differ, so the package versions must differ"
+    original, replayed = deployed.round(number), simulated.round(number)
+    asked = [[opened.cohort for opened in entry.opened] for entry in (original, replayed)]
     if asked[0] != asked[1]:
-        return "other sites were asked, so there were more sites than the journal shows"
-    if not here.closed:
-        reasons = "".join(f": {site}: {failed.reason}" for site, failed in sorted(here.failed.items())[:1])
+        return "different sites were selected, so there were more sites than the journal shows"
+    if not replayed.closed:
+        reasons = "".join(f": {site}: {failed.reason}" for site, failed in sorted(replayed.failed.items())[:1])
         return f"the simulated round has no model{reasons}"
-    for site in sorted(there.landed.keys() & here.landed.keys()):
-        one, other = there.landed[site], here.landed[site]
+    for site in sorted(original.landed.keys() & replayed.landed.keys()):
+        one, other = original.landed[site], replayed.landed[site]
         if one.num_examples != other.num_examples:
-            return f"{site} trained on {one.num_examples} examples, and here on {other.num_examples}"
+            return f"{site} trained on {one.num_examples} examples, but on {other.num_examples} in the simulation"
         if one.digest != other.digest:
-            return f"the update of {site} differs; it was made on {one.report.get('device', 'a device')}"
-    if (survived := there.closed and there.closed.survivors) != here.closed.survivors:
-        lost = sorted({*(survived or ())} ^ {*here.closed.survivors})
-        failed = here.failed.get(lost[0]) if lost else None
-        return f"the update of {', '.join(lost)} is in one of them only{f': {failed.reason}' if failed else ''}"
-    return "all updates are the same, so the strategy makes something else of them"
+            return f"the update of {site} differs; it was computed on {one.report.get('device', 'a device')}"
+    if (survived := original.closed and original.closed.survivors) != replayed.closed.survivors:
+        lost = sorted({*(survived or ())} ^ {*replayed.closed.survivors})
+        failed = replayed.failed.get(lost[0]) if lost else None
+        return f"the update of {', '.join(lost)} is in only one of the runs{f': {failed.reason}' if failed else ''}"
+    return "all updates are identical, so the strategy aggregates them differently"

@@ -1,4 +1,4 @@
-"""A whole run inside this process: what a researcher calls, and what a deployed run is compared with.
+"""``simulate``: run a scenario on the deployed round engine with simulated sites. Called by ``fl sim`` and users.
 
 >>> from simulations import Scenario, simulate                                          # doctest: +SKIP
 >>> state = simulate(Scenario.from_file(Path("scenario.toml")), Path("run"))            # doctest: +SKIP
@@ -46,19 +46,19 @@ if TYPE_CHECKING:
     from fl.worker.secagg import SecureSite
 
 HELD_LIMIT_BYTES = 16 << 20
-"""Updates of a round that are smaller than this together never reach the disk."""
+"""If a round's updates total less than this, they are kept in memory and never written to disk."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """How far a simulation is.
+    """A simulation's progress.
 
     Attributes:
-        round: The last one that happened.
-        rounds: How many there will be.
-        metrics: Of the last evaluation, or of the training in the last round.
-        rounds_per_s: Since this process took the run up.
-        simulated_s: Simulated seconds since the run began; ``None`` where nothing takes simulated time.
+        round: The last committed round.
+        rounds: The planned number of rounds.
+        metrics: The last evaluation's metrics, or the last round's training metrics.
+        rounds_per_s: The rate since this process started or resumed the run.
+        simulated_s: Simulated seconds since the run began; ``None`` without simulated time.
         evaluated: The names in ``metrics`` that come from an evaluation; the others were measured on training data.
         data_warnings: The sites' warnings about their data so far, by site.
     """
@@ -73,7 +73,7 @@ class Progress:
 
     @property
     def left_s(self) -> float:
-        """Seconds that the rest will take at this pace."""
+        """Estimated remaining seconds at the current rate."""
         return (self.rounds - self.round) / self.rounds_per_s if self.rounds_per_s else 0.0
 
 
@@ -88,36 +88,37 @@ def simulate(
     progress: Callable[[Progress], None] | None = None,
     noise: bool = True,
 ) -> RunState:
-    """Run a scenario in this process, or go on with its journal.
+    """Run a scenario in this process, or resume it from its journal.
 
-    The rounds are those of a deployed run: the same engine, strategies, secure aggregation and journal. What is
-    simulated is the sites: their data, their time, their faults.
+    The round engine, strategies, secure aggregation and journal are those of a deployed run. Only the sites are
+    simulated: their data, timing and faults.
 
     Args:
-        what: A scenario, or a run file alone.
-        directory: The journal's; begun if it does not exist, resumed if it does.
-        sites: For a run file: how many sites there are; they are called as in a local federation.
-        data: For a run file: a directory with one directory of data a site, by the sites' names; without it each
-            site takes its part of the task's common data.
+        what: A scenario, or a run file's configuration.
+        directory: The journal directory. It is created if it does not exist, and resumed if it does.
+        sites: For a run file: the number of sites, which are named as in a local federation.
+        data: For a run file: a directory with one data directory per site, named after the site. By default each site
+            gets a partition of the task's dataset.
         search_path: Where to look for a task or a strategy that is named by an import path.
-        exact: Compute, to the bit, what deployed sites of this kind of CPU would.
-        progress: Told after each round.
-        noise: Without it a run with ``[privacy]`` takes the same steps and hides nothing: to see what the noise costs.
+        exact: Give results that are bit-identical to deployed sites with the same kind of CPU.
+        progress: Called after each round.
+        noise: If false, a run with ``[privacy]`` takes the same steps without noise, and so without any privacy. Use
+            it to measure the utility cost of the noise.
 
     Returns:
-        What the journal says in the end.
+        The run's final state.
 
     Raises:
         ConfigError: If the scenario cannot be simulated.
         JournalError: If the directory is the journal of another run.
         FLError: As ``Engine.run`` does.
     """
-    scenario = what if isinstance(what, Scenario) else _of_run_file(what, sites, data)
+    scenario = what if isinstance(what, Scenario) else _scenario_from_run_file(what, sites, data)
     config = scenario.run_config() if isinstance(what, Scenario) else what
     task = create_task(config, search_path)
     world, task = build(scenario, task)
-    import_torch()  # not before the scenario is known to be one
-    folding, worker, cohort, at_once = folding_for(config.strategy, search_path), Worker, None, False
+    import_torch()  # slow, so only after the scenario has been validated
+    aggregator, worker, cohort, is_batched = folding_for(config.strategy, search_path), Worker, None, False
     if config.privacy:
         from fl.tasks.trainer.per_example import check_task
         from simulations.privacy import private_cohort
@@ -125,10 +126,11 @@ def simulate(
         if not config.measure:
             check_task(task, config.task, config.privacy.protects)
         worker = private_cohort.SeededWorker
-        at_once = private_cohort.is_one_batch(scenario, folding, is_timed=world.is_timed, exact=exact)
-        if not (noise or at_once):
+        is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
+        if not (noise or is_batched):
             raise ConfigError(
-                "this run looks at single sites, and no site leaves its noise out", hint="try it with fedavg or fedavgm"
+                "the noise cannot be disabled, because this run needs individual site updates",
+                hint="try it with fedavg or fedavgm",
             )
     with contextlib.ExitStack() as stack:
         stack.enter_context(told_once())
@@ -148,19 +150,21 @@ def simulate(
             rounder = partial(simulated_rounder, config, journal, site.id)
             return worker(task, config.training, site, secure.get(site.id), home=home, rounder=rounder)
 
-        alone = Sequential(worker_of)
+        sequential = Sequential(worker_of)
         if config.secagg:
             from simulations.engine.secure import SideBySide
 
-            alone = SideBySide(worker_of)
+            sequential = SideBySide(worker_of)
 
         def choose_executor(jobs: Sequence[Job], model: Model) -> Executor:
-            # A site keeps its keys, pays for its privacy, or trains in its own way.
+            # Sites that hold keys, spend privacy budget or have their own workload or rounding need their own pipeline.
             if config.secagg or config.privacy or config.round.work == "equal_time" or halves:
-                return cohort or alone
+                return cohort or sequential
             left = (config.run.rounds - journal.state.committed_rounds) * len(jobs)
-            ways = Ways(task, config.training, alone, model.layout)
-            executor, choice = choose(recorded(directory, scenario.engine), ways, jobs, model, left=left, exact=exact)
+            executors = Ways(task, config.training, sequential, model.layout)
+            executor, choice = choose(
+                recorded(directory, scenario.engine), executors, jobs, model, left=left, exact=exact
+            )
             write(directory, choice)
             return executor
 
@@ -169,18 +173,24 @@ def simulate(
             _, task = build(scenario, create_task(config, search_path, agreed))
 
         port = SimulatedSites(
-            world, alone, choose_executor, virtual, count_late=bool(config.round.count_late), amend=amend, halves=halves
+            world,
+            sequential,
+            choose_executor,
+            virtual,
+            count_late=bool(config.round.count_late),
+            amend=amend,
+            halves=halves,
         )
         stack.callback(port.close)
         engine = Engine(
             journal,
             config if virtual else _without_deadlines(config),
             port,
-            folding,
+            aggregator,
             evaluate_centre=centre_evaluation(config, task),
             credentials=credentials,
         )
-        if at_once:
+        if is_batched:
             engine.collect = cohort = private_cohort.Cohort(engine, lambda: task, world, noise=noise)
         return engine.run()
 
@@ -190,16 +200,16 @@ def create_task(config: RunConfig, search_path: Path | None, agreed: Mapping[str
     return registry.create(config.task["name"], {**options(config.task), **(agreed or {})}, search_path=search_path)
 
 
-def _of_run_file(config: RunConfig, sites: int, data: Path | None) -> Scenario:
-    """A run file as a scenario: sites as in a local federation."""
+def _scenario_from_run_file(config: RunConfig, sites: int, data: Path | None) -> Scenario:
+    """Convert a run file to a scenario with the sites of a local federation."""
     return Scenario(config=config, population=PopulationConfig(sites=sites, data=str(data) if data else None))
 
 
 def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None) -> Journal:
-    """The journal, begun if it is not there.
+    """Open the journal, creating it if it does not exist.
 
     Raises:
-        JournalError: If it is of another run.
+        JournalError: If it belongs to another run.
     """
     keep: dict[str, Any] = {
         "clock": virtual.clock() if virtual else None,
@@ -208,22 +218,24 @@ def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None) -> Jo
     }
     if not directory.exists():
         return Journal.create(directory, config.to_dict(), **keep)
-    known = RunConfig.from_dict(load_config(directory))  # with the keys that came later
-    if _of_one_run(json.loads(json.dumps(known.to_dict()))) != _of_one_run(json.loads(json.dumps(config.to_dict()))):
+    known = RunConfig.from_dict(load_config(directory))  # fills in keys that were added by later releases
+    if _run_identity(json.loads(json.dumps(known.to_dict()))) != _run_identity(
+        json.loads(json.dumps(config.to_dict()))
+    ):
         raise JournalError(f"{directory} is the journal of another run", hint="choose another directory")
     return Journal(directory, **keep)
 
 
-def _of_one_run(config: Mapping[str, Any]) -> dict[str, Any]:
-    """What doesn't change when a run goes on: all but how sites are trained on this computer."""
+def _run_identity(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that must not change on resume: everything except ``[engine]``."""
     simulation = config.get("simulation")
     return {**config, "simulation": simulation and {key: simulation[key] for key in simulation if key != "engine"}}
 
 
 def _resumes_at_s(directory: Path) -> float:
-    """The simulated time at which a run goes on: where the request began that was under way, else where it stopped.
+    """Return the simulated time at which to resume: the start of the interrupted request, or else the last event.
 
-    From there, what had not landed yet lands when it would have.
+    Outstanding replies then arrive at the same times as in an uninterrupted run.
     """
     if not directory.exists():
         return 0.0
@@ -245,16 +257,16 @@ def _resumes_at_s(directory: Path) -> float:
 def _with_keys(
     config: RunConfig, names: Sequence[str], stack: contextlib.ExitStack
 ) -> tuple[Credentials | None, Mapping[str, SecureSite]]:
-    """The server's and the sites' parts in secure aggregation, if the run has it."""
+    """Create the server's and sites' credentials if the run uses secure aggregation."""
     if not config.secagg:
         return None, {}
-    from simulations.engine.secure import secure_federation  # cryptography, which others do without
+    from simulations.engine.secure import secure_federation  # imports cryptography, which other runs do not need
 
     return secure_federation(Path(stack.enter_context(tempfile.TemporaryDirectory())), list(names))
 
 
 def _without_deadlines(config: RunConfig) -> RunConfig:
-    """In real time nothing waits for a deadline: what comes out must not hang on how fast this computer is."""
+    """Disable deadlines for runs without simulated time, so that results do not depend on this machine's speed."""
     rounds = dataclasses.replace(config.round, deadline_s=NEVER_S, linger_s=None)
     secagg = config.secagg and dataclasses.replace(config.secagg, stage_deadline_s=NEVER_S)
     return dataclasses.replace(config, round=rounds, secagg=secagg)

@@ -1,8 +1,8 @@
-"""A scenario: one experiment in one TOML file.
+"""Load, validate and vary scenarios, the input of ``simulate`` and ``fl sim``. A scenario is one experiment in TOML.
 
-It has the tables of a run file (``fl.runfile``) and those that only a simulation needs: who the sites are, how
-fast, how reliable and how honest, which engine trains them, what is swept, and what is expected to come out. A run
-file is a scenario too. The tables that a simulation adds stand in its journal's ``config.json`` under ``simulation``.
+It has the tables of a run file (``fl.runfile``) plus simulation-only tables: population, devices, links, faults,
+attacks, engine, hyperparameter sweep and expected results. A run file is also a valid scenario. The journal stores the
+simulation-only tables in ``config.json`` under ``simulation``.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ SHIPPED = Path(__file__).with_name("scenarios")
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AboutSection:
-    """The ``[scenario]`` table: what the experiment is for."""
+    """The ``[scenario]`` table: the experiment's purpose and expected results."""
 
     title: str = ""
     """The experiment in one line."""
 
     teaches: str = ""
-    """What is to be learned from it."""
+    """What the experiment demonstrates."""
 
     expect: dict[str, Any] = dataclasses.field(default_factory=dict)
-    """What is expected to come out, by figure: ``accuracy = { at_least = 0.9 }``. A run that misses it says so and
-    ends with status 1."""
+    """Bounds on the results, by name: ``accuracy = { at_least = 0.9 }``. A run that misses one reports it and exits
+    with status 1."""
 
     def __post_init__(self) -> None:
         bounds = {}
@@ -56,7 +56,7 @@ class AboutSection:
                 raise ConfigError(f"{where} is {bound!r}, must be a table", hint=f"{figure} = {{ at_least = 0.9 }}")
             bounds[figure] = bound if isinstance(bound, Interval) else load(Interval, bound, table=where)
             if not str(bounds[figure]):
-                raise ConfigError(f"{where} expects nothing", hint=f"{figure} = {{ at_least = 0.9 }}")
+                raise ConfigError(f"{where} has no bound", hint=f"{figure} = {{ at_least = 0.9 }}")
         object.__setattr__(self, "expect", bounds)
 
 
@@ -65,11 +65,11 @@ class Variant:
     """One run of a sweep.
 
     Attributes:
-        name: Of its own within the sweep, and the same whenever the sweep is read again.
-        label: The same without the seed: what runs with other seeds have in common.
-        settings: What the axes are set to.
-        seed: Of the run.
-        scenario: What is run.
+        name: A name that is stable and unique within the sweep.
+        label: The name without the seed, shared by runs that differ only in their seed.
+        settings: The value of each sweep axis.
+        seed: The run's seed.
+        scenario: The scenario with these settings applied.
     """
 
     name: str
@@ -81,45 +81,45 @@ class Variant:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Scenario:
-    """A whole experiment."""
+    """A simulation experiment: a run file plus the simulated environment."""
 
     config: RunConfig
     """The tables of the run file."""
 
     population: PopulationConfig = dataclasses.field(default_factory=PopulationConfig)
-    """Who the sites are."""
+    """The simulated sites."""
 
     split: SplitConfig | None = None
-    """How the common data is divided among the sites; without the table each takes an equal part, as a deployed site
-    without data of its own does."""
+    """How the task's dataset is partitioned among the sites, IID or non-IID. Without this table each site takes an
+    equal part, like a deployed site that has no data of its own."""
 
     devices: tuple[DeviceConfig, ...] = ()
-    """Kinds of devices, and how many of the sites have them; none: training takes no simulated time."""
+    """Device types and their shares of the sites. Without any, training takes no simulated time."""
 
     links: tuple[LinkConfig, ...] = ()
-    """Kinds of network links, and how many of the sites have them; none: the network takes no simulated time."""
+    """Network link types and their shares of the sites. Without any, transfers take no simulated time."""
 
     faults: FaultConfig = dataclasses.field(default_factory=FaultConfig)
-    """What goes wrong while sites train."""
+    """Dropouts, crashes and stragglers during training."""
 
     hostile: tuple[HostileConfig, ...] = ()
-    """Kinds of attacks, and how many of the sites make them."""
+    """Attack types and their shares of the sites."""
 
     engine: EngineConfig = dataclasses.field(default_factory=EngineConfig)
     """How sites are trained on this computer."""
 
     scenario: AboutSection = dataclasses.field(default_factory=AboutSection)
-    """What the experiment is for, and what is expected to come out."""
+    """The experiment's purpose and expected results."""
 
     sweep: Sweep = dataclasses.field(default_factory=Sweep)
-    """What varies from run to run of ``fl sim sweep``; ``fl sim run`` leaves it out."""
+    """The hyperparameter sweep for ``fl sim sweep``; ``fl sim run`` ignores it."""
 
     def __post_init__(self) -> None:
-        if not (self.population.fleet or self.population.data):  # else that is known once the fleet has been read
+        if not (self.population.fleet or self.population.data):  # otherwise checked after the sites are loaded
             self.check_counts(self.population.sites)
 
     def check_counts(self, sites: int) -> None:
-        """Refuse to ask more sites than there are.
+        """Check that no setting needs more sites than exist.
 
         Raises:
             ConfigError: Naming the key.
@@ -131,7 +131,7 @@ class Scenario:
         ):
             if isinstance(count, int) and count > sites:
                 raise ConfigError(
-                    f"{key} is {count}, and there are {sites} sites",
+                    f"{key} is {count}, but there are only {sites} sites",
                     hint=f"{key} = {sites}, or population.sites = {count}",
                 )
 
@@ -144,10 +144,10 @@ class Scenario:
 
     @classmethod
     def from_dict(cls, tables: Mapping[str, Any]) -> Scenario:
-        """A scenario's tables, checked; those of a journal's ``config.json`` too.
+        """Validate and load a scenario from its tables, or from the content of a journal's ``config.json``.
 
         Raises:
-            ConfigError: On an unknown key (with the nearest), a wrong type, or a value out of its range.
+            ConfigError: On an unknown key (the hint names the closest), a wrong type, or a value out of its range.
         """
         tables = dict(tables)
         tables |= tables.pop(SIMULATION, None) or {}
@@ -164,16 +164,16 @@ class Scenario:
                 tables[key] = _entries(key, kind, tables[key])
         scenario = load(cls, {"config": config, **tables, "sweep": Sweep.from_dict(sweep)})
         if scenario.sweep:
-            scenario.variants()  # so that a wrong key is found before the first of them has run
+            scenario.variants()  # report invalid sweep keys before any run starts
         return scenario
 
     @classmethod
     def from_file(cls, path: Path) -> Scenario:
-        """A scenario's file, or the ``config.json`` of a journal; paths in a file start where the file is.
+        """Load a scenario file or a journal's ``config.json``. Relative paths are resolved against the file.
 
         Raises:
             ConfigError: Also if the file is missing or cannot be read.
-            TaskError: If the task is one of somebody's own and cannot be imported.
+            TaskError: If a custom task cannot be imported.
         """
         if path.suffix == ".json":
             return cls.from_journal(path.parent) if (path.parent / EVENTS).exists() else cls.from_dict(_read_json(path))
@@ -181,7 +181,7 @@ class Scenario:
 
     @classmethod
     def from_journal(cls, directory: Path) -> Scenario:
-        """What a journal's run was made from, its sites trained in the way that was chosen then.
+        """Load a journal's scenario, including the execution mode that the run chose.
 
         Raises:
             JournalError: If it is not a journal, or its configuration was changed.
@@ -190,10 +190,10 @@ class Scenario:
         return dataclasses.replace(found, engine=recorded(directory, found.engine))
 
     def anchored(self, directory: Path) -> Scenario:
-        """The scenario with relative paths made absolute, and a task and a strategy that take their options.
+        """Return the scenario with paths resolved against a directory, after validating its task and strategy.
 
         Raises:
-            ConfigError, TaskError: If they do not.
+            ConfigError, TaskError: If a path does not exist, or the task or strategy rejects its options.
         """
         from fl.flower.folding import folding_for
         from fl.tasks import registry
@@ -204,18 +204,18 @@ class Scenario:
             key: str(value) if isinstance(value := getattr(task, key, given), Path) else given
             for key, given in config.task.items()
         }
-        folding = folding_for(config.strategy, directory)
+        aggregator = folding_for(config.strategy, directory)
         if config.secagg:
-            from fl.aggregation.secure import check_folding  # cryptography, which others do without
+            from fl.aggregation.secure import check_folding  # slow import of cryptography
 
-            check_folding(folding, config.strategy["name"])
+            check_folding(aggregator, config.strategy["name"])
         run, population = config.run, self.population
         if run.initial_model:
-            run = dataclasses.replace(run, initial_model=str(_anchored(directory, run.initial_model)))
+            run = dataclasses.replace(run, initial_model=str(_resolve_existing(directory, run.initial_model)))
         if population.fleet:
-            population = dataclasses.replace(population, fleet=str(_anchored(directory, population.fleet)))
+            population = dataclasses.replace(population, fleet=str(_resolve_existing(directory, population.fleet)))
         if population.data:
-            population = dataclasses.replace(population, data=str(_anchored(directory, population.data)))
+            population = dataclasses.replace(population, data=str(_resolve_existing(directory, population.data)))
         return dataclasses.replace(self, config=dataclasses.replace(config, task=table, run=run), population=population)
 
     # ---- writing ----
@@ -225,25 +225,25 @@ class Scenario:
         return {**self.config.to_dict(), **self.added(), **({"sweep": self.sweep.to_dict()} if self.sweep else {})}
 
     def added(self) -> dict[str, Any]:
-        """The tables that a simulation adds, as plain data; the sweep, of which a run is one point, is left out."""
+        """Return the simulation-only tables as plain data, without the sweep."""
         tables = to_dict(self)
         return {key: table for key, table in tables.items() if key not in ("config", "sweep")}
 
     def run_config(self) -> RunConfig:
-        """What the journal of a simulation holds: the run file, and the tables that a simulation adds."""
+        """Return the configuration that the journal stores: the run file plus the simulation-only tables."""
         return dataclasses.replace(self.config, simulation=self.added())
 
     # ---- variations ----
 
     def unswept(self) -> Scenario:
-        """The scenario as one run: without its sweep."""
+        """Return the scenario without its sweep."""
         return dataclasses.replace(self, sweep=Sweep())
 
     def changed(self, settings: Mapping[str, Any]) -> Scenario:
-        """The scenario with other values for dotted keys, e.g. ``{"training.learning_rate": 0.1}``.
+        """Return a copy with dotted keys overridden, e.g. ``{"training.learning_rate": 0.1}``.
 
         Raises:
-            ConfigError: If there is no such key (with the nearest), or the value does not fit.
+            ConfigError: If a key is unknown or a value is invalid.
         """
         tables = copy.deepcopy(self.to_dict())
         for key, value in settings.items():
@@ -251,13 +251,12 @@ class Scenario:
         return self.from_dict(tables)
 
     def variants(self) -> list[Variant]:
-        """The runs of the sweep, each a scenario of its own; one alone if nothing is swept.
+        """Return the runs of the sweep, or a single run if there is no sweep.
 
-        What is expected holds for the scenario as it stands, whatever its seed: a run with another value for anything
-        else expects nothing.
+        Expectations apply to the unmodified scenario with any seed. Variants that change another setting have none.
 
         Raises:
-            ConfigError: If an axis is no key of a scenario, or a value does not fit it.
+            ConfigError: If an axis is not a scenario key, or one of its values is invalid.
         """
         base = self.unswept()
         found = []
@@ -280,15 +279,15 @@ class Scenario:
 
 
 def shipped() -> dict[str, Path]:
-    """The scenarios that come with this package, by name."""
+    """Return the files of the built-in scenarios, by name."""
     return {path.stem: path for path in sorted(SHIPPED.glob("*.toml"))}
 
 
 def shipped_file(name: str) -> Path:
-    """The file of a scenario that comes with this package.
+    """Return the file of a built-in scenario.
 
     Raises:
-        ConfigError: If there is none of that name, with the nearest.
+        ConfigError: If the name is unknown. The hint names the closest match.
     """
     known = shipped()
     if name not in known:
@@ -306,14 +305,14 @@ def is_simulation(directory: Path) -> bool:
 
 
 def _entries(key: str, kind: Any, entries: Any) -> list[Any]:
-    """The tables of ``[[devices]]`` and the like, each with what its preset says."""
+    """Load the entries of an array of tables such as ``[[devices]]``, applying presets."""
     if not isinstance(entries, (list, tuple)) or not all(isinstance(entry, Mapping) for entry in entries):
         raise ConfigError(f"{key} is {entries!r}, must be a list of tables", hint=f'[[{key}]]\nname = "…"')
     return [kind.from_dict(entry) for entry in entries]
 
 
-def _anchored(directory: Path, place: str) -> Path:
-    """A path that starts in a directory, absolute; refused if nothing is there."""
+def _resolve_existing(directory: Path, place: str) -> Path:
+    """Resolve a path against a directory, and check that it exists."""
     path = (directory / place).resolve()
     if not path.exists():
         raise ConfigError(f"no such file: {path}")
@@ -328,5 +327,5 @@ def _read_json(path: Path) -> dict[str, Any]:
     except (OSError, ValueError) as err:
         raise ConfigError(f"cannot read {path}: {err}") from err
     if not isinstance(tables, dict):
-        raise ConfigError(f"{path} holds no tables")
+        raise ConfigError(f"{path} does not contain a JSON object")
     return tables

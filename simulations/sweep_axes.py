@@ -1,4 +1,4 @@
-"""The axes of a sweep: which keys of a scenario take which values, and the points of their product.
+"""Parse a scenario's ``[sweep]`` table, and enumerate the grid of its hyperparameter sweep for ``Scenario.variants``.
 
 ::
 
@@ -8,7 +8,7 @@
     "devices.0.speed" = [1.0, 4.0]
     strategy = [{ name = "fedavg" }, { name = "fedadam", server_learning_rate = 0.03 }]
 
-A key is dotted, with the number of an entry where a table is a list. The value of a whole table replaces it.
+Keys are dotted, with an index for an array of tables. A value given for a whole table replaces that table.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ class Point:
     """One point of a sweep.
 
     Attributes:
-        label: The settings in letters that a file name may have; empty without axes.
+        label: The settings as a string that is safe in file names; empty without axes.
         settings: The value of each axis, by its key.
-        seed: The run's seed; ``None`` leaves the scenario's own.
+        seed: The run's seed; ``None`` keeps the scenario's seed.
     """
 
     label: str
@@ -43,26 +43,26 @@ class Point:
 
     @property
     def name(self) -> str:
-        """The label and the seed: a name of its own within the sweep."""
+        """The label plus the seed, which is unique within the sweep."""
         return "_".join(filter(None, [self.label, "" if self.seed is None else f"seed-{self.seed}"]))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Sweep:
-    """The ``[sweep]`` table."""
+    """The ``[sweep]`` table: a grid of hyperparameters and seeds."""
 
     seeds: tuple[int, ...] = ()
-    """Seeds that each combination is run with; without them the one of ``[run]``."""
+    """Seeds to run each combination with. Defaults to the seed in ``[run]``."""
 
     axes: Mapping[str, tuple[Any, ...]] = dataclasses.field(default_factory=dict)
-    """For each key that is varied, by its dotted name, the values that it takes."""
+    """The values to try for each dotted key."""
 
     @classmethod
     def from_dict(cls, table: Mapping[str, Any]) -> Sweep:
-        """The table of a file; ``training.learning_rate = […]`` may be written with quotes or without.
+        """Load the table. Dotted keys such as ``training.learning_rate = […]`` may be quoted or not.
 
         Raises:
-            ConfigError: If an axis is no list, is empty, or has a value twice.
+            ConfigError: If an axis is not a list, is empty, or has duplicate values.
         """
         axes = dict(_flat(table))
         seeds = axes.pop(SEEDS, ())
@@ -72,12 +72,12 @@ class Sweep:
             _check_axis(key, values)
         for seed in seeds:
             if not isinstance(seed, int) or isinstance(seed, bool):
-                raise ConfigError(f"sweep.{SEEDS} has {seed!r}, must be whole numbers")
+                raise ConfigError(f"sweep.{SEEDS} has {seed!r}, must be integers")
             check_range(f"sweep.{SEEDS}", seed, at_least=0)
         return cls(tuple(seeds), {key: tuple(values) for key, values in axes.items()})
 
     def to_dict(self) -> dict[str, Any]:
-        """As plain data; ``from_dict`` gives the same object back."""
+        """Return plain data that ``from_dict`` converts back to the same object."""
         seeds = {SEEDS: list(self.seeds)} if self.seeds else {}
         return {**seeds, **{key: list(values) for key, values in self.axes.items()}}
 
@@ -85,7 +85,7 @@ class Sweep:
         return bool(self.seeds or self.axes)
 
     def points(self) -> Iterator[Point]:
-        """The product of the axes, the last one fastest, each with every seed; always in this order."""
+        """Yield the Cartesian product of the axes, with every seed for each point. The last axis varies fastest."""
         names = _short_names(list(self.axes))
         for chosen in itertools.product(*(enumerate(values) for values in self.axes.values())):
             settings = {key: value for key, (_, value) in zip(self.axes, chosen, strict=True)}
@@ -98,24 +98,24 @@ class Sweep:
 
 
 def put(tables: dict[str, Any], key: str, value: Any) -> None:
-    """Set a dotted key in tables of plain data; tables on the way are made if they are not there.
+    """Set a dotted key in nested tables, creating missing intermediate tables.
 
     Raises:
-        ConfigError: If something on the way is no table, or a list has no such entry.
+        ConfigError: If an intermediate value is not a table, or a list index is out of range.
     """
-    *way, last = key.split(".")
-    place: Any = tables
-    for number, word in enumerate(way):
-        if isinstance(place, list):
-            place = place[_entry(place, word, ".".join(way[:number]))]
+    *parents, last = key.split(".")
+    node: Any = tables
+    for number, word in enumerate(parents):
+        if isinstance(node, list):
+            node = node[_entry(node, word, ".".join(parents[:number]))]
         else:
-            place = place.setdefault(word, {})
-        if not isinstance(place, (dict, list)):
-            raise ConfigError(f"unknown key {key}: {'.'.join(way[: number + 1])} is {place!r}, no table")
-    if isinstance(place, list):
-        place[_entry(place, last, ".".join(way))] = value
+            node = node.setdefault(word, {})
+        if not isinstance(node, (dict, list)):
+            raise ConfigError(f"unknown key {key}: {'.'.join(parents[: number + 1])} is {node!r}, not a table")
+    if isinstance(node, list):
+        node[_entry(node, last, ".".join(parents))] = value
     else:
-        place[last] = value
+        node[last] = value
 
 
 def _entry(entries: Sequence[Any], word: str, where: str) -> int:
@@ -144,22 +144,22 @@ def _check_axis(key: str, values: Any) -> None:
 
 
 def _short_names(keys: Sequence[str]) -> dict[str, str]:
-    """The last word of each key, the whole key where two end alike."""
+    """Return the last component of each key, or the whole key where that would be ambiguous."""
     ends = Counter(key.rpartition(".")[2] for key in keys)
     return {key: end if ends[end := key.rpartition(".")[2]] == 1 else key for key in keys}
 
 
 def _slug(value: Any, place: int, values: Sequence[Any]) -> str:
-    """A value in letters that a file name may have; its place in the axis where those do not tell it from others."""
-    slugs = [_letters(other) for other in values]
+    """Return a value in a form that is safe in file names, with its index appended if that is ambiguous."""
+    slugs = [_safe_text(other) for other in values]
     return slugs[place] if slugs[place] and slugs.count(slugs[place]) == 1 else f"{slugs[place] or 'value'}-{place}"
 
 
-def _letters(value: Any) -> str:
+def _safe_text(value: Any) -> str:
     if isinstance(value, Mapping):
         value = value.get("name", value.get("kind", ""))
     if isinstance(value, bool):
         value = str(value).lower()
     if isinstance(value, (list, tuple)):
-        value = "-".join(map(_letters, value))
+        value = "-".join(map(_safe_text, value))
     return re.sub(r"[^A-Za-z0-9.]+", "-", str(value)).strip("-.")

@@ -1,4 +1,4 @@
-"""Simulations for Python programs: run files and scenarios (``simulate``), and Flower apps (``simulate_app``)."""
+"""Public simulation API: ``simulate`` for run files and scenarios, ``simulate_app`` for Flower apps."""
 
 from fl.system import package_loader
 

@@ -1,4 +1,4 @@
-"""A private run on trial, as ``fl privacy plan --try`` and ``fl privacy audit`` make it."""
+"""Public API for simulating and auditing private runs, as in ``fl privacy plan --try`` and ``fl privacy audit``."""
 
 from simulations.privacy.audit import audit, try_out
 

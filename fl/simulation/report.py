@@ -1,4 +1,4 @@
-"""Reports of simulations for Python programs: figures of variants, data frames, exports, the page."""
+"""Public API for simulation reports: variant comparisons, data frames, exports and the HTML report."""
 
 from simulations.report import compare, export, write
 

@@ -1,4 +1,4 @@
-"""``fl sim``: run and sweep scenarios, read what came out, and prove that a deployed run equals its simulation."""
+"""The ``fl sim`` command group: run and sweep scenarios, report on results, and check parity with a deployed run."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import typer
 
 from simulations.commands import check, compare, parity, report, run, sweep
 
-app = typer.Typer(help="Simulate federations: run, sweep, compare, report, prove.", no_args_is_help=True)
+app = typer.Typer(help="Simulate federations and compare the results.", no_args_is_help=True)
 app.command()(run.run)
 app.command("list")(run.list_scenarios)
 app.command()(check.check)

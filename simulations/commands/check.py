@@ -1,4 +1,4 @@
-"""``fl sim check``: whether a scenario, a run file or a Flower app can be simulated, without running it."""
+"""``fl sim check``: validate a scenario, a run file or a Flower app without running it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ def check(
     ],
     as_json: AsJson = False,
 ) -> None:
-    """Check a scenario, with all variants of its sweep, without running it; what is wrong ends with status 2."""
+    """Validate a scenario or Flower app without running it.
+
+    Checks every variant of the scenario's sweep. Exits with status 2 if one is invalid.
+    """
     from simulations.commands import sources
 
     facts = _app(Path(what)) if sources.is_app(what) else _scenario(sources.find(what))
@@ -42,9 +45,9 @@ def _scenario(source: Source) -> dict[str, Any]:
             scenario.config.task["name"], options(scenario.config.task), search_path=source.directory
         )
         world, _ = build(scenario, task)
-        folding = folding_for(config.strategy, source.directory)
+        aggregator = folding_for(config.strategy, source.directory)
         if config.secagg:
-            check_folding(folding, config.strategy["name"])
+            check_folding(aggregator, config.strategy["name"])
     first = source.scenario.config
     sweep = {"runs": len(variants)} if len(variants) > 1 else {}
     sizes = {"sites": len(world.population.names), "rounds": first.run.rounds}

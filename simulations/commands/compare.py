@@ -1,4 +1,4 @@
-"""``fl sim compare``."""
+"""``fl sim compare``: print a table that compares simulation variants across seeds."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ if TYPE_CHECKING:
     from simulations.report.comparison import Comparison
 
 MOST_TOLD = 10
-"""Lines about what needs attention."""
+"""Maximum number of warnings printed."""
 
 
 def compare(
     directories: Annotated[
-        list[Path], typer.Argument(metavar="DIR...", help="Journals, and directories of sweeps; also unfinished ones.")
+        list[Path], typer.Argument(metavar="DIR...", help="Journals or sweep directories, finished or not.")
     ],
-    metric: Annotated[str | None, typer.Option(help="What to compare by. [dim]default: accuracy, else loss[/]")] = None,
+    metric: Annotated[str | None, typer.Option(help="Metric to compare. [dim]default: accuracy, else loss[/]")] = None,
     to: Annotated[
         float | None,
-        typer.Option(help="A value whose price is told, e.g. 0.9. [dim]default: the best that all runs reached[/]"),
+        typer.Option(help="Report the cost to reach this value, e.g. 0.9. [dim]default: best reached by all runs[/]"),
     ] = None,
     plot: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Draw it too: a file that ends with .svg, .png or .html.")
+        Path | None, typer.Option(metavar="FILE", help="Also write a plot: a .svg, .png or .html file.")
     ] = None,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Set variants side by side: what each reached over its seeds, how fair, and what it cost to get there.
+    """Compare variants by quality, fairness and cost.
 
-    Runs that differ in their seed alone are one variant.
+    Runs that differ only in their seed form one variant.
     """
     from fl.report.export import table_csv
     from simulations import report
@@ -43,7 +43,7 @@ def compare(
     from simulations.report.concerns import concerns
 
     if as_csv and as_json:
-        raise ConfigError("--csv and --json both go to the standard output", hint="choose one")
+        raise ConfigError("--csv and --json both write to standard output", hint="choose one")
     if plot is not None:
         from simulations.report.plot import check
 
@@ -55,18 +55,18 @@ def compare(
         sys.stdout.write(table_csv(*rows(comparison)))
     else:
         _print(comparison)
-    told = [one for one in concerns(comparison) if one.level != "note" or not (as_csv or as_json)]
-    for concern in told[:MOST_TOLD]:
+    warnings = [item for item in concerns(comparison) if item.level != "note" or not (as_csv or as_json)]
+    for concern in warnings[:MOST_TOLD]:
         console.say(f"{concern.level}: {concern.what}: {concern.why}")
-    if len(told) > MOST_TOLD:
-        console.say(f"and {len(told) - MOST_TOLD} more, which fl sim report tells")
+    if len(warnings) > MOST_TOLD:
+        console.say(f"and {len(warnings) - MOST_TOLD} more, listed by fl sim report")
     if plot is not None:
         from simulations.report.page import title_of
         from simulations.report.plot import write
 
         write(comparison, plot, title=title_of(directories))
         if not (as_csv or as_json):
-            console.say(f"drawn: {plot}")
+            console.say(f"plot written to {plot}")
 
 
 def _print(comparison: Comparison) -> None:
@@ -76,4 +76,4 @@ def _print(comparison: Comparison) -> None:
     table = comparison_table(comparison)
     console.print_table(table.columns, table.rows)
     if comparison.target is not None:
-        console.say(f"to reach: {target(comparison, comparison.target)}; ± is the standard deviation over the seeds")
+        console.say(f"target: {target(comparison, comparison.target)}; ± is the standard deviation over the seeds")

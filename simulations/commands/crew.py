@@ -1,8 +1,8 @@
-"""Processes that carry out the runs of a sweep side by side, each one run after the other.
+"""Process pool that executes the runs of a hyperparameter sweep in parallel, for ``fl sim sweep``.
 
-A process is started afresh (``spawn``), so it shares nothing with this one; what is said about a run while it goes on
-comes through a pipe. What a run prints goes to a file beside its journal, because several would speak at once. Ctrl-C
-is this process's own business: it ends the others, whose journals can be gone on with at any time.
+Workers are spawned, so they share no state with the parent, and each executes one run at a time. They report progress
+through a pipe. A run's output goes to a log file next to its journal so that runs do not interleave. The parent handles
+Ctrl-C by terminating the workers; their runs can be resumed from the journals.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ from simulations.run import Progress, simulate
 from simulations.scenario import Scenario
 
 TOLD_EVERY_S = 0.2
-"""How often a process says how far its run is."""
+"""Minimum interval between a worker's progress reports."""
 
 LEAVES_WITHIN_S = 5.0
-"""How long a process that was asked to end may take."""
+"""Grace period for a worker to exit."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Run:
-    """One run to carry out.
+    """One run of a sweep.
 
     Attributes:
-        scenario: What is run.
-        directory: Its journal's; gone on with if it is there.
-        beside: Where the module of a task of one's own is looked for.
+        scenario: The scenario to simulate.
+        directory: The journal directory. An existing journal is resumed.
+        beside: The directory that is searched for a custom task's module.
     """
 
     scenario: Scenario
@@ -51,17 +51,17 @@ class Run:
 
     @property
     def log(self) -> Path:
-        """Where what it prints goes; not there if it prints nothing."""
+        """The file that captures the run's output; absent if the run prints nothing."""
         return self.directory.with_name(f"{self.directory.name}.log")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Failed:
-    """A run that ended without its last model.
+    """A run that ended without a final model.
 
     Attributes:
-        message: Why, in one line.
-        hint: What to do about it.
+        message: The cause, in one line.
+        hint: How to fix it.
     """
 
     message: str
@@ -80,15 +80,14 @@ class _Worker(WorkerProcess):
 
 
 def carry_out(runs: Sequence[Run], processes: int) -> Generator[tuple[int, News]]:
-    """Carry out runs, so many at once, each process on its share of the CPU cores.
+    """Execute runs in up to ``processes`` workers, each pinned to its share of the CPU cores.
 
     Yields:
-        The place of a run, and what is new about it; an ``Outcome`` or ``Failed`` is the last of a run. They come in
-        the order in which they happen.
+        The run's index and its next event, in order of arrival. A run's last event is an ``Outcome`` or ``Failed``.
 
     Guarantees:
-        A run that fails, or whose process dies, leaves the others alone. No process outlives the iterator; if this
-        process is killed, the others end by themselves after their round.
+        A failed run or crashed worker does not affect the other runs. No worker outlives the iterator; if the parent
+        is killed, the workers exit after their current round.
     """
     waiting = deque(range(len(runs)))
     idle: list[_Worker] = []
@@ -103,16 +102,16 @@ def carry_out(runs: Sequence[Run], processes: int) -> Generator[tuple[int, News]
             ready = wait([worker.pipe for worker in busy])
             for worker, index in [(worker, index) for worker, index in busy.items() if worker.pipe in ready]:
                 try:
-                    news = worker.pipe.recv()
+                    event = worker.pipe.recv()
                 except (EOFError, OSError):
                     del busy[worker]
                     shares.append(worker.cores)
                     yield index, _crash(worker.stop(None), runs[index].log)
                     continue
-                if not isinstance(news, Progress):
+                if not isinstance(event, Progress):
                     del busy[worker]
                     idle.append(worker)
-                yield index, news
+                yield index, event
     finally:
         for worker in busy:
             worker.process.terminate()
@@ -123,9 +122,9 @@ def carry_out(runs: Sequence[Run], processes: int) -> Generator[tuple[int, News]
 
 
 def core_shares(processes: int) -> list[frozenset[int]]:
-    """The cores of each process: what a run finds there decides how many threads and workers of its own it has.
+    """Return the cores of each worker, from which its runs derive their own thread and worker counts.
 
-    Nothing where a system does not let processes choose.
+    The sets are empty on systems without CPU affinity.
     """
     if not hasattr(os, "sched_getaffinity"):
         return [frozenset()] * processes
@@ -138,8 +137,8 @@ def core_shares(processes: int) -> list[frozenset[int]]:
 
 
 def _crash(status: str, log: Path) -> Failed:
-    cause = f"was killed by {status}" if status.startswith("SIG") else f"ended with {status}"
-    return Failed(f"its process {cause}", f"{log} has its output" if log.exists() else None)
+    cause = f"was killed by {status}" if status.startswith("SIG") else f"exited with {status}"
+    return Failed(f"its process {cause}", f"see {log} for its output" if log.exists() else None)
 
 
 # ---- in the worker ----
@@ -149,30 +148,30 @@ def _work(cores: frozenset[int], pipe: Connection) -> None:
     """Execute runs until the pipe closes."""
     if cores:
         os.sched_setaffinity(0, cores)
-    signal.signal(signal.SIGTERM, _leave)
+    signal.signal(signal.SIGTERM, _exit_on_signal)
     while True:
         run: Run = pipe.recv()
-        with _printing_to(run.log):
-            news = _carry_out(run, pipe)
-        pipe.send(news)
+        with _redirect_output(run.log):
+            event = _execute_run(run, pipe)
+        pipe.send(event)
 
 
-def _leave(number: int, frame: FrameType | None) -> None:
-    sys.exit(128 + number)  # as an exception, so that a pool of this process's own is closed
+def _exit_on_signal(number: int, frame: FrameType | None) -> None:
+    sys.exit(128 + number)  # raises SystemExit, so that this worker's own pool is closed
 
 
-def _carry_out(run: Run, pipe: Connection) -> Outcome | Failed:
-    told_s = -TOLD_EVERY_S
+def _execute_run(run: Run, pipe: Connection) -> Outcome | Failed:
+    reported_s = -TOLD_EVERY_S
 
-    def tell(progress: Progress) -> None:
-        nonlocal told_s
-        if time.monotonic() - told_s >= TOLD_EVERY_S:
-            told_s = time.monotonic()
+    def report(progress: Progress) -> None:
+        nonlocal reported_s
+        if time.monotonic() - reported_s >= TOLD_EVERY_S:
+            reported_s = time.monotonic()
             pipe.send(progress)
 
     try:
         with sources.begun(run.scenario, run.directory, beside=run.beside):
-            state = simulate(run.scenario, run.directory, progress=tell, search_path=run.beside)
+            state = simulate(run.scenario, run.directory, progress=report, search_path=run.beside)
         return Outcome.of(run.directory, state, run.scenario)
     except FLError as err:
         return Failed(err.message, err.hint)
@@ -180,12 +179,12 @@ def _carry_out(run: Run, pipe: Connection) -> Outcome | Failed:
         raise
     except Exception as err:
         traceback.print_exc()
-        return Failed(f"{type(err).__name__}: {err}", f"{run.log} has the traceback")
+        return Failed(f"{type(err).__name__}: {err}", f"see {run.log} for the traceback")
 
 
 @contextlib.contextmanager
-def _printing_to(log: Path) -> Iterator[None]:
-    """Send all that this process prints to a file, which is removed if that is nothing."""
+def _redirect_output(log: Path) -> Iterator[None]:
+    """Redirect stdout and stderr to a file, and delete the file if it stays empty."""
     log.parent.mkdir(parents=True, exist_ok=True)
     with log.open("ab") as file:
         kept = os.dup(1), os.dup(2)

@@ -1,4 +1,4 @@
-"""``fl sim run`` of a Flower app."""
+"""``fl sim run APP``: simulate a Flower app and print a summary of the result."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     from simulations.app import AppResult, Backend
 
 SITES = 10
-"""How many sites an app has unless that is said."""
+"""Default number of sites."""
 
 MOST_TOLD = 5
-"""Lines about sites that answered with errors."""
+"""Maximum number of partitions whose errors are printed."""
 
 
 def run_app(
@@ -34,17 +34,17 @@ def run_app(
     backend: Backend,
     as_json: bool,
 ) -> None:
-    """Run an app, and tell what came out; what it prints itself goes to the standard error with ``--json``.
+    """Run an app and print the result. With ``--json``, the app's own output goes to stderr.
 
     Raises:
         FLError: As ``simulate_app`` does.
-        RunError: If no site could do anything that it was asked.
+        RunError: If every reply was an error.
     """
     from simulations.app import simulate_app
 
     sites = sites or SITES
-    elsewhere = contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext()
-    with elsewhere:
+    redirect = contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext()
+    with redirect:
         result = simulate_app(
             directory,
             sites=sites,
@@ -62,7 +62,7 @@ def run_app(
         return
     _print(sites, result)
     if has_failed:
-        raise RunError("every site failed, each time", hint="the reasons stand above")
+        raise RunError("every message to the sites failed", hint="see the errors above")
 
 
 def _as_dict(directory: Path, sites: int, result: AppResult) -> dict[str, Any]:
@@ -84,6 +84,6 @@ def _print(sites: int, result: AppResult) -> None:
     numbers = {name: value for name, value in result.metrics.items() if isinstance(value, int | float)}
     console.print_table(["", ""], [*facts, *((name, f"{value:.6g}") for name, value in numbers.items())])
     for partition, reasons in sorted(result.errors.items())[:MOST_TOLD]:
-        console.say(f"warning: partition {partition} answered {len(reasons)} times with an error: {reasons[0]}")
+        console.say(f"warning: partition {partition} returned {len(reasons)} error replies: {reasons[0]}")
     if len(result.errors) > MOST_TOLD:
         console.say(f"and {len(result.errors) - MOST_TOLD} more partitions")

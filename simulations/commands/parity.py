@@ -1,4 +1,4 @@
-"""``fl sim parity``."""
+"""``fl sim parity``: replay a deployed run in the simulator and compare the model digests of each round."""
 
 from __future__ import annotations
 
@@ -13,28 +13,29 @@ from fl import console
 from fl.system.files import check_exists
 
 DIGITS = 16
-"""Of a digest, in the table; ``--json`` has all of them."""
+"""Digest characters shown in the table; ``--json`` prints the full digest."""
 
 
 def parity(
-    run: Annotated[Path, typer.Argument(metavar="RUN", help="The journal of a deployed run, also of one in progress.")],
+    run: Annotated[Path, typer.Argument(metavar="RUN", help="The journal of a deployed run, finished or not.")],
     out: Annotated[
         Path | None, typer.Option(metavar="DIR", help="Keep the simulation's journal here. [dim]default: not kept[/]")
     ] = None,
     sites: Annotated[
         int | None,
-        typer.Option(min=1, help="How many sites there were. [dim]default: as many as were online at once[/]"),
+        typer.Option(min=1, help="Number of sites in the run. [dim]default: the most that were online at once[/]"),
     ] = None,
     data: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="One directory of data a site. [dim]default: that of the journal's home[/]"),
+        typer.Option(metavar="DIR", help="Has one data directory per site. [dim]default: from the state directory[/]"),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Prove that a deployed run equals its simulation: the same global model, to the bit, after every round.
+    """Verify that a deployed run matches its simulation.
 
-    The run's configuration and seed are simulated on the sites' own data. Who was online and who answered is taken
-    from the journal. If the models part, it says in which round and why, and ends with status 1.
+    Simulates the run's configuration and seed on the sites' own data, and checks that the global model is bit-identical
+    after every round. The journal determines which sites were online and which replied. If the models diverge, prints
+    the round and the cause, and exits with status 1.
     """
     from simulations import parity as proof
     from simulations.commands.progress import showing
@@ -62,4 +63,4 @@ def parity(
     console.print_table(["round", "sites", "deployed model", "simulated model", "same"], rows)
     found.check()
     rounds = len(found.rounds) - 1
-    console.say(f"the global model is the same after each of {rounds} rounds, to the bit")
+    console.say(f"the global model is bit-identical after each of {rounds} rounds")

@@ -1,4 +1,4 @@
-"""How a simulation looks in the terminal while it runs: a bar for a person, a line now and then for a log."""
+"""Progress output for ``fl sim run`` and ``fl sim parity``: a bar on a terminal, periodic lines otherwise."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ if TYPE_CHECKING:
     from simulations.run import Progress
 
 LINE_EVERY_S = 10.0
-"""How often a log gets a line; the last round always has one."""
+"""Interval between progress lines; the last round always gets one."""
 
 
 @contextlib.contextmanager
 def showing(name: str, *, quiet: bool = False) -> Iterator[Callable[[Progress], None]]:
-    """What a simulation is given to tell how far it is.
+    """Yield a progress callback for ``simulate``.
 
     Args:
-        name: Of the run.
-        quiet: Say nothing.
+        name: The run's name.
+        quiet: Print nothing.
     """
     if quiet:
         yield lambda progress: None
@@ -33,7 +33,7 @@ def showing(name: str, *, quiet: bool = False) -> Iterator[Callable[[Progress], 
     from fl.report.summary import NewWarnings, group_by_message
 
     new = NewWarnings()
-    with _engine_telling(), _showing(name) as show:
+    with _print_engine_log(), _display(name) as show:
 
         def report(progress: Progress) -> None:
             for line in new.lines(group_by_message(progress.data_warnings)):
@@ -55,28 +55,28 @@ def without_site_warnings() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _engine_telling() -> Iterator[None]:
-    """Say what the engine logs: how sites are trained, and why."""
-    engine, teller = logging.getLogger("simulations.engine"), _Teller()
+def _print_engine_log() -> Iterator[None]:
+    """Print the engine's log, which reports the chosen execution mode and the reason."""
+    engine, handler = logging.getLogger("simulations.engine"), _ConsoleHandler()
     before = engine.level
-    engine.addHandler(teller)
+    engine.addHandler(handler)
     engine.setLevel(logging.INFO)
     try:
         yield
     finally:
-        engine.removeHandler(teller)
+        engine.removeHandler(handler)
         engine.setLevel(before)
 
 
-class _Teller(logging.Handler):
-    """Says lines of a log as this program's own."""
+class _ConsoleHandler(logging.Handler):
+    """Prints log records as the command's own messages."""
 
     def emit(self, record: logging.LogRecord) -> None:
         console.say(record.getMessage())
 
 
 @contextlib.contextmanager
-def _showing(name: str) -> Iterator[Callable[[Progress], None]]:
+def _display(name: str) -> Iterator[Callable[[Progress], None]]:
     if console.err.is_terminal:
         with bars() as drawn:
             bar = drawn.add_task(name, total=None, facts="")
@@ -92,7 +92,7 @@ def _showing(name: str) -> Iterator[Callable[[Progress], None]]:
 
 
 def bars() -> Bars:
-    """Bars that count rounds, each with a text ``facts`` beside it and the time that is left."""
+    """Return progress bars that count rounds and show a ``facts`` text and the remaining time."""
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
     return Progress(
@@ -108,29 +108,32 @@ def bars() -> Bars:
 
 
 class _Lines:
-    """A line now and then, and one for the last round."""
+    """Prints a progress line periodically, and one for the last round."""
 
     def __init__(self) -> None:
-        self._said, self._said_s = 0, float("-inf")
+        self._printed_round, self._printed_s = 0, float("-inf")
         self._last: Progress | None = None
 
     def __call__(self, progress: Progress) -> None:
         self._last = progress
         # The line of the last round waits for its evaluation.
-        if time.monotonic() - self._said_s >= LINE_EVERY_S and progress.round not in (self._said, progress.rounds):
-            self._say(progress)
+        if time.monotonic() - self._printed_s >= LINE_EVERY_S and progress.round not in (
+            self._printed_round,
+            progress.rounds,
+        ):
+            self._print_line(progress)
 
     def end(self) -> None:
-        if self._last and self._last.round != self._said:
-            self._say(self._last)
+        if self._last and self._last.round != self._printed_round:
+            self._print_line(self._last)
 
-    def _say(self, progress: Progress) -> None:
+    def _print_line(self, progress: Progress) -> None:
         console.say(f"round {progress.round} of {progress.rounds}: {', '.join(_facts(progress))}")
-        self._said, self._said_s = progress.round, time.monotonic()
+        self._printed_round, self._printed_s = progress.round, time.monotonic()
 
 
 def _facts(progress: Progress) -> list[str]:
-    """Speed, accuracy and simulated time, as far as they are known."""
+    """Return the speed, the main metric and the simulated time, where available."""
     from fl.report import words
 
     facts = [f"{progress.rounds_per_s:.3g} rounds/s"]

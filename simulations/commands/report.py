@@ -1,4 +1,4 @@
-"""``fl sim report``."""
+"""``fl sim report``: write the HTML report of simulations, and export their measurements."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from fl import console
 
 def report(
     directories: Annotated[
-        list[Path], typer.Argument(metavar="DIR...", help="Journals, and directories of sweeps; also unfinished ones.")
+        list[Path], typer.Argument(metavar="DIR...", help="Journals or sweep directories, finished or not.")
     ],
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE|DIR", help="Where to write. [dim]default: DIR/simulation.html[/]")
+        Path | None, typer.Option(metavar="FILE|DIR", help="Output path. [dim]default: DIR/simulation.html[/]")
     ] = None,
-    metric: Annotated[str | None, typer.Option(help="What to compare by. [dim]default: accuracy, else loss[/]")] = None,
-    to: Annotated[float | None, typer.Option(help="A value of it whose price is told, e.g. 0.9.")] = None,
+    metric: Annotated[str | None, typer.Option(help="Metric to compare. [dim]default: accuracy, else loss[/]")] = None,
+    to: Annotated[float | None, typer.Option(help="Report the cost to reach this value, e.g. 0.9.")] = None,
     exports: Annotated[
         list[Path] | None,
         typer.Option(
             "--export",
             metavar="FILE|DIR",
-            help="Every measurement too: .parquet, .csv, or a directory for TensorBoard.",
+            help="Also export all measurements: .parquet, .csv, or a directory for TensorBoard.",
         ),
     ] = None,
     mlflow: Annotated[
-        str | None, typer.Option(metavar="EXPERIMENT", help="Make runs of an MLflow experiment too.")
+        str | None, typer.Option(metavar="EXPERIMENT", help="Also log the runs to this MLflow experiment.")
     ] = None,
-    open_it: Annotated[bool, typer.Option("--open", help="Open the page in the browser.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print what was written as JSON.")] = False,
+    open_browser: Annotated[bool, typer.Option("--open", help="Open the page in the browser.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the output paths as JSON.")] = False,
 ) -> None:
-    """Draw simulations from their journals: one page that needs no network, with the seeds of a sweep together.
+    """Write a self-contained HTML report of simulations.
 
-    Runs that differ in their seed alone are one variant. For what single sites did in one run there is fl report.
+    Runs that differ only in their seed form one variant. For per-site details of one run, use fl report.
     """
     from fl.report import boards
     from fl.report.words import plural
@@ -51,12 +51,12 @@ def report(
     written = [page, *(export.write(directories, path) for path in exports or [])]
     runs = [] if mlflow is None else export.to_mlflow(directories, mlflow)
     if as_json:
-        told = {"page": str(page), "exports": [str(path) for path in written[1:]]}
-        console.print_json(told | ({} if mlflow is None else {"mlflow_runs": runs}))
+        paths = {"page": str(page), "exports": [str(path) for path in written[1:]]}
+        console.print_json(paths | ({} if mlflow is None else {"mlflow_runs": runs}))
     else:
         for path in written:
             console.out.print(str(path), markup=False, soft_wrap=True)
         if mlflow is not None:
-            console.say(f"the MLflow experiment {mlflow} has {plural(len(runs), 'run')} of it")
-    if open_it and not webbrowser.open(page.absolute().as_uri()):
+            console.say(f"logged {plural(len(runs), 'run')} to the MLflow experiment {mlflow}")
+    if open_browser and not webbrowser.open(page.absolute().as_uri()):
         console.say(f"no browser was found; open {page} yourself")

@@ -1,4 +1,4 @@
-"""``fl sim run`` and ``fl sim list``."""
+"""``fl sim run``, which simulates a scenario, a journal or a Flower app, and ``fl sim list``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 class Mode(enum.StrEnum):
-    """What ``--mode`` takes."""
+    """Values of ``--mode``."""
 
     AUTO = "auto"
     SEQUENTIAL = "sequential"
@@ -33,7 +33,7 @@ class Mode(enum.StrEnum):
 
 
 class Backend(enum.StrEnum):
-    """What ``--backend`` takes."""
+    """Values of ``--backend``."""
 
     IN_PROCESS = "in-process"
     RAY = "ray"
@@ -44,47 +44,47 @@ def run(
         str,
         typer.Argument(
             metavar="FILE|NAME|JOURNAL|APP",
-            help="A scenario or run file, a shipped scenario's name, a run's journal, or a Flower app's directory.",
+            help="A scenario or run file, a built-in scenario's name, a run's journal, or a Flower app's directory.",
         ),
     ],
     out: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="The journal. [dim]default: runs/<time>-<name>[/]")
+        Path | None, typer.Option(metavar="DIR", help="Journal directory. [dim]default: runs/<time>-<name>[/]")
     ] = None,
     sites: Annotated[
-        int | None, typer.Option(min=1, help="How many sites: population.sites. [dim]default for an app: 10[/]")
+        int | None, typer.Option(min=1, help="Number of sites (population.sites). [dim]default for an app: 10[/]")
     ] = None,
-    seed: Annotated[int | None, typer.Option(min=0, help="Another seed: run.seed.")] = None,
+    seed: Annotated[int | None, typer.Option(min=0, help="Override run.seed.")] = None,
     options: Annotated[
         list[str] | None,
         typer.Option(
-            "--set", metavar="KEY=VALUE", help="Another value for a dotted key, or of an app's run config; repeatable."
+            "--set", metavar="KEY=VALUE", help="Override a dotted key, or an app's run config key; repeatable."
         ),
     ] = None,
-    mode: Annotated[Mode | None, typer.Option(help="How sites are trained: engine.mode.")] = None,
+    mode: Annotated[Mode | None, typer.Option(help="Execution mode (engine.mode).")] = None,
     workers: Annotated[
         int | None,
-        typer.Option(min=1, help="Processes that train: engine.workers. [dim]default for an app: one a core[/]"),
+        typer.Option(min=1, help="Worker processes (engine.workers). [dim]default for an app: one per core[/]"),
     ] = None,
     backend: Annotated[
-        Backend | None, typer.Option(help="What runs an app: this process and its workers, or Flower's own with Ray.")
+        Backend | None, typer.Option(help="Backend for a Flower app: built in, or Flower's own Ray backend.")
     ] = None,
-    exact: Annotated[bool, typer.Option("--exact", help="To the bit what deployed sites would compute.")] = False,
+    exact: Annotated[bool, typer.Option("--exact", help="Give results bit-identical to deployed sites.")] = False,
     resume: Annotated[
-        bool, typer.Option("--resume/--fresh", help="Go on with an unfinished run, or begin anew.")
+        bool, typer.Option("--resume/--fresh", help="Resume an unfinished run, or start a new one.")
     ] = True,
     as_json: AsJson = False,
     run_config: Annotated[
         list[str] | None,
         typer.Option(
-            "-c", "--run-config", metavar="KEY=VALUE", help="As with flwr run: values, or a TOML file of them."
+            "-c", "--run-config", metavar="KEY=VALUE", help="Run config overrides or a TOML file, as for flwr run."
         ),
     ] = None,
-    stream: Annotated[bool, typer.Option("--stream", hidden=True, help="As with flwr run; always so.")] = False,
+    stream: Annotated[bool, typer.Option("--stream", hidden=True, help="Accepted as for flwr run; no effect.")] = False,
 ) -> None:
-    """Run a scenario or any Flower app on simulated sites; or run a journal's configuration again.
+    """Run a scenario or Flower app on simulated sites.
 
-    What was interrupted goes on where it stood. A complete run is run again, in a new directory, and compared with the
-    first to the bit. A Flower app has rounds of its own, so there is no journal: it prints and saves what it does.
+    Given a journal, resumes the run if it was interrupted. A completed run is repeated in a new directory and checked
+    for a bit-identical model. A Flower app runs its own rounds and has no journal; it prints and saves its own results.
     """
     from fl.config.overrides import parse_overrides
     from simulations.commands import sources
@@ -95,7 +95,7 @@ def run(
 
         others = {"--out": out, "--mode": mode, "--exact": exact or None, "--fresh": None if resume else True}
         if wrong := [name for name, value in others.items() if value is not None]:
-            raise ConfigError(f"{wrong[0]} is for scenarios, and {what} is a Flower app", hint=f"leave out {wrong[0]}")
+            raise ConfigError(f"{wrong[0]} is for scenarios, and {what} is a Flower app", hint=f"remove {wrong[0]}")
         run_app(
             Path(what),
             changes,
@@ -119,11 +119,11 @@ def run(
     exact = exact or (source.is_deployed and not changes)
     sources.warn_about_scaling([scenario])
     outcome = execute(scenario, directory, beside=source.directory, exact=exact, quiet=as_json)
-    _tell(outcome, repeats, as_json=as_json)
+    _report_outcome(outcome, repeats, as_json=as_json)
 
 
 def list_scenarios(as_json: AsJson = False) -> None:
-    """List the scenarios that come with fedfleet: what each teaches, and what is expected of it."""
+    """List the built-in scenarios and their expected results."""
     from simulations import scenario as scenarios
 
     found = {name: scenarios.Scenario.from_file(path) for name, path in scenarios.shipped().items()}
@@ -131,21 +131,21 @@ def list_scenarios(as_json: AsJson = False) -> None:
         console.print_json([{"name": name, **to_dict(it.scenario)} for name, it in found.items()])
         return
     rows = [(name, it.scenario.teaches or it.scenario.title, _bounds(it)) for name, it in found.items()]
-    console.print_table(["scenario", "what it teaches", "expected"], rows, prose=True)
+    console.print_table(["scenario", "demonstrates", "expected"], rows, prose=True)
 
 
 def execute(scenario: Scenario, directory: Path, *, beside: Path, exact: bool = False, quiet: bool = False) -> Outcome:
-    """Run a scenario, or go on with its journal, and show how it goes.
+    """Run or resume a scenario, and display its progress.
 
     Args:
-        scenario: What to run.
-        directory: The journal's.
-        beside: Where the module of a task of one's own is looked for; it is kept with the journal.
+        scenario: The scenario to simulate.
+        directory: The journal directory.
+        beside: The directory that is searched for a custom task's module, which is copied into the journal.
         exact: As for ``simulate``.
-        quiet: Show nothing.
+        quiet: Print nothing.
 
     Raises:
-        FLError: As ``simulate`` does, after the way to go on was said.
+        FLError: As ``simulate`` does, after printing the command that resumes the run.
         KeyboardInterrupt: Likewise.
     """
     from fl.journal.event_log import EVENTS, load_state
@@ -168,21 +168,21 @@ def execute(scenario: Scenario, directory: Path, *, beside: Path, exact: bool = 
             if not (state := load_state(directory)).committed_rounds:  # so no progress output has shown them
                 for line in NewWarnings().lines(group_by_message(state.data_warnings)):
                     console.warn(line)
-            console.say(f"fl sim run {shlex.quote(str(directory))} goes on where it stands")
+            console.say(f"to resume: fl sim run {shlex.quote(str(directory))}")
         raise
     return Outcome.of(directory, state, scenario)
 
 
-def _tell(outcome: Outcome, repeats: Path | None, *, as_json: bool) -> None:
-    """Print what came out; then end with a status if that is not what was expected.
+def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) -> None:
+    """Print the outcome, and fail if it does not meet the expectations.
 
     Args:
-        outcome: Of the run.
-        repeats: The journal of the complete run that this one repeats.
-        as_json: For a program.
+        outcome: The run's outcome.
+        repeats: The journal of the completed run that this one repeats.
+        as_json: Print JSON.
 
     Raises:
-        ExpectationError: If the scenario expects something else, or the run that was repeated ended otherwise.
+        ExpectationError: If an expectation is not met, or the repeated run has a different model.
     """
     from fl.journal.event_log import load_state
     from simulations.outcome import ExpectationError
@@ -193,8 +193,8 @@ def _tell(outcome: Outcome, repeats: Path | None, *, as_json: bool) -> None:
         repeated = {} if repeats is None else {"repeats": str(repeats), "same_model": is_same}
         console.print_json({**outcome.as_dict(), **repeated})
         outcome.summary.check_metrics(outcome.name, outcome.not_finite, as_json=True)
-        is_as_it_should_be = is_same or (repeats is not None and not is_simulation(repeats))
-        if not is_as_it_should_be or not all(expected.is_met for expected in outcome.expected):
+        is_acceptable = is_same or (repeats is not None and not is_simulation(repeats))
+        if not is_acceptable or not all(expected.is_met for expected in outcome.expected):
             raise typer.Exit(ExpectationError.exit_status)
         return
     summary = outcome.summary
@@ -209,14 +209,16 @@ def _tell(outcome: Outcome, repeats: Path | None, *, as_json: bool) -> None:
         if expected.is_met:
             console.say(f"as expected: {expected.figure} {expected.bound}")
     if repeats is not None and is_same:
-        console.say(f"the model is that of {repeats}, to the bit")
+        console.say(f"the model is bit-identical to that of {repeats}")
     outcome.check()
     if repeats is not None and not is_same and not is_simulation(repeats):
-        console.say(f"the model is not that of the deployed run: fl sim parity {shlex.quote(str(repeats))} says why")
+        console.say(
+            f"the model differs from the deployed run; for the cause: fl sim parity {shlex.quote(str(repeats))}"
+        )
     elif not is_same:
         raise ExpectationError(
-            f"the model is not that of {repeats}",
-            hint=f"compare environment.json in {outcome.directory} and there: another version, CPU or engine",
+            f"the model differs from that of {repeats}",
+            hint=f"compare its environment.json with that in {outcome.directory}: version, CPU or engine may differ",
         )
     outcome.summary.check_metrics(outcome.name, outcome.not_finite, as_json=False)
 

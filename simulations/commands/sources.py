@@ -1,4 +1,4 @@
-"""What ``fl sim`` is given to run: a scenario's file or name, the journal of an earlier run, or a Flower app."""
+"""Resolve the arguments of ``fl sim`` commands (scenario, journal or Flower app), and prepare the output journal."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from simulations.scenario import Scenario
 from simulations.world.population import PopulationConfig, read_fleet
 
 RUNS = Path("runs")
-"""Where journals go, below the working directory, unless ``--out`` says otherwise."""
+"""Default parent directory of journals, relative to the working directory."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Source:
-    """What to run, and where it was read from.
+    """A scenario and where it was loaded from.
 
     Attributes:
-        scenario: What to run.
-        directory: Where the module of a task of one's own is looked for.
-        journal: The run's journal, if it was read from one.
+        scenario: The scenario to simulate.
+        directory: The directory that is searched for a custom task's module.
+        journal: The journal that it was loaded from, if any.
     """
 
     scenario: Scenario
@@ -40,7 +40,7 @@ class Source:
 
     @property
     def is_complete(self) -> bool:
-        """Whether it is the journal of a run that has its last model."""
+        """Whether the source is the journal of a completed run."""
         return self.journal is not None and load_state(self.journal).status == "completed"
 
     @property
@@ -55,16 +55,16 @@ class Source:
 
 
 def is_app(what: str) -> bool:
-    """Whether a word of the command line is the directory of a Flower app."""
+    """Return whether a command-line argument is the directory of a Flower app."""
     path = Path(what)
     return (path / "pyproject.toml").is_file() and not (path / EVENTS).exists()
 
 
 def find(what: str) -> Source:
-    """What a word of the command line means.
+    """Resolve a command-line argument to a scenario.
 
     Raises:
-        ConfigError: If it is no file, no journal, and no shipped scenario (with the nearest).
+        ConfigError: If it is not a file, a journal or a built-in scenario. The hint names the closest match.
         JournalError: If it is a journal that cannot be read.
     """
     path = Path(what)
@@ -74,7 +74,7 @@ def find(what: str) -> Source:
         if not (path / EVENTS).exists():
             raise JournalError(
                 f"{path} is neither a journal nor a Flower app: it has no {EVENTS} and no pyproject.toml",
-                hint="fl sim list shows what can be run",
+                hint="fl sim list shows the built-in scenarios",
             )
         modules = path / plugins.KEPT
         return Source(_of_journal(path), modules if modules.is_dir() else Path.cwd(), path)
@@ -89,12 +89,12 @@ def find(what: str) -> Source:
 
 
 def _of_journal(directory: Path) -> Scenario:
-    """What a run was made from; a deployed one is simulated on as many sites as it had."""
+    """Return a journal's scenario. A deployed run is simulated with as many sites as it had."""
     if scenarios.is_simulation(directory):
         return Scenario.from_journal(directory)
     attempts = [opened for entry in load_state(directory).rounds.values() for opened in entry.opened]
     if not attempts:
-        raise JournalError(f"no round of {directory} was opened", hint="run its run file")
+        raise JournalError(f"the run in {directory} never started a round", hint="simulate its run file instead")
     sites = max(opened.online for opened in attempts)
     return Scenario.from_dict({**load_config(directory), "population": {"sites": sites}})
 
@@ -121,7 +121,7 @@ def _count_sites(population: PopulationConfig) -> int:
 
 
 def settings(options: Sequence[str]) -> dict[str, Any]:
-    """The values of ``--set``; a value is TOML (``5``, ``0.1``, ``true``), what is not is a text as it stands.
+    """Parse ``--set`` options. A value is parsed as TOML (``5``, ``0.1``, ``true``), or else kept as a string.
 
     Raises:
         ConfigError: If one is not ``key=value``.
@@ -143,16 +143,16 @@ def settings(options: Sequence[str]) -> dict[str, Any]:
 
 
 def destination(source: Source, scenario: Scenario, out: Path | None, *, resume: bool) -> Path:
-    """Where the run's journal is, or will be.
+    """Return the journal directory to create or resume.
 
     Args:
-        source: What was asked for.
-        scenario: What is run.
-        out: Where to, if that was said.
-        resume: Whether to go on with a journal that is there.
+        source: The resolved command-line argument.
+        scenario: The source's scenario with overrides applied.
+        out: The value of ``--out``.
+        resume: Whether to resume an existing journal.
 
     Raises:
-        JournalError: If something is there that cannot be gone on with.
+        JournalError: If ``out`` has content that cannot be resumed.
     """
     if out is None:
         if resume and source.is_unfinished and scenario == source.scenario:
@@ -162,28 +162,28 @@ def destination(source: Source, scenario: Scenario, out: Path | None, *, resume:
     if not out.exists() or (out.is_dir() and not any(out.iterdir())):
         return out
     if not (out / EVENTS).exists():
-        raise JournalError(f"{out} is not empty, and no journal", hint="give --out a directory that is not there yet")
+        raise JournalError(f"{out} is neither empty nor a journal", hint="pass a new directory to --out")
     if load_state(out).status == "completed":
-        raise JournalError(f"the run of {out} is complete", hint=f"fl sim report {shlex.quote(str(out))}")
+        raise JournalError(f"the run in {out} is already complete", hint=f"fl sim report {shlex.quote(str(out))}")
     if not resume:
-        raise JournalError(f"{out} holds a run that is not complete", hint="--resume, or another --out")
+        raise JournalError(f"{out} contains an unfinished run", hint="use --resume, or a different --out")
     if different := differences(Scenario.from_journal(out), scenario):
         raise JournalError(
-            f"the run of {out} was begun with another {different[0]}",
-            hint=f"fl sim run {shlex.quote(str(out))} goes on with it as it was begun",
+            f"the run in {out} was started with a different [{different[0]}] table",
+            hint=f"to resume it with its original settings: fl sim run {shlex.quote(str(out))}",
         )
     return out
 
 
 @contextlib.contextmanager
 def begun(scenario: Scenario, directory: Path, *, beside: Path) -> Iterator[None]:
-    """A run's journal, made if it is not there yet, with the module of a task of one's own.
+    """Create the run's journal if it does not exist, and copy custom task and strategy modules into it.
 
-    A new one is removed again if the scenario turns out not to fit before anything has run: nobody can go on with it.
+    A new journal is deleted if the scenario proves invalid before the run starts, because it could not be resumed.
 
     Raises:
         ConfigError: If there is no such module.
-        StorageError: If the disk refuses.
+        StorageError: If the journal cannot be written.
     """
     is_new = not (directory / EVENTS).exists()
     if is_new:
@@ -200,8 +200,8 @@ def begun(scenario: Scenario, directory: Path, *, beside: Path) -> Iterator[None
         raise
 
 
-def differences(begun: Scenario, scenario: Scenario) -> list[str]:
-    """Tables that are not the same, by name; those that don't decide what comes out are left aside."""
-    aside = ("sweep", "engine", "journal", "scenario")
-    one, other = begun.to_dict(), scenario.to_dict()
-    return sorted(key for key in one.keys() | other.keys() if key not in aside and one.get(key) != other.get(key))
+def differences(original: Scenario, scenario: Scenario) -> list[str]:
+    """Return the names of the tables that differ, ignoring those that do not affect the result."""
+    ignored = ("sweep", "engine", "journal", "scenario")
+    one, other = original.to_dict(), scenario.to_dict()
+    return sorted(key for key in one.keys() | other.keys() if key not in ignored and one.get(key) != other.get(key))

@@ -1,4 +1,4 @@
-"""``fl sim sweep``."""
+"""``fl sim sweep``: run a hyperparameter sweep, with one journal per variant and seed, and compare the results."""
 
 from __future__ import annotations
 
@@ -22,33 +22,33 @@ if TYPE_CHECKING:
 
 
 class SweepError(FLError):
-    """Some runs of a sweep failed; the others are there."""
+    """Some runs of a sweep failed; the others completed."""
 
 
 def sweep(
     what: Annotated[
-        str, typer.Argument(metavar="FILE|NAME", help="A scenario, or the name of one that comes with fedfleet.")
+        str, typer.Argument(metavar="FILE|NAME", help="A scenario file, or the name of a built-in scenario.")
     ],
     out: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="One journal a run goes below it. [dim]default: runs/<time>-<name>-sweep[/]"),
+        typer.Option(metavar="DIR", help="Parent directory of the journals. [dim]default: runs/<time>-<name>-sweep[/]"),
     ] = None,
     jobs: Annotated[
-        int | None, typer.Option(min=1, help="How many runs at once. [dim]default: one a CPU core[/]")
+        int | None, typer.Option(min=1, help="Number of parallel runs. [dim]default: one per CPU core[/]")
     ] = None,
     seeds: Annotated[
-        str | None, typer.Option(metavar="SEEDS", help="Other seeds than those of the file: 1,2,3 or 1-10.")
+        str | None, typer.Option(metavar="SEEDS", help="Override the file's seeds: 1,2,3 or 1-10.")
     ] = None,
     options: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="Another value for a dotted key; can be repeated."),
+        typer.Option("--set", metavar="KEY=VALUE", help="Override a dotted key; repeatable."),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Run every variant of a scenario's sweep, with every seed, and set them side by side.
+    """Run a hyperparameter sweep and compare its variants.
 
-    Runs that are complete below --out are left as they are, others go on where they stand. A run that fails is told,
-    and the others go on; the status is then 1.
+    Runs every variant with every seed. Completed runs in --out are skipped and unfinished ones are resumed. If a run
+    fails, the others continue and the command exits with status 1.
     """
     from fl.system.files import dated
     from simulations.commands import sources
@@ -60,35 +60,35 @@ def sweep(
     scenario = source.scenario.changed(changes).anchored(source.directory) if changes else source.scenario
     if not scenario.sweep:
         raise ConfigError(
-            f"{what} has nothing to sweep", hint='--seeds 1,2,3, or a table [sweep] with "key" = [values]'
+            f"{what} has nothing to sweep", hint='pass --seeds 1,2,3, or add a [sweep] table with "key" = [values]'
         )
     directory = out or dated(sources.RUNS, f"{scenario.config.run.name}-sweep")
-    again = ["fl", "sim", "sweep", what, "--out", str(directory), *(["--seeds", seeds] if seeds is not None else [])]
-    again += [word for option in options or [] for word in ("--set", option)]
+    command = ["fl", "sim", "sweep", what, "--out", str(directory), *(["--seeds", seeds] if seeds is not None else [])]
+    command += [word for option in options or [] for word in ("--set", option)]
     variants = scenario.variants()
-    ended = _complete(variants, directory)
+    results = _complete(variants, directory)
     runs = {
-        variant.name: _run(variant, directory, source.directory) for variant in variants if variant.name not in ended
+        variant.name: _run(variant, directory, source.directory) for variant in variants if variant.name not in results
     }
-    if ended and not as_json:
-        console.say(f"{len(ended)} of {len(variants)} runs are complete already")
+    if results and not as_json:
+        console.say(f"{len(results)} of {len(variants)} runs are already complete")
     sources.warn_about_scaling(run.scenario for run in runs.values())
     directory.mkdir(parents=True, exist_ok=True)
     try:
         from simulations.engine.ways import cores
 
-        ended |= _carry_out(runs, jobs or cores(), quiet=as_json)
+        results |= _execute_with_progress(runs, jobs or cores(), quiet=as_json)
     except KeyboardInterrupt:
-        console.say(f"{shlex.join(again)} goes on where it stands")
+        console.say(f"to resume: {shlex.join(command)}")
         raise
-    _tell(variants, ended, directory, shlex.join(again), as_json=as_json)
+    _report_results(variants, results, directory, shlex.join(command), as_json=as_json)
 
 
 def seeds_of(text: str) -> list[int]:
-    """Seeds from the command line.
+    """Parse the value of ``--seeds``.
 
     Raises:
-        ConfigError: If they are no whole numbers.
+        ConfigError: If it is not a list of integers and ranges.
 
     Example:
         >>> seeds_of("1-3,7")
@@ -104,10 +104,10 @@ def seeds_of(text: str) -> list[int]:
 
 
 def _complete(variants: Sequence[Variant], directory: Path) -> dict[str, Outcome | Failed]:
-    """What came out of the runs that need not be run any more.
+    """Return the outcomes of the runs that have already completed.
 
     Raises:
-        JournalError: If what is in the directory is something else than this sweep.
+        JournalError: If the directory contains something other than this sweep.
     """
     from fl.journal.event_log import EVENTS, load_state
     from simulations.commands import sources
@@ -115,20 +115,18 @@ def _complete(variants: Sequence[Variant], directory: Path) -> dict[str, Outcome
     from simulations.scenario import Scenario
 
     if directory.exists() and not directory.is_dir():
-        raise JournalError(f"{directory} is no directory", hint="give --out a directory that is not there yet")
+        raise JournalError(f"{directory} is not a directory", hint="pass a new directory to --out")
     found: dict[str, Outcome | Failed] = {}
     for variant in variants:
         place = directory / variant.name
         if not (place / EVENTS).exists():
             if place.exists() and any(place.iterdir()):
-                raise JournalError(
-                    f"{place} is not empty, and no journal", hint="give --out a directory that is not there yet"
-                )
+                raise JournalError(f"{place} is neither empty nor a journal", hint="pass a new directory to --out")
             continue
         if different := sources.differences(Scenario.from_journal(place), variant.scenario):
             raise JournalError(
-                f"the run of {place} was begun with another {different[0]}",
-                hint="give --out a directory that is not there yet",
+                f"the run in {place} was started with a different [{different[0]}] table",
+                hint="pass a new directory to --out",
             )
         state = load_state(place)
         if state.status == "completed":
@@ -137,7 +135,7 @@ def _complete(variants: Sequence[Variant], directory: Path) -> dict[str, Outcome
 
 
 def _run(variant: Variant, directory: Path, beside: Path) -> Run:
-    """A run to carry out; one that has begun goes on as it was begun."""
+    """Return the run for a variant. A run that has already started keeps its original scenario."""
     from fl.journal.event_log import EVENTS
     from simulations.commands.crew import Run
     from simulations.scenario import Scenario
@@ -147,26 +145,31 @@ def _run(variant: Variant, directory: Path, beside: Path) -> Run:
     return Run(scenario, place, beside)
 
 
-def _carry_out(runs: Mapping[str, Run], jobs: int, *, quiet: bool) -> dict[str, Outcome | Failed]:
-    """Carry all runs out, and show how it goes; what became of each, by name."""
+def _execute_with_progress(runs: Mapping[str, Run], jobs: int, *, quiet: bool) -> dict[str, Outcome | Failed]:
+    """Execute the runs with progress output, and return their results by name."""
     from simulations.commands.crew import carry_out
     from simulations.commands.sweep_progress import showing
     from simulations.run import Progress
 
-    names, ended = list(runs), {}
+    names, results = list(runs), {}
     rounds = {name: run.scenario.config.run.rounds for name, run in runs.items()}
-    with showing(rounds, quiet=quiet) as show, contextlib.closing(carry_out([*runs.values()], jobs)) as told:
-        for place, news in told:
-            if not isinstance(news, Progress):
-                ended[names[place]] = news
-            show(names[place], news)
-    return ended
+    with showing(rounds, quiet=quiet) as show, contextlib.closing(carry_out([*runs.values()], jobs)) as events:
+        for place, event in events:
+            if not isinstance(event, Progress):
+                results[names[place]] = event
+            show(names[place], event)
+    return results
 
 
-def _tell(
-    variants: Sequence[Variant], ended: Mapping[str, Outcome | Failed], directory: Path, again: str, *, as_json: bool
+def _report_results(
+    variants: Sequence[Variant],
+    results: Mapping[str, Outcome | Failed],
+    directory: Path,
+    command: str,
+    *,
+    as_json: bool,
 ) -> None:
-    """Print what came of the sweep; then end with a status if not all is as it should be.
+    """Print the sweep's results, and fail if a run failed or missed an expectation.
 
     Raises:
         SweepError: If some runs failed.
@@ -177,17 +180,17 @@ def _tell(
     from simulations.commands.crew import Failed
     from simulations.outcome import ExpectationError
 
-    failed = [variant.name for variant in variants if isinstance(ended[variant.name], Failed)]
+    failed = [variant.name for variant in variants if isinstance(results[variant.name], Failed)]
     missed = [
         f"{name}: {expected}"
-        for name, outcome in ended.items()
+        for name, outcome in results.items()
         if not isinstance(outcome, Failed)
         for expected in outcome.expected
         if not expected.is_met
     ]
     if as_json:
         console.print_json(
-            {"directory": str(directory), "runs": [_as_dict(variant, ended[variant.name]) for variant in variants]}
+            {"directory": str(directory), "runs": [_as_dict(variant, results[variant.name]) for variant in variants]}
         )
         if failed or missed:
             raise typer.Exit(SweepError.exit_status)
@@ -196,34 +199,38 @@ def _tell(
         from simulations.report import compare
         from simulations.report.tables import comparison_table
 
-        # In the order of `fl sim compare`, whichever ended first.
-        journals = sorted(outcome.directory for outcome in ended.values() if not isinstance(outcome, Failed))
+        # In the order of `fl sim compare`, regardless of which run finished first.
+        journals = sorted(outcome.directory for outcome in results.values() if not isinstance(outcome, Failed))
         table = comparison_table(compare(journals))
         console.print_table(table.columns, table.rows)
         warnings = {
             name: [*outcome.summary.warning_lines(), *undefined_phrases(outcome.summary.undefined)]
-            for name, outcome in ended.items()
+            for name, outcome in results.items()
             if not isinstance(outcome, Failed)
         }
         for group in group_by_message(warnings)[:MOST_MESSAGES]:
             runs = "all runs" if len(group.sites) == len(warnings) else names(group.sites, 2)
             console.warn(f"{runs}: {group.message}")
         quoted = shlex.quote(str(directory))
-        console.say(f"fl sim compare {quoted} and fl sim report {quoted} tell more")
+        console.say(f"for details: fl sim compare {quoted}, or fl sim report {quoted}")
     for line in missed:
         console.say(f"missed: {line}")
     if failed:
         raise SweepError(
-            f"{len(failed)} of {len(variants)} runs failed: {', '.join(failed)}", hint=f"{again} tries again"
+            f"{len(failed)} of {len(variants)} runs failed: {', '.join(failed)}", hint=f"to retry them: {command}"
         )
     if missed:
-        raise ExpectationError(f"{plural(len(missed), 'figure is', 'figures are')} not as the scenario expects")
+        raise ExpectationError(f"{plural(len(missed), 'expectation is', 'expectations are')} not met")
 
 
-def _as_dict(variant: Variant, ended: Outcome | Failed) -> dict[str, Any]:
+def _as_dict(variant: Variant, results: Outcome | Failed) -> dict[str, Any]:
     from simulations.outcome import Outcome
 
     about = {"name": variant.name, "label": variant.label, "settings": dict(variant.settings), "seed": variant.seed}
-    if isinstance(ended, Outcome):
-        return {**about, **ended.as_dict()}
-    return {**about, "status": "failed", **{f"error_{key}": value for key, value in dataclasses.asdict(ended).items()}}
+    if isinstance(results, Outcome):
+        return {**about, **results.as_dict()}
+    return {
+        **about,
+        "status": "failed",
+        **{f"error_{key}": value for key, value in dataclasses.asdict(results).items()},
+    }

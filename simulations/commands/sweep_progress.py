@@ -1,4 +1,4 @@
-"""How a sweep looks in the terminal while it runs: one bar for all runs, or a line now and then for a log."""
+"""Progress output for ``fl sim sweep``: one bar for all runs on a terminal, periodic lines otherwise."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from simulations.outcome import Outcome
 
 LINE_EVERY_S = 10.0
-"""How often a log gets a line, beside one for each run that ends."""
+"""Interval between progress lines. Each finished run also gets a line."""
 
 
 @contextlib.contextmanager
 def showing(rounds: Mapping[str, int], *, quiet: bool) -> Iterator[Callable[[str, News], None]]:
-    """What is told of the runs, in the form for whoever reads it."""
+    """Yield a callback that displays the runs' events in the form that suits the output stream."""
     if quiet or not rounds:
-        yield _Show(rounds)
+        yield _Tracker(rounds)
     elif console.err.is_terminal:
         with bars() as drawn:
             yield _Bar(rounds, drawn)
@@ -33,35 +33,35 @@ def showing(rounds: Mapping[str, int], *, quiet: bool) -> Iterator[Callable[[str
         yield _Lines(rounds)
 
 
-class _Show:
-    """Counts, and is silent.
+class _Tracker:
+    """Tracks progress without printing; the base class of the displays.
 
     Args:
-        rounds: Of each run.
+        rounds: The number of rounds of each run.
     """
 
     def __init__(self, rounds: Mapping[str, int]) -> None:
         self.rounds, self._done, self._ended = rounds, dict.fromkeys(rounds, 0), 0
         self._before, self._began_s = 0, time.monotonic()
 
-    def __call__(self, name: str, news: News) -> None:
+    def __call__(self, name: str, event: News) -> None:
         is_first = not self._done[name]
-        self._done[name] = news.round if isinstance(news, Progress) else self.rounds[name]
-        if isinstance(news, Progress):
-            self._before += news.round - 1 if is_first else 0  # of a run that goes on, what was there already
+        self._done[name] = event.round if isinstance(event, Progress) else self.rounds[name]
+        if isinstance(event, Progress):
+            self._before += event.round - 1 if is_first else 0  # rounds completed before a resume
         else:
             self._ended += 1
-            self.say(_line(name, news))
+            self.say(_line(name, event))
         self.draw()
 
     @property
     def done(self) -> int:
-        """Rounds of all runs together."""
+        """Completed rounds of all runs."""
         return sum(self._done.values())
 
     @property
     def total(self) -> int:
-        """How many there will be."""
+        """Planned rounds of all runs."""
         return sum(self.rounds.values())
 
     @property
@@ -71,18 +71,18 @@ class _Show:
 
     @property
     def left_s(self) -> float | None:
-        """Seconds that the rest will take at this pace."""
+        """Estimated remaining seconds at the current rate."""
         new = self.done - self._before
         return (self.total - self.done) * (time.monotonic() - self._began_s) / new if new > 0 else None
 
     def say(self, line: str) -> None:
-        """A run has ended."""
+        """Print the line for a finished run."""
 
     def draw(self) -> None:
-        """Something is new."""
+        """Refresh the display."""
 
 
-class _Bar(_Show):
+class _Bar(_Tracker):
     """A bar for all runs, and a line above it for each that ended."""
 
     def __init__(self, rounds: Mapping[str, int], drawn: Bars) -> None:
@@ -97,18 +97,18 @@ class _Bar(_Show):
         self._drawn.update(self._bar, completed=self.done, facts=self.facts)
 
 
-class _Lines(_Show):
-    """A line for each run that ended, and one now and then."""
+class _Lines(_Tracker):
+    """A line for each finished run, and a periodic progress line."""
 
-    _said_s = time.monotonic()
+    _printed_s = time.monotonic()
 
     def say(self, line: str) -> None:
         console.say(line)
 
     def draw(self) -> None:
-        if time.monotonic() - self._said_s < LINE_EVERY_S or self.done == self.total:
+        if time.monotonic() - self._printed_s < LINE_EVERY_S or self.done == self.total:
             return
-        self._said_s = time.monotonic()
+        self._printed_s = time.monotonic()
         left = f", {console.human_seconds(self.left_s)} left" if self.left_s is not None else ""
         console.say(f"{self.done} of {self.total} rounds, {self.facts}{left}")
 

@@ -1,1 +1,1 @@
-"""Carriers of the round engine's messages inside one process."""
+"""Executors that train simulated sites: sequentially, in a process pool, or vectorised."""

@@ -17,18 +17,18 @@ class EngineConfig:
     TABLE: ClassVar[str] = "engine"
 
     mode: Mode = "auto"
-    """``sequential``: one site after the other; ``pool``: the same in several processes; ``vectorised``: several sites
-    in one computation; ``auto``: what a short trial finds to be fastest."""
+    """``sequential``: one site at a time; ``pool``: the same in several processes; ``vectorised``: several sites in
+    one batched computation; ``auto``: the mode that is fastest in a short trial."""
 
     workers: int | None = None
-    """Processes, or threads of a native function; unset: one process, or one a core or GPU, whichever is faster. The
-    result doesn't depend on it."""
+    """Number of processes, or of threads for native kernels. If unset: one process, or one per core or GPU, whichever
+    is faster. It does not affect the result."""
 
     width: int | None = None
-    """How many sites ``vectorised`` trains in one computation; unset: as many as pay."""
+    """Number of sites that ``vectorised`` trains in one batched computation. If unset, the trial chooses it."""
 
     compile: bool | None = None
-    """Whether what ``vectorised`` computes is compiled; unset: where the run is long enough for it."""
+    """Whether ``vectorised`` compiles its computation. If unset, it does when the run is long enough to benefit."""
 
     def __post_init__(self) -> None:
         check_range("engine.workers", self.workers, at_least=1, at_most=1024)

@@ -48,9 +48,9 @@ class StateCheck:
         writer: The name that suggests that the task writes files, if there is one.
     """
 
-    def __init__(self, ways: Ways) -> None:
-        self._ways = ways
-        self._snapshots = [first := ways.snapshot()]
+    def __init__(self, executors: Ways) -> None:
+        self._executors = executors
+        self._snapshots = [first := executors.snapshot()]
         self.has_user_code = first.has_user_code
         self.writer = min(first.names & WRITERS, default=None)
 
@@ -67,9 +67,9 @@ class StateCheck:
         # Neither a GPU nor more threads: workers could not be forked afterwards. The site reports errors and warnings.
         seed = seeding.derive(job.request.seed, job.site.id)
         with contextlib.suppress(Exception), data_warnings.collect(), repeatable(seed, choose("cpu"), cpu_threads=1):
-            self._ways.task.train_data(job.site)
+            self._executors.task.train_data(job.site)
         self.check(allow_new=True)
-        self._snapshots.append(self._ways.snapshot())
+        self._snapshots.append(self._executors.snapshot())
 
     def probe(self, job: Job, model: Model) -> None:
         """Train one site for a few steps.
@@ -78,9 +78,9 @@ class StateCheck:
             StatefulError: If that changes the state.
         """
         if self.has_user_code:
-            list(self._ways.alone.execute(_shortened([job], self._ways), model))
+            list(self._executors.alone.execute(_shortened([job], self._executors), model))
             self.check()
-            self._snapshots.append(self._ways.snapshot())  # includes what training has put into caches
+            self._snapshots.append(self._executors.snapshot())  # includes what training has put into caches
 
     def check(self, *, allow_new: bool = False) -> None:
         """Raise a ``StatefulError`` if the state has changed since the last snapshot."""
@@ -102,17 +102,20 @@ class _Result:
 class Comparison:
     """Compares executors with the sequential one, on the first steps of some sites."""
 
-    def __init__(self, ways: Ways, jobs: Sequence[Job], model: Model) -> None:
-        self._ways, self._model = ways, model
-        self._jobs = _shortened(jobs, ways)
+    def __init__(self, executors: Ways, jobs: Sequence[Job], model: Model) -> None:
+        self._executors, self._model = executors, model
+        self._jobs = _shortened(jobs, executors)
         self._expected: dict[str, _Result] | None = None
-        is_float32 = ways.device.type == "cpu" and choose_precision(ways.training.precision, ways.device) == "float32"
+        is_float32 = (
+            executors.device.type == "cpu"
+            and choose_precision(executors.training.precision, executors.device) == "float32"
+        )
         self._tolerance = TOLERANCE if is_float32 else REDUCED_PRECISION_TOLERANCE
 
     def expected(self) -> dict[str, _Result]:
         """Sequential results of the first sites that can train."""
         if self._expected is None:
-            self._expected = _results(self._ways.alone.execute(self._jobs, self._model))
+            self._expected = _results(self._executors.alone.execute(self._jobs, self._model))
         return self._expected
 
     def check(self, executor: Executor, number: int) -> None:
@@ -142,7 +145,7 @@ class Comparison:
 
     def _decayed_without_gradient(self, found: dict[str, _Result], expected: dict[str, _Result]) -> str | None:
         """Optimisers skip unused parameters. The difference may be too small to see in a few steps, but adds up."""
-        if not training_in(self._jobs[0].request, self._ways.training).weight_decay:
+        if not training_in(self._jobs[0].request, self._executors.training).weight_decay:
             return None
         fast, slow = (
             self._model.layout.split(np.abs([result.update_P for result in results.values()]).max(0))
@@ -158,11 +161,11 @@ class Comparison:
         )
 
 
-def _shortened(jobs: Sequence[Job], ways: Ways) -> list[Job]:
+def _shortened(jobs: Sequence[Job], executors: Ways) -> list[Job]:
     """The jobs with a few steps of SGD; Adam would scale rounding errors in tiny gradients up to whole steps."""
     request = jobs[0].request
     try:
-        training = training_in(request, ways.training)
+        training = training_in(request, executors.training)
     except ConfigError:  # each site will report it
         return list(jobs)
     options: dict[str, object] = {

@@ -42,7 +42,7 @@ class Watched:
         """See ``Executor``."""
         changed = None
         for group in groups(jobs, self._width if jobs and jobs[0].request.phase == "train" else 1):
-            changed = changed or self._state.changed()  # by a strategy, for example: not ours to undo
+            changed = changed or self._state.changed()  # changed elsewhere, such as by a strategy, so do not undo it
             if not changed:
                 replies = iter(self._inner.execute(group, model))
                 first = next(replies)
@@ -65,12 +65,12 @@ class Fallback:
 
     Args:
         fast: A ``Watched`` executor, or a pool of them.
-        alone: The sequential executor.
+        sequential: The sequential executor.
         state: For a pool, the state in this process: workers do not see its changes.
     """
 
-    def __init__(self, fast: Executor, alone: Executor, state: Snapshot | None = None) -> None:
-        self._current, self._alone, self._state = fast, alone, state
+    def __init__(self, fast: Executor, sequential: Executor, state: Snapshot | None = None) -> None:
+        self._current, self._sequential, self._state = fast, sequential, state
 
     @property
     def name(self) -> str:
@@ -85,7 +85,7 @@ class Fallback:
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``."""
         done = 0
-        if self._current is not self._alone:
+        if self._current is not self._sequential:
             changed = self._state.changed() if self._state else None
             if not changed:
                 for reply in self._current.execute(jobs, model):
@@ -102,8 +102,8 @@ class Fallback:
                 changed,
             )
             self._current.close()
-            self._current = self._alone
-        yield from self._alone.execute(jobs[done:], model)
+            self._current = self._sequential
+        yield from self._sequential.execute(jobs[done:], model)
 
     def close(self) -> None:
         """Close the executor in use."""

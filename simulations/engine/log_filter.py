@@ -1,4 +1,4 @@
-"""What goes wrong at many simulated sites in the same way is told once; the journal has all of it."""
+"""Log an error once when many simulated sites hit it. ``simulate`` installs the filter; the journal has every error."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ import traceback
 from collections.abc import Iterator
 
 LOGGERS = ("fl.disclosure", "fl.aggregation.exchange")
-"""Who tells of a site's error: with its traceback, and with its reason."""
+"""The loggers that report a site's error: the first with its traceback, the second with its reason."""
 
 
 @contextlib.contextmanager
 def told_once() -> Iterator[None]:
-    """For as long as the context lasts, the log has each traceback and each reason once; forked workers included."""
-    told = _Once()
+    """Log each distinct traceback and reason only once, including those from forked workers."""
+    deduplicate = _DuplicateFilter()
     loggers = [logging.getLogger(name) for name in LOGGERS]
     for logger in loggers:
-        logger.addFilter(told)
+        logger.addFilter(deduplicate)
     try:
         yield
     finally:
         for logger in loggers:
-            logger.removeFilter(told)
+            logger.removeFilter(deduplicate)
 
 
-class _Once(logging.Filter):
-    """Lets the first record of a kind pass: of the same lines of code, or with the same reason."""
+class _DuplicateFilter(logging.Filter):
+    """Passes only the first record with a given traceback or reason."""
 
     def __init__(self) -> None:
         super().__init__()
         self._seen: set[object] = set()
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether it is the first of its kind."""
+        """Return whether no equivalent record has been logged."""
         kind: object = (record.msg, record.args[-1]) if isinstance(record.args, tuple) and record.args else record.msg
         if record.exc_info and record.exc_info[2] is not None:
             frames = traceback.extract_tb(record.exc_info[2])

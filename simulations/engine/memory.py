@@ -1,4 +1,4 @@
-"""Memory that stays flat while models and updates come and go."""
+"""Tune glibc's allocator for the executors, so that memory stays flat as models and updates are allocated and freed."""
 
 from __future__ import annotations
 
@@ -7,52 +7,52 @@ import functools
 from collections.abc import Callable
 
 TRIM_BYTES = 16 << 20
-"""After updates of so many bytes, the C library is told to give back what is free."""
+"""Free memory is returned to the operating system after this many bytes of updates."""
 
 
 KEPT_MOST_BYTES = 32 << 20
-"""Larger pieces of memory than this, glibc's own limit, come from the system each time."""
+"""glibc's upper limit for the mmap threshold. Larger blocks always come directly from the operating system."""
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
 
 
 class Gaps:
-    """The gaps that updates leave in the memory of this process: the C library would keep them.
+    """Periodically trims the heap, because glibc would keep the memory of freed updates.
 
     Args:
-        most_bytes: So many may be left before they are given back.
+        most_bytes: Freed bytes after which the heap is trimmed.
     """
 
-    def __init__(self, most_bytes: int = TRIM_BYTES) -> None:
-        self._most_bytes, self._left_bytes = most_bytes, 0
+    def __init__(self, threshold_bytes: int = TRIM_BYTES) -> None:
+        self._threshold_bytes, self._freed_bytes = threshold_bytes, 0
 
     def left(self, size_bytes: int) -> None:
-        """So many bytes are no longer used; now and then all such gaps are given back."""
-        self._left_bytes += size_bytes
-        if self._left_bytes >= self._most_bytes:
-            self._left_bytes = 0
+        """Count freed bytes, and trim the heap once the threshold is reached."""
+        self._freed_bytes += size_bytes
+        if self._freed_bytes >= self._threshold_bytes:
+            self._freed_bytes = 0
             give_back()
 
 
 def keep() -> None:
-    """Have the C library keep what is free for the next step, until it is told to give it back.
+    """Make glibc keep freed memory for reuse until the heap is trimmed explicitly.
 
-    By default it asks the system for each large tensor anew, and the system fills every page of it with zeros first:
-    steps of small convolutions spent a tenth of their time on that.
+    By default each large tensor is a new allocation from the operating system, which zeroes every page. That took a
+    tenth of a training step with small convolutions.
     """
-    if tune := _of_glibc("mallopt"):
+    if tune := _glibc_function("mallopt"):
         tune(_M_MMAP_THRESHOLD, KEPT_MOST_BYTES)
         tune(_M_TRIM_THRESHOLD, 4 * KEPT_MOST_BYTES)
 
 
 def give_back() -> None:
-    """Give free memory back to the system."""
-    if trim := _of_glibc("malloc_trim"):
+    """Return free heap memory to the operating system."""
+    if trim := _glibc_function("malloc_trim"):
         trim(0)
 
 
 @functools.cache
-def _of_glibc(name: str) -> Callable[..., int] | None:
-    """A function of glibc; other libraries have none of these, and need none."""
+def _glibc_function(name: str) -> Callable[..., int] | None:
+    """Return a glibc function, or ``None`` with other C libraries, which need no such tuning."""
     found: Callable[..., int] | None = getattr(ctypes.CDLL(None), name, None)
     return found

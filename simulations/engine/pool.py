@@ -1,9 +1,9 @@
-"""Forked workers that train sites side by side: data, task and model are shared with them, not sent.
+"""The ``pool`` executor: forked workers train sites in parallel. ``ExecutorFactory`` creates it.
 
-A worker is a fork of this process, so what was loaded before is there without a copy. The global model and the
-updates pass through shared memory; only their descriptions pass through a pipe. Groups of jobs go to whichever worker
-is free; replies come back in the order of the jobs. A worker that dies is replaced, and what it had begun is done
-again: what a site answers depends on the site and the round only, so the result is the same for any number of workers.
+Workers are forks, so they share the loaded data and task without copying. The global model and the updates pass through
+shared memory slots, and only their metadata passes through a pipe. Job groups go to whichever worker is free, and
+replies are returned in job order. A crashed worker is replaced and its jobs are repeated. A site's reply depends only
+on the site and the round, so the result is the same for any number of workers.
 """
 
 from __future__ import annotations
@@ -28,48 +28,48 @@ from simulations.engine.work import BLOCK, Executor, Job, Model, groups
 log = logging.getLogger(__name__)
 
 SLOTS_BYTES = 16 << 20
-"""What updates that wait for their turn may take at a worker; there is always room for two."""
+"""Shared memory per worker for updates that have not been consumed yet. A worker always has at least two slots."""
 
 MOST_SLOTS = 64
 
 ATTEMPTS = 3
-"""How many workers may die over a group of jobs before its sites are given up."""
+"""Worker crashes on one job group after which its sites are reported as lost."""
 
 AHEAD = 2
-"""How many groups a worker is given at most: the one it works on, and the next."""
+"""Maximum number of groups assigned to a worker: the current one and the next."""
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Group:
-    """Jobs that one worker does in one go.
+    """Jobs that are sent to one worker together.
 
     Attributes:
-        jobs: What is to do.
-        received: How many replies are there.
-        taken: How many of them were taken.
-        deaths: How often a worker died over it.
-        worker: Who has it.
-        is_wanted: Whether somebody waits for the replies.
+        jobs: The jobs.
+        received: Number of replies received.
+        taken: Number of replies passed to the caller.
+        deaths: Number of workers that crashed on this group.
+        worker: The assigned worker.
+        is_wanted: Whether the caller still waits for the replies.
     """
 
     jobs: Sequence[Job]
     received: int = 0
     taken: int = 0
-    deaths: int = 0
+    crashes: int = 0
     worker: _Worker | None = None
     is_wanted: bool = True
 
 
 class Pool:
-    """See ``simulations.engine.work.Executor``.
+    """An ``Executor`` that distributes jobs over forked workers.
 
     Args:
-        inner: Makes what does the jobs within a worker; called there, once.
-        workers: How many.
-        layout: Of the model that they will train.
-        alone: Does what is no training or evaluation.
-        group: How many jobs a worker is given at once at most.
-        name: Of what the workers do, for the log.
+        inner: Creates a worker's executor. Called once in each worker.
+        workers: Number of workers.
+        layout: The model's parameter layout.
+        sequential: Runs requests other than training and evaluation.
+        group: Maximum number of jobs per group.
+        name: The inner executor's name, for the log.
     """
 
     def __init__(
@@ -77,45 +77,45 @@ class Pool:
         inner: Callable[[], Executor],
         workers: int,
         layout: Layout,
-        alone: Executor,
+        sequential: Executor,
         *,
         group: int = 1,
         name: str = "sequential",
     ) -> None:
         self.name = f"{workers} workers ({name})"
         self.chunk = -(-workers * 4 // BLOCK) * BLOCK * group
-        self._inner, self._alone, self._group, self._layout = inner, alone, group, layout
+        self._inner, self._sequential, self._group, self._layout = inner, sequential, group, layout
         self._slots = min(MOST_SLOTS, max(2, SLOTS_BYTES // max(1, layout.size_bytes)))
         self._model = mmap.mmap(-1, max(1, layout.size_bytes))
         self._workers = [self._start_worker(number) for number in range(workers)]
 
     @property
     def pids(self) -> list[int]:
-        """The processes."""
+        """The workers' process IDs."""
         return [worker.pid for worker in self._workers]
 
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
-        """As ``Executor`` says; closed before its end, it throws away what was begun."""
+        """See ``Executor``. Closing the iterator early discards the pending jobs."""
         if model is None or not jobs or jobs[0].request.phase not in ("train", "evaluate"):
-            yield from self._alone.execute(jobs, model)
+            yield from self._sequential.execute(jobs, model)
             return
         _vector(self._model, self._layout)[:] = model.vector_P
-        begun = [_Group(some) for some in groups(jobs, self._group)]
-        waiting = deque(begun)
+        job_groups = [_Group(some) for some in groups(jobs, self._group)]
+        waiting = deque(job_groups)
         try:
-            for group in begun:
+            for group in job_groups:
                 while group.taken < len(group.jobs):
                     reply = self._next(group, waiting)
                     group.taken += 1
                     yield reply
         finally:
-            for group in begun:
+            for group in job_groups:
                 group.is_wanted = False
             for worker in self._workers:
                 worker.drop_unwanted()
 
     def close(self) -> None:
-        """End the workers."""
+        """Stop the workers."""
         for worker in self._workers:
             worker.stop()
         self._workers.clear()
@@ -124,15 +124,15 @@ class Pool:
         return _Worker(number, self._inner, self._model, self._layout, self._slots)
 
     def _next(self, group: _Group, waiting: deque[_Group]) -> Reply:
-        """The next reply of a group; meanwhile workers that are free are given what waits."""
+        """Return a group's next reply, assigning waiting groups to free workers in the meantime."""
         while True:
             for load in range(AHEAD):
                 for worker in self._workers:
                     if waiting and len(worker.pending) == load:
                         worker.begin(waiting.popleft())
-            if group.deaths == ATTEMPTS:
+            if group.crashes == ATTEMPTS:
                 job = group.jobs[group.taken]
-                reason = f"its worker died {ATTEMPTS} times: killed, perhaps for its memory"
+                reason = f"its worker died {ATTEMPTS} times, possibly because it ran out of memory"
                 return Reply(site=job.site.id, request=job.request, failure=Failure(code="site_lost", reason=reason))
             if group.worker and (reply := group.worker.take(group)):
                 return reply
@@ -143,53 +143,53 @@ class Pool:
                     self._replace(worker)
 
     def _replace(self, worker: _Worker) -> None:
-        """A new worker for one that died, which does what that one had begun, and somebody waits for, again.
+        """Replace a crashed worker, and repeat its unfinished groups that are still needed.
 
-        It does so in the same order: a worker whose rooms are full of later replies would wait for ever.
+        The order is preserved, because a worker whose slots are full of later replies would deadlock.
         """
-        log.warning("worker %d of the simulation died (%s): what it did is done again", worker.number, worker.stop())
+        log.warning("simulation worker %d died (%s); repeating its jobs", worker.number, worker.stop())
         successor = self._start_worker(worker.number)
         self._workers[self._workers.index(worker)] = successor
         for place, group in enumerate(worker.unfinished()):
             group.jobs, group.received, group.taken = group.jobs[group.taken :], 0, 0
-            group.deaths += place == 0
-            if group.deaths < ATTEMPTS:
+            group.crashes += place == 0
+            if group.crashes < ATTEMPTS:
                 successor.begin(group)
 
 
 class _Worker(WorkerProcess):
-    """A worker as the simulation sees it: its process, its pipe, and the rooms for its updates."""
+    """The parent's handle on a worker: its process, its pipe and the shared memory slots for its updates."""
 
     def __init__(
-        self, number: int, inner: Callable[[], Executor], model: mmap.mmap, layout: Layout, rooms: int
+        self, number: int, inner: Callable[[], Executor], model: mmap.mmap, layout: Layout, slots: int
     ) -> None:
         self.number, self._layout = number, layout
         self.pending: deque[_Group] = deque()
         self._received: deque[tuple[_Group, Reply, int | None]] = deque()
-        self._lent: int | None = None
+        self._slot_in_use: int | None = None
         self._freed: list[int] = []
-        self._rooms = [mmap.mmap(-1, max(1, layout.size_bytes)) for _ in range(rooms)]
-        super().__init__(lambda pipe: _work(number, pipe, inner, model, layout, self._rooms), daemon=True)
+        self._update_slots = [mmap.mmap(-1, max(1, layout.size_bytes)) for _ in range(slots)]
+        super().__init__(lambda pipe: _work(number, pipe, inner, model, layout, self._update_slots), daemon=True)
 
     def begin(self, group: _Group) -> None:
-        """Give it a group."""
+        """Assign a group to this worker."""
         group.worker = self
         self.pending.append(group)
         self._send(list(group.jobs))
 
     def take(self, group: _Group) -> Reply | None:
-        """The next reply of a group, if it is there; the arrays of the one taken before are gone then."""
+        """Return a group's next reply, if received. This invalidates the arrays of the previous reply."""
         if not self._received or self._received[0][0] is not group:
             return None
-        self._free(self._lent)
-        _, reply, self._lent = self._received.popleft()
-        if self._lent is None:
+        self._free(self._slot_in_use)
+        _, reply, self._slot_in_use = self._received.popleft()
+        if self._slot_in_use is None:
             return reply
-        arrays = VectorArrays(self._layout, _vector(self._rooms[self._lent], self._layout))
+        arrays = VectorArrays(self._layout, _vector(self._update_slots[self._slot_in_use], self._layout))
         return dataclasses.replace(reply, arrays=arrays)
 
     def receive(self) -> bool:
-        """Take in one message: a line of the log, or what a group has of replies; ``False`` if the worker is dead."""
+        """Receive one message, either a log record or replies. Return ``False`` if the worker has died."""
         try:
             kind, *what = self.pipe.recv()
         except (EOFError, OSError):
@@ -203,34 +203,34 @@ class _Worker(WorkerProcess):
         group.received += len(replies)
         if group.received == len(group.jobs):
             self.pending.popleft()
-        self._received.extend((group, reply, room) for reply, room in replies)
+        self._received.extend((group, reply, slot) for reply, slot in replies)
         self.drop_unwanted()
         return True
 
     def drop_unwanted(self) -> None:
-        """Forget replies that nobody waits for."""
+        """Discard replies that are no longer needed."""
         while self._received and not self._received[0][0].is_wanted:
-            _, _, room = self._received.popleft()
-            self._free(room)
+            _, _, slot = self._received.popleft()
+            self._free(slot)
 
     def unfinished(self) -> list[_Group]:
-        """The groups that it hasn't finished and that somebody waits for, in order; what is there of them is dropped.
+        """Return the unfinished groups that are still needed, in order, and discard their partial replies.
 
-        Whole groups can be taken from a dead worker, too: its rooms are shared memory.
+        Finished groups stay readable after the worker dies, because its slots are shared memory.
         """
         self._received = deque(one for one in self._received if one[0] not in self.pending)
         return [group for group in self.pending if group.is_wanted]
 
-    def _free(self, room: int | None) -> None:
-        """Give rooms back, several at a time; it is never without one while half of them are kept here."""
-        if room is not None:
-            self._freed.append(room)
-        if 2 * len(self._freed) >= len(self._rooms):
+    def _free(self, slot: int | None) -> None:
+        """Release slots in batches. The worker cannot starve, because fewer than half of them are held back."""
+        if slot is not None:
+            self._freed.append(slot)
+        if 2 * len(self._freed) >= len(self._update_slots):
             self._send(tuple(self._freed))
             self._freed.clear()
 
     def _send(self, message: list[Job] | tuple[int, ...]) -> None:
-        with contextlib.suppress(OSError):  # it is dead, and ``receive`` will find out
+        with contextlib.suppress(OSError):  # the worker has died, which ``receive`` detects
             self.pipe.send(message)
 
 
@@ -240,14 +240,14 @@ def _work(
     inner: Callable[[], Executor],
     model: mmap.mmap,
     layout: Layout,
-    rooms: Sequence[mmap.mmap],
+    slots: Sequence[mmap.mmap],
 ) -> None:
-    """What a worker does: groups of jobs come through the pipe, and the numbers of rooms that are free again."""
+    """The worker's main loop. The pipe delivers job groups and the indices of released slots."""
     logging.getLogger().handlers = [_PipeHandler(pipe)]
     _take_gpu(number)
     executor = inner()
     todo: deque[list[Job]] = deque()
-    free = deque(range(len(rooms)))
+    free = deque(range(len(slots)))
 
     def listen() -> None:
         message = pipe.recv()
@@ -259,37 +259,37 @@ def _work(
     while True:
         while not todo:
             listen()
-        made: list[tuple[Reply, int | None]] = []
+        replies_ready: list[tuple[Reply, int | None]] = []
         for reply in executor.execute(todo.popleft(), Model(layout, _vector(model, layout))):
-            room = None
+            slot = None
             if reply.arrays is not None:
-                if not free and made:
-                    pipe.send(("replies", made))
-                    made = []
+                if not free and replies_ready:
+                    pipe.send(("replies", replies_ready))
+                    replies_ready = []
                 while not free:
                     listen()
-                room = free.popleft()
-                vector_of(reply.arrays, out=_vector(rooms[room], layout))
-            made.append((dataclasses.replace(reply, arrays=None), room))
-        pipe.send(("replies", made))
+                slot = free.popleft()
+                vector_of(reply.arrays, out=_vector(slots[slot], layout))
+            replies_ready.append((dataclasses.replace(reply, arrays=None), slot))
+        pipe.send(("replies", replies_ready))
 
 
 def _take_gpu(number: int) -> None:
-    """One worker a GPU, where there are several; asked only of a torch that is there already."""
+    """Assign each worker a GPU if there are several. Does nothing unless torch is already imported."""
     torch: Any = sys.modules.get("torch")
     if torch is not None and torch.cuda.device_count() > 1:
         torch.cuda.set_device(number % torch.cuda.device_count())
 
 
 class _PipeHandler(logging.Handler):
-    """Sends what a worker has to say to the simulation, whose log it is."""
+    """Forwards a worker's log records to the parent."""
 
     def __init__(self, pipe: Connection) -> None:
         super().__init__()
         self._pipe = pipe
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Send a line, with its traceback."""
+        """Send a formatted record, including its traceback."""
         with contextlib.suppress(OSError):
             self._pipe.send(("log", record.name, record.levelno, self.format(record)))
 

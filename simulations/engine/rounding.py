@@ -1,4 +1,4 @@
-"""16-bit updates at simulated sites."""
+"""Create the 16-bit update quantiser of a simulated site, for ``simulations.run``."""
 
 from __future__ import annotations
 
@@ -10,6 +10,6 @@ from fl.worker.error_feedback import DIRECTORY, Rounder
 
 
 def simulated_rounder(config: RunConfig, journal: Journal, site: str, request: Request) -> Rounder | None:
-    """The part of a simulated site, whose errors lie in the journal's directory, so that the run can be resumed."""
+    """Return the site's quantiser, if any. Its error-feedback state is stored in the journal, to allow resuming."""
     rounding = rounding_for(config, journal, site, request)
     return Rounder(rounding, journal.directory / DIRECTORY / site) if rounding else None

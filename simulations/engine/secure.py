@@ -1,4 +1,4 @@
-"""Secure aggregation among simulated sites: real keys, made for the run and gone with it, and all cores for it."""
+"""Secure aggregation for ``simulate``: real but temporary keys, and an executor that runs stages on all cores."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from simulations.engine.work import Job, Model
 
 DAY_S = 86_400
 MANY = 64
-"""From so many sites on, a stage of theirs takes longer than starting processes for it."""
+"""Number of sites from which a stage takes longer than starting worker processes."""
 
 
 def secure_federation(directory: Path, names: list[str]) -> tuple[Credentials, dict[str, SecureSite]]:
-    """The server's credentials and each site's part, with the sites' keys below ``directory``.
+    """Create the server's credentials and each site's secure aggregation state, with keys stored in ``directory``.
 
-    A resumed run gets new keys; an attempt that was under way is begun anew.
+    A resumed run gets new keys, so an attempt that was in progress is restarted.
     """
     authority = Identity("authority", Ed25519PrivateKey.generate())
     sites, entries = {}, {}
@@ -55,10 +55,10 @@ def secure_federation(directory: Path, names: list[str]) -> tuple[Credentials, d
 
 
 class SideBySide(Sequential):
-    """Stages of secure aggregation that need no model in forked processes; all else one site after the other.
+    """Runs the secure aggregation stages that need no model in forked workers, and everything else sequentially.
 
-    A site's work in them grows with the number of sites. Its ledger is a file, and its sealed session comes back with
-    its reply.
+    A site's work in these stages grows with the number of sites. Its ledger is a file, and its sealed session state is
+    returned with its reply.
     """
 
     chunk = 4096
@@ -66,11 +66,11 @@ class SideBySide(Sequential):
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
         """See ``simulations.engine.work.Executor``."""
         cores = len(os.sched_getaffinity(0))
-        is_worth = len(jobs) >= MANY and model is None and jobs[0].request.stage not in ("", "forget")
-        if not is_worth or cores == 1 or multiprocessing.current_process().daemon:
+        is_worth_forking = len(jobs) >= MANY and model is None and jobs[0].request.stage not in ("", "forget")
+        if not is_worth_forking or cores == 1 or multiprocessing.current_process().daemon:
             yield from super().execute(jobs, model)
             return
-        workers = 2 * cores  # a site waits for the disk with each entry in its ledger
+        workers = 2 * cores  # each ledger entry blocks on a disk sync
         with contextlib.ExitStack() as stack:
             pipes = []
             for first in range(workers):

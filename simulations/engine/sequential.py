@@ -1,4 +1,4 @@
-"""One site after the other, each through the code that a deployed site runs: the same bits."""
+"""The ``sequential`` executor: runs a deployed site's code for one site at a time, so results are bit-identical."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from simulations.engine.work import Job, Model
 
 
 class Sequential:
-    """See ``simulations.engine.work.Executor``.
+    """An ``Executor`` that runs jobs one at a time in this process.
 
     Args:
-        worker_of: Gives a site at work.
+        worker_of: Returns the request pipeline (``Worker``) for a site.
     """
 
     name = "sequential"
@@ -26,11 +26,11 @@ class Sequential:
         self._gaps = Gaps()
 
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
-        """One job is done when its reply is taken."""
+        """Run each job lazily, when its reply is requested."""
         arrays = model.arrays() if model else None
         for job in jobs:
             self._gaps.left(model.layout.size_bytes if model else 0)
             yield self._worker_of(job.site).answer(job.request, arrays, job.payload)
 
     def close(self) -> None:
-        """Nothing was started."""
+        """Do nothing; this executor holds no resources."""

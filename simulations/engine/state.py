@@ -56,7 +56,7 @@ class Snapshot:
 
     Args:
         root: A task or a model.
-        name: Of ``root``, for messages.
+        name: The name of ``root`` in messages.
         copies_bytes: Memory for copies of arrays. An array without a copy is watched, but cannot be restored.
         others: More objects to start from, by name.
 
@@ -88,7 +88,7 @@ class Snapshot:
         """Return the name of a variable whose value has changed, if there is one.
 
         Args:
-            thorough: Compare everything, instead of what takes microseconds.
+            thorough: Compare everything, instead of a sample that takes microseconds.
             allow_new: Ignore new keys and variables that were ``None``, as after loading data on first use.
         """
         for part in self._parts if thorough else self._parts[:QUICK_PARTS]:

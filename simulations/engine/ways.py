@@ -1,4 +1,4 @@
-"""The ways in which a task's sites can be trained on this computer, each made when it is asked for."""
+"""Create the executors (sequential, pool or vectorised) for a run on demand. ``choose`` times them and picks one."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from simulations.engine.vectorised.program import Program
 
 WIDEST = 64
-"""Sites in one computation on a CPU: more of them fill no processor better."""
+"""Maximum number of sites per batched computation on a CPU; more do not improve utilisation."""
 
 WIDEST_GPU = 256
 
 WIDEST_CONVOLVED = 8
-"""The same with convolutions on a CPU, of which each site's is computed apart: few enough to stay in its caches."""
+"""The same limit for convolutional models, which are computed per site: small enough to fit in the CPU cache."""
 
 TRIAL_COPIES_BYTES, KEPT_COPIES_BYTES = 64 << 20, 4 << 20
 """Memory for copies of a task's arrays, to undo changes: during the trial, and for the rest of the run."""
@@ -37,13 +37,13 @@ TRIAL_COPIES_BYTES, KEPT_COPIES_BYTES = 64 << 20, 4 << 20
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """One way to train sites.
+    """An execution plan for training sites.
 
     Attributes:
-        side_by_side: Whether several sites are trained in one computation.
-        workers: Processes; with 1, sites are trained in this one.
-        width: How many sites in one computation.
-        is_compiled: Whether that is compiled.
+        side_by_side: Whether several sites are trained in one batched computation.
+        workers: Number of processes. With 1, sites are trained in this process.
+        width: Number of sites per batched computation.
+        is_compiled: Whether that computation is compiled.
     """
 
     side_by_side: bool = False
@@ -53,39 +53,36 @@ class Plan:
 
     @property
     def mode(self) -> str:
-        """As the ``[engine]`` table calls it."""
+        """The corresponding value of ``engine.mode``."""
         if self.side_by_side:
             return "vectorised"
         return "pool" if self.workers > 1 else "sequential"
 
 
 class Ways:
-    """The ways to train the sites of a run.
+    """Creates and caches the executors that can train a run's sites.
 
     Args:
-        task: What is learned.
-        training: How.
-        alone: One site after the other in this process.
-        layout: Of the model.
+        task: The learning task.
+        training: Local training hyperparameters.
+        sequential: The sequential executor.
+        layout: The model's parameter layout.
 
     Attributes:
-        task: As above.
-        training: As above.
-        alone: As above.
-        threads: How many train sites side by side where one process does it all and its work can be divided.
+        threads: Number of threads for native kernels when there is a single process.
     """
 
-    def __init__(self, task: Task, training: TrainingConfig, alone: Executor, layout: Layout) -> None:
+    def __init__(self, task: Task, training: TrainingConfig, sequential: Executor, layout: Layout) -> None:
         self.task, self.training, self._layout = task, training, layout
-        self.alone, self.threads = alone, 1
-        self._made: dict[tuple[int, bool], Vectorised] = {}
+        self.alone, self.threads = sequential, 1
+        self._vectorised: dict[tuple[int, bool], Vectorised] = {}
         self._programs: dict[bool, Program] = {}
 
     def executor(self, plan: Plan) -> Executor:
-        """What trains so; a compiled one keeps what was compiled from one call to the next.
+        """Return the executor for a plan. Compiled code is reused between calls.
 
         Raises:
-            TaskError: If the task cannot be trained side by side, with the reason.
+            TaskError: If the task cannot be vectorised, with the reason.
         """
         if plan == Plan():
             return self.alone
@@ -93,7 +90,7 @@ class Ways:
 
         def make() -> Executor:
             if plan.workers > 1:
-                self.threads = 1  # the other workers have the processors
+                self.threads = 1  # the other workers use the remaining cores
             inner = self.vectorised(plan.width, plan.is_compiled) if plan.side_by_side else self.alone
             return Watched(inner, state, plan.width, restores=plan.workers == 1) if state.has_user_code else inner
 
@@ -115,16 +112,16 @@ class Ways:
         return Snapshot(task, "task", copies_bytes=copies_bytes, others=global_hooks())
 
     def vectorised(self, width: int, is_compiled: bool) -> Vectorised:
-        """Side by side in this process.
+        """Return the vectorised executor for this process.
 
         Raises:
-            TaskError: If that cannot be, with the reason.
+            TaskError: If the task cannot be vectorised, with the reason.
         """
         from simulations.engine.vectorised.executor import Vectorised
         from simulations.engine.vectorised.program import program_for
         from simulations.engine.vectorised.support import TENSOR_HOOKS
 
-        made = self._made.get((width, is_compiled))
+        made = self._vectorised.get((width, is_compiled))
         if made is None:
             program = self._programs.get(is_compiled)
             if program is None:
@@ -137,41 +134,41 @@ class Ways:
                     program.compile()
                 self._programs[is_compiled] = program
             made = Vectorised(self.task, self.training, program, self.alone, width=width)
-            self._made[width, is_compiled] = made
+            self._vectorised[width, is_compiled] = made
         made.threads = self.threads
         return made
 
     def tidy(self) -> None:
-        """Forget what trials left in memory; what was compiled stays."""
-        for made in self._made.values():
+        """Release the memory that trials used, but keep compiled code."""
+        for made in self._vectorised.values():
             made.close()
         give_back()
 
     def widest(self, *, is_native: bool = False) -> int:
-        """How many sites in one computation pay, and have room."""
+        """Return the largest useful number of sites per batched computation that fits in memory."""
         from torch import nn
 
         from simulations.engine.vectorised.executor import VECTORS_NATIVE, width_for
 
         if is_native:
-            most = max(self.threads, min(WIDEST, width_for(self._layout.size_bytes, self.device, VECTORS_NATIVE)))
-            return most - most % self.threads  # so that each thread has as much to do
+            limit = max(self.threads, min(WIDEST, width_for(self._layout.size_bytes, self.device, VECTORS_NATIVE)))
+            return limit - limit % self.threads  # so that all threads get the same load
         if self.device.type == "cuda":
-            most = WIDEST_GPU
+            limit = WIDEST_GPU
         else:
             is_convolved = any(isinstance(module, nn.modules.conv._ConvNd) for module in self.task.model().modules())
-            most = WIDEST_CONVOLVED if is_convolved else WIDEST
-        return min(most, width_for(self._layout.size_bytes, self.device))
+            limit = WIDEST_CONVOLVED if is_convolved else WIDEST
+        return min(limit, width_for(self._layout.size_bytes, self.device))
 
     @property
     def device(self) -> torch.device:
-        """Where sites train."""
+        """The training device."""
         from fl.tasks.trainer.device import choose
 
         return choose(self.training.device)
 
     def processors(self) -> int:
-        """How many processes can train at once without being in each other's way."""
+        """Return how many processes can train at once without competing for cores or GPUs."""
         if self.device.type == "cuda":
             import torch
 
@@ -182,5 +179,5 @@ class Ways:
 
 
 def cores() -> int:
-    """The processors that this process may use."""
+    """Return the number of CPU cores that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

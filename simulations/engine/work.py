@@ -1,8 +1,7 @@
-"""What a simulation asks of whatever trains its sites: the jobs of a phase in, their replies out.
+"""The ``Executor`` interface, through which the simulated transport trains sites: jobs in, replies out.
 
-Three executors do it: one site after the other (``sequential``), forked processes that do the same side by side
-(``pool``), and all sites of a chunk in one batched computation (``vectorised``). ``choose`` picks one by a short
-measured trial.
+There are three implementations: one site at a time (``sequential``), the same in forked processes (``pool``), and many
+sites in one batched computation (``vectorised``). ``choose`` picks one by timing a short trial.
 """
 
 from __future__ import annotations
@@ -35,12 +34,12 @@ class Model:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Job:
-    """One site's part in a phase.
+    """One request to one site.
 
     Attributes:
-        site: Whose data.
-        request: What is asked: ``initialise``, ``train`` or ``evaluate``.
-        payload: The server's message of a stage of secure aggregation, else empty.
+        site: The site and its data.
+        request: The request: ``initialise``, ``train`` or ``evaluate``.
+        payload: The server's message in a secure aggregation stage; otherwise empty.
     """
 
     site: Site
@@ -49,13 +48,13 @@ class Job:
 
 
 BLOCK = 8
-"""How many groups are divided evenly at a time."""
+"""Number of groups over which jobs are balanced at a time."""
 
 
 def groups(jobs: Sequence[Job], width: int) -> list[Sequence[Job]]:
-    """Jobs in groups that are done at once: at most ``width`` in each, and as even as can be.
+    """Split jobs into groups of at most ``width``, as evenly as possible.
 
-    They are the same ones whoever does them, as long as calls bring whole blocks of ``BLOCK * width`` jobs.
+    The groups do not depend on the executor, provided that each call passes whole blocks of ``BLOCK * width`` jobs.
     """
     found: list[Sequence[Job]] = []
     for start in range(0, len(jobs), BLOCK * width):
@@ -66,13 +65,13 @@ def groups(jobs: Sequence[Job], width: int) -> list[Sequence[Job]]:
 
 
 GROUP_SITES = 0.5
-"""What a group takes beside its sites, in sites."""
+"""The fixed overhead of a group, measured in sites."""
 
 
 def even_width(sites: int, widest: int, processes: int) -> int:
-    """How many sites to a group, at most ``widest``, so that the busiest process has the least to do.
+    """Return the group size, at most ``widest``, that minimises the load on the busiest process.
 
-    Of 50 sites two processes get five groups of 5 each: with groups of 6 and 7, one process would get two sites more.
+    With 50 sites, two processes get five groups of 5 each. With groups of 6 and 7, one would get two more sites.
     """
 
     def busiest(number: int) -> float:
@@ -83,11 +82,11 @@ def even_width(sites: int, widest: int, processes: int) -> int:
 
 
 class Executor(Protocol):
-    """Does the jobs of simulated sites.
+    """Runs the jobs of simulated sites.
 
     Attributes:
-        name: ``sequential``, ``pool`` or ``vectorised``, with what matters beside it, for the log.
-        chunk: How many jobs are best given at once.
+        name: The mode and its main settings, for the log.
+        chunk: The preferred number of jobs per call.
     """
 
     @property
@@ -97,14 +96,14 @@ class Executor(Protocol):
     def chunk(self) -> int: ...  # noqa: D102
 
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterable[Reply] | Iterator[Reply]:
-        """The replies, in the order of the jobs.
+        """Return the replies in job order.
 
-        A site's error is a reply with its failure, as ``fl.worker.worker.Worker.answer`` makes it; nothing is raised
-        for it. A reply's arrays are valid until the next reply is taken. The result doesn't depend on how jobs are
-        grouped into calls or processes, beyond the tolerance that the executor states.
+        A site's error is not raised, but becomes a failure reply as in ``fl.worker.worker.Worker.answer``. A reply's
+        arrays are valid until the next reply is taken. Apart from the executor's stated tolerance, the result does not
+        depend on how jobs are grouped into calls or processes.
         """
         ...
 
     def close(self) -> None:
-        """End what was started."""
+        """Stop workers and release resources."""
         ...

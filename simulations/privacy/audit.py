@@ -1,8 +1,9 @@
-"""A private run on trial: what its noise costs, and whether it hides what it should.
+"""Empirical checks of a private run: ``fl privacy plan --try`` (utility cost of the noise) and ``fl privacy audit``.
 
-An audit plants canaries among the records, and goes through the code of deployed sites: cutting, noise, masks, ledger.
-Each canary has a parameter of its own, which no other record moves. By a coin its gradient there is far longer than
-``privacy.clip``, or it is an empty record. Where the parameter ends up is the best score that anybody can have.
+The audit is a membership inference attack. It inserts canary records and runs the deployed sites' code: clipping,
+noise, masking and the privacy ledger. Each canary has its own parameter, which no other record affects. A coin flip
+makes the canary either an empty record or one whose gradient far exceeds ``privacy.clip``. The parameter's final value
+is the optimal membership score.
 """
 
 from __future__ import annotations
@@ -42,20 +43,20 @@ def audit(
 ) -> tuple[Audit, float]:
     """Simulate a private run with canaries.
 
-    All sites take part in each round, and the model is the plain sum of all steps: that tells most.
+    All sites take part in every round and the model is the plain sum of all steps, which maximises leakage.
 
     Returns:
-        What the canaries show, and how many times that an adversary would see who has all that the promise allows for:
-        the noise of colluding sites, dropouts and spare rounds.
+        The audit result, and the factor by which leakage would grow for the strongest adversary that the guarantee
+        covers: one who knows the noise of colluding sites and benefits from dropouts and spare rounds.
 
     Raises:
-        ConfigError: If the run has no ``[privacy]``, or hides whole sites.
+        ConfigError: If the run has no ``[privacy]``, or protects whole sites.
         FLError: As ``simulate`` does.
     """
     section, rounds = config.privacy, config.run.rounds
     if section is None or section.protects == "site":
         raise ConfigError(
-            "an audit needs a run that hides records or patients", hint='[privacy] with protects = "record"'
+            "an audit needs a run that protects records or patients", hint='add [privacy] with protects = "record"'
         )
     check_range("canaries", canaries, at_least=200, at_most=50_000)
     terms = section.terms(rounds)
@@ -67,7 +68,7 @@ def audit(
         seed=config.run.seed,
         rows=2 if section.protects == "patient" else 1,
     )
-    watched = dataclasses.replace(
+    audited = dataclasses.replace(
         config,
         task={"name": f"{__name__}:Canaries", **to_dict(task)},
         run=dataclasses.replace(config.run, initial_model=None),
@@ -78,7 +79,7 @@ def audit(
         privacy=dataclasses.replace(section, metric_limits={}),
     )
     with tempfile.TemporaryDirectory() as folder:
-        simulate(watched, Path(folder, "run"), sites=sites, exact=True)
+        simulate(audited, Path(folder, "run"), sites=sites, exact=True)
         with ArrayFile(model_path(Path(folder, "run"), rounds)) as model:
             scores_K = -model.arrays()["canaries"].astype(np.float64)
     noisy = noisy_among(config, sites)
@@ -87,7 +88,7 @@ def audit(
 
 
 def try_out(config: RunConfig, *, sites: int, search_path: Path | None = None) -> dict[str, Any]:
-    """Simulate a private run, and the same steps without noise; both models' exact metrics on held-out common data."""
+    """Simulate a private run with and without noise, and return both models' exact metrics on held-out data."""
     task, found = registry.create(config.task["name"], options(config.task), search_path=search_path), dict[str, Any]()
     if config.run.initial_model and search_path:
         run = dataclasses.replace(config.run, initial_model=str(search_path / config.run.initial_model))
@@ -113,77 +114,77 @@ def try_out(config: RunConfig, *, sites: int, search_path: Path | None = None) -
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Canaries(Task):
-    """Another task, with canaries behind each site's records."""
+    """Wraps a task, and appends canaries to each site's records."""
 
     inner: Mapping[str, Any] = dataclasses.field(hash=False)
-    """Its ``[task]`` table."""
+    """The wrapped task's ``[task]`` table."""
     beside: Path | None = None
-    """Where its module and its files are looked for."""
+    """The directory that is searched for its module and files."""
     number: int
     rows: int
-    """Records of each canary: a patient has several."""
+    """Records per canary; a patient has several."""
     length: float
-    """Of a canary's gradient."""
+    """L2 norm of a canary's gradient."""
     seed: int
 
     @functools.cached_property
     def task(self) -> Task:
-        """The other task."""
+        """The wrapped task."""
         return registry.create(self.inner["name"], options(self.inner), search_path=self.beside)
 
     @functools.cached_property
     def is_in_K(self) -> npt.NDArray[np.bool_]:  # noqa: N802
-        """The coins."""
+        """Whether each canary is a member."""
         return seeding.generator(self.seed, "canaries").random(self.number) < 0.5
 
     def model(self) -> nn.Module:
-        """The task's, and a parameter a canary."""
+        """Return the task's model with one extra parameter per canary."""
         model = nn.Module()
         model.canaries, model.inner = nn.Parameter(torch.zeros(self.number)), self.task.model()
         return model
 
     def loss(self, model: Any, inputs: Any, targets: Any) -> Tensor:
-        """The task's of a real record, and of a canary its parameter."""
+        """Return the task's loss for real records, and the scaled canary parameter for canaries."""
         real, (is_real, place, length) = inputs[0], inputs[1].unbind(1)
         own: Tensor = model.canaries[place.long()] * length + is_real * self.task.loss(model.inner, real, targets)
         return own.mean()
 
     def train_data(self, site: Site) -> Dataset[Any]:
         """The site's records, then its canaries."""
-        places = self._of(site)
+        places = self._canary_indices(site)
         marks = np.stack([np.zeros(len(places)), places, self.is_in_K[places] * self.length], axis=1)
         return _Marked(self.task.train_data(site), torch.from_numpy(marks).float())
 
     def patients(self, site: Site, part: shards.Part) -> npt.NDArray[Any] | None:
-        """Each canary is a patient, where the task has some."""
+        """Return the patient IDs, with each canary as its own patient, if the task has patients."""
         real = self.task.patients(site, part)
         if real is None:
             return None
-        canaries = self._of(site).tolist() if part == "training" else []
+        canaries = self._canary_indices(site).tolist() if part == "training" else []
         return np.array([*(f"patient {it}" for it in real), *(f"canary {it}" for it in canaries)])
 
     def evaluation_data(self, site: Site) -> Dataset[Any]:
-        """The task's."""
+        """Delegate to the wrapped task."""
         return self.task.evaluation_data(site)
 
     def check_private(self) -> None:
-        """The task's."""
+        """Delegate to the wrapped task."""
         self.task.check_private()
 
     def labels(self, source: Path | None) -> npt.NDArray[Any]:
-        """The task's."""
+        """Delegate to the wrapped task."""
         return self.task.labels(source)
 
     def example_groups(self, source: Path | None) -> npt.NDArray[Any] | None:
-        """The task's."""
+        """Delegate to the wrapped task."""
         return self.task.example_groups(source)
 
-    def _of(self, site: Site) -> I64:
+    def _canary_indices(self, site: Site) -> I64:
         return np.repeat(np.arange(site.partition_id, self.number, site.num_partitions), self.rows)
 
 
 class _Marked(Dataset[Any]):
-    """Records with three numbers beside their input: whether it is real, and a canary's place and length."""
+    """Adds three numbers to each input: whether the record is real, and a canary's index and gradient norm."""
 
     def __init__(self, real: Any, marks: Tensor) -> None:
         self._real, self._number, self._first = real, len(real), real[0]

@@ -1,8 +1,9 @@
-"""Private rounds in a simulation, where noise hangs on the run's seed: runs repeat, and hide nothing from who has it.
+"""Differentially private rounds for ``simulate``.
 
-``SeededWorker`` is a site as it is deployed, with ledger and masks. ``Cohort`` is the short way to a sum of the same
-distribution: the records of all who answered are one batch, and their noise is one draw. It is also the server that
-adds the noise in the mode ``central``.
+Noise is derived from the run's seed, so runs are reproducible but give no privacy against anyone who knows the seed.
+``SeededWorker`` runs a deployed site's code, with its privacy ledger and masks. ``BatchedCohort`` is a fast path to a
+sum with the same distribution: the records of all replying sites form one batch, and their noise is drawn once. It also
+acts as the server that adds the noise in ``central`` mode.
 """
 
 from __future__ import annotations
@@ -62,29 +63,29 @@ class SeededWorker(Worker):
         return _SeededSite.of(self.task, training_in(request, self.training), self.site, request, self.home)
 
 
-def is_one_batch(scenario: Scenario, folding: Folding, *, is_timed: bool, exact: bool) -> bool:
-    """Whether a private run takes the short way: where nothing looks at single sites, or at the protocol's stages.
+def is_one_batch(scenario: Scenario, aggregator: Folding, *, is_timed: bool, exact: bool) -> bool:
+    """Return whether a private run can use the fast path: nothing may depend on single sites or protocol stages.
 
     Raises:
-        ConfigError: If something does in the mode ``central``, which has no other way.
+        ConfigError: If something needs single updates in ``central`` mode, which has only the fast path.
     """
     config = scenario.config
     assert config.privacy
-    looks = [f"hostile.kind {it.kind}" for it in scenario.hostile if it.changes_update]
-    looks += [f"strategy {config.strategy['name']}"] * (folding.needs != "mean")
+    needs_updates = [f"hostile.kind {it.kind}" for it in scenario.hostile if it.changes_update]
+    needs_updates += [f"strategy {config.strategy['name']}"] * (aggregator.needs != "mean")
     if config.privacy.mode != "central":
         by_site = exact or scenario.engine.mode == "sequential" or config.journal.keep_updates
-        return not (looks or is_timed or by_site or config.measure or config.round.over_selection)
-    if looks:
+        return not (needs_updates or is_timed or by_site or config.measure or config.round.over_selection)
+    if needs_updates:
         raise ConfigError(
-            f'{looks[0]} works on single updates, and the noise of privacy.mode "central" is made for their sum',
+            f'{needs_updates[0]} needs individual updates, but privacy.mode "central" adds noise to their sum',
             hint='mode = "local"',
         )
     return True
 
 
 class Cohort:
-    """Collects a private round as one sum (``Collecting``), of sites that only say they are there (``Executor``)."""
+    """Computes a private round as one sum (``Collecting``). As an ``Executor``, it only checks the sites' data."""
 
     name, chunk = "one batch", 256
 
@@ -96,7 +97,7 @@ class Cohort:
         self._records = functools.lru_cache(SITES_KEPT)(self._read)
 
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
-        """See ``Executor``: a site whose data cannot be read says so."""
+        """See ``Executor``. A site whose data cannot be read replies with a failure."""
         for job in jobs:
             failure = None
             try:
@@ -109,22 +110,22 @@ class Cohort:
             yield Reply(site=job.site.id, request=job.request, failure=failure)
 
     def close(self) -> None:
-        """Nothing was started."""
+        """Do nothing; this executor holds no resources."""
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
-        """None of them."""
+        """Return no exclusions."""
         return {}
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
         """See ``Collecting``."""
         engine, because = self._engine, "the sites had answered, or their time was over"
-        if landed := engine.state.round(opened.round).sum:
-            return Collected(because, landed.survivors)
+        if received := engine.state.round(opened.round).sum:
+            return Collected(because, received.survivors)
         train = Train(
             overrides={**site_options(self._config, engine.state, opened.round), **engine.folding.site_options()}
         )
         request = train.request(round=opened.round, attempt=opened.attempt, seed=opened.seed)
-        survivors, waited_s = self._who_answers(opened, request)
+        survivors, waited_s = self._collect_survivors(opened, request)
         most, noisy, allowed = self._shares(len(opened.cohort))
         if (lost := len(opened.cohort) - len(survivors)) > allowed:
             return Collected(f"{lost} of {len(opened.cohort)} sites dropped, at most {allowed} may", ())
@@ -136,8 +137,8 @@ class Cohort:
                 layout, summed = model.layout, self._sum(request, model.arrays(), survivors)
             except (ConfigError, TaskError) as err:
                 raise RunError(f"round {opened.round}: {err.message}", hint=err.hint) from err
-        deviation = grid.sigma / grid.scale * (1 if self._terms.mode == "central" else math.sqrt(len(survivors)))
-        total = seeding.generator(opened.seed, "noise", opened.attempt).normal(summed.vector_P, deviation * self._noise)
+        std = grid.sigma / grid.scale * (1 if self._terms.mode == "central" else math.sqrt(len(survivors)))
+        total = seeding.generator(opened.seed, "noise", opened.attempt).normal(summed.vector_P, std * self._noise)
         rate = training_in(request, self._config.training).learning_rate
         update_P, metrics = private_sum.read(
             self._terms, layout, np.asarray(total, np.float32), summed.num_examples, summed.metrics, rate
@@ -159,7 +160,7 @@ class Cohort:
         )
         return Collected(because if lost else "every site had answered", survivors)
 
-    def _who_answers(self, opened: events.RoundOpened, request: Request) -> tuple[tuple[str, ...], float]:
+    def _collect_survivors(self, opened: events.RoundOpened, request: Request) -> tuple[tuple[str, ...], float]:
         exchange, survivors = self._engine.exchange, []
         with checkpoint.open_model(exchange.journal) as model:
             exchange.sites.ask(opened.cohort, request, model)
@@ -176,7 +177,7 @@ class Cohort:
         return tuple(sorted(survivors)), window.passed_s
 
     def _shares(self, asked: int) -> tuple[int, int, int]:
-        """How many sites share the integers, how many the noise, and how many may drop."""
+        """Return how many sites share the integer range, how many share the noise, and how many may drop out."""
         secagg, terms = self._config.secagg, self._terms
         if secagg is None:
             return 1, 1, asked
@@ -203,7 +204,7 @@ class Cohort:
 
 
 def _joined(parts: Sequence[Records]) -> Records:
-    """The records of several sites as those of one."""
+    """Concatenate the records of several sites."""
     starts = np.cumsum([0, *map(len, parts[:-1])])
     owners_N = np.concatenate([part.owners_N + start for part, start in zip(parts, starts, strict=True)])
     datasets: list[Any] = [part.dataset for part in parts]

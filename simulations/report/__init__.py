@@ -1,8 +1,8 @@
-"""What simulations came to: one page for people, a table of variants, and files for other programs.
+"""Reports on simulations, for ``fl sim compare`` and ``fl sim report``: an HTML page, tables, plots and exports.
 
-``find`` says which runs a directory holds, ``trial`` reads one of them, ``variants`` puts those together that differ in
-their seed alone, ``comparison`` sets them side by side; ``page`` draws that, ``plot`` too, ``export`` writes every
-measurement as a data frame.
+``find`` locates the runs in a directory, ``trial`` reads one run, ``variants`` groups runs that differ only in their
+seed, and ``comparison`` computes statistics per variant. ``page`` and ``plot`` render a comparison, and ``export``
+writes all measurements as a data frame.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ if TYPE_CHECKING:
 __all__ = ["NAME", "compare", "write"]
 
 NAME = "simulation.html"
-"""The page's file, unless it is given another."""
+"""The report's default file name."""
 
 
 def compare(
     directories: Path | Sequence[Path], *, metric: str | None = None, target: float | None = None
 ) -> Comparison:
-    """The variants of some runs side by side.
+    """Compare the variants of some runs.
 
     Args:
-        directories: Journals, and directories of sweeps; they may be written meanwhile.
-        metric: What to compare them by; accuracy, loss or the first there is without it.
-        target: Value of the metric whose price is told; the best that all runs reached without it.
+        directories: Journals or sweep directories. The runs may still be in progress.
+        metric: The metric to compare. Defaults to accuracy, then loss, then the first available.
+        target: Report the cost to reach this value. Defaults to the best value that all runs reached.
 
     Raises:
-        JournalError: If one is no journal and holds none, or cannot be read.
-        ConfigError: If no run measured the metric, or the target is no value that it can have.
+        JournalError: If a directory contains no journal or cannot be read.
+        ConfigError: If no run measured the metric, or the target is out of its range.
     """
     from simulations.report import comparison
     from simulations.report.find import find
@@ -49,12 +49,12 @@ def write(
     metric: str | None = None,
     target: float | None = None,
 ) -> Path:
-    """Write the report of some runs as one HTML page that needs nothing else.
+    """Write the report of some runs as one self-contained HTML page.
 
     Args:
-        directories: Journals, and directories of sweeps; they may be written meanwhile.
-        out: The file; without it ``simulation.html`` in the one directory, or in the working directory if there are
-            several.
+        directories: Journals or sweep directories. The runs may still be in progress.
+        out: The output file. Defaults to ``simulation.html`` in the given directory, or in the working directory if
+            several are given.
         metric: As for ``compare``.
         target: As for ``compare``.
 
@@ -63,7 +63,7 @@ def write(
 
     Raises:
         JournalError, ConfigError: As ``compare`` does.
-        StorageError: If the file cannot be written; a report that was there before stays.
+        StorageError: If the file cannot be written; an existing report is kept.
     """
     from simulations.report.page import render, title_of
 

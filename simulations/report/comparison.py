@@ -1,4 +1,4 @@
-"""Variants side by side: what each reached in the end, how it differs from site to site, and what it cost."""
+"""Compute final metrics, fairness across sites and cost for each variant. All report formats render this result."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from simulations.report.variants import Stat, Variant, metrics_of, place_of, var
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Line:
-    """One variant; figures are over its seeds, and ``None`` where no seed has them.
+    """One variant's statistics over its seeds; a statistic is ``None`` if no seed has it.
 
     Attributes:
-        variant: Whose.
-        final: What its last models measure, by metric.
-        worst_decile: The mean over the tenth of the sites that fare worst.
-        fairness: How the sites of each seed differ, by seed.
-        rounds: Committed.
-        size_bytes: Of training, both ways.
-        simulated_s: Until the last model.
-        energy_j: Of training.
-        wall_s: On the computer that simulated it.
-        reached: What the target cost.
+        variant: The variant.
+        final: The final models' metrics, by name.
+        worst_decile: The metric's mean over the worst 10 % of sites.
+        fairness: The variation across sites, by seed.
+        rounds: Committed rounds.
+        size_bytes: Training traffic in both directions.
+        simulated_s: Simulated time until the final model.
+        energy_j: Energy used for training.
+        wall_s: Wall time of the simulation.
+        reached: The cost to reach the target.
     """
 
     variant: Variant
@@ -47,16 +47,16 @@ class Line:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
-    """Variants side by side.
+    """A comparison of variants.
 
     Attributes:
         found: The runs.
-        metric: What they are compared by; ``None`` if none of them has measured anything yet.
-        place: Where it was measured; ``None`` if that is not one place for all of them.
-        metrics: All that can be compared, with their places.
-        target: Value of the metric whose price is told.
-        is_given: Whether somebody asked for that target; otherwise it is the best that all runs reached.
-        lines: One a variant.
+        metric: The metric that is compared; ``None`` if nothing has been measured yet.
+        place: Where it was measured; ``None`` if the runs have no such place in common.
+        metrics: All comparable metrics, and where each was measured.
+        target: The metric value whose cost is reported.
+        is_given: Whether the user specified the target; otherwise it is the best value that all runs reached.
+        lines: The statistics of each variant.
     """
 
     found: Found
@@ -69,12 +69,12 @@ class Comparison:
 
     @property
     def variants(self) -> tuple[Variant, ...]:
-        """Those of the lines."""
+        """The compared variants."""
         return tuple(line.variant for line in self.lines)
 
     @property
     def trials(self) -> tuple[Trial, ...]:
-        """The runs that count, one a variant and seed."""
+        """The included runs, one per variant and seed."""
         return tuple(trial for line in self.lines for trial in line.variant.trials)
 
     def label(self, metric: str) -> str:
@@ -83,7 +83,7 @@ class Comparison:
 
     @property
     def best(self) -> Line | None:
-        """The line whose mean is best in the end; ``None`` where that cannot be said."""
+        """The variant with the best final mean; ``None`` if no variant has a finite one."""
         metric = self.metric
         if metric is None:
             return None
@@ -92,19 +92,18 @@ class Comparison:
 
 
 def compare(found: Found, *, metric: str | None = None, target: float | None = None) -> Comparison:
-    """Put the variants of some runs side by side.
+    """Compare the variants of some runs.
 
     Args:
         found: The runs.
-        metric: What to compare them by; accuracy, loss or the first there is without it.
-        target: Value of the metric whose price is told; the best that all runs reached without it.
+        metric: The metric to compare. Defaults to accuracy, then loss, then the first available.
+        target: Report the cost to reach this value. Defaults to the best value that all runs reached.
 
     Raises:
-        ConfigError: If the metric was measured in none of the runs (with those that were), or the target is no value
-            that it can have.
+        ConfigError: If no run measured the metric, or the target is out of its range.
     """
-    everyone = variants(found.trials)
-    trials = [trial for variant in everyone for trial in variant.trials]
+    all_variants = variants(found.trials)
+    trials = [trial for variant in all_variants for trial in variant.trials]
     known = metrics_of(trials)
     if metric is not None and metric not in known:
         raise ConfigError(
@@ -115,7 +114,7 @@ def compare(found: Found, *, metric: str | None = None, target: float | None = N
         metric = next(iter(places), known[0] if known else None)
     place = places.get(metric) if metric else None
     if target is not None and metric and is_share(metric) and not 0 < target <= 1:
-        raise ConfigError(f"{metric} cannot reach {target:g}", hint="a share: 0.9 for 90 %")
+        raise ConfigError(f"{metric} cannot reach {target:g}", hint="use a fraction: 0.9 for 90 %")
     wanted = target
     if wanted is None and metric and place:
         wanted = best_common(trials, place, metric)
@@ -126,13 +125,13 @@ def compare(found: Found, *, metric: str | None = None, target: float | None = N
         metrics=places,
         target=wanted,
         is_given=target is not None,
-        lines=tuple(_line(variant, places, metric, wanted) for variant in everyone),
+        lines=tuple(_line(variant, places, metric, wanted) for variant in all_variants),
     )
 
 
 def _line(variant: Variant, places: Mapping[str, Place], metric: str | None, target: float | None) -> Line:
     trials = variant.trials
-    begun = [trial for trial in trials if trial.points]
+    started = [trial for trial in trials if trial.points]
     finals = {name: Stat.of(trial.final(place, name) for trial in trials) for name, place in places.items()}
     fairness = {
         trial.facts.run.seed: fair for trial in trials if metric and (fair := trial.fairness(metric)) is not None
@@ -144,16 +143,16 @@ def _line(variant: Variant, places: Mapping[str, Place], metric: str | None, tar
         worst_decile=Stat.of(fair.worst_decile for fair in fairness.values()),
         fairness=fairness,
         rounds=Stat.of(len(trial.points) for trial in trials),
-        size_bytes=Stat.of(trial.points[-1].size_bytes for trial in begun),
+        size_bytes=Stat.of(trial.points[-1].size_bytes for trial in started),
         simulated_s=Stat.of(trial.simulated_s for trial in trials),
-        energy_j=Stat.of(trial.points[-1].energy_j for trial in begun),
+        energy_j=Stat.of(trial.points[-1].energy_j for trial in started),
         wall_s=Stat.of(trial.wall_s for trial in trials),
         reached=reached(variant, place, metric, target) if place and metric and target is not None else None,
     )
 
 
 def as_dict(comparison: Comparison) -> dict[str, Any]:
-    """As plain data: ``metric``, ``place``, ``target``, ``variants`` and ``unread``; numbers are finite or ``None``."""
+    """Return the comparison as JSON-compatible data, in which numbers are finite or ``None``."""
     return {
         "metric": comparison.metric,
         "place": comparison.place,
@@ -166,7 +165,7 @@ def as_dict(comparison: Comparison) -> dict[str, Any]:
 
 
 def rows(comparison: Comparison) -> tuple[list[str], list[list[Any]]]:
-    """The same as a table of plain values for a spreadsheet: a row a variant, a mean and a deviation a figure."""
+    """Return CSV columns and rows: one row per variant, with a mean and a standard deviation per statistic."""
     plain = ("rounds", "size_bytes", "simulated_s", "energy_j", "wall_s")
     costs = ("rounds", "size_bytes", "at_s", "energy_j")
     settings = list(dict.fromkeys(key for line in comparison.lines for key in line.variant.settings))
@@ -184,9 +183,9 @@ def rows(comparison: Comparison) -> tuple[list[str], list[list[Any]]]:
             *(_value(line.variant.settings.get(key)) for key in settings),
         ]
         row += [value for stat in stats for value in ((stat.mean, stat.std) if stat else (None, None))]
-        prices = [getattr(line.reached, name) if line.reached else None for name in costs]
+        reach_costs = [getattr(line.reached, name) if line.reached else None for name in costs]
         row += [comparison.target, line.reached.count if line.reached else None]
-        table.append([*row, *(price.mean if price else None for price in prices)])
+        table.append([*row, *(price.mean if price else None for price in reach_costs)])
     return columns, table
 
 
@@ -221,5 +220,5 @@ def _value(value: Any) -> Any:
 
 
 def seeds_of(lines: Sequence[Line]) -> list[int]:
-    """Every seed of any variant."""
+    """Return the sorted seeds of all variants."""
     return sorted({seed for line in lines for seed in line.variant.seeds})

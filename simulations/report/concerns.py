@@ -1,4 +1,4 @@
-"""What a reader of a comparison should know first: what is missing, unfinished, unequal or not as expected."""
+"""Find problems in a comparison, such as failed, unfinished or incomparable runs, for the report and the terminal."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ ENDED_EARLY = ("failed", "stopped")
 
 
 def concerns(comparison: Comparison) -> list[Concern]:
-    """The gravest first."""
-    found = [*_runs(comparison), *_summaries(comparison.trials), *_figures(comparison)]
+    """Return the comparison's problems, most severe first."""
+    found = [*_runs(comparison), *_summaries(comparison.trials), *_metrics(comparison)]
     levels = ("error", "warning", "note")
     return sorted(found, key=lambda concern: levels.index(concern.level))
 
@@ -27,7 +27,7 @@ def _runs(comparison: Comparison) -> Iterator[Concern]:
     for unread in comparison.found.unread:
         yield Concern(
             level="error",
-            what=f"{unread.directory.name} is left out: its journal cannot be read",
+            what=f"{unread.directory.name} is excluded: its journal cannot be read",
             why=unread.why,
             do="run it again, or remove its directory",
         )
@@ -38,47 +38,47 @@ def _runs(comparison: Comparison) -> Iterator[Concern]:
             yield Concern(
                 level="error",
                 what=f"{called(trial)} diverged in round {trial.diverged_in}",
-                why="a metric is not finite there, and so is no mean over its seeds",
+                why="a metric is not finite in that round, so the variant has no mean over its seeds",
                 do="lower training.learning_rate or the server's learning rate",
             )
         if run.status in ENDED_EARLY:
             yield Concern(
                 level="error",
                 what=f"{called(trial)} {run.status} after {plural(run.rounds_committed, 'round')}",
-                why=run.reason or "its journal does not say",
-                do=advice(trial.facts.reasons[0].code)
-                if trial.facts.reasons
-                else "read why, mend it, and go on with it",
+                why=run.reason or "its journal records no reason",
+                do=advice(trial.facts.reasons[0].code) if trial.facts.reasons else "fix the cause, then resume the run",
                 command=f"fl sim run {shlex.quote(str(trial.directory))}",
             )
         elif not trial.is_finished:
-            is_going = run.status == "running"
+            is_running = run.status == "running"
             yield Concern(
-                level="note" if is_going else "warning",
+                level="note" if is_running else "warning",
                 what=f"{called(trial)} is {run.status}: {run.rounds_committed} of {run.rounds_planned} rounds",
-                why="its last figures so far are shown as its final ones",
-                do="draw the page again when it is done" if is_going else "go on with it",
-                command=None if is_going else f"fl sim run {shlex.quote(str(trial.directory))}",
+                why="its latest metrics are shown as final",
+                do="regenerate the report when it has finished" if is_running else "resume the run",
+                command=None if is_running else f"fl sim run {shlex.quote(str(trial.directory))}",
             )
-        elif (rose := _rose(comparison, trial)) is not None:
+        elif (increase := _loss_increase(comparison, trial)) is not None:
             loss = comparison.label("loss")
             yield Concern(
                 level="warning",
-                what=f"{called(trial)} learned nothing: its {loss} rose from {rose[0]} to {rose[1]}",
-                why="updates point past the minimum, or away from it",
-                do="choose a strategy that withstands hostile sites: median, trimmed_mean, multi_krum"
+                what=f"{called(trial)} learned nothing: its {loss} rose from {increase[0]} to {increase[1]}",
+                why="the updates overshoot the minimum, or point away from it",
+                do="choose a Byzantine-robust strategy: median, trimmed_mean, multi_krum"
                 if trial.hostile
                 else "lower training.learning_rate or the server's learning rate",
             )
         for expected in trial.expected:
             if trial.is_finished and not expected.is_met:
-                yield Concern(level="error", what=f"{called(trial)}: {expected}", why="its scenario expects it")
+                yield Concern(
+                    level="error", what=f"{called(trial)}: {expected}", why="the scenario's expectation is not met"
+                )
     counted = {trial.directory for trial in trials}
-    if twice := [trial for trial in comparison.found.trials if trial.directory not in counted]:
+    if duplicates := [trial for trial in comparison.found.trials if trial.directory not in counted]:
         yield Concern(
             level="note",
-            what=f"{plural(len(twice), 'run')} left out: {names([str(trial.directory) for trial in twice])}",
-            why="another run has the same configuration and the same seed, and counts once",
+            what=f"{plural(len(duplicates), 'run')} excluded: {names([str(trial.directory) for trial in duplicates])}",
+            why="another run has the same configuration and seed, and duplicates count once",
         )
 
 
@@ -89,22 +89,24 @@ def _summaries(trials: Sequence[Trial]) -> Iterator[Concern]:
         for concern in summary_concerns(trial.facts.summary):
             affected.setdefault(concern, []).append(trial)
     for concern, some in affected.items():
-        whom = "all runs" if len(some) == len(trials) > 1 else names([called(trial) for trial in some])
+        affected_runs = "all runs" if len(some) == len(trials) > 1 else names([called(trial) for trial in some])
         # With dropout or sampling, sites that never train are part of the experiment.
-        yield dataclasses.replace(concern, level="warning", what=f"{whom}: {concern.what[0].lower()}{concern.what[1:]}")
+        yield dataclasses.replace(
+            concern, level="warning", what=f"{affected_runs}: {concern.what[0].lower()}{concern.what[1:]}"
+        )
     if warning := split_warning({str(trial.directory): trial.facts.summary.split_method for trial in trials}):
         yield Concern(
             level="warning",
             what="the metrics are not comparable",
             why=warning,
-            do="train the older runs again with this release",
+            do="repeat the older runs with this release",
         )
 
 
-def _figures(comparison: Comparison) -> Iterator[Concern]:
+def _metrics(comparison: Comparison) -> Iterator[Concern]:
     trials = comparison.trials
     if comparison.metric is None:
-        yield Concern(level="note", what="nothing was measured yet", why="no round has been committed")
+        yield Concern(level="note", what="nothing has been measured yet", why="no round has been committed")
         return
     if comparison.place is None and all(comparison.metric in trial.facts.summary.undefined for trial in trials):
         return  # reported with its cause above
@@ -112,15 +114,15 @@ def _figures(comparison: Comparison) -> Iterator[Concern]:
         yield Concern(
             level="warning",
             what=f"{comparison.metric} cannot be compared",
-            why="the runs measured it at different places: some at the centre, others at the sites",
+            why="the runs measured it in different places: some at the centre, others at the sites",
             do="give all of them the same evaluation.centre_every and evaluation.sites_every",
         )
     elif comparison.place == "training":
-        whose = [trial for trial in trials if trial.points and not _is_evaluated(trial, comparison.metric)]
+        unevaluated = [trial for trial in trials if trial.points and not _is_evaluated(trial, comparison.metric)]
         yield Concern(
             level="warning",
-            what=f"{comparison.metric} is that of the training: models of {_whom(whose, trials)} were not evaluated",
-            why="each site measures while its own model changes; only this is there for all runs",
+            what=f"{comparison.metric} is a training metric: no evaluation in {_describe_runs(unevaluated, trials)}",
+            why="sites measure it while their local models change, but it is the only value that all runs have",
             do="set evaluation.centre_every or evaluation.sites_every",
         )
     planned = sorted({trial.facts.run.rounds_planned for trial in trials})
@@ -128,13 +130,13 @@ def _figures(comparison: Comparison) -> Iterator[Concern]:
         yield Concern(
             level="warning",
             what=f"the runs have unequal numbers of rounds: {names([str(number) for number in planned])}",
-            why="final figures of different rounds stand side by side; the price of a value is comparable",
+            why="the final metrics come from different rounds; the cost to reach a target is still comparable",
         )
     if missing := _without_sites(trials, comparison.metric):
         yield Concern(
             level="note",
-            what=f"fairness is not known of {_whom(missing, trials)}",
-            why="no model was evaluated at single sites",
+            what=f"fairness is unknown for {_describe_runs(missing, trials)}",
+            why="no model was evaluated at individual sites",
             do="set evaluation.sites_every",
         )
 
@@ -147,8 +149,8 @@ def _is_evaluated(trial: Trial, metric: str) -> bool:
     return trial.measures("centre", metric) or trial.measures("sites", metric)
 
 
-def _rose(comparison: Comparison, trial: Trial) -> tuple[str, str] | None:
-    """The loss of the first model and of the last, if that is higher."""
+def _loss_increase(comparison: Comparison, trial: Trial) -> tuple[str, str] | None:
+    """Return the first and last loss if the loss increased."""
     place = comparison.metrics.get("loss")
     curve = trial.curve(place, "loss") if place else []
     if len(curve) < 2 or curve[-1][1] <= curve[0][1]:
@@ -156,12 +158,12 @@ def _rose(comparison: Comparison, trial: Trial) -> tuple[str, str] | None:
     return words.metric("loss", curve[0][1]), words.metric("loss", curve[-1][1])
 
 
-def _whom(some: Sequence[Trial], everyone: Sequence[Trial]) -> str:
-    if len(some) == len(everyone):
+def _describe_runs(some: Sequence[Trial], all_trials: Sequence[Trial]) -> str:
+    if len(some) == len(all_trials):
         return "any run" if len(some) > 1 else "the run"
     return names([called(trial) for trial in some])
 
 
 def called(trial: Trial) -> str:
-    """A run by the name of its directory."""
+    """Return a run's display name, which is the name of its directory."""
     return trial.directory.resolve().name

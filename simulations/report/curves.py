@@ -1,4 +1,4 @@
-"""The charts of simulations: a line a variant with bands over its seeds, and how far its sites are apart."""
+"""Chart data for ``page`` and ``plot``: one curve per variant with bands over seeds, and the spread across sites."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from simulations.report.trial import Point, badness
 from simulations.report.variants import Stat, Variant
 
 MOST_LINES = 8
-"""As many colours as can be told apart; further variants are in the tables only."""
+"""Number of distinguishable colours. Further variants appear only in the tables."""
 
 RUNAWAY = 5.0
-"""A loss that is higher than so many times what the variants begin with, in the median, has run away."""
+"""A loss above this multiple of the variants' median initial loss counts as diverged and is not plotted."""
 
 GRID = 60
-"""Places along time or bytes at which the seeds of a variant are compared."""
+"""Number of points on a time or traffic axis at which a variant's seeds are aggregated."""
 
 QUANTILES = (0.0, 0.1, 0.25, 0.5, 0.75, 0.9, 1.0)
 
@@ -37,15 +37,15 @@ TRAVELLED = Along("traffic", words.size, lambda size: f"after {words.size(size)}
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Panel:
-    """Lines of some variants, before they are drawn.
+    """The data of one chart.
 
     Attributes:
-        metric: What they are of.
+        metric: The plotted metric.
         place: Where it was measured.
-        along: What the columns count.
-        columns: Rising.
-        series: One a variant.
-        note: What is not drawn.
+        along: The x-axis.
+        columns: The x values, ascending.
+        series: One curve per variant.
+        note: Describes omitted values.
     """
 
     metric: str
@@ -57,27 +57,27 @@ class Panel:
 
     @property
     def title(self) -> str:
-        """What it shows, with the unit."""
+        """The chart's title, including the unit."""
         unit = " (per cent of examples)" if words.is_share(self.metric) and self.along is ROUNDS else ""
         return f"{self.metric}{unit} by {self.along.name}"
 
     def chart(self) -> Chart:
-        """For the page."""
+        """Return the chart for the HTML page."""
         text = partial(words.metric, self.metric)
         chart = lines(self.title, self.columns, self.series, text, along=self.along)
         return dataclasses.replace(chart, note="; ".join(filter(None, [chart.note, self.note])))
 
     def cut(self) -> Panel:
-        """Without the values of a loss that ran away, beside which no other could be told apart."""
+        """Return the panel without diverged loss values, which would flatten all other curves."""
         firsts = [next(value for value in one.values if value is not None) for one in self.series]
         limit = RUNAWAY * float(np.median(firsts))
         if is_better_higher(self.metric) or limit <= 0:
             return self
         kept = [_below(one, limit) for one in self.series]
-        gone = [one.name for one, less in zip(self.series, kept, strict=True) if one != less]
-        if not gone:
+        truncated = [one.name for one, less in zip(self.series, kept, strict=True) if one != less]
+        if not truncated:
             return self
-        note = f"above {words.metric(self.metric, limit)} nothing is drawn: {words.names(gone, MOST_LINES)}"
+        note = f"values above {words.metric(self.metric, limit)} are not plotted: {words.names(truncated, MOST_LINES)}"
         return dataclasses.replace(
             self, series=[one for one in kept if any(v is not None for v in one.values)], note=note
         )
@@ -88,19 +88,21 @@ Drawn = Sequence[tuple[str, Variant]]
 
 
 def panels(drawn: Drawn, place: Place, metric: str) -> tuple[Panel, ...]:
-    """A metric of some variants by round, by simulated time if there is any, and by traffic."""
-    there = [(key, one) for key, one in drawn if any(trial.measures(place, metric) for trial in one.trials)]
-    if not there:
+    """Return charts of a metric by round, by simulated time if there is any, and by traffic."""
+    present = [(key, one) for key, one in drawn if any(trial.measures(place, metric) for trial in one.trials)]
+    if not present:
         return ()
-    found = [Panel(metric, place, ROUNDS, *_by_round(there, place, metric))]
-    if all(trial.is_timed for _, variant in there for trial in variant.trials):
-        found.append(Panel(metric, place, HOURS, *_along(there, place, metric, lambda point: point.at_s)))
-    found.append(Panel(metric, place, TRAVELLED, *_along(there, place, metric, lambda point: point.size_bytes)))
+    found = [Panel(metric, place, ROUNDS, *_by_round(present, place, metric))]
+    if all(trial.is_timed for _, variant in present for trial in variant.trials):
+        found.append(Panel(metric, place, HOURS, *_interpolated(present, place, metric, lambda point: point.at_s)))
+    found.append(
+        Panel(metric, place, TRAVELLED, *_interpolated(present, place, metric, lambda point: point.size_bytes))
+    )
     return tuple(panel.cut() for panel in found)
 
 
 def drawn_of(variants: Sequence[Variant], place: Place, metric: str) -> Drawn:
-    """The variants that are drawn, the same everywhere; those that end best, if there are more than colours."""
+    """Assign colours to variants, consistently across charts. If there are too many, only the best are plotted."""
     measured = [one for one in variants if any(trial.measures(place, metric) for trial in one.trials)]
     if len(measured) > MOST_LINES:
 
@@ -130,15 +132,15 @@ def spread(variant: Variant, metric: str) -> Chart | None:
     worst = p10 if badness(metric, 0) > badness(metric, 1) else p90
     series = [
         Series("spread", "median site", p50, [
-            Band(low, high, "at all sites"), Band(p10, p90, "at 80 % of the sites"), Band(p25, p75, "at half of them"),
+            Band(low, high, "at all sites"), Band(p10, p90, "at 80 % of the sites"), Band(p25, p75, "at 50 % of them"),
         ]),
-        Series("worst", "the tenth that fares worst begins here", worst),
+        Series("worst", "boundary of the worst decile", worst),
     ]  # fmt: skip
-    return lines(f"{variant.label}: {metric} from site to site", rounds, series, partial(words.metric, metric))
+    return lines(f"{variant.label}: {metric} across sites", rounds, series, partial(words.metric, metric))
 
 
 def _by_round(drawn: Drawn, place: Place, metric: str) -> tuple[list[int], list[Series]]:
-    """The rounds in which anything was measured, and a line a variant over the seeds that measured it then."""
+    """Return the rounds that have a measurement, and one curve per variant aggregated over its seeds."""
     values = {
         trial.directory: {point.round: value for point, value in trial.curve(place, metric)}
         for _, variant in drawn
@@ -154,10 +156,12 @@ def _by_round(drawn: Drawn, place: Place, metric: str) -> tuple[list[int], list[
     return rounds, series
 
 
-def _along(drawn: Drawn, place: Place, metric: str, at: Callable[[Point], float]) -> tuple[list[float], list[Series]]:
-    """The same along something in which the seeds' rounds do not coincide: between rounds a straight line is taken.
+def _interpolated(
+    drawn: Drawn, place: Place, metric: str, at: Callable[[Point], float]
+) -> tuple[list[float], list[Series]]:
+    """Return curves over time or traffic, interpolating linearly because the seeds' rounds do not coincide.
 
-    A run that has all its rounds keeps its last model, so its line goes on level to where the last seed ends.
+    A completed run keeps its final model, so its curve continues flat until the last seed ends.
     """
     lanes = {
         trial.directory: np.array([(at(point), value) for point, value in trial.curve(place, metric)])
@@ -173,14 +177,15 @@ def _along(drawn: Drawn, place: Place, metric: str, at: Callable[[Point], float]
     columns = np.unique(np.concatenate(grids))
     series: list[Series] = []
     for key, variant in drawn:
-        mine = [trial for trial in variant.trials if trial.directory in lanes]
-        if len(mine) == 1:  # what was measured, and nothing in between
-            measured = dict(lanes[mine[0].directory].tolist())
+        measured_trials = [trial for trial in variant.trials if trial.directory in lanes]
+        if len(measured_trials) == 1:  # a single seed needs no interpolation
+            measured = dict(lanes[measured_trials[0].directory].tolist())
             series.append(_over_seeds(key, variant, [[measured.get(column)] for column in columns.tolist()]))
             continue
-        last = max(lanes[trial.directory][-1, 0] for trial in mine)
+        last = max(lanes[trial.directory][-1, 0] for trial in measured_trials)
         values = [
-            _on_grid(lanes[trial.directory], columns, until=last if trial.is_finished else None) for trial in mine
+            _on_grid(lanes[trial.directory], columns, until=last if trial.is_finished else None)
+            for trial in measured_trials
         ]
         series.append(_over_seeds(key, variant, list(zip(*values, strict=True))))
     return columns.tolist(), series
@@ -190,11 +195,11 @@ def _on_grid(lane: F64, columns: F64, *, until: float | None) -> list[float | No
     last = lane[-1, 0] if until is None else until
     inside = (columns >= lane[0, 0]) & (columns <= last)
     values = np.interp(columns, lane[:, 0], lane[:, 1])
-    return [float(value) if there else None for value, there in zip(values, inside, strict=True)]
+    return [float(value) if present else None for value, present in zip(values, inside, strict=True)]
 
 
 def _below(series: Series, limit: float) -> Series:
-    """A line and its bands without the columns in which it is above a limit."""
+    """Return a curve and its bands without the points at which it exceeds a limit."""
     is_kept = [value is not None and value <= limit for value in series.values]
 
     def less(values: Sequence[float | None]) -> list[float | None]:
@@ -207,10 +212,10 @@ def _below(series: Series, limit: float) -> Series:
 
 
 def _over_seeds(key: str, variant: Variant, columns: Sequence[Sequence[float | None]]) -> Series:
-    """Mean, standard deviation and ends of each column, where all seeds that are there have a value.
+    """Return the mean, standard deviation and range over seeds at each x value.
 
-    A column that only some of the seeds have would make the line jump where one of them ends, so it is left out,
-    unless no column has them all.
+    Points that only some seeds have would make the curve jump where one seed ends, so only the points with the largest
+    number of seeds are kept.
     """
     most = max((sum(value is not None for value in column) for column in columns), default=0)
     stats = [Stat.of(column) if sum(v is not None for v in column) == most else None for column in columns]

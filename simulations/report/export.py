@@ -1,7 +1,7 @@
-"""Every measurement of some runs for other programs: a pandas frame, Parquet, CSV, TensorBoard, MLflow.
+"""Export the measurements of simulations to pandas, Parquet, CSV, TensorBoard or MLflow (``fl sim report --export``).
 
-The long format: a row a run, round, place and metric, with what the run had cost by then. With ``sites`` there are
-rows for single sites too. pandas, pyarrow, tensorboard and mlflow are imported where they are needed, and only there.
+Tables use the long format: one row per run, round, place and metric, with the cumulative cost. ``sites=True`` adds rows
+for individual sites. The optional dependencies (pandas, pyarrow, tensorboard, mlflow) are imported only when needed.
 """
 
 from __future__ import annotations
@@ -38,26 +38,26 @@ COLUMNS = {
     "size_bytes": "int64",
     "energy_j": "float64",
 }
-"""Columns and their types. ``run`` is the journal's directory; ``variant`` what runs with other seeds share; ``place``
-``centre``, ``sites`` or ``training``; ``site`` is empty in a mean; ``simulated_s`` and ``energy_j`` are empty where
-nothing is simulated that takes time; ``size_bytes`` is the traffic of training, both ways, until the round."""
+"""Columns and their types. ``run`` is the journal directory. ``variant`` labels runs that differ only in their seed.
+``place`` is ``centre``, ``sites`` or ``training``. ``site`` is empty for a mean. ``simulated_s`` and ``energy_j`` are
+empty without simulated time. ``size_bytes`` is the cumulative training traffic in both directions."""
 
 MOST_LETTERS = 50
-"""Of a label in the name of a directory; it has 255 bytes, and a letter up to 4."""
+"""Maximum label length in a directory name, which is limited to 255 bytes; a character takes up to 4."""
 
 
 def frame(directories: Path | Sequence[Path], *, sites: bool = False) -> pd.DataFrame:
-    """Every measurement as a data frame in the long format.
+    """Return all measurements as a data frame in long format.
 
     Args:
-        directories: Journals, and directories of sweeps; they may be written meanwhile.
-        sites: Also what single sites measured in evaluations.
+        directories: Journals or sweep directories. The runs may still be in progress.
+        sites: Include the evaluation metrics of individual sites.
 
     Returns:
         A frame with ``COLUMNS``, by run and round.
 
     Raises:
-        JournalError: If one is no journal and holds none, or cannot be read.
+        JournalError: If a directory contains no journal or cannot be read.
         ConfigError: If pandas is not installed.
 
     Example:
@@ -73,7 +73,7 @@ def frame(directories: Path | Sequence[Path], *, sites: bool = False) -> pd.Data
 
 
 def table(comparison: Comparison) -> pd.DataFrame:
-    """A comparison as a data frame: a row a variant, a mean and a deviation a figure.
+    """Return a comparison as a data frame: one row per variant, with means and standard deviations.
 
     Raises:
         ConfigError: If pandas is not installed.
@@ -86,7 +86,7 @@ def table(comparison: Comparison) -> pd.DataFrame:
 
 
 def to_parquet(directories: Path | Sequence[Path], path: Path, *, sites: bool = True) -> Path:
-    """The same as a Parquet file.
+    """Write all measurements to a Parquet file, in the format of ``frame``.
 
     Returns:
         The file's path.
@@ -114,7 +114,7 @@ def to_parquet(directories: Path | Sequence[Path], path: Path, *, sites: bool = 
 
 
 def to_csv(directories: Path | Sequence[Path], path: Path, *, sites: bool = True) -> Path:
-    """The same as a CSV file.
+    """Write all measurements to a CSV file, in the format of ``frame``.
 
     Returns:
         The file's path.
@@ -127,9 +127,9 @@ def to_csv(directories: Path | Sequence[Path], path: Path, *, sites: bool = True
 
 
 def to_tensorboard(directories: Path | Sequence[Path], path: Path) -> Path:
-    """The curves for ``tensorboard --logdir``: a run each in ``<variant>/seed-<seed>``, tags ``<metric>/<place>``.
+    """Write TensorBoard logs: each run in ``<variant>/seed-<seed>``, with tags ``<metric>/<place>``.
 
-    The step is the round, the time that of the simulation. An export that is made again replaces the one before.
+    The step is the round, and timestamps follow the simulation's clock. Exporting again replaces the earlier export.
 
     Returns:
         The directory.
@@ -140,22 +140,22 @@ def to_tensorboard(directories: Path | Sequence[Path], path: Path) -> Path:
         StorageError: If the files cannot be written.
     """
     require("tensorboard")
-    everyone = variants(find(directories).trials)
-    for name, variant in zip(directory_names([one.label for one in everyone]), everyone, strict=True):
+    all_variants = variants(find(directories).trials)
+    for name, variant in zip(directory_names([one.label for one in all_variants]), all_variants, strict=True):
         for trial in variant.trials:
-            boards.to_tensorboard(_drawn(variant, trial), path / name / f"seed-{trial.facts.run.seed}")
+            boards.to_tensorboard(_tracker_run(variant, trial), path / name / f"seed-{trial.facts.run.seed}")
     return path
 
 
 def to_mlflow(directories: Path | Sequence[Path], experiment: str, *, tracking_uri: str | None = None) -> list[str]:
-    """The runs as those of an MLflow experiment: settings as parameters, curves as metrics ``<metric>/<place>``.
+    """Log the runs to an MLflow experiment: settings as parameters, and curves as metrics ``<metric>/<place>``.
 
-    The step is the round, the time that of the simulation. An export that is made again replaces the one before.
+    The step is the round, and timestamps follow the simulation's clock. Exporting again replaces the earlier export.
 
     Args:
         directories: As for ``frame``.
-        experiment: Its name; made if it is not there.
-        tracking_uri: Of the server; MLflow's own default without it.
+        experiment: The experiment's name. It is created if it does not exist.
+        tracking_uri: The tracking server. Defaults to MLflow's own setting.
 
     Returns:
         The id of each MLflow run.
@@ -163,18 +163,18 @@ def to_mlflow(directories: Path | Sequence[Path], experiment: str, *, tracking_u
     Raises:
         JournalError: As for ``frame``.
         ConfigError: If mlflow is not installed.
-        StorageError: If MLflow refuses.
+        StorageError: If MLflow rejects the request.
     """
     require("mlflow")
-    runs = [_drawn(variant, trial) for variant in variants(find(directories).trials) for trial in variant.trials]
+    runs = [_tracker_run(variant, trial) for variant in variants(find(directories).trials) for trial in variant.trials]
     return boards.to_mlflow(runs, experiment, tracking_uri=tracking_uri)
 
 
 def check(path: Path) -> None:
-    """Refuse a path that ``write`` cannot export to, before anything is done.
+    """Validate an export path before any work is done.
 
     Raises:
-        ConfigError: On an unknown ending, or if what the format needs is not installed.
+        ConfigError: If the file extension is unknown, or the format's package is not installed.
     """
     kind = _kind(path)
     if kind == "parquet":
@@ -184,20 +184,20 @@ def check(path: Path) -> None:
 
 
 def write(directories: Path | Sequence[Path], path: Path) -> Path:
-    """Export by the path's ending: ``.parquet``, ``.csv``, or none, a directory, for TensorBoard.
+    """Export in the format that the path implies: ``.parquet``, ``.csv``, or a directory for TensorBoard.
 
     Returns:
         The path.
 
     Raises:
-        ConfigError, JournalError, StorageError: As the single formats do.
+        ConfigError, JournalError, StorageError: As the format's function does.
     """
     formats = {"parquet": to_parquet, "csv": to_csv, "tensorboard": to_tensorboard}
     return formats[_kind(path)](directories, path)
 
 
 def directory_names(labels: Sequence[str]) -> list[str]:
-    """Labels as names of directories, each another.
+    """Convert labels to unique directory names.
 
     Example:
         >>> directory_names(["fedadam, learning_rate 0.1", "a/b", "a:b", ".."])
@@ -214,17 +214,19 @@ def directory_names(labels: Sequence[str]) -> list[str]:
 
 
 def _kind(path: Path) -> str:
-    ending = path.suffix[1:].lower()
-    if path.is_dir() or not ending:
+    extension = path.suffix[1:].lower()
+    if path.is_dir() or not extension:
         return "tensorboard"
-    if ending not in ("parquet", "csv"):
-        raise ConfigError(f"cannot export to {path}", hint="a file .parquet or .csv, or a directory for TensorBoard")
-    return ending
+    if extension not in ("parquet", "csv"):
+        raise ConfigError(
+            f"cannot export to {path}", hint="use a .parquet or .csv file, or a directory for TensorBoard"
+        )
+    return extension
 
 
-def _rows(everyone: Sequence[Variant], *, sites: bool) -> Iterator[tuple[Any, ...]]:
+def _rows(all_variants: Sequence[Variant], *, sites: bool) -> Iterator[tuple[Any, ...]]:
     """By run, round, place and metric, in the order of ``COLUMNS``."""
-    for variant in everyone:
+    for variant in all_variants:
         for trial in variant.trials:
             head = (str(trial.directory), variant.label, trial.facts.run.seed)
             for point in trial.points:
@@ -238,7 +240,7 @@ def _rows(everyone: Sequence[Variant], *, sites: bool) -> Iterator[tuple[Any, ..
 
 
 def _scalars(trial: Trial) -> Iterator[tuple[Point, str, float]]:
-    """What is drawn over the rounds, each with its tag."""
+    """Yield the scalars of each round with their tags."""
     for point in trial.points:
         for place in PLACES:
             for metric, value in sorted(point.metrics.get(place, {}).items()):
@@ -250,8 +252,8 @@ def _scalars(trial: Trial) -> Iterator[tuple[Point, str, float]]:
             yield point, "cost/simulated_s", point.at_s
 
 
-def _drawn(variant: Variant, trial: Trial) -> boards.Drawn:
-    """A run as boards have it; times are those of the simulation."""
+def _tracker_run(variant: Variant, trial: Trial) -> boards.Drawn:
+    """Convert a run for TensorBoard and MLflow, with timestamps from the simulation's clock."""
     run = trial.facts.run
     began_s = run.started.timestamp()
     settings = {"seed": run.seed, "task": run.task, "strategy": run.strategy, **variant.settings}

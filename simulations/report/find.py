@@ -1,4 +1,4 @@
-"""Which journals a directory stands for: itself, or those of a sweep's runs below it."""
+"""Find and read the journals to report on. A directory is either a journal or a sweep with one journal per run."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from simulations.report.trial import Trial, read_trial
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Unread:
-    """A run of a sweep without a journal that can be read.
+    """A run of a sweep that has no readable journal.
 
     Attributes:
-        directory: Where it would be.
-        why: In words.
+        directory: The run's directory.
+        why: The reason.
     """
 
     directory: Path
@@ -27,11 +27,11 @@ class Unread:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Found:
-    """The runs below some directories.
+    """The runs found in some directories.
 
     Attributes:
-        trials: Those that have begun, in the order given, within a sweep by name.
-        unread: Runs of sweeps that never began, or left a journal that cannot be read.
+        trials: The readable runs, in the order given, and by name within a sweep.
+        unread: Sweep runs that never started or whose journal cannot be read.
     """
 
     trials: tuple[Trial, ...]
@@ -39,12 +39,12 @@ class Found:
 
 
 def find(directories: Path | Sequence[Path]) -> Found:
-    """Read the journals that some directories are or hold; one that is given twice counts once.
+    """Read the journals in some directories, ignoring duplicates.
 
-    A broken journal within a sweep is told and left out; one that was asked for by name is an error.
+    A damaged journal inside a sweep is reported and skipped. One that is named directly raises an error.
 
     Raises:
-        JournalError: If a directory is no journal and holds none, or is one that cannot be read.
+        JournalError: If a directory contains no journal, or is a journal that cannot be read.
     """
     trials: dict[Path, Trial] = {}
     unread: dict[Path, Unread] = {}
@@ -52,26 +52,26 @@ def find(directories: Path | Sequence[Path]) -> Found:
         if (directory / EVENTS).exists():
             trials.setdefault(directory.resolve(), read_trial(directory))
             continue
-        for below in _below(directory):
-            if below.resolve() in trials:
+        for child in _run_directories(directory):
+            if child.resolve() in trials:
                 continue
-            if not (below / EVENTS).exists():
-                unread[below.resolve()] = Unread(below, "it has no journal: the run failed before its first round")
+            if not (child / EVENTS).exists():
+                unread[child.resolve()] = Unread(child, "it has no journal: the run failed before its first round")
                 continue
             try:
-                trials[below.resolve()] = read_trial(below)
+                trials[child.resolve()] = read_trial(child)
             except FLError as err:
-                unread[below.resolve()] = Unread(below, err.message)
+                unread[child.resolve()] = Unread(child, err.message)
     if not trials:
-        whys = [f"{run.directory.name}: {run.why}" for run in unread.values()]
-        raise JournalError(f"no run can be read: {names(whys, 2)}", hint="run the sweep again")
+        reasons = [f"{run.directory.name}: {run.why}" for run in unread.values()]
+        raise JournalError(f"no run can be read: {names(reasons, 2)}", hint="run the sweep again")
     return Found(tuple(trials.values()), tuple(unread.values()))
 
 
-def _below(directory: Path) -> Iterable[Path]:
-    """The directories of a sweep's runs; those in which a run left nothing, or no journal, among them.
+def _run_directories(directory: Path) -> Iterable[Path]:
+    """Return the run directories of a sweep, including those of runs that left no journal.
 
-    Directories of other things, e.g. of an export, are passed over.
+    Unrelated directories, such as exports, are skipped.
 
     Raises:
         JournalError: If none of them is a journal.
@@ -84,7 +84,7 @@ def _below(directory: Path) -> Iterable[Path]:
         found = plural(len(inside), "directory", "directories")
         raise JournalError(
             f"{directory} is not a journal: it has no {EVENTS}, nor has any of its {found}",
-            hint="name the directory of a run, or of a sweep, whose runs have a directory each",
+            hint="pass the directory of a run, or of a sweep with one subdirectory per run",
         )
     return [path for path in inside if (path / EVENTS).exists() or _was_meant_for_a_run(path)]
 

@@ -1,4 +1,4 @@
-"""The page of simulations: one HTML file that needs nothing else, with the look of a deployed run's report."""
+"""Render a comparison as a self-contained HTML page for ``fl sim report``, styled like a deployed run's report."""
 
 from __future__ import annotations
 
@@ -29,16 +29,11 @@ from simulations.scenario import SIMULATION, Scenario
 PACKAGE = "simulations.report"
 
 MOST_CONCERNS = 40
-"""What needs attention; a sweep may fail a thousand times for one reason."""
+"""Maximum number of problems shown, because a sweep may fail a thousand times for the same reason."""
 
 
 def render(comparison: Comparison, *, title: str) -> str:
-    """The page.
-
-    Args:
-        comparison: What is on it.
-        title: Its name.
-    """
+    """Return the HTML report of a comparison."""
     script = asset("page.js")
     style = asset("page.css") + asset("page.css", PACKAGE)
     trials, drawn = comparison.trials, drawn_of(comparison)
@@ -48,7 +43,7 @@ def render(comparison: Comparison, *, title: str) -> str:
             title=title,
             comparison=comparison,
             status=status(comparison),
-            script=Markup(script),  # noqa: S704  # our own files, not what a run says
+            script=Markup(script),  # noqa: S704  # packaged assets, not data from a run
             style=Markup(style),  # noqa: S704
             policy=policy(script, style),
             generated=datetime.datetime.now(datetime.UTC),
@@ -80,14 +75,14 @@ def render(comparison: Comparison, *, title: str) -> str:
 
 
 def status(comparison: Comparison) -> str:
-    """The one status of all runs, else that of the worst of them."""
+    """Return the worst status among the runs."""
     seen = {trial.facts.run.status for trial in comparison.trials}
     order = ("failed", "stopped", "interrupted", "running", "created", "completed")
     return min(seen, key=lambda word: order.index(word) if word in order else len(order))
 
 
 def tiles(comparison: Comparison) -> list[Tile]:
-    """The numbers at the top: of the variant that is best in the end, and of all runs together."""
+    """Return the summary tiles: the best variant's results, and totals over all runs."""
     trials, best, metric = comparison.trials, comparison.best, comparison.metric
     kinds = words.plural(len(comparison.lines), "variant"), words.plural(len(seeds_of(comparison.lines)), "seed")
     found = [Tile("runs", words.count(len(trials)), ", ".join(kinds))]
@@ -98,17 +93,17 @@ def tiles(comparison: Comparison) -> list[Tile]:
         found += [
             _tile(label, stat, text, under)
             for label, stat, text, under in (
-                ("worst tenth of sites", best.worst_decile, share, of),
-                ("simulated time", best.simulated_s, words.seconds, "a run"),
-                ("traffic", best.size_bytes, words.size, "of training, a run"),
-                ("energy", best.energy_j, words.energy, "of training, a run"),
+                ("worst decile of sites", best.worst_decile, share, of),
+                ("simulated time", best.simulated_s, words.seconds, "per run"),
+                ("traffic", best.size_bytes, words.size, "training, per run"),
+                ("energy", best.energy_j, words.energy, "training, per run"),
             )
             if stat is not None
         ]
     wall_s = sum(trial.wall_s for trial in trials)
     rounds = sum(len(trial.points) for trial in trials)
-    speed = f"{rounds / wall_s:.3g} rounds a second" if wall_s > 0 else ""
-    found.append(Tile("computed in", words.seconds(wall_s), speed))
+    speed = f"{rounds / wall_s:.3g} rounds per second" if wall_s > 0 else ""
+    found.append(Tile("wall time", words.seconds(wall_s), speed))
     return found
 
 
@@ -118,14 +113,14 @@ def _tile(label: str, stat: Stat, text: Callable[[float | None], str], under: st
 
 
 def drawn_of(comparison: Comparison) -> Drawn:
-    """The variants that have a colour."""
+    """Return the plotted variants with their colour keys."""
     if comparison.metric is None or comparison.place is None:
         return []
     return curves.drawn_of(comparison.variants, comparison.place, comparison.metric)
 
 
 def spreads(comparison: Comparison) -> list[Chart]:
-    """The spread over the sites of the variants that are drawn."""
+    """Return a chart of the spread across sites for each plotted variant."""
     if comparison.metric is None:
         return []
     charts = (spread(variant, comparison.metric) for _, variant in drawn_of(comparison))
@@ -143,22 +138,22 @@ def config_tables(facts: Facts) -> list[tuple[str, str, list[ConfigRow]]]:
 
 
 def left_out(comparison: Comparison) -> dict[str, str]:
-    """What is not on the page, by section."""
+    """Return a note for each section that is truncated."""
     found = {}
     number = len(comparison.lines)
-    if (troubles := len(concerns(comparison))) > MOST_CONCERNS:
-        found["concerns"] = f"The {MOST_CONCERNS} gravest of {words.count(troubles)} are here."
+    if (problems := len(concerns(comparison))) > MOST_CONCERNS:
+        found["concerns"] = f"Showing the {MOST_CONCERNS} most severe of {words.count(problems)}."
     if number > MOST_LINES:
-        found["curves"] = f"The {MOST_LINES} best of {words.count(number)} variants are drawn; the tables have all."
+        found["curves"] = f"Plotting the {MOST_LINES} best of {words.count(number)} variants; the tables list all."
     if len(comparison.metrics) > MOST_METRICS:
-        found["metrics"] = f"The first {MOST_METRICS} of {len(comparison.metrics)} metrics are here."
+        found["metrics"] = f"Showing the first {MOST_METRICS} of {len(comparison.metrics)} metrics."
     if len(comparison.trials) > MOST_RUNS:
-        found["runs"] = f"The first {MOST_RUNS} of {words.count(len(comparison.trials))} runs are here."
+        found["runs"] = f"Showing the first {MOST_RUNS} of {words.count(len(comparison.trials))} runs."
     return found
 
 
 def title_of(directories: Sequence[Path]) -> str:
-    """The page's name: that of the one directory, or of the first and how many more."""
+    """Return the report's title, built from the directory names."""
     return words.names([directory.resolve().name for directory in directories], 2)
 
 

@@ -1,4 +1,4 @@
-"""Figures over seeds, and what a simulation costs, as people read them."""
+"""Format statistics over seeds (mean ± standard deviation) and costs for the tables of simulation reports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from simulations.report.variants import Stat
 Text = Callable[[float | None], str]
 
 MOST_DIGITS = 5
-"""After the point; with more, four significant ones are enough."""
+"""Maximum number of decimal places. Smaller values use four significant digits instead."""
 
 WH_J = 3600
 
@@ -22,12 +22,12 @@ UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
 def over_seeds(stat: Stat | None, text: Text, *, of: int | None = None) -> str:
-    """Mean and standard deviation.
+    """Format a mean and its standard deviation.
 
     Args:
-        stat: The figure.
-        text: A value for people.
-        of: How many seeds there are; told where some of them have no such figure.
+        stat: The statistic.
+        text: Formats one value.
+        of: The total number of seeds, shown if some seeds have no value.
 
     Example:
         >>> over_seeds(Stat.of([0.9, 0.92]), partial(words.metric, "accuracy"))
@@ -43,13 +43,13 @@ def over_seeds(stat: Stat | None, text: Text, *, of: int | None = None) -> str:
         is_one_unit = unit == same and " " not in unit  # 1 min 04 s has two
         if not is_one_unit:
             mean = f"{mean} ± {std}"
-        elif float(small):  # else it is too small to be seen
+        elif float(small):  # omit a standard deviation that rounds to zero
             mean = f"{number} ± {small} {unit}".rstrip()
     return f"{mean} ({stat.count} of {of})" if of is not None and stat.count < of else mean
 
 
 def of_metric(name: str, stat: Stat | None, *, of: int | None = None) -> str:
-    """The same for a metric; what is no share is as exact as its deviation, of which two digits are shown.
+    """Format a metric. Unless it is a percentage, its precision is two digits of the standard deviation.
 
     Example:
         >>> of_metric("loss", Stat.of([0.9123, 1.0321]))
@@ -71,7 +71,7 @@ def final(line: Line, name: str) -> str:
 
 
 def of_size(stat: Stat | None, *, of: int | None = None) -> str:
-    """The same for bytes; both numbers in the unit of the mean.
+    """Format a size in bytes, with both numbers in the unit of the mean.
 
     Example:
         >>> of_size(Stat.of([1 << 20, 2 << 20]))
@@ -84,7 +84,7 @@ def of_size(stat: Stat | None, *, of: int | None = None) -> str:
 
 
 def of_energy(stat: Stat | None, *, of: int | None = None) -> str:
-    """The same for joules.
+    """Format an energy in joules.
 
     Example:
         >>> of_energy(Stat.of([3000.0, 7000.0]))
@@ -96,12 +96,12 @@ def of_energy(stat: Stat | None, *, of: int | None = None) -> str:
 
 
 def number(value: float | None) -> str:
-    """A number that may be a mean of whole ones."""
+    """Format a count, or a mean of counts."""
     return words.NOTHING if value is None else f"{value:.0f}" if value == round(value) else f"{value:.1f}"
 
 
 def target(comparison: Comparison, value: float) -> str:
-    """A value whose price is told, in words."""
+    """Describe a target value of the compared metric."""
     text = f"{comparison.label(str(comparison.metric))} {words.metric(str(comparison.metric), value)}"
     if value != comparison.target or comparison.is_given:
         return text
@@ -109,7 +109,7 @@ def target(comparison: Comparison, value: float) -> str:
 
 
 def prices(reached: Reached | None, *, of: int) -> tuple[str, str, str, str]:
-    """Rounds, bytes, simulated time and energy until a target; who did not reach it says so."""
+    """Format the rounds, traffic, simulated time and energy to reach a target, or "not reached"."""
     if reached is None or reached.count == 0:
         return ("not reached" if reached else words.NOTHING, *(words.NOTHING,) * 3)
     return (
@@ -121,7 +121,7 @@ def prices(reached: Reached | None, *, of: int) -> tuple[str, str, str, str]:
 
 
 def sites_behind(line: Line) -> str:
-    """How many sites the worst tenth is taken of."""
+    """Format the number of sites that were evaluated, as a range if it differs between seeds."""
     counts = sorted({fair.num_sites for fair in line.fairness.values()})
     if not counts:
         return words.NOTHING

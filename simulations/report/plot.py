@@ -1,4 +1,4 @@
-"""A comparison as one picture for papers and slides: curves above, final figures below, drawn by matplotlib."""
+"""Plot a comparison with matplotlib for ``fl sim compare --plot``: learning curves, and bars of the final values."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 COLOURS = ("#2f6fde", "#c8501a", "#0c8a79", "#8a4fd0", "#b98a00", "#c2327e", "#5f7d1a", "#5a6675")
-"""Those of the page on white, by the number of the line's key."""
+"""The colours of the HTML report's light theme, indexed by the number in a curve's key."""
 
 ENDINGS = ("svg", "png", "html")
-"""What a plot can be written as; ``html`` is the page."""
+"""Supported file extensions; ``html`` writes the full report."""
 
 
 def write(comparison: Comparison, path: Path, *, title: str) -> None:
-    """Write the picture, or the page, by the file's ending.
+    """Write the plot or the HTML report, depending on the file extension.
 
     Raises:
-        ConfigError: On another ending, if nothing was measured that could be drawn, or matplotlib is not installed.
+        ConfigError: If the extension is unknown, there is nothing to plot, or matplotlib is not installed.
         StorageError: If the file cannot be written.
     """
     ending = check(path)
@@ -47,42 +47,42 @@ def write(comparison: Comparison, path: Path, *, title: str) -> None:
 
 
 def check(path: Path) -> str:
-    """Refuse a file that cannot be drawn, before anything is done.
+    """Validate a plot's path before any work is done.
 
     Returns:
-        Its ending.
+        The file extension.
 
     Raises:
-        ConfigError: On an ending that is unknown, or if matplotlib is needed and not installed.
+        ConfigError: If the extension is unknown, or matplotlib is needed and not installed.
     """
     ending = path.suffix[1:].lower()
     if ending not in ENDINGS:
-        raise ConfigError(f"cannot draw {path}", hint=f"let it end with one of: {', '.join('.' + e for e in ENDINGS)}")
+        raise ConfigError(f"cannot plot to {path}", hint=f"use one of: {', '.join('.' + e for e in ENDINGS)}")
     if ending != "html":
         require_matplotlib()
     return ending
 
 
 def draw(comparison: Comparison, ending: str, *, dpi: int = 150) -> bytes:
-    """The picture.
+    """Render the plot.
 
     Args:
-        comparison: Of what.
+        comparison: The comparison to plot.
         ending: ``svg`` or ``png``.
-        dpi: Dots of a PNG to the inch.
+        dpi: The resolution of a PNG.
 
     Returns:
         The content of a file.
 
     Raises:
-        ConfigError: If nothing was measured that could be drawn, or matplotlib is not installed.
+        ConfigError: If there is nothing to plot, or matplotlib is not installed.
     """
     require_matplotlib()
     import matplotlib
 
     if comparison.metric is None or comparison.place is None:
-        raise ConfigError("nothing was measured at one place by all of the runs", hint="fl sim report says what was")
-    # What a run says is text: a dollar sign in it begins no formula. The same runs give the same file.
+        raise ConfigError("the runs have no comparable metric to plot", hint="fl sim report shows what was measured")
+    # Labels come from runs, so a dollar sign must not start mathtext. A fixed hash salt makes the SVG reproducible.
     settings: Any = {
         "text.parse_math": False,
         "axes.spines.top": False,
@@ -108,7 +108,7 @@ def _figure(comparison: Comparison, place: Place, metric: str) -> Figure:
     axes = figure.subplots(1, len(drawn) + 1)
     for one, panel in zip(axes, drawn, strict=False):
         _lines(one, panel)
-    _ends(axes[-1], comparison, {variant.label: key for key, variant in variants}, metric)
+    _final_bars(axes[-1], comparison, {variant.label: key for key, variant in variants}, metric)
     handles, names = axes[0].get_legend_handles_labels()
     figure.legend(handles, names, loc="outside lower center", ncols=min(4, len(names)), frameon=False)
     return figure
@@ -117,17 +117,17 @@ def _figure(comparison: Comparison, place: Place, metric: str) -> Figure:
 def _lines(axes: Axes, panel: Panel) -> None:
     for one in panel.series:
         colour = COLOURS[int(one.key[1:])]
-        there = [(i, value) for i, value in enumerate(one.values) if value is not None]
-        columns, values = [panel.columns[i] for i, _ in there], [value for _, value in there]
-        marker = "." if len(there) <= MOST_DOTS else ""
+        points = [(i, value) for i, value in enumerate(one.values) if value is not None]
+        columns, values = [panel.columns[i] for i, _ in points], [value for _, value in points]
+        marker = "." if len(points) <= MOST_DOTS else ""
         axes.plot(columns, values, color=colour, label=one.name, marker=marker, markersize=4)
-        for band in one.bands[-1:]:  # the deviation; the ends as well would hide neighbours
-            low, high = [band.lowest[i] for i, _ in there], [band.highest[i] for i, _ in there]
+        for band in one.bands[-1:]:  # standard deviation only; the range would hide other curves
+            low, high = [band.lowest[i] for i, _ in points], [band.highest[i] for i, _ in points]
             axes.fill_between(columns, low, high, color=colour, alpha=0.15, linewidth=0)  # type: ignore[arg-type]
     axes.set_title(f"{panel.metric} by {panel.along.name}", loc="left")
     axes.grid(axis="y", alpha=0.3)
     axes.set_xlabel(panel.note, fontsize=7)
-    _texts(axes, panel.metric)
+    _format_axis(axes, panel.metric)
     if panel.along is ROUNDS:
         from matplotlib.ticker import MaxNLocator
 
@@ -137,7 +137,7 @@ def _lines(axes: Axes, panel: Panel) -> None:
 
 
 def _ticks(axes: Axes, panel: Panel) -> None:
-    """Those of the page: round numbers in the unit that fits."""
+    """Place x ticks at round numbers of a suitable unit, as in the HTML report."""
     from matplotlib.ticker import FuncFormatter, MultipleLocator
 
     unit = max((unit for unit in panel.along.units if unit <= panel.columns[-1]), default=1.0)
@@ -147,20 +147,20 @@ def _ticks(axes: Axes, panel: Panel) -> None:
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: text(value) if value else "0"))
 
 
-def _ends(axes: Axes, comparison: Comparison, keys: Mapping[str, str], metric: str) -> None:
-    """Bars: what the last models reach, and at the tenth of the sites that fares worst."""
+def _final_bars(axes: Axes, comparison: Comparison, keys: Mapping[str, str], metric: str) -> None:
+    """Draw bars for the final metric and for its worst decile of sites."""
     lines = [line for line in comparison.lines if line.variant.label in keys and metric in line.final]
     colours = [COLOURS[int(keys[line.variant.label][1:])] for line in lines]
     _bars(axes, lines, [line.final[metric] for line in lines], colours, offset=0.2)
     if any(line.worst_decile for line in lines):
         _bars(axes, lines, [line.worst_decile for line in lines], colours, offset=-0.2, alpha=0.45)
-        axes.set_title(f"last {metric}; paler: worst tenth of sites", loc="left")
+        axes.set_title(f"final {metric}; lighter: worst decile of sites", loc="left")
     else:
-        axes.set_title(f"last {metric}", loc="left")
+        axes.set_title(f"final {metric}", loc="left")
     axes.set_yticks(range(len(lines)), [line.variant.label for line in lines])
     axes.invert_yaxis()
     axes.grid(axis="x", alpha=0.3)
-    _texts(axes, metric, on_x=True)
+    _format_axis(axes, metric, on_x=True)
 
 
 def _bars(
@@ -178,7 +178,7 @@ def _bars(
             axes.barh(i - offset, stat.mean, height=0.38, color=colour, alpha=alpha, xerr=error, ecolor="#556273")
 
 
-def _texts(axes: Axes, metric: str, *, on_x: bool = False) -> None:
+def _format_axis(axes: Axes, metric: str, *, on_x: bool = False) -> None:
     from matplotlib.ticker import FuncFormatter
 
     if words.is_share(metric):

@@ -1,4 +1,4 @@
-"""What it costs to reach an accuracy: rounds, bytes, simulated time and energy."""
+"""Compute the cost to reach a target metric value (rounds, traffic, simulated time, energy) for the reports."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from simulations.report.trial import Point, Trial, badness
 from simulations.report.variants import Stat, Variant
 
 THRESHOLDS = (0.8, 0.9, 0.95)
-"""Accuracies whose price is told wherever a run reached them."""
+"""Accuracy targets that are reported whenever a run reaches them."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Reached:
-    """The price of a value of a metric, over the seeds that reached it.
+    """The cost to reach a target, over the seeds that reached it.
 
     Attributes:
-        target: The value.
-        count: How many reached it.
-        rounds: Until then.
-        size_bytes: Of training, both ways.
-        at_s: Simulated seconds; ``None`` where nothing takes simulated time.
-        energy_j: Of training.
+        target: The metric value.
+        count: Number of seeds that reached it.
+        rounds: Number of rounds.
+        size_bytes: Training traffic in both directions.
+        at_s: Simulated seconds; ``None`` without simulated time.
+        energy_j: Energy used for training.
     """
 
     target: float
@@ -35,7 +35,7 @@ class Reached:
 
 
 def first(trial: Trial, place: Place, metric: str, target: float) -> Point | None:
-    """The first measured round that is as good as a target."""
+    """Return the first measured round that reaches a target."""
     goal = badness(metric, target)
     return next((point for point, value in trial.curve(place, metric) if badness(metric, value) <= goal), None)
 
@@ -46,13 +46,13 @@ def best(trial: Trial, place: Place, metric: str) -> float | None:
 
 
 def best_common(trials: Sequence[Trial], place: Place, metric: str) -> float | None:
-    """The best value that all of the runs reached that measured it."""
+    """Return the best value that was reached by every run that measured the metric."""
     values = [value for trial in trials if (value := best(trial, place, metric)) is not None]
     return max(values, key=lambda value: badness(metric, value), default=None)
 
 
 def reached(variant: Variant, place: Place, metric: str, target: float) -> Reached:
-    """What a target costs in a variant."""
+    """Return a variant's cost to reach a target."""
     found = [(trial, point) for trial in variant.trials if (point := first(trial, place, metric, target)) is not None]
     points = [point for _, point in found]
     return Reached(

@@ -1,4 +1,4 @@
-"""The tables of the page: variants, what a value costs, how sites differ, and each run."""
+"""Build the tables of the HTML report and of ``fl sim compare``: variants, cost to a target, fairness and runs."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ MOST_METRICS = 6
 """Metrics that have a column and charts of their own."""
 
 PRICES = ("rounds", "traffic", "simulated time", "energy")
-"""What a value costs."""
+"""Headings of the cost columns."""
 
 MOST_RUNS = 500
-"""Rows of the table of runs."""
+"""Maximum number of rows in the table of runs."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -35,28 +35,28 @@ class Sortable:
 
 
 def variant_table(comparison: Comparison) -> Sortable:
-    """A row a variant, with its figures over the seeds."""
+    """Return one row per variant, with its statistics over seeds."""
     metrics = list(comparison.metrics)[:MOST_METRICS]
     costs: dict[str, tuple[str, Callable[..., str]]] = {
         "rounds": ("rounds", partial(phrases.over_seeds, text=phrases.number)),
         "size_bytes": ("traffic", phrases.of_size),
         "simulated_s": ("simulated time", partial(phrases.over_seeds, text=words.seconds)),
         "energy_j": ("energy", phrases.of_energy),
-        "wall_s": ("computed in", partial(phrases.over_seeds, text=words.seconds)),
+        "wall_s": ("wall time", partial(phrases.over_seeds, text=words.seconds)),
     }
     shown = [name for name in costs if any(getattr(line, name) for line in comparison.lines)]
-    is_fair = any(line.worst_decile for line in comparison.lines)
+    has_fairness = any(line.worst_decile for line in comparison.lines)
     columns = [
         *("variant", "seeds", *map(comparison.label, metrics)),
-        *(["worst tenth of sites"] if is_fair else []),
+        *(["worst decile of sites"] if has_fairness else []),
         *(costs[name][0] for name in shown),
     ]
     rows, numbers = [], []
     for line in comparison.lines:
         seeds = len(line.variant.seeds)
-        stats = [*(line.final.get(name) for name in metrics), *([line.worst_decile] if is_fair else [])]
+        stats = [*(line.final.get(name) for name in metrics), *([line.worst_decile] if has_fairness else [])]
         texts = [phrases.final(line, name) for name in metrics]
-        texts += [phrases.of_metric(str(comparison.metric), line.worst_decile, of=seeds)] if is_fair else []
+        texts += [phrases.of_metric(str(comparison.metric), line.worst_decile, of=seeds)] if has_fairness else []
         texts += [costs[name][1](getattr(line, name), of=seeds) for name in shown]
         stats += [getattr(line, name) for name in shown]
         rows.append((line.variant.label, str(seeds), *texts))
@@ -65,14 +65,14 @@ def variant_table(comparison: Comparison) -> Sortable:
 
 
 def comparison_table(comparison: Comparison) -> Table:
-    """The same in short, for the terminal: with the price of the target instead of that of the whole run."""
+    """Return the short table for the terminal, with the cost to reach the target instead of the total cost."""
     metric = comparison.metric
     metrics = [metric] if metric and metric in comparison.metrics else []
     columns = [
         "variant",
         "seeds",
         *map(comparison.label, metrics),
-        "worst tenth",
+        "worst decile",
         "rounds",
         *(f"{name} to reach" for name in PRICES),
     ]
@@ -91,15 +91,15 @@ def comparison_table(comparison: Comparison) -> Table:
 
 
 def without_empty(table: Table) -> Table:
-    """A table without the columns that say nothing of anyone."""
+    """Return a table without its empty columns."""
     kept = [i for i in range(len(table.columns)) if any(row[i] != words.NOTHING for row in table.rows)]
     return Table(tuple(table.columns[i] for i in kept), tuple(tuple(row[i] for i in kept) for row in table.rows))
 
 
 def reach_tables(comparison: Comparison) -> list[tuple[str, Table]]:
-    """What the value that was asked for, or that all reached, and the usual ones cost: a heading and a table each.
+    """Return a heading and a cost table for the comparison's target and for each standard accuracy target.
 
-    A run alone has one table with a row a value.
+    A single variant gets one table with a row per target.
     """
     metric, place = comparison.metric, comparison.place
     if metric is None or place is None:
@@ -115,14 +115,14 @@ def reach_tables(comparison: Comparison) -> list[tuple[str, Table]]:
             )
             found.append((phrases.target(comparison, target), rows))
     if len(comparison.lines) == 1:
-        table = Table(("value", "reached by", *PRICES), tuple((title, *rows[0][1:]) for title, rows in found))
+        table = Table(("target", "reached by", *PRICES), tuple((title, *rows[0][1:]) for title, rows in found))
         return [("", without_empty(table))] if found else []
     columns = ("variant", "reached by", *PRICES)
     return [(title, without_empty(Table(columns, rows))) for title, rows in found]
 
 
 def fairness_table(comparison: Comparison) -> Table | None:
-    """How the sites of each variant differ, at its last model that was evaluated there."""
+    """Return the variation across sites for each variant, at its last site evaluation."""
     metric = comparison.metric
     lines = [line for line in comparison.lines if line.fairness]
     if metric is None or not lines:
@@ -130,10 +130,10 @@ def fairness_table(comparison: Comparison) -> Table | None:
     columns = (
         "variant",
         "sites measured",
-        f"{metric}, worst tenth",
+        f"{metric}, worst decile",
         "worst site",
         "standard deviation over sites",
-        "who",
+        "worst site names",
     )
     rows = []
     for line in lines:
@@ -151,7 +151,7 @@ def fairness_table(comparison: Comparison) -> Table | None:
 
 
 def run_table(comparison: Comparison) -> Table:
-    """A row a run."""
+    """Return one row per run."""
     metric, place = comparison.metric, comparison.place
     columns = (
         "run",
@@ -161,7 +161,7 @@ def run_table(comparison: Comparison) -> Table:
         "rounds",
         *([comparison.label(metric)] if metric and place else []),
         "best round",
-        "computed in",
+        "wall time",
         "report",
     )
     rows = []
@@ -187,7 +187,7 @@ def _best_round(best: BestRound | None) -> str:
 
 
 def settings_table(comparison: Comparison) -> Table | None:
-    """What sets the variants apart; ``None`` if there is but one."""
+    """Return the settings that differ between variants; ``None`` for a single variant."""
     if len(comparison.lines) < 2:
         return None
     names = list(comparison.lines[0].variant.settings)

@@ -1,4 +1,4 @@
-"""One simulated run as numbers: a point a round, and the spread over its sites."""
+"""Read one simulated run's journal into a ``Trial``: per-round metrics and costs, and per-site metrics, for reports."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from simulations.world.attacks import Conspiracy, HostileConfig
 from simulations.world.faults import FaultConfig
 
 PLACES: tuple[Place, ...] = ("centre", "sites", "training")
-"""Where metrics were measured, the most telling first."""
+"""Where metrics are measured, in order of preference."""
 
 DECILE = 0.1
-"""The share of the sites that fare worst whose mean is told."""
+"""The fraction of worst sites whose mean is reported."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -33,9 +33,9 @@ class Point:
 
     Attributes:
         round: From 1.
-        at_s: When its model was there, in seconds since the run began: simulated ones, if the run is timed.
-        size_bytes: What had travelled for training until then, both ways; evaluations are not in it.
-        energy_j: What training had used until then; ``None`` if no site says.
+        at_s: Seconds from the start of the run to this round's model; simulated seconds if the run is timed.
+        size_bytes: Cumulative training traffic in both directions, excluding evaluations.
+        energy_j: Cumulative training energy; ``None`` if no site reports it.
         metrics: Means by place.
     """
 
@@ -48,15 +48,15 @@ class Point:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Fairness:
-    """How one metric of one model differs from site to site; hostile sites are left out.
+    """How one metric of one model varies across sites, excluding hostile sites.
 
     Attributes:
-        round: Whose model.
-        num_sites: How many were measured.
-        worst_decile: The mean of the tenth of the sites that fare worst, of one site at least.
+        round: The model's round.
+        num_sites: Number of sites evaluated.
+        worst_decile: The mean over the worst 10 % of sites, and at least one site.
         std: The standard deviation over the sites.
-        worst_site: Who fares worst.
-        worst: How.
+        worst_site: The name of the worst site.
+        worst: Its value.
     """
 
     round: int
@@ -73,13 +73,13 @@ class Trial:
 
     Attributes:
         directory: Its journal.
-        facts: What its report says, without single rounds and sites.
+        facts: The report data, without per-round and per-site details.
         points: The committed rounds.
-        at_sites: For each round that was evaluated at the sites, what each site measured, by its name.
-        hostile: What sites do to harm, by their names, of those that were asked for anything.
-        expected: What the scenario expects, and what came out.
+        at_sites: Evaluation metrics by round and site name.
+        hostile: The attack kind of each hostile site that received a request.
+        expected: The scenario's expectations and their results.
         is_timed: Whether its time is simulated.
-        wall_s: How long it took on the computer that simulated it.
+        wall_s: Wall time of the simulation.
     """
 
     directory: Path
@@ -93,16 +93,16 @@ class Trial:
 
     @property
     def is_finished(self) -> bool:
-        """Whether it has all its rounds."""
+        """Whether the run completed."""
         return self.facts.run.status == "completed"
 
     def curve(self, place: Place, metric: str) -> list[tuple[Point, float]]:
-        """The rounds in which a metric was measured at a place, and its mean; what is not finite is left out."""
+        """Return the rounds in which a metric was measured at a place, with its mean. Skips non-finite values."""
         found = ((point, point.metrics.get(place, {}).get(metric, math.nan)) for point in self.points)
         return [(point, value) for point, value in found if math.isfinite(value)]
 
     def final(self, place: Place, metric: str) -> float | None:
-        """What was measured last, which may not be finite; ``None`` if it never was."""
+        """Return the last measured value, which may be non-finite, or ``None`` if there is none."""
         values = (point.metrics.get(place, {}).get(metric) for point in reversed(self.points))
         return next((value for value in values if value is not None), None)
 
@@ -128,7 +128,7 @@ class Trial:
         return bool(self.curve(place, metric))
 
     def spread(self, round: int, metric: str) -> dict[str, float]:
-        """What each honest site measured of a round's model."""
+        """Return each honest site's metric for a round's model."""
         return {
             site: metrics[metric]
             for site, metrics in self.at_sites.get(round, {}).items()
@@ -136,7 +136,7 @@ class Trial:
         }
 
     def fairness(self, metric: str) -> Fairness | None:
-        """Of the last model that was evaluated at the sites; ``None`` if none was."""
+        """Return the fairness of the last model evaluated at the sites, or ``None`` if there is none."""
         number = max((number for number in self.at_sites if self.spread(number, metric)), default=None)
         if number is None:
             return None
@@ -154,14 +154,14 @@ class Trial:
 
 
 def badness(metric: str, value: float) -> float:
-    """The higher the worse; nothing is worse than what is not finite."""
+    """Return a sort key for a metric value: higher is worse, and non-finite values are worst."""
     if not math.isfinite(value):
         return math.inf
     return -value if is_better_higher(metric) else value
 
 
 def read_trial(directory: Path) -> Trial:
-    """What a journal says, also one that is written meanwhile.
+    """Read a journal, which may belong to a run in progress.
 
     Raises:
         JournalError: If it is not a journal, or damaged.
@@ -205,7 +205,7 @@ def _at_sites(answers: Sequence[Answer]) -> dict[str, Mapping[str, float]]:
 
 
 def _hostile(tables: Mapping[str, Any], answers: Iterable[Answer], seed: int) -> dict[str, str]:
-    """Drawn again by the sites' names, because an evaluation does not say who answers."""
+    """Derive the hostile sites from their names and the seed, because evaluation replies do not identify them."""
     configs = [load(HostileConfig, entry, table=HostileConfig.TABLE) for entry in tables.get("hostile") or ()]
     conspiracy = Conspiracy(configs, (tables.get("population") or {}).get("seed", seed))
     sites = {answer.site for answer in answers} if configs else set()
@@ -213,7 +213,7 @@ def _hostile(tables: Mapping[str, Any], answers: Iterable[Answer], seed: int) ->
 
 
 def _is_timed(tables: Mapping[str, Any]) -> bool:
-    """As ``simulations.world.simulated`` has it: where nothing takes simulated time, the clock is the computer's."""
+    """Return whether the scenario uses simulated time, by the same rule as ``simulations.world.simulated``."""
     faults = load(FaultConfig, tables.get("faults") or {}, table="faults")
     return bool(tables.get("devices") or tables.get("links")) or faults != FaultConfig()
 

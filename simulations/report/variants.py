@@ -1,4 +1,4 @@
-"""Runs that differ in their seed alone, as one; and what sets such variants apart."""
+"""Group runs that differ only in their seed into variants, and label each by the settings that differ."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ ASIDE = (
     "simulation.scenario",
     "simulation.sweep",
 )
-"""Keys and tables that don't decide what a run is an example of."""
+"""Keys and tables that are ignored when runs are grouped."""
 
 TELLING = ("name", "kind")
-"""Keys whose values tell by themselves what they are."""
+"""Keys whose values are self-explanatory, so that a label omits the key."""
 
 MOST_IN_LABEL = 4
-"""Settings that a label names although fewer would keep it unique."""
+"""Number of settings that a label lists even if fewer would make it unique."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Stat:
-    """A figure over seeds.
+    """A statistic over seeds.
 
     Attributes:
-        mean: Over those that have it; NaN, as the next three, if it is not finite with one of them.
-        std: Their sample standard deviation (divided by n - 1), 0 for one alone.
-        low: The lowest.
-        high: The highest.
-        count: How many have it.
+        mean: The mean over the seeds that have a value. NaN, like the next three fields, if a value is not finite.
+        std: The sample standard deviation (divided by n - 1); 0 for a single value.
+        low: The minimum.
+        high: The maximum.
+        count: Number of seeds that have a value.
     """
 
     mean: float
@@ -53,19 +53,19 @@ class Stat:
 
     @classmethod
     def of(cls, values: Iterable[float | None]) -> Stat | None:
-        """Of those that are there; ``None`` if none is.
+        """Summarise the values that are not ``None``. Return ``None`` if there are none.
 
         Example:
             >>> Stat.of([1.0, None, 3.0])
             Stat(mean=2.0, std=1.4142135623730951, low=1.0, high=3.0, count=2)
         """
-        there = [value for value in values if value is not None]
-        if not there:
+        present = [value for value in values if value is not None]
+        if not present:
             return None
-        if not all(map(math.isfinite, there)):
-            return cls(math.nan, math.nan, math.nan, math.nan, len(there))
-        std = float(np.std(there, ddof=1)) if len(there) > 1 else 0.0
-        return cls(float(np.mean(there)), std, min(there), max(there), len(there))
+        if not all(map(math.isfinite, present)):
+            return cls(math.nan, math.nan, math.nan, math.nan, len(present))
+        std = float(np.std(present, ddof=1)) if len(present) > 1 else 0.0
+        return cls(float(np.mean(present)), std, min(present), max(present), len(present))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -73,9 +73,9 @@ class Variant:
     """Runs of one configuration with different seeds.
 
     Attributes:
-        label: Its name, the only one of its kind.
-        trials: One a seed, by seed.
-        settings: The keys in which the variants at hand differ, and what they are here; ``None`` where it has none.
+        label: A unique name.
+        trials: One run per seed, sorted by seed.
+        settings: This variant's values for the keys that differ between variants; ``None`` where a key is absent.
     """
 
     label: str
@@ -84,12 +84,12 @@ class Variant:
 
     @property
     def seeds(self) -> tuple[int, ...]:
-        """Those of its runs."""
+        """The seeds of its runs."""
         return tuple(trial.facts.run.seed for trial in self.trials)
 
 
 def variants(trials: Sequence[Trial]) -> tuple[Variant, ...]:
-    """The runs by their configuration, in the order in which each comes first."""
+    """Group runs by configuration, in order of first appearance."""
     groups: dict[str, list[Trial]] = {}
     configs: dict[str, dict[str, Any]] = {}
     usual_split = next(filter(None, (trial.facts.summary.split_method for trial in trials)), None)
@@ -104,13 +104,13 @@ def variants(trials: Sequence[Trial]) -> tuple[Variant, ...]:
     settings = [{name: configs[key].get(name) for name in differing} for key in groups]
     labels = _labels(settings) if differing else [trials[0].facts.run.name] if trials else []
     return tuple(
-        Variant(label, tuple(_one_a_seed(group)), setting)
+        Variant(label, tuple(_one_per_seed(group)), setting)
         for label, group, setting in zip(labels, groups.values(), settings, strict=True)
     )
 
 
 def text_of(value: Any) -> str:
-    """A setting for people.
+    """Format a setting's value.
 
     Example:
         >>> text_of(None), text_of(True), text_of(0.1), text_of(1e10), text_of("fedavg"), text_of([1, 2])
@@ -128,16 +128,16 @@ def metrics_of(trials: Sequence[Trial]) -> list[str]:
 
 
 def place_of(trials: Sequence[Trial], metric: str) -> Place | None:
-    """The most telling place at which all runs measured a metric, so that they can be compared.
+    """Return the preferred place at which all runs measured a metric, so that they can be compared.
 
-    Runs that measured it nowhere are left aside.
+    Runs that never measured it are ignored.
     """
     known = [trial for trial in trials if any(trial.measures(place, metric) for place in PLACES)]
     return next((place for place in PLACES if known and all(one.measures(place, metric) for one in known)), None)
 
 
 def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Dotted keys and their values, without those that are set aside; lists of tables by their entries' numbers."""
+    """Yield dotted keys and values, skipping ignored keys. Lists of tables are keyed by index."""
     for name, value in table.items():
         key = f"{prefix}{name}"
         if key in ASIDE:
@@ -155,10 +155,10 @@ def _differing(configs: Sequence[Mapping[str, Any]]) -> list[str]:
     return [key for key in keys if len({json.dumps(config.get(key)) for config in configs}) > 1]
 
 
-def _one_a_seed(trials: Iterable[Trial]) -> list[Trial]:
-    """By seed; of several runs with one seed the one that came furthest, then the newest.
+def _one_per_seed(trials: Iterable[Trial]) -> list[Trial]:
+    """Return one run per seed, preferring the one with the most rounds, then the newest.
 
-    They are the same run again, and would make the seeds look more alike than they are.
+    Duplicates would understate the variance between seeds.
     """
     by_seed: dict[int, Trial] = {}
     for trial in sorted(trials, key=lambda trial: (len(trial.points), trial.facts.run.started)):
@@ -207,7 +207,7 @@ def _selector(key: str, differing: Collection[str]) -> str | None:
 
 
 def _groups(settings: Sequence[Mapping[str, Any]], keys: Sequence[str]) -> int:
-    """How many kinds of variants some keys tell apart."""
+    """Return the number of distinct value combinations of these keys."""
     return len({json.dumps([setting[key] for key in keys], sort_keys=True) for setting in settings})
 
 

@@ -1,10 +1,10 @@
-"""Sites that work against the federation: with the data that they train on, or with the update that they send.
+"""Byzantine sites (``[[hostile]]``): data poisoning and model poisoning attacks, applied by ``SimulatedWorld``.
 
 ``label_flip``, ``backdoor``
     Poison the training data (Biggio et al. 2012; Gu et al. 2017, "BadNets").
 ``sign_flip``, ``scale``, ``noise``, ``free_rider``
-    Change the update: turned round, blown up (model replacement, Bagdasaryan et al. 2020), replaced by noise, or by
-    next to nothing, without any training (Lin et al. 2019, "Free-riders in Federated Learning").
+    Change the update: negate it, scale it up (model replacement, Bagdasaryan et al. 2020), replace it with noise, or
+    send a near-zero update as if without training (Lin et al. 2019, "Free-riders in Federated Learning").
 """
 
 from __future__ import annotations
@@ -30,36 +30,36 @@ Kind = Literal["label_flip", "backdoor", "sign_flip", "scale", "noise", "free_ri
 DATA_KINDS = ("label_flip", "backdoor")
 
 FREE_RIDER_NOISE = 1e-3
-"""Standard deviation of what a free rider sends, so that it is not all zeros."""
+"""Standard deviation of a free rider's update, so that it is not all zeros."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class HostileConfig:
-    """One ``[[hostile]]`` table: a part of the sites that attacks in one way."""
+    """One ``[[hostile]]`` table: a share of the sites that runs one attack."""
 
     TABLE: ClassVar[str] = "hostile"
 
     kind: Kind
-    """How: ``label_flip``, ``backdoor``, ``sign_flip``, ``scale``, ``noise`` or ``free_rider``."""
+    """The attack: ``label_flip``, ``backdoor``, ``sign_flip``, ``scale``, ``noise`` or ``free_rider``."""
 
     share: float = 0.1
-    """Share of the sites that does it."""
+    """Share of the sites that run this attack."""
 
     factor: float = 1.0
-    """What the update is multiplied with by ``sign_flip`` (after the flip) and ``scale``; the standard deviation of
-    ``noise``. An attacker that trains on a backdoor too multiplies with it."""
+    """Multiplier of the update for ``sign_flip`` (after the flip), ``scale`` and ``backdoor``; the standard deviation
+    for ``noise``."""
 
     from_round: int = 1
-    """The first round in which it happens."""
+    """The first round of the attack."""
 
     source: int | None = None
-    """Label whose examples ``label_flip`` changes; unset: all of them, each to the next label."""
+    """The label that ``label_flip`` changes. If unset, every label is changed to the next one."""
 
     target: int = 0
-    """Label that ``backdoor`` teaches for marked examples, and that ``label_flip`` gives to ``source``."""
+    """The label that ``backdoor`` assigns to marked examples, and that ``label_flip`` substitutes for ``source``."""
 
     marked_share: float = 0.5
-    """Share of an attacker's examples that ``backdoor`` marks, with bright pixels in a corner."""
+    """Share of an attacker's examples that ``backdoor`` marks with a trigger: bright pixels in a corner."""
 
     def __post_init__(self) -> None:
         if self.kind not in get_args(Kind):
@@ -73,24 +73,24 @@ class HostileConfig:
 
     @property
     def changes_update(self) -> bool:
-        """Whether it changes what is sent, and not only what is trained on."""
+        """Whether the attack changes the update itself, and not only the training data."""
         return self.kind not in DATA_KINDS or (self.kind == "backdoor" and self.factor != 1)
 
     @classmethod
     def from_dict(cls, table: Mapping[str, Any]) -> HostileConfig:
-        """An entry of a scenario."""
+        """Load one entry of a scenario."""
         return load(cls, table, table=cls.TABLE)
 
 
 class Conspiracy:
-    """Which sites are hostile, and in which way; drawn by a site's name.
+    """Assigns attacks to sites, deterministically from the seed and the site's name.
 
     Args:
         configs: The ``[[hostile]]`` tables; a site follows at most one of them.
-        seed: Of the population.
+        seed: The population's seed.
 
     Raises:
-        ConfigError: If more than all sites are hostile.
+        ConfigError: If the shares add up to more than 1.
     """
 
     def __init__(self, configs: Sequence[HostileConfig], seed: int) -> None:
@@ -98,7 +98,7 @@ class Conspiracy:
         check_range("the sum of hostile.share", math.fsum(config.share for config in configs), at_most=1)
 
     def of(self, site: str, round: int | None = None) -> HostileConfig | None:
-        """How a site attacks, at all or in a round; ``None`` if it is honest."""
+        """Return a site's attack, in general or in one round; ``None`` if it is honest."""
         if not self.configs:
             return None
         drawn = seeding.derive(self._seed, "hostile", site) / 2.0**63
@@ -109,7 +109,7 @@ class Conspiracy:
         return None
 
     def corrupt(self, site: str, round: int, update_P: F32) -> F32:
-        """What a site sends in place of its update, float32, shape ``(P,)``."""
+        """Return the update that a site sends instead of its honest one, float32, shape ``(P,)``."""
         config = self.of(site, round)
         if config is None:
             return update_P
@@ -123,34 +123,34 @@ class Conspiracy:
 
     @property
     def poisons_data(self) -> bool:
-        """Whether somebody trains on other data than they have."""
+        """Whether any attack poisons training data."""
         return any(config.kind in DATA_KINDS for config in self.configs)
 
 
 @dataclasses.dataclass(frozen=True)
 class PoisonedTask(Task):
-    """A task whose hostile sites train on poisoned data; in all else it is the task inside.
+    """Wraps a task so that hostile sites train on poisoned data, and delegates everything else.
 
-    The data stays a ``TensorDataset`` where it was one. Who looks at what a task does (its model, loss, optimiser,
-    metrics) looks at ``inner``.
+    A ``TensorDataset`` stays a ``TensorDataset``. Code that inspects a task's methods (model, loss, optimiser, metrics)
+    must inspect ``inner``.
 
-    Data is poisoned in every round, also before ``from_round``: a site doesn't know the round when it reads its data.
+    Data is poisoned in every round, even before ``from_round``, because the round is not available when data is loaded.
     """
 
     inner: Task
-    """The task."""
+    """The wrapped task."""
 
     conspiracy: Conspiracy
-    """Who poisons, and how."""
+    """The assignment of attacks to sites."""
 
     def __getattribute__(self, name: str) -> Any:
-        """Everything but the training data is the inner task's."""
+        """Delegate everything except the training data to the wrapped task."""
         if name in ("train_data", "inner", "conspiracy", "__class__", "__dict__") or name.startswith("__"):
             return object.__getattribute__(self, name)
         return getattr(object.__getattribute__(self, "inner"), name)
 
     def train_data(self, site: Site) -> Dataset[Any]:
-        """The inner task's data of an honest site, else what the attacker makes of it."""
+        """Return the site's training data, poisoned if the site is an attacker."""
         honest = self.inner.train_data(site)
         config = self.conspiracy.of(site.id)
         if config is None or config.kind not in DATA_KINDS:
@@ -172,16 +172,16 @@ class PoisonedTask(Task):
 
     # Abstract in the base; never reached, because every attribute but ``train_data`` is the inner task's.
     def model(self) -> Any:
-        """The inner task's."""
+        """Delegate to the wrapped task."""
         return self.inner.model()
 
     def evaluation_data(self, site: Site) -> Dataset[Any]:
-        """The inner task's."""
+        """Delegate to the wrapped task."""
         return self.inner.evaluation_data(site)
 
 
 def marked_examples(inputs: Tensor) -> Tensor:
-    """Inputs with the backdoor's mark, the brightest value in the last two places of the last two dimensions."""
+    """Add the backdoor trigger: set the last 2 × 2 values of each input to the maximum."""
     marked = inputs.clone()
     marked[..., -2:, -2:] = inputs.max()
     return marked
@@ -189,7 +189,7 @@ def marked_examples(inputs: Tensor) -> Tensor:
 
 def _flipped(targets: Tensor, config: HostileConfig) -> Tensor:
     if config.source is None:
-        return (targets + 1) % max(2, int(targets.max()) + 1)  # who knows label 0 alone says 1
+        return (targets + 1) % max(2, int(targets.max()) + 1)  # a site with only label 0 flips it to 1
     flipped = targets.clone()
     flipped[targets == config.source] = config.target
     return flipped

@@ -1,4 +1,4 @@
-"""Simulated time: hours pass when nobody has anything to do until then, and cost nothing."""
+"""The virtual clock of timed simulations. It jumps to the next event, so simulated waiting takes no real time."""
 
 from __future__ import annotations
 
@@ -9,32 +9,32 @@ import time
 from fl.journal.event_log import Clock
 
 POLL_S = 60.0
-"""How far an idle simulation looks ahead at a time."""
+"""Polling interval, in simulated seconds, while a simulation is idle."""
 
 BEGINS_S = datetime.datetime(2026, 1, 5, tzinfo=datetime.UTC).timestamp()
-"""When a simulation begins, as far as hours and days of the week matter: on a Monday."""
+"""The simulated start time, a Monday at 00:00 UTC, used for training windows and availability."""
 
 NEVER_S = 365 * 86_400.0
-"""A deadline for runs in real time: what a simulation gives must not hang on how fast this computer is."""
+"""A deadline that never expires, so that results without simulated time do not depend on this machine's speed."""
 
 
 class VirtualTime:
-    """Seconds since the run began; they pass only when ``advance`` says so.
+    """Simulated seconds since the run began. Only ``advance`` changes them.
 
     Args:
-        now_s: Where a run that is resumed goes on.
+        now_s: The initial time, for a resumed run.
     """
 
     def __init__(self, now_s: float = 0.0) -> None:
         self.now_s = now_s
 
     def advance(self, to_s: float) -> None:
-        """Go on to a moment; one that has passed changes nothing."""
+        """Advance to a time, unless it has already passed."""
         assert math.isfinite(to_s)
         self.now_s = max(self.now_s, to_s)
 
     def clock(self) -> Clock:
-        """This time as a journal's clock; the journal's dates stay real."""
+        """Return a journal clock that is driven by this time. The journal's timestamps stay real."""
         return Clock(
             monotonic=lambda: self.now_s,
             wall=time.time,

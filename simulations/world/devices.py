@@ -1,8 +1,8 @@
-"""How fast simulated sites are: their devices and links, and when they can be reached at all.
+"""System heterogeneity for ``SimulatedWorld``: speed, bandwidth and availability (``[[devices]]``, ``[[links]]``).
 
-Presets are orders of magnitude, for experiments that need *some* realistic mixture; an experiment about one fleet
-writes its own numbers. ``samples_per_s`` is for a small network such as the digits' CNN; scale it to the task at hand
-(a run's report says what a real machine reached).
+The presets are orders of magnitude, for experiments that need a plausible mix. To model a specific fleet, use its own
+numbers. ``samples_per_s`` assumes a small network such as the digits CNN, so scale it to the task; a run's report shows
+the throughput of real machines.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ AVAILABILITY: Mapping[str, tuple[float, ...]] = {
     "nights": (0.9,) * 6 + (0.1,) * 16 + (0.9,) * 2,
     "office": (0.05,) * 8 + (0.95,) * 10 + (0.05,) * 6,
 }
-"""The probability of being there, by local hour. ``nights`` has the shape of phones that are idle, charging and on an
+"""Probability of being online, by local hour. ``nights`` has the shape of phones that are idle, charging and on an
 unmetered network (Bonawitz et al. 2019, "Towards Federated Learning at Scale", fig. 5), ``office`` of workstations."""
 
 DEVICES: Mapping[str, Mapping[str, Any]] = {
@@ -36,7 +36,7 @@ DEVICES: Mapping[str, Mapping[str, Any]] = {
     "workstation": {"samples_per_s": 20_000.0, "watts": 250.0, "availability": "office"},
     "server": {"samples_per_s": 100_000.0, "watts": 500.0},
 }
-"""Devices that a scenario may name without saying more."""
+"""Device presets, selected by name."""
 
 LINKS: Mapping[str, Mapping[str, Any]] = {
     "fibre": {"down_mbit_s": 250.0, "up_mbit_s": 100.0, "latency_ms": 10.0},
@@ -44,34 +44,34 @@ LINKS: Mapping[str, Mapping[str, Any]] = {
     "lte": {"down_mbit_s": 30.0, "up_mbit_s": 8.0, "latency_ms": 50.0},
     "satellite": {"down_mbit_s": 10.0, "up_mbit_s": 1.0, "latency_ms": 600.0},
 }
-"""Links that a scenario may name without saying more."""
+"""Link presets, selected by name."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceConfig:
-    """One ``[[devices]]`` table: a kind of device that some of the sites have."""
+    """One ``[[devices]]`` table: a device type that a share of the sites has."""
 
     TABLE: ClassVar[str] = "devices"
 
     name: str
-    """Its name; of a preset (``phone``, ``jetson``, ``workstation``, ``server``), keys left out have its values."""
+    """Its name. A preset's name (``phone``, ``jetson``, ``workstation``, ``server``) supplies the omitted keys."""
 
     share: float = 1.0
-    """How many of the sites have it, in proportion to the shares of the others."""
+    """Share of the sites with this device, relative to the other entries."""
 
     samples_per_s: float = 1_000.0
-    """Examples that it trains on in a second."""
+    """Training throughput in examples per second."""
 
     watts: float = 0.0
-    """What it draws while it trains."""
+    """Power draw during training."""
 
     availability: str | tuple[float, ...] = "always"
-    """The probability that such a site is there, for each of the 24 hours of its day: 24 numbers, or ``always``,
-    ``nights`` or ``office``."""
+    """Probability that such a site is online in each local hour: 24 numbers, or ``always``, ``nights`` or
+    ``office``."""
 
     hours: tuple[str, ...] | None = None
-    """Hours in which the owners of such sites allow work, as in a site's policy: `Sat 01:00-05:00 Europe/Berlin`. Unset
-    is always. Outside of them a site is there, and refuses."""
+    """Training windows, as in a site's policy: `Sat 01:00-05:00 Europe/Berlin`. If unset, work is always allowed.
+    Outside the windows a site stays online but refuses work."""
 
     utc_offset_h: float = 0.0
     """Its local time, as hours ahead of UTC; the run begins on a Monday at 00:00 UTC."""
@@ -87,11 +87,11 @@ class DeviceConfig:
 
     @classmethod
     def from_dict(cls, table: Mapping[str, Any]) -> DeviceConfig:
-        """An entry of a scenario, a preset's values under it."""
+        """Load one entry of a scenario, with a preset's values as defaults."""
         return load(cls, {**DEVICES.get(str(table.get("name")), {}), **table}, table=cls.TABLE)
 
     def by_hour(self) -> tuple[float, ...]:
-        """The probability of being there for each local hour.
+        """Return the probability of being online for each local hour.
 
         Raises:
             ConfigError: If ``availability`` is neither a known word nor 24 probabilities.
@@ -101,7 +101,7 @@ class DeviceConfig:
                 raise unknown("availability", self.availability, AVAILABILITY)
             return AVAILABILITY[self.availability]
         if len(self.availability) != 24:
-            raise ConfigError(f"devices.availability has {len(self.availability)} numbers, must be 24, one an hour")
+            raise ConfigError(f"devices.availability has {len(self.availability)} numbers, must be 24, one per hour")
         for value in self.availability:
             check_range("devices.availability", value, at_least=0, at_most=1)
         return self.availability
@@ -109,24 +109,24 @@ class DeviceConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class LinkConfig:
-    """One ``[[links]]`` table: a kind of network link that some of the sites have."""
+    """One ``[[links]]`` table: a network link type that a share of the sites has."""
 
     TABLE: ClassVar[str] = "links"
 
     name: str
-    """Its name; of a preset (``fibre``, ``dsl``, ``lte``, ``satellite``), keys left out have its values."""
+    """Its name. A preset's name (``fibre``, ``dsl``, ``lte``, ``satellite``) supplies the omitted keys."""
 
     share: float = 1.0
-    """How many of the sites have it, in proportion to the shares of the others."""
+    """Share of the sites with this link, relative to the other entries."""
 
     down_mbit_s: float = 100.0
-    """Towards the site, in megabits a second."""
+    """Download bandwidth in Mbit/s."""
 
     up_mbit_s: float = 20.0
-    """From the site, in megabits a second."""
+    """Upload bandwidth in Mbit/s."""
 
     latency_ms: float = 20.0
-    """One way."""
+    """One-way latency."""
 
     def __post_init__(self) -> None:
         check_range("links.share", self.share, above=0)
@@ -136,13 +136,13 @@ class LinkConfig:
 
     @classmethod
     def from_dict(cls, table: Mapping[str, Any]) -> LinkConfig:
-        """An entry of a scenario, a preset's values under it."""
+        """Load one entry of a scenario, with a preset's values as defaults."""
         return load(cls, {**LINKS.get(str(table.get("name")), {}), **table}, table=cls.TABLE)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Cost:
-    """What one request costs one site."""
+    """The time, traffic and energy of one request at one site."""
 
     device: str
     link: str
@@ -155,18 +155,18 @@ class Cost:
 
     @property
     def seconds(self) -> float:
-        """From the request to the reply."""
+        """Time from the request to the reply."""
         return self.down_s + self.compute_s + self.up_s
 
 
 class Equipment:
-    """The devices and links of a population: each site's drawn by its name, so nothing is kept of any site.
+    """Assigns devices and links to sites from the seed and the site's name, so that no per-site state is stored.
 
     Args:
-        devices: The kinds of devices; none: training takes no time.
-        links: The kinds of links; none: the network takes no time.
-        seed: Of the run.
-        named: A site's device and link where it has been said (``device`` and ``link`` in a fleet file).
+        devices: The device types. Without any, training takes no time.
+        links: The link types. Without any, transfers take no time.
+        seed: The population's seed.
+        named: Explicit assignments by site (``device`` and ``link`` in a fleet file).
     """
 
     def __init__(
@@ -185,9 +185,9 @@ class Equipment:
                     raise unknown(kind, str(entry[kind]), names)
 
     def cost(self, site: str, *, samples: int, down_bytes: int, up_bytes: int) -> Cost:
-        """What it costs a site to fetch so many bytes, train on so many examples and send so many bytes."""
-        device = self._of("device", site, self.devices)
-        link = self._of("link", site, self.links)
+        """Return a site's cost of downloading, training on ``samples`` examples, and uploading."""
+        device = self._assigned("device", site, self.devices)
+        link = self._assigned("link", site, self.links)
         compute_s = samples / device.samples_per_s if device else 0.0
         latency_s = link.latency_ms / 1e3 if link else 0.0
         return Cost(
@@ -203,12 +203,12 @@ class Equipment:
 
     @property
     def is_always_there(self) -> bool:
-        """Whether every site is there at every hour."""
+        """Whether every site is always online."""
         return all(min(device.by_hour()) == 1 for device in self.devices)
 
     def is_there(self, site: str, now_s: float) -> bool:
-        """Whether a site is there at a moment; it stays or stays away for a whole hour of the run."""
-        device = self._of("device", site, self.devices)
+        """Return whether a site is online. Availability is sampled once per simulated hour."""
+        device = self._assigned("device", site, self.devices)
         if device is None:
             return True
         hour = math.floor(now_s / HOUR_S)
@@ -216,8 +216,8 @@ class Equipment:
         return bool(chance == 1 or _uniform(self._seed, "there", site, hour) < chance)
 
     def opens_s(self, site: str, now_s: float) -> float | None:
-        """When a site's owner allows work next, in seconds since the run began; ``None`` if now."""
-        device = self._of("device", site, self.devices) if self._have_hours else None
+        """Return when a site's next training window opens, in seconds since the run began; ``None`` if it is open."""
+        device = self._assigned("device", site, self.devices) if self._have_hours else None
         if device is None or not device.hours:
             return None
         allowed = [_window(text) for text in device.hours]
@@ -227,14 +227,14 @@ class Equipment:
         return min(window.next_start(now).timestamp() for window in allowed) - BEGINS_S
 
     def hours(self, sites: Sequence[str], now_s: float) -> dict[str, Spans | None]:
-        """When the owners of sites allow work in the next days, of those who don't always."""
+        """Return the sites' training windows for the next days; empty if no device has any."""
         if not self._have_hours:
             return {}
         now = datetime.datetime.fromtimestamp(BEGINS_S + now_s, datetime.UTC)
         spans = {it.name: time_windows.spans([[_window(text) for text in it.hours or ()]], now) for it in self.devices}
-        return {site: spans[self._of("device", site, self.devices).name] for site in sites}
+        return {site: spans[self._assigned("device", site, self.devices).name] for site in sites}
 
-    def _of(self, kind: str, site: str, known: Sequence[Any]) -> Any:
+    def _assigned(self, kind: str, site: str, known: Sequence[Any]) -> Any:
         if not known:
             return None
         if name := self._named.get(site, {}).get(kind):
@@ -253,5 +253,5 @@ def _window(text: str) -> time_windows.Window:
 
 
 def _uniform(seed: int, *purpose: str | int) -> float:
-    """A number from [0, 1) that hangs on nothing but its purpose."""
+    """Return a number in [0, 1) that depends only on the seed and the purpose."""
     return seeding.derive(seed, *purpose) / 2.0**63

@@ -1,4 +1,4 @@
-"""How reliable simulated sites are: what becomes of a site's work is drawn from the seed, the site and the round."""
+"""Fault injection (``[faults]``) for ``SimulatedWorld``: seeded dropouts, crashes, stragglers and timing jitter."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from fl.config import check_range
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class FaultConfig:
-    """The ``[faults]`` table: what goes wrong while sites train."""
+    """The ``[faults]`` table: dropouts, crashes and stragglers during training."""
 
     TABLE: ClassVar[str] = "faults"
 
     dropout: float = 0.0
-    """Probability that a site that was asked falls silent."""
+    """Probability that a selected site never replies."""
 
     crash: float = 0.0
-    """Probability that its training fails; the site says so."""
+    """Probability that a site's training fails and it replies with an error."""
 
     straggler_share: float = 0.0
-    """Share of the sites that are slow in every round."""
+    """Share of the sites that are stragglers in every round."""
 
     straggler_factor: float = 5.0
-    """How many times longer their training takes."""
+    """Factor by which a straggler's training takes longer."""
 
     jitter: float = 0.0
-    """How much the time of training varies from round to round: 0.2 is up to a fifth shorter or longer."""
+    """Variation of the training time between rounds: 0.2 means up to 20 % shorter or longer."""
 
     def __post_init__(self) -> None:
         check_range("faults.dropout", self.dropout, at_least=0, at_most=1)
@@ -40,7 +40,7 @@ class FaultConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Fate:
-    """What becomes of one site's work in one attempt at a round."""
+    """The faults of one site in one attempt at a round."""
 
     silent: bool = False
     crashes: bool = False
@@ -48,7 +48,7 @@ class Fate:
 
 
 def fate(config: FaultConfig, seed: int, site: str, round: int, attempt: int) -> Fate:
-    """Draw it; the same arguments give the same."""
+    """Sample a site's faults, deterministically from the arguments."""
     if config == FaultConfig():
         return Fate()
 

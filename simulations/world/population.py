@@ -1,8 +1,8 @@
-"""Who the sites of a simulation are and which examples each has: made when a site is looked at, never for all.
+"""The simulated sites and their data (``[population]``), for ``SimulatedWorld``. Sites are created lazily.
 
-The task's common data is divided, each example at one site (``[split]``); or every site draws its own examples from it
-(``population.examples``), so that there may be any number of sites and two may have an example in common; or each site
-has a directory of its own (``population.data``).
+There are three sources of data. The task's dataset can be partitioned, IID or non-IID, with each example at one site
+(``[split]``). Each site can sample its own examples from it (``population.examples``), which allows any number of sites
+and overlap between them. Or each site can have its own data directory (``population.data``).
 """
 
 from __future__ import annotations
@@ -29,30 +29,30 @@ from fl.tasks.base import Site, Task
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class PopulationConfig:
-    """The ``[population]`` table: who the sites are."""
+    """The ``[population]`` table: the simulated sites."""
 
     TABLE: ClassVar[str] = "population"
 
     sites: int = 10
-    """How many sites there are, called ``site-01`` and so on."""
+    """Number of sites, named ``site-01`` and so on."""
 
     examples: int | None = None
-    """How many examples each site draws from the task's common data; unset: ``[split]`` divides it among them."""
+    """Number of examples that each site samples from the task's dataset. If unset, ``[split]`` partitions it."""
 
     label_alpha: float | None = None
-    """With ``examples``: each site's labels are drawn from a Dirichlet distribution of this concentration; unset:
-    all labels are as likely as in the common data."""
+    """With ``examples``: Dirichlet concentration of each site's label distribution, for non-IID data. If unset, labels
+    have the same frequencies as in the dataset."""
 
     fleet: str | None = None
-    """A fleet file (YAML) whose ``sites`` are simulated, by their ``id``; it replaces ``sites``. Of an entry,
-    ``examples``, ``device`` and ``link`` are read too."""
+    """A fleet file (YAML) whose ``sites`` are simulated under their ``id``; it replaces ``sites``. Each entry may also
+    set ``examples``, ``device`` and ``link``."""
 
     data: str | None = None
-    """A directory with one directory of data a site, by its name; it replaces ``sites``, unless there is a fleet, and
-    the common data. A ``site.toml`` in a site's directory supplies that site's ``[task]`` table."""
+    """A directory with one data directory per site, named after the site. It replaces the task's dataset and, without
+    a fleet, ``sites``. A ``site.toml`` in a site's directory supplies that site's ``[task]`` table."""
 
     seed: int | None = None
-    """Seed of who has which examples, device, link and intent; unset: that of ``[run]``."""
+    """Seed for assigning examples, devices, links and attacks to sites. Defaults to the seed in ``[run]``."""
 
     def __post_init__(self) -> None:
         check_range("population.sites", self.sites, at_least=1, at_most=100_000_000)
@@ -61,31 +61,30 @@ class PopulationConfig:
         check_range("population.seed", self.seed, at_least=0)
         if self.label_alpha is not None and self.examples is None:
             raise ConfigError(
-                "population.label_alpha is for sites that draw their examples",
-                hint='set population.examples, or [split] kind = "dirichlet" to divide the data',
+                "population.label_alpha requires population.examples",
+                hint='set population.examples, or [split] kind = "dirichlet" to partition the data',
             )
         if self.data and self.examples:
-            raise ConfigError("population.data and population.examples exclude each other")
+            raise ConfigError("population.data and population.examples are mutually exclusive")
 
 
 class Population:
     """The sites of a simulation.
 
-    Memory is that of the division (8 bytes an example) or, where sites draw, of the data's labels: the same for ten
-    sites as for a million. Only a fleet file's sites are kept by name.
+    Memory use is 8 bytes per example for a partition, or the size of the labels if sites sample, so it is the same for
+    ten sites as for a million. Only the sites of a fleet file are stored by name.
 
     Args:
         config: The ``[population]`` table.
-        split: How the common data is divided, unless sites draw from it; ``None``: each takes an equal part, as a
-            deployed site without data of its own does.
-        task: Whose data. One that cannot be divided (``Task.labels``) gets ``partition_id`` and ``num_partitions``,
-            as simulated sites of Flower's get them, and cuts its data itself.
-        seed: Of the run.
+        split: How the dataset is partitioned, unless sites sample from it. With ``None`` each site takes an equal part,
+            like a deployed site that has no data of its own.
+        task: Provides the dataset. A task without ``Task.labels`` gets ``partition_id`` and ``num_partitions``, as in a
+            Flower simulation, and partitions its data itself.
+        seed: The run's seed.
 
     Raises:
-        ConfigError: If the division leaves a site with too little, there are more sites than examples, or a fleet
-            file or directory is not as it should be.
-        TaskError: If the task cannot divide its data, and ``[split]`` or ``population.examples`` asks for it.
+        ConfigError: If a site would get too few examples, or the fleet file or data directory is invalid.
+        TaskError: If ``[split]`` or ``population.examples`` is set, but the task's data cannot be partitioned.
     """
 
     def __init__(self, config: PopulationConfig, split: SplitConfig | None, task: Task, seed: int) -> None:
@@ -99,18 +98,18 @@ class Population:
         elif config.data:
             self.names = _directories(Path(config.data))
         self._parts: Sequence[I64] | None = None
-        self._draw: _Draw | None = None
-        self._own: Mapping[str, SiteTask] = {}
+        self._sampler: _Sampler | None = None
+        self._site_tasks: Mapping[str, SiteTask] = {}
         if config.data:
             _check_data(Path(config.data), self.names)
             files = {name: Path(config.data, name, "site.toml") for name in self.names}
-            self._own = {name: SiteTask.from_file(file) for name, file in files.items() if file.is_file()}
+            self._site_tasks = {name: SiteTask.from_file(file) for name, file in files.items() if file.is_file()}
         elif config.examples is not None or any("examples" in entry for entry in self.entries.values()):
-            self._draw = _Draw(_labels(task), config.label_alpha)
+            self._sampler = _Sampler(_labels(task), config.label_alpha)
             for name in ("", *self.entries):
-                self._draw.check(self._number_drawn(name), name)
+                self._sampler.check(self._sample_size(name), name)
         elif split is not None:
-            self._parts = self._divided(split)
+            self._parts = self._partition(split)
         else:
             self._check_parts()
 
@@ -118,7 +117,7 @@ class Population:
         return len(self.names)
 
     def number(self, name: str) -> int:
-        """The place of a site among the names, from 0.
+        """Return a site's index, from 0.
 
         Raises:
             ValueError: If there is no such site.
@@ -127,71 +126,71 @@ class Population:
             return self.names.index(name)
         place = bisect_left(self.names, name)
         if place == len(self.names) or self.names[place] != name:
-            raise ValueError(f"{name} is none of the {len(self.names)} sites")
+            raise ValueError(f"{name} is not one of the {len(self.names)} sites")
         return place
 
     def site(self, name: str) -> Site:
-        """A site with its examples; always the same, in whatever order sites are looked at.
+        """Return a site with its examples. The result does not depend on the order of calls.
 
         Raises:
             ValueError: If there is no such site.
         """
         place = self.number(name)
         examples, data_dir = None, None
-        if self._draw is not None:
-            examples = self._draw(seeding.generator(self.seed, "examples", name), self._number_drawn(name))
+        if self._sampler is not None:
+            examples = self._sampler(seeding.generator(self.seed, "examples", name), self._sample_size(name))
         elif self._parts is not None:
             examples = self._parts[place]
         elif self.config.data:
             data_dir = Path(self.config.data) / name
-        own = self._own.get(name) or SiteTask()
+        own = self._site_tasks.get(name) or SiteTask()
         return Site(name, data_dir, partition_id=place, num_partitions=len(self), examples=examples, task=own)
 
     def examples_of(self, name: str) -> int:
-        """How many examples a site has; its data is read only where nothing else tells."""
-        if self._draw is not None:
-            return self._number_drawn(name)
+        """Return a site's number of examples, reading its data only if necessary."""
+        if self._sampler is not None:
+            return self._sample_size(name)
         if self._parts is not None:
             return len(self._parts[self.number(name)])
         site = self.site(name)
         sized: Sequence[Callable[[Site], Any]] = (self.task.train_data, self.task.evaluation_data)
         return sum(len(read(site)) for read in sized)
 
-    def _number_drawn(self, name: str) -> int:
+    def _sample_size(self, name: str) -> int:
         return int(self.entries.get(name, {}).get("examples") or self.config.examples or 1)
 
-    def _divided(self, split: SplitConfig) -> Sequence[I64]:
-        """The common data divided as a local federation divides it: for one seed, the same examples at each site."""
+    def _partition(self, split: SplitConfig) -> Sequence[I64]:
+        """Partition the dataset as a local federation does, so that the same seed gives each site the same examples."""
         labels, number = _labels(self.task), len(self.names)
         if number * split.minimum > len(labels):
             raise ConfigError(
-                f"{len(labels)} examples do not suffice for {number} sites with at least {split.minimum} each",
-                hint=f"set population.examples = {max(1, len(labels) // 100)}, so that each site draws its own",
+                f"{len(labels)} examples are too few for {number} sites with at least {split.minimum} each",
+                hint=f"set population.examples = {max(1, len(labels) // 100)}, so that each site samples its own",
             )
         return split.split(labels, number, self.seed, self.names, self.task.example_groups(None))
 
     def _check_parts(self) -> None:
-        """Refuse more sites than examples, where the task says how many there are."""
+        """Check that there are no more sites than examples, if the task reports their number."""
         try:
             number, groups = len(self.task.labels(None)), self.task.example_groups(None)
         except TaskError:
-            return  # it cuts its data itself
+            return  # the task partitions its data itself
         if groups is not None:
             number = len(Groups(groups))
         if len(self.names) > number:
             what = "examples" if groups is None else "groups"
             raise ConfigError(
-                f"{number} {what} do not suffice for {len(self.names)} sites: {self.names[number]} would have none",
-                hint=f"set population.examples = {max(1, number // 100)}, so that each site draws its own",
+                f"{number} {what} are too few for {len(self.names)} sites: {self.names[number]} would have none",
+                hint=f"set population.examples = {max(1, number // 100)}, so that each site samples its own",
             )
 
 
-class _Draw:
-    """Draws a site's examples from the common data.
+class _Sampler:
+    """Samples a site's examples from the task's dataset.
 
     Args:
-        labels: Of the common data, shape ``(N,)``.
-        alpha: Concentration of each site's own mix of labels (Hsu et al. 2019); ``None``: draw from all alike.
+        labels: The dataset's labels, shape ``(N,)``.
+        alpha: Dirichlet concentration of each site's label distribution (Hsu et al. 2019); ``None`` samples uniformly.
     """
 
     def __init__(self, labels: npt.NDArray[Any], alpha: float | None) -> None:
@@ -199,27 +198,27 @@ class _Draw:
         if alpha is not None:
             if labels.dtype.kind == "f":
                 raise ConfigError(
-                    "population.label_alpha needs labels, and these are decimal numbers", hint="leave it out"
+                    "population.label_alpha needs class labels, but the targets are floats", hint="remove it"
                 )
             _, numbers, sizes = np.unique(labels, return_inverse=True, return_counts=True)
             self._by_label = np.split(np.argsort(numbers, kind="stable"), np.cumsum(sizes)[:-1])
             self._sizes = sizes
 
     def check(self, number: int, name: str) -> None:
-        """Refuse to draw more examples than there are.
+        """Check that the dataset has at least this many examples.
 
         Raises:
-            ConfigError: Naming the site, if it is one of a fleet.
+            ConfigError: If it does not. The message names the site if it comes from a fleet file.
         """
         if number > self._total:
             key = f"site {name}: examples" if name else "population.examples"
             raise ConfigError(
-                f"{key} is {number}, and the common data has {self._total} examples",
+                f"{key} is {number}, but the dataset has only {self._total} examples",
                 hint=f"examples = {self._total} gives a site all of them",
             )
 
     def __call__(self, random: np.random.Generator, number: int) -> I64:
-        """So many different examples, ascending."""
+        """Sample distinct example indices, in ascending order."""
         if self._alpha is None:
             return np.sort(random.choice(self._total, number, replace=False, shuffle=False))
         shares = np.nan_to_num(random.dirichlet(self._alpha * self._sizes / self._sizes.mean()))
@@ -237,10 +236,10 @@ class _Draw:
 
 
 def read_fleet(path: Path) -> dict[str, dict[str, Any]]:
-    """The sites of a fleet file by their id; of an entry, ``examples``, ``device`` and ``link`` matter here.
+    """Return a fleet file's site entries by ID. Simulations use their ``examples``, ``device`` and ``link``.
 
     Raises:
-        ConfigError: If it cannot be read, has no sites, names one twice, or gives it no sensible number of examples.
+        ConfigError: If the file cannot be read, has no sites, repeats an ID, or has an invalid example count.
     """
     from fl.config.yaml import read_yaml
 
@@ -253,10 +252,10 @@ def read_fleet(path: Path) -> dict[str, dict[str, Any]]:
         if not isinstance(name, str) or not name:
             raise ConfigError(f"{path}: site {number} has no id")
         if name in entries:
-            raise ConfigError(f"{path}: {name} is there twice")
+            raise ConfigError(f"{path}: {name} is listed twice")
         examples = as_typed(int, entry.get("examples", 1), f"{path}: examples of {name}")
         if type(examples) is not int or examples < 1:
-            raise ConfigError(f"{path}: {name} has examples {examples!r}, must be a whole number from 1")
+            raise ConfigError(f"{path}: {name} has examples {examples!r}, must be a positive integer")
         entries[name] = {**entry, "examples": examples} if "examples" in entry else entry
     return entries
 
@@ -264,7 +263,7 @@ def read_fleet(path: Path) -> dict[str, dict[str, Any]]:
 def _labels(task: Task) -> npt.NDArray[Any]:
     labels = task.labels(None)
     if not len(labels):
-        raise TaskError(f"the task {type(task).__name__} has no common data")
+        raise TaskError(f"the task {type(task).__name__} has no dataset to partition")
     return labels
 
 
@@ -279,4 +278,6 @@ def _check_data(path: Path, names: Sequence[str]) -> None:
     missing = next((name for name in names if not (path / name).is_dir()), None)
     if missing or not names:
         what = f"no directory {missing}" if missing else "no directories"
-        raise ConfigError(f"population.data: {path} has {what}", hint="one directory a site, by its name")
+        raise ConfigError(
+            f"population.data: {path} has {what}", hint="create one directory per site, named after the site"
+        )

@@ -1,8 +1,8 @@
-"""Simulated sites as the engine's port: who is online, when each reply lands, and what is in it.
+"""The round engine's transport (``fl.protocol.port``) for simulated sites: a discrete-event queue of replies.
 
-When a request goes out, the world says for each site how long its reply is under way and whether it comes at all.
-Replies are made only when their turn comes, some at a time and in the order in which they land, so memory holds a
-few of them whatever the cohort, and a site that the engine no longer waits for never trains.
+For each request, the ``World`` decides when each site's reply arrives and whether it arrives at all. Replies are
+computed lazily, in small chunks and in arrival order. Memory use is therefore independent of the cohort size, and a
+straggler that the engine no longer waits for never trains. ``simulate`` and ``fl sim parity`` create the transport.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from simulations.world.clock import VirtualTime
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Trip:
-    """What becomes of one request at one site.
+    """The simulated outcome of one request at one site.
 
     Attributes:
-        seconds: Until the reply lands, in simulated time; infinite if it never does.
-        failure: What the site answers instead of a result.
-        facts: For the reply's report: seconds, bytes, joules, device, ….
+        seconds: Simulated time until the reply arrives; infinite for a dropout.
+        failure: The failure that the site returns instead of a result.
+        facts: Added to the reply's report: seconds, bytes, joules, device and so on.
     """
 
     seconds: float = 0.0
@@ -39,17 +39,17 @@ class Trip:
 
 
 class World(Protocol):
-    """Who the sites are, how fast, how reliable and how honest."""
+    """The simulated environment: the sites with their availability, timing, faults and attacks."""
 
     split: Literal["hash", "position"]
     """The train/evaluation split method of the sites that ``site`` returns."""
 
     def online(self, now_s: float) -> Sequence[str]:
-        """Sites that could be asked at a moment, sorted."""
+        """Return the sorted names of the sites that are online at a time."""
         ...
 
     def hours(self, now_s: float) -> Mapping[str, Spans | None]:
-        """When sites' owners allow work; those that always do are left out."""
+        """Return the training windows of the sites that have any."""
         ...
 
     def site(self, name: str) -> Site:
@@ -57,42 +57,42 @@ class World(Protocol):
         ...
 
     def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> Trip:
-        """What becomes of a request that goes out now."""
+        """Return the outcome of a request that is sent now."""
         ...
 
     def disguise(self, reply: Reply) -> Reply:
-        """What a site sends in place of its honest reply."""
+        """Return the reply that a site sends, which differs from the honest one if it attacks."""
         ...
 
 
 @dataclasses.dataclass(frozen=True, slots=True, order=True)
-class _Asked:
+class _PendingReply:
     lands_s: float
     site: str
     request: Request = dataclasses.field(compare=False)
     payload: bytes = dataclasses.field(compare=False)
     trip: Trip = dataclasses.field(compare=False)
     model: Model | None = dataclasses.field(compare=False, default=None)
-    """What a late reply is made from, if it is made at all."""
+    """The model for computing a late reply, if late replies count."""
 
 
 class SimulatedSites:
-    """The port to sites inside this process.
+    """The round engine's transport to sites in this process.
 
     Args:
-        world: Who they are and how they fare.
-        alone: Does what isn't training: one job after the other.
-        choose: Gives what does the rest of the work, when the first of it is there: its jobs and the model.
-        time: Simulated time; without it replies land as soon as they are made.
-        count_late: Whether updates that land late count, so that they have to be made.
-        amend: Gives the sites the run's task with some keys changed: see ``fl.protocol.port.Amendable``.
-        halves: Whether updates have 16 bits a parameter.
+        world: The simulated environment.
+        sequential: The sequential executor, for initialisation, queries and late replies.
+        choose: Creates the executor for training and evaluation, from the first jobs and the model.
+        time: The virtual clock. Without it, replies arrive as soon as they are computed.
+        count_late: Whether late updates count, and so have to be computed.
+        amend: Overrides keys of the sites' task; see ``fl.protocol.port.Amendable``.
+        halves: Whether updates use 16 bits per parameter.
     """
 
     def __init__(
         self,
         world: World,
-        alone: Executor,
+        sequential: Executor,
         choose: Callable[[Sequence[Job], Model], Executor],
         time: VirtualTime | None = None,
         *,
@@ -102,25 +102,25 @@ class SimulatedSites:
     ) -> None:
         self.amend, self._halves = amend, halves
         self.world, self._time, self._count_late = world, time, count_late
-        self._alone, self._choose = alone, choose
+        self._sequential, self._choose = sequential, choose
         self._chosen: Executor | None = None
         self._request: Request | None = None
         self._model: Model | None = None
-        self._waiting: deque[_Asked] = deque()
-        self._under_way: deque[_Asked] = deque()
+        self._waiting: deque[_PendingReply] = deque()
+        self._in_progress: deque[_PendingReply] = deque()
         self._results: Iterator[Reply] = iter(())
-        self._late: list[_Asked] = []
+        self._late: list[_PendingReply] = []
 
     def use_split(self, method: Literal["hash", "position"]) -> None:
         """See ``fl.protocol.port.SplitAware``."""
         self.world.split = method
 
     def online(self) -> Sequence[str]:
-        """Those who are there at this hour."""
+        """Return the sites that are online now."""
         return self.world.online(self._now_s)
 
     def hours(self) -> Mapping[str, Spans | None]:
-        """When owners allow work."""
+        """Return the sites' training windows."""
         return self.world.hours(self._now_s)
 
     def ask(
@@ -130,9 +130,9 @@ class SimulatedSites:
         model: ArrayFile | None,
         payloads: Mapping[str, bytes] | None = None,
     ) -> None:
-        """Send the sites on their trips; the model is copied, because its file is closed before replies are taken."""
-        if request == self._request:  # others are asked the same, and those who were asked are waited for
-            self._put_back()
+        """Schedule the sites' replies. The model is copied, because its file is closed before they are computed."""
+        if request == self._request:  # the same request goes to more sites; keep the pending replies
+            self._requeue()
         else:
             self._end_request()
         self._request = request
@@ -141,11 +141,11 @@ class SimulatedSites:
         up_bytes = down_bytes if request.phase == "train" or request.stage == "mask" else 0
         up_bytes //= 2 if self._halves else 1
         payloads = payloads or {}
-        if request.stage == "forget":  # nobody waits for it
+        if request.stage == "forget":  # the engine expects no reply
             jobs = [Job(self.world.site(site), request, payloads.get(site, b"")) for site in sites]
-            deque(self._alone.execute(jobs, None), maxlen=0)
+            deque(self._sequential.execute(jobs, None), maxlen=0)
             return
-        asked = []
+        pending = []
         for site in sites:
             payload = payloads.get(site, b"")
             trip = self.world.trip(
@@ -156,12 +156,14 @@ class SimulatedSites:
                 now_s=self._now_s,
             )
             if math.isfinite(trip.seconds):
-                asked.append(_Asked(self._now_s + trip.seconds, site, request, payload, trip))
-        asked += self._waiting
-        self._waiting = deque(sorted(asked, key=operator.attrgetter("lands_s", "site")))  # as they compare, but sooner
+                pending.append(_PendingReply(self._now_s + trip.seconds, site, request, payload, trip))
+        pending += self._waiting
+        self._waiting = deque(
+            sorted(pending, key=operator.attrgetter("lands_s", "site"))
+        )  # their natural order, but faster
 
     def replies(self, timeout_s: float) -> Iterator[Reply]:
-        """What lands within the time-out, in order; simulated time goes on to each reply, or to the time-out's end."""
+        """Yield the replies that arrive within the timeout, advancing the clock to each one or to the timeout."""
         until_s, is_silent = self._now_s + timeout_s, True
         while (lands_s := self._next_s()) <= until_s:
             if self._time:
@@ -172,9 +174,9 @@ class SimulatedSites:
             self._time.advance(until_s)
 
     def close(self) -> None:
-        """End what does the work."""
+        """Close the executors."""
         self._end_request()
-        self._alone.close()
+        self._sequential.close()
         if self._chosen:
             self._chosen.close()
 
@@ -183,62 +185,66 @@ class SimulatedSites:
         return self._time.now_s if self._time else 0.0
 
     def _next_s(self) -> float:
-        """When the next reply lands, infinite if none is under way."""
-        current = self._under_way or self._waiting
+        """Return the next reply's arrival time, or infinity if none is pending."""
+        current = self._in_progress or self._waiting
         return min(current[0].lands_s if current else math.inf, self._late[0].lands_s if self._late else math.inf)
 
     def _take(self) -> Reply:
-        """The next reply; one that nobody waits for any more has nothing in it."""
-        current = self._under_way or self._waiting
+        """Return the next reply. A late reply that does not count is empty."""
+        current = self._in_progress or self._waiting
         if self._late and (not current or self._late[0] < current[0]):
-            asked = heapq.heappop(self._late)
-            if asked.model is None or asked.trip.failure:
-                return Reply(site=asked.site, request=asked.request, failure=asked.trip.failure)
-            return self._dress(next(iter(self._alone.execute(self._jobs([asked]), asked.model))), asked)
-        if not self._under_way:
+            pending = heapq.heappop(self._late)
+            if pending.model is None or pending.trip.failure:
+                return Reply(site=pending.site, request=pending.request, failure=pending.trip.failure)
+            return self._finish_reply(
+                next(iter(self._sequential.execute(self._jobs([pending]), pending.model))), pending
+            )
+        if not self._in_progress:
             self._begin_next()
-        asked = self._under_way.popleft()
-        if asked.trip.failure:
-            return Reply(site=asked.site, request=asked.request, failure=asked.trip.failure)
-        return self._dress(next(self._results), asked)
+        pending = self._in_progress.popleft()
+        if pending.trip.failure:
+            return Reply(site=pending.site, request=pending.request, failure=pending.trip.failure)
+        return self._finish_reply(next(self._results), pending)
 
-    def _dress(self, reply: Reply, asked: _Asked) -> Reply:
-        """What a site sends, with what its trip was like."""
+    def _finish_reply(self, reply: Reply, pending: _PendingReply) -> Reply:
+        """Apply the site's attack to a reply, and add the simulated costs to its report."""
         reply = self.world.disguise(reply)
-        return dataclasses.replace(reply, report={**reply.report, **asked.trip.facts}) if asked.trip.facts else reply
+        return (
+            dataclasses.replace(reply, report={**reply.report, **pending.trip.facts}) if pending.trip.facts else reply
+        )
 
     def _begin_next(self) -> None:
-        """Begin with as many of the waiting as are best done at once."""
+        """Start computing the next chunk of pending replies."""
         executor, number = self._executor(), 0
         while self._waiting and number < executor.chunk:
             number += self._waiting[0].trip.failure is None
-            self._under_way.append(self._waiting.popleft())
-        self._results = iter(executor.execute(self._jobs(self._under_way), self._model))
+            self._in_progress.append(self._waiting.popleft())
+        self._results = iter(executor.execute(self._jobs(self._in_progress), self._model))
 
     def _executor(self) -> Executor:
-        """Who does the work of this request."""
+        """Return the executor for the current request."""
         if self._model is None or self._request is None or self._request.phase in ("initialise", "measure"):
-            return self._alone
+            return self._sequential
         if self._chosen is None:
             self._chosen = self._choose(self._jobs(self._waiting), self._model)
         return self._chosen
 
-    def _jobs(self, asked: Sequence[_Asked]) -> list[Job]:
-        return [Job(self.world.site(it.site), it.request, it.payload) for it in asked if it.trip.failure is None]
+    def _jobs(self, pending: Sequence[_PendingReply]) -> list[Job]:
+        return [Job(self.world.site(it.site), it.request, it.payload) for it in pending if it.trip.failure is None]
 
-    def _put_back(self) -> None:
-        """Make what has not landed when its turn comes: it may be another one's now."""
+    def _requeue(self) -> None:
+        """Requeue the chunk in progress, because newly added replies may arrive before it."""
         if close := getattr(self._results, "close", None):
             close()
         self._results = iter(())
-        self._waiting.extendleft(reversed(self._under_way))
-        self._under_way.clear()
+        self._waiting.extendleft(reversed(self._in_progress))
+        self._in_progress.clear()
 
     def _end_request(self) -> None:
-        """Nobody waits for what is left of the last request: it lands late, without having been made."""
-        self._put_back()
+        """Mark the last request's outstanding replies as late, without computing them."""
+        self._requeue()
         if self._time:
             counts = self._count_late and self._request is not None and self._request.phase == "train"
-            for asked in self._waiting:
-                heapq.heappush(self._late, dataclasses.replace(asked, model=self._model) if counts else asked)
+            for pending in self._waiting:
+                heapq.heappush(self._late, dataclasses.replace(pending, model=self._model) if counts else pending)
         self._waiting.clear()

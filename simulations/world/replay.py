@@ -1,7 +1,7 @@
-"""A deployed run as a world for the simulator: who could be asked, who answered, and why the others did not.
+"""A ``World`` that replays a deployed run's journal, for ``fl sim parity``.
 
-Chance decides on real sites what no seed does: who is offline, who is too slow, who fails. The journal has it all, so
-the simulated sites fare as the real ones did, and all that is left to compute is the model.
+No seed determines which real sites are offline, late or failing. The journal records these outcomes, so the simulated
+sites can behave exactly as the real ones did, and only the model has to be recomputed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from simulations.world.port import Trip
 SILENT = Failure(code="silent", reason="did not answer in the deployed run")
 
 AFTER_ALL_S = 1e-9
-"""When a site says that it has no answer: if the wanted number is complete without it, nobody hears of it."""
+"""Arrival time of failures: after all updates, so that the engine ignores them once it has enough updates."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -37,10 +37,10 @@ class Attempt:
     """One attempt at a round.
 
     Attributes:
-        opened: Who was asked.
-        answered: Whose update landed.
-        failed: What others answered instead.
-        had: Whose update had landed in earlier attempts.
+        opened: The event that lists the cohort.
+        answered: The sites whose update was received.
+        failed: The failures of the other sites.
+        had: The sites whose update was received in an earlier attempt.
     """
 
     opened: events.RoundOpened
@@ -51,13 +51,13 @@ class Attempt:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Deployed:
-    """What a deployed run was, and what came of it.
+    """A deployed run, as read from its journal.
 
     Attributes:
         directory: Its journal.
         config: Its run file.
-        state: How far it came.
-        attempts: At its committed rounds, in order.
+        state: Its current state.
+        attempts: The attempts at its committed rounds, in order.
     """
 
     directory: Path
@@ -70,8 +70,8 @@ class Deployed:
         """Read a journal.
 
         Raises:
-            JournalError: If it isn't one, or is that of a simulation, or nothing has happened in it.
-            ConfigError: If no second run can give the same bits, because its aggregation was secure or private.
+            JournalError: If it is not a deployed run's journal, or has no committed round.
+            ConfigError: If the run uses a feature that is not reproducible, such as secure aggregation or privacy.
         """
         records = read(directory)
         tables = load_config(directory)
@@ -82,27 +82,27 @@ class Deployed:
         config = RunConfig.from_dict(tables)
         if config.secagg:
             raise ConfigError(
-                "the run has [secagg], where sites round their updates at random, so no second run has its bits",
-                hint="run the same file without [secagg], and prove that one",
+                "the run uses [secagg], whose stochastic rounding cannot be reproduced",
+                hint="run the same file without [secagg], and verify that run",
             )
         if config.privacy:
             raise ConfigError(
-                "the run has [privacy], whose noise nobody can draw again, so no second run has its bits",
-                hint="run the same file without [privacy] on public data, and prove that one",
+                "the run uses [privacy], whose noise cannot be reproduced",
+                hint="run the same file without [privacy] on public data, and verify that run",
             )
         if config.round.count_late:
             raise ConfigError(
-                "the run counted late updates (round.count_late), which were made for models of other rounds",
-                hint="run the same file without it, and prove that one",
+                "the run counted late updates (round.count_late), which were computed from the models of other rounds",
+                hint="run the same file without it, and verify that run",
             )
         if config.round.work == "equal_time":
             raise ConfigError(
-                "how much each site trained hung on its time (round.work), which no second run has",
-                hint="run the same file without it, and prove that one",
+                "each site's amount of training depended on its speed (round.work), which cannot be reproduced",
+                hint="run the same file without it, and verify that run",
             )
         state = RunState.of(records)
         if not state.committed_rounds:
-            raise JournalError(f"no round of {directory} was committed", hint="fl run resume goes on with it")
+            raise JournalError(f"no round of {directory} was committed", hint="resume it with fl run resume")
         rounds = range(1, state.committed_rounds + 1)
         return cls(directory, config, state, tuple(it for it in _attempts(records) if it.opened.round in rounds))
 
@@ -110,31 +110,32 @@ class Deployed:
         """The names of all sites, sorted.
 
         Args:
-            sites: How many there were; without it, as many as were online at once.
+            sites: The number of sites. Defaults to the most that were online at once.
 
         Raises:
-            ConfigError: If those that were asked are not among so many.
+            ConfigError: If a site that the run selected is not among them.
         """
         measured = self.state.measured.survivors if self.state.measured else ()
         seen = sorted({name for attempt in self.attempts for name in attempt.opened.cohort}.union(measured))
         count = sites or max(len(seen), *(attempt.opened.online for attempt in self.attempts))
         names: Sequence[str] = seen if len(seen) == count else Numbered(count)
-        if stranger := next((name for name in seen if name not in names), None):
+        if unknown_site := next((name for name in seen if name not in names), None):
             raise ConfigError(
-                f"the run asked {stranger}, which is none of {count} sites", hint="--sites says how many there were"
+                f"the run selected {unknown_site}, which is not one of the {count} sites",
+                hint="pass the number of sites to --sites",
             )
         return names
 
 
 class Replay:
-    """See ``simulations.world.port.World``.
+    """A ``World`` in which sites behave as the journal records.
 
     Args:
-        deployed: What happened.
+        deployed: The run to replay.
         names: All sites, sorted.
-        data: Where each has its data; one that is not there has a part of the task's common data.
+        data: Data directories by site. Other sites get a partition of the task's dataset.
         opened: How many attempts the simulation has opened so far.
-        is_measuring: Whether it still measures the data, before the first round.
+        is_measuring: Whether the simulation is still computing federated statistics before the first round.
     """
 
     def __init__(
@@ -153,14 +154,14 @@ class Replay:
         self.split: Literal["hash", "position"] = "hash"
 
     def online(self, now_s: float) -> Sequence[str]:
-        """Sites that could be asked when the next attempt was opened."""
+        """Return the sites that were online when the next attempt was opened."""
         if self._measured and self._is_measuring():
             return self._measured.survivors
         attempt = self._attempts[min(self._opened(), len(self._attempts) - 1)]
         return online(attempt, self._names, self._seed)
 
     def hours(self, now_s: float) -> Mapping[str, Spans | None]:
-        """Whoever was asked allowed it."""
+        """Return no training windows, because the journal already reflects them."""
         return {}
 
     def site(self, name: str) -> Site:
@@ -169,27 +170,27 @@ class Replay:
         return Site(name, self._data.get(name), partition_id=place, num_partitions=count, split=self.split)
 
     def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> Trip:
-        """Whether the site answered; the order of those that did decides nothing, and the others come last."""
+        """Replay whether the site replied. The order of updates does not matter, and failures come last."""
         attempt = self._by_number.get((request.round, request.attempt))
         if request.phase != "train" or (attempt and name in attempt.answered):
             return Trip()
         return Trip(seconds=AFTER_ALL_S, failure=attempt.failed.get(name, SILENT) if attempt else SILENT)
 
     def disguise(self, reply: Reply) -> Reply:
-        """What a site sends is what it made."""
+        """Return the reply unchanged."""
         return reply
 
 
 def online(attempt: Attempt, names: Sequence[str], seed: int) -> Sequence[str]:
-    """Sites from which the attempt's cohort is drawn.
+    """Return a set of online sites from which the engine samples the attempt's recorded cohort.
 
-    A journal has the number of those that were online, and the names of those that were drawn. Where others were
-    online too, but not all, any that lead to the same draw will do: the engine looks at nobody else.
+    The journal records the number of online sites but only the names of the sampled ones. Any set that leads to the
+    same sample is equivalent, because the engine contacts no other site.
 
     Args:
-        attempt: Who was asked.
+        attempt: The recorded attempt.
         names: All sites, sorted.
-        seed: Of the run.
+        seed: The run's seed.
     """
     opened = attempt.opened
     if opened.online >= len(names):
@@ -212,20 +213,20 @@ def online(attempt: Attempt, names: Sequence[str], seed: int) -> Sequence[str]:
 
 
 def _attempts(records: Sequence[Record]) -> list[Attempt]:
-    """All attempts at rounds that a journal tells of."""
+    """Return all round attempts in a journal."""
     found: list[Attempt] = []
-    landed: dict[int, set[str]] = {}
+    received: dict[int, set[str]] = {}
     answered: dict[tuple[int, int], set[str]] = {}
     failed: dict[tuple[int, int], dict[str, Failure]] = {}
     for record in records:
         event = record.event
         if isinstance(event, events.RoundOpened):
             key = (event.round, event.attempt)
-            had = frozenset(landed.setdefault(event.round, set()))
+            had = frozenset(received.setdefault(event.round, set()))
             answered[key], failed[key] = set(), {}
             found.append(Attempt(event, frozenset(), failed[key], had))
         elif isinstance(event, events.UpdateLanded):
-            landed[event.round].add(event.site)
+            received[event.round].add(event.site)
             answered[event.round, event.attempt].add(event.site)
         elif isinstance(event, events.ReplyFailed) and event.phase == "train":
             failed[event.round, event.attempt][event.site] = Failure(code=event.code, reason=event.reason)

@@ -1,4 +1,4 @@
-"""The simulated world: population, equipment, faults and conspiracy put together for the port to the sites."""
+"""Build a scenario's ``World`` from its population, devices, links, faults and attacks. Called by ``simulate``."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ MASKING = "mask"
 """The stage of secure aggregation in which a site trains."""
 
 SITES_KEPT = 4_096
-"""How many sites' lists of examples are kept, so that they aren't drawn anew in every round."""
+"""Maximum number of cached sites, whose examples would otherwise be sampled again in every round."""
 
 
 def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
-    """The world of a scenario, and its task as the sites there have it.
+    """Return a scenario's world, and its task, wrapped if sites poison their data.
 
     Raises:
-        ConfigError: If the tables do not fit together, or the task's data.
-        TaskError: If the task's data cannot be divided.
+        ConfigError: If the tables conflict with each other or with the task's data.
+        TaskError: If the task's data cannot be partitioned.
     """
     config = scenario.config
     seed = config.run.seed
@@ -55,18 +55,18 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
 
 
 class SimulatedWorld:
-    """See ``simulations.world.port.World``.
+    """The ``World`` that a scenario describes.
 
     Args:
-        population: Who the sites are.
+        population: The sites and their data.
         equipment: Their devices and links.
-        faults: How reliable they are.
-        conspiracy: How honest.
-        training: How they train: what it costs depends on the epochs.
-        seed: Of the run.
+        faults: The ``[faults]`` table.
+        conspiracy: The assignment of attacks to sites.
+        training: Local training hyperparameters, which determine the compute time.
+        seed: The run's seed.
 
     Attributes:
-        is_timed: Whether anything here takes simulated time, so that the run needs a clock of its own.
+        is_timed: Whether anything takes simulated time, so that the run needs a virtual clock.
     """
 
     def __init__(
@@ -87,18 +87,18 @@ class SimulatedWorld:
         self._online: Sequence[str] = population.names
 
     def online(self, now_s: float) -> Sequence[str]:
-        """Sites that are there in this hour; where all always are, no list of them is made."""
+        """Return the sites that are online in this hour, without building a list if all always are."""
         if self.equipment.is_always_there:
             return self.population.names
         hour = int(now_s / HOUR_S)
         if hour != self._hour:
             self._hour = hour
-            there = (i for i, name in enumerate(self.population.names) if self.equipment.is_there(name, now_s))
-            self._online = _Some(self.population.names, np.fromiter(there, np.int64))
+            indices = (i for i, name in enumerate(self.population.names) if self.equipment.is_there(name, now_s))
+            self._online = _NameSubset(self.population.names, np.fromiter(indices, np.int64))
         return self._online
 
     def hours(self, now_s: float) -> Mapping[str, Spans | None]:
-        """When sites' owners allow work, where some don't always."""
+        """Return the sites' training windows, if any has one."""
         return self.equipment.hours(self.population.names, now_s)
 
     def site(self, name: str) -> Site:
@@ -112,12 +112,12 @@ class SimulatedWorld:
         return site
 
     def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> Trip:
-        """What a request costs and whether it is answered; faults strike while sites train."""
+        """Return a request's cost and outcome. Dropouts and crashes affect only training."""
         if not self.is_timed:
-            return Trip(facts=self._nature(name))
+            return Trip(facts=self._attack_facts(name))
         opens_s = self.equipment.opens_s(name, now_s)
         if opens_s is not None:
-            reason = f"outside the hours of its owner: {_in_words(opens_s)}"
+            reason = f"outside the site's training window: {_next_window_text(opens_s)}"
             cost = self.equipment.cost(name, samples=0, down_bytes=0, up_bytes=0)
             failure = Failure(code="refused", reason=reason, until_s=BEGINS_S + opens_s)
             return Trip(seconds=cost.seconds, failure=failure)
@@ -139,7 +139,7 @@ class SimulatedWorld:
         if trains and drawn.crashes:
             return Trip(seconds=seconds, failure=Failure(code="task_failed", reason="a simulated crash"))
         facts = {
-            **self._nature(name),
+            **self._attack_facts(name),
             "device": cost.device,
             "link": cost.link,
             "simulated_s": round(seconds, 6),
@@ -153,7 +153,7 @@ class SimulatedWorld:
         return Trip(seconds=seconds, facts={key: value for key, value in facts.items() if value != ""})
 
     def disguise(self, reply: Reply) -> Reply:
-        """A hostile site's update in place of the honest one."""
+        """Replace a hostile site's honest update with its attack."""
         request = reply.request
         if reply.arrays is None or request.phase != "train" or self.conspiracy.of(reply.site, request.round) is None:
             return reply
@@ -161,17 +161,17 @@ class SimulatedWorld:
         sent_P = self.conspiracy.corrupt(reply.site, request.round, update_P)
         return dataclasses.replace(reply, arrays=VectorArrays(Layout.of(reply.arrays), sent_P))
 
-    def _nature(self, name: str) -> dict[str, str]:
+    def _attack_facts(self, name: str) -> dict[str, str]:
         hostile = self.conspiracy.of(name)
         return {"hostile": hostile.kind} if hostile else {}
 
 
-def _in_words(opens_s: float) -> str:
-    return f"the next begin {datetime.datetime.fromtimestamp(BEGINS_S + opens_s, datetime.UTC):%a %H:%M} UTC"
+def _next_window_text(opens_s: float) -> str:
+    return f"the next one opens {datetime.datetime.fromtimestamp(BEGINS_S + opens_s, datetime.UTC):%a %H:%M} UTC"
 
 
-class _Some(Sequence[str]):
-    """Some of many names, sorted as those are: 8 bytes a name."""
+class _NameSubset(Sequence[str]):
+    """A sorted subset of names, stored as indices at 8 bytes each."""
 
     def __init__(self, names: Sequence[str], places: np.ndarray) -> None:
         self._names, self._places = names, places

@@ -1,4 +1,4 @@
-"""Nothing of a record leaves a site: a marker in every field and file name, looked for in all that the centre keeps."""
+"""No record content leaves a site: a marker in every field and file name must not appear in the centre's files."""
 
 import logging
 
@@ -66,7 +66,7 @@ CASES = {
 
 
 def centre_has(directory):
-    """Names and contents of all files below, and the report that is drawn of them."""
+    """Return the names and contents of all files in a directory, and the report generated from them."""
     write(directory)
     return b"\n".join(
         str(path.relative_to(directory)).encode() + path.read_bytes() for path in directory.rglob("*") if path.is_file()
@@ -77,7 +77,7 @@ def centre_has(directory):
     "secagg", [pytest.param({}, id="in clear"), pytest.param({"secagg": {}}, id="secure", marks=pytest.mark.variant)]
 )
 @pytest.mark.parametrize("case", CASES)
-def test_a_record_that_does_not_fit_stays_at_the_site(tmp_path, monkeypatch, caplog, case, secagg):
+def test_an_invalid_record_stays_at_the_site(tmp_path, monkeypatch, caplog, case, secagg):
     task, write_data, content = CASES[case]
     (tmp_path / "own.py").write_text(OWN_TASK)
     monkeypatch.syspath_prepend(str(tmp_path))

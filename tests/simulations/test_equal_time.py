@@ -1,4 +1,4 @@
-"""Sites of unequal speed that each train as much as fits the same time."""
+"""Equal-time rounds: sites of different speeds each train as much as fits into the same time."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_from_the_second_round_on_all_sites_take_about_the_same_time(tmp_path: P
 
 
 @pytest.mark.parametrize(("told", "done"), [(2.0, 2.0), (400.0, 4.0), (0.0, 0.1)])
-def test_a_site_masks_no_more_than_its_part_whatever_it_is_told(told: float, done: float) -> None:
+def test_a_site_never_masks_more_than_its_share_whatever_the_server_requests(told: float, done: float) -> None:
     task, site, training = registry.create("digits", {"network": "mlp"}), Site(id="site-1"), TrainingConfig()
     arrays = initial_arrays(task, 1)
     request = Request(phase="secagg", stage="mask", round=2, attempt=1, seed=1, options={"effort": {"site-1": told}})
@@ -73,7 +73,7 @@ SECURE: dict[str, Any] = {**RUN, "secagg": {"weight_cap": 100}, "round": {"work"
 
 
 @pytest.mark.variant
-def test_with_secure_aggregation_they_do_so_too(tmp_path: Path) -> None:
+def test_equal_time_also_works_with_secure_aggregation(tmp_path: Path) -> None:
     simulate(Scenario.from_dict(SECURE), tmp_path / "run")
     masked = [it for it in of_kind(tmp_path / "run", events.StageClosed) if it.stage == "mask"]
     first, *later = [list(it.each_s.values()) for it in masked]
@@ -90,7 +90,7 @@ def test_with_secure_aggregation_they_do_so_too(tmp_path: Path) -> None:
 
 
 class Killed(BaseException):
-    """The end of a process."""
+    """Simulates a process crash."""
 
 
 @pytest.mark.variant
@@ -108,7 +108,7 @@ def test_a_run_that_is_resumed_asks_for_the_same_work(tmp_path: Path) -> None:
 
 
 @pytest.mark.variant
-def test_a_secure_run_that_is_resumed_does_so_too(tmp_path: Path) -> None:
+def test_a_resumed_secure_run_requests_the_same_work(tmp_path: Path) -> None:
     scenario = Scenario.from_dict(SECURE)
     simulate(scenario, tmp_path / "whole")
 
@@ -123,7 +123,7 @@ def test_a_secure_run_that_is_resumed_does_so_too(tmp_path: Path) -> None:
     assert [it.effort for it in cut] == [it.effort for it in whole]
 
 
-def test_what_cannot_have_it_is_refused(tmp_path: Path) -> None:
+def test_features_incompatible_with_equal_time_are_rejected(tmp_path: Path) -> None:
     run = {key: value for key, value in RUN.items() if key not in ("population", "devices")}
     simulate(RunConfig.from_dict({**run, "round": {"work": "equal_time"}}), tmp_path / "run")
     with pytest.raises(ConfigError, match="how much each site trained hung on its time"):

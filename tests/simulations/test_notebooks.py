@@ -1,4 +1,4 @@
-"""The notebooks run from a fresh kernel, and what is committed in them is what came out of such a run."""
+"""The notebooks run in a fresh kernel, and their committed outputs come from such a run."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def read(name: str) -> Any:
 
 
 def kinds(notebook: Any) -> list[list[str]]:
-    """For each cell of code, what came out of it: the names of streams and the types of data."""
+    """Return the stream names and MIME types that each code cell produced."""
     return [
         sorted(kind for output in cell.outputs for kind in output.get("data") or [output.get("name", "error")])
         for cell in notebook.cells
@@ -31,7 +31,7 @@ def kinds(notebook: Any) -> list[list[str]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["first_simulation.ipynb", "compare_strategies.ipynb"])
-def test_a_notebook_runs_and_shows_what_is_committed(
+def test_a_notebook_runs_and_produces_the_committed_output_types(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for variable in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "TMPDIR"):
@@ -53,7 +53,7 @@ def test_a_notebook_is_committed_as_a_whole_run_left_it(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_nothing_of_somebodys_machine_is_in_a_notebook(name: str) -> None:
+def test_a_notebook_contains_no_local_paths(name: str) -> None:
     assert not re.search(r"/(home|tmp|root|Users|work)/", (NOTEBOOKS / name).read_text(encoding="utf-8"))
 
 

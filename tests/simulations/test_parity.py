@@ -1,4 +1,4 @@
-"""A deployed run equals its simulation to the bit, whatever befell its sites; and if it doesn't, it is said where."""
+"""A deployed run and its simulation are bit-identical despite site failures; differences are located and explained."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ RUN: dict[str, Any] = {
 
 
 def deploy(directory: Path, run: dict[str, Any], sites: int = 8, **world: Any) -> Path:
-    """A run whose sites are late, fail and come and go, with a journal that knows of no simulation."""
+    """Create a run with late, failing and intermittent sites, whose journal looks like a deployed run's."""
     config = RunConfig.from_dict(run)
     scenario = Scenario.from_dict({**run, "population": {"sites": sites}, **world})
     built, task = build(scenario, registry.create(config.task["name"], options(config.task)))
@@ -51,7 +51,7 @@ def of_kind(directory: Path, *kinds: type[events.Event]) -> list[Any]:
 
 
 @pytest.mark.variant
-def test_a_run_without_incidents_is_proved(tmp_path):
+def test_a_run_without_failures_is_verified(tmp_path):
     simulate(RunConfig.from_dict(RUN), tmp_path / "run")
     found = prove(tmp_path / "run", tmp_path / "again")
     found.check()
@@ -61,7 +61,7 @@ def test_a_run_without_incidents_is_proved(tmp_path):
 
 
 @pytest.mark.variant
-def test_late_failing_and_absent_sites_are_late_failing_and_absent_again(tmp_path):
+def test_late_failing_and_offline_sites_are_replayed(tmp_path):
     run = {**RUN, "round": {"cohort": 4, "over_selection": 0.5, "quorum": 3, "attempts": 10, "deadline_s": 900.0}}
     run["strategy"] = {"name": "median"}
     world = {
@@ -88,7 +88,7 @@ def test_a_cohort_that_was_drawn_while_unnamed_sites_were_offline_is_drawn_again
 
 @pytest.mark.variant
 @pytest.mark.parametrize("round_", [{"open_for_s": 86_400.0}, {"attempts": 1, "min_online": 1, "quorum": 1.0}])
-def test_a_run_that_waited_for_its_sites_hours_is_proved(tmp_path, round_):
+def test_a_run_that_waited_for_training_windows_is_verified(tmp_path, round_):
     hours = {
         "night": {"hours": ["daily 22:00-06:00"]},
         "day": {"hours": ["daily 08:00-16:00"], "samples_per_s": 0.1},  # still at work when the night begins
@@ -117,7 +117,7 @@ def test_late_updates_count_in_a_simulation_too_and_cannot_be_repeated_from_a_jo
         prove(tmp_path / "deployed", tmp_path / "again")
 
 
-def test_an_unfinished_run_is_proved_as_far_as_it_came(tmp_path):
+def test_an_unfinished_run_is_verified_up_to_its_last_round(tmp_path):
     config = RunConfig.from_dict(RUN)
     simulate(config, tmp_path / "run")
     lines = (tmp_path / "run" / "events.jsonl").read_bytes().splitlines(keepends=True)
@@ -129,7 +129,7 @@ def test_an_unfinished_run_is_proved_as_far_as_it_came(tmp_path):
 
 
 @pytest.mark.variant
-def test_other_data_is_found_in_the_first_round_and_said(tmp_path):
+def test_different_data_is_detected_in_the_first_round(tmp_path):
     simulate(RunConfig.from_dict(RUN), tmp_path / "run", sites=3)
     found = prove(tmp_path / "run", tmp_path / "again", sites=5)
     assert found.parts_at == 1
@@ -143,7 +143,7 @@ def test_other_data_is_found_in_the_first_round_and_said(tmp_path):
     assert "site-1 trained on" in found.reason
 
 
-def test_an_update_that_was_changed_on_the_way_is_named(tmp_path):
+def test_an_update_modified_in_transit_is_named(tmp_path):
     run = {**RUN, "round": {"cohort": 3}}
     deploy(tmp_path / "run", run, sites=3, hostile=[{"kind": "sign_flip", "share": 0.4}])
     with pytest.raises(ParityError, match=r"part in round 1: the update of site-. differs; it was made on cpu"):
@@ -173,7 +173,7 @@ def test_sites_have_their_own_data_again(tmp_path):
 
 
 @pytest.mark.variant
-def test_what_cannot_be_proved_is_refused(tmp_path):
+def test_runs_that_cannot_be_verified_are_rejected(tmp_path):
     simulate(Scenario.from_dict({**RUN, "population": {"sites": 3}}), tmp_path / "simulated")
     with pytest.raises(JournalError, match="is the journal of a simulation"):
         prove(tmp_path / "simulated", tmp_path / "again")
@@ -192,7 +192,7 @@ def test_what_cannot_be_proved_is_refused(tmp_path):
 
 
 @pytest.mark.variant
-def test_the_command_shows_each_round_and_ends_with_a_status(tmp_path, capsys):
+def test_the_command_shows_each_round_and_sets_the_exit_status(tmp_path, capsys):
     simulate(RunConfig.from_dict(RUN), tmp_path / "run")
     assert cli.run(["sim", "parity", str(tmp_path / "run")]) == 0
     told = capsys.readouterr()

@@ -1,4 +1,4 @@
-"""Scenario files: what is refused and with which hint, what is changed, and what a sweep makes of them."""
+"""Scenario files: validation and hints, overrides, and sweep expansion."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def with_tables(**tables: Any) -> dict[str, Any]:
         ({"scenario": {"expect": {"loss": {"at_mots": 1}}}}, "unknown key scenario.expect.loss.at_mots", "at_most?"),
     ],
 )
-def test_a_mistake_is_named_with_what_was_meant(tables: dict[str, Any], message: str, hint: str | None) -> None:
+def test_a_misspelt_key_is_reported_with_a_suggestion(tables: dict[str, Any], message: str, hint: str | None) -> None:
     with pytest.raises(ConfigError) as caught:
         Scenario.from_dict(with_tables(**tables))
     assert message in caught.value.message
@@ -71,27 +71,27 @@ def test_a_mistake_is_named_with_what_was_meant(tables: dict[str, Any], message:
         ({"sweep": {"round.cohort": [5, 20]}}, "sweep: round.cohort is 20", "population.sites = 20"),
     ],
 )
-def test_more_sites_cannot_be_asked_than_there_are(tables: dict[str, Any], message: str, hint: str) -> None:
+def test_a_cohort_cannot_exceed_the_population(tables: dict[str, Any], message: str, hint: str) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
         Scenario.from_dict(with_tables(**tables))
     assert hint in str(caught.value.hint)
 
 
-def test_nor_more_than_a_fleet_has(tmp_path: Path) -> None:
+def test_a_cohort_cannot_exceed_the_fleet(tmp_path: Path) -> None:
     (tmp_path / "fleet.yaml").write_text("sites: [{id: ulm}, {id: bonn}, {id: kiel}]")
     tables = with_tables(round={"cohort": 4}, population={"fleet": str(tmp_path / "fleet.yaml")})
     with pytest.raises(ConfigError, match=r"round\.cohort is 4, and there are 3 sites"):
         simulate(Scenario.from_dict(tables), tmp_path / "run")
 
 
-def test_an_attack_on_what_is_masked_is_refused() -> None:
+def test_an_update_attack_under_secure_aggregation_is_rejected() -> None:
     tables = with_tables(secagg={}, hostile=[{"kind": "sign_flip"}])
     with pytest.raises(ConfigError, match="sign_flip changes updates, which secure aggregation hides"):
         build(Scenario.from_dict(tables), registry.create("digits", {}))
     build(Scenario.from_dict(with_tables(secagg={}, hostile=[{"kind": "backdoor"}])), registry.create("digits", {}))
 
 
-def test_a_file_is_read_with_its_paths_from_where_it_lies(tmp_path: Path) -> None:
+def test_relative_paths_are_resolved_against_the_file(tmp_path: Path) -> None:
     (tmp_path / "fleet.yaml").write_text("sites: [{id: ulm}, {id: bonn}]")
     (tmp_path / "one.toml").write_text('[task]\nname = "digits"\n[population]\nfleet = "fleet.yaml"\n')
     assert Scenario.from_file(tmp_path / "one.toml").population.fleet == str(tmp_path / "fleet.yaml")
@@ -131,7 +131,7 @@ def test_a_run_file_is_a_scenario() -> None:
 # ---- writing ----
 
 
-def test_what_is_written_is_read_again() -> None:
+def test_a_scenario_round_trips_through_plain_data() -> None:
     scenario = Scenario.from_dict(FULL)
     assert Scenario.from_dict(scenario.to_dict()) == scenario
     assert Scenario.from_dict(json.loads(json.dumps(scenario.to_dict()))) == scenario
@@ -173,7 +173,7 @@ def test_dotted_keys_change_tables_options_and_entries_of_lists() -> None:
         ({"run.rounds": "many"}, "run.rounds is 'many', must be a whole number"),
     ],
 )
-def test_a_change_that_does_not_fit_is_refused(settings: dict[str, Any], message: str) -> None:
+def test_an_invalid_override_is_rejected(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         Scenario.from_dict(FULL).changed(settings)
 
@@ -181,7 +181,7 @@ def test_a_change_that_does_not_fit_is_refused(settings: dict[str, Any], message
 # ---- sweeps ----
 
 
-def test_a_sweep_is_the_product_of_its_axes_and_seeds_with_names_of_their_own() -> None:
+def test_a_sweep_is_the_product_of_its_axes_and_seeds_with_unique_names() -> None:
     sweep = {
         "seeds": [1, 2],
         "strategy": [{"name": "fedavg"}, {"name": "median"}],
@@ -205,7 +205,7 @@ def test_a_sweep_is_the_product_of_its_axes_and_seeds_with_names_of_their_own() 
     assert not last.sweep
 
 
-def test_values_without_letters_of_their_own_are_told_apart_by_their_place() -> None:
+def test_values_with_the_same_slug_are_distinguished_by_index() -> None:
     sweep = {"strategy": [{"name": "fedprox", "proximal_mu": 0.1}, {"name": "fedprox", "proximal_mu": 1.0}]}
     names = [variant.name for variant in Scenario.from_dict({**FULL, "sweep": sweep}).variants()]
     assert names == ["strategy-fedprox-0", "strategy-fedprox-1"]
@@ -216,7 +216,7 @@ def test_without_a_sweep_there_is_one_run_of_the_scenarios_own_name() -> None:
     assert (variant.name, variant.label, variant.seed) == ("full", "", 4)
 
 
-def test_what_is_expected_is_expected_of_the_scenario_as_it_stands_with_every_seed() -> None:
+def test_expectations_apply_only_to_the_unmodified_scenario_with_any_seed() -> None:
     sweep = {"seeds": [1, 2], "split.alpha": [0.3, 5.0]}
     variants = Scenario.from_dict({**FULL, "sweep": sweep}).variants()
     assert [bool(variant.scenario.scenario.expect) for variant in variants] == [True, True, False, False]
@@ -236,7 +236,7 @@ def test_what_is_expected_is_expected_of_the_scenario_as_it_stands_with_every_se
         ({"devices.7.share": [1.0]}, "sweep: unknown key devices.7"),
     ],
 )
-def test_a_sweep_that_makes_no_sense_is_refused_before_anything_runs(sweep: dict[str, Any], message: str) -> None:
+def test_an_invalid_sweep_is_rejected_before_anything_runs(sweep: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         Scenario.from_dict({**FULL, "sweep": sweep})
 
@@ -254,6 +254,6 @@ def test_a_sweep_that_makes_no_sense_is_refused_before_anything_runs(sweep: dict
         (Interval(at_least=1, at_most=2), float("nan"), False, "at least 1 and at most 2"),
     ],
 )
-def test_a_bound_holds_and_says_so(bound: Interval, value: float, holds: bool, words: str) -> None:
+def test_a_bound_is_checked_and_formatted(bound: Interval, value: float, holds: bool, words: str) -> None:
     assert bound.holds(value) is holds
     assert str(bound) == words

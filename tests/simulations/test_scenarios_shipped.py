@@ -1,4 +1,4 @@
-"""The scenarios that ship: whole, teaching at small size what they say, reaching at full size what they expect."""
+"""Built-in scenarios are complete, show their effect at small size, and meet their expectations at full size."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_twelve_scenarios_ship_and_each_has_its_lesson() -> None:
 
 
 @pytest.mark.parametrize("name", shipped())
-def test_a_scenario_says_what_it_teaches_and_what_it_expects(name: str) -> None:
+def test_a_scenario_has_a_description_and_expectations(name: str) -> None:
     about = scenario(name).scenario
     assert scenario(name).config.run.name == name
     assert len(about.title) > 20
@@ -104,7 +104,7 @@ def test_a_scenario_says_what_it_teaches_and_what_it_expects(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", shipped())
-def test_its_sweep_holds_the_scenario_itself_beside_others(name: str) -> None:
+def test_a_scenarios_sweep_includes_its_own_settings(name: str) -> None:
     variants = scenario(name).variants()
     assert sum(bool(variant.scenario.scenario.expect) for variant in variants) == 1
     assert len(variants) >= 2
@@ -114,7 +114,7 @@ def test_its_sweep_holds_the_scenario_itself_beside_others(name: str) -> None:
 @pytest.mark.parametrize(
     "name", [name if name == "first-steps" else pytest.param(name, marks=pytest.mark.slow) for name in shipped()]
 )
-def test_it_teaches_at_small_size_what_it_says(name: str, tmp_path: Path) -> None:
+def test_a_scenario_shows_its_effect_at_small_size(name: str, tmp_path: Path) -> None:
     lesson, full = LESSONS[name], scenario(name).unswept()
     own = outcome_of(full.changed(lesson.small), tmp_path / "own").figures
     other = outcome_of(full.changed({**lesson.small, **lesson.other}), tmp_path / "other").figures
@@ -130,7 +130,7 @@ def test_six_sites_are_hostile_whatever_the_seed() -> None:
 
 
 @pytest.mark.slow
-def test_some_sites_of_the_secure_cohort_are_lost_and_made_up_for(tmp_path: Path) -> None:
+def test_the_secure_cohort_recovers_from_dropouts(tmp_path: Path) -> None:
     outcome_of(scenario("secure-cohort").changed(LESSONS["secure-cohort"].small), tmp_path / "run")
     sums = [record.event for record in read(tmp_path / "run") if isinstance(record.event, events.SumLanded)]
     assert len(sums) == 3
@@ -141,5 +141,5 @@ def test_some_sites_of_the_secure_cohort_are_lost_and_made_up_for(tmp_path: Path
 @pytest.mark.variant
 @pytest.mark.parametrize("seed", [1, 11])
 @pytest.mark.parametrize("name", shipped())
-def test_it_reaches_at_full_size_what_it_expects(name: str, seed: int, tmp_path: Path) -> None:
+def test_a_scenario_meets_its_expectations_at_full_size(name: str, seed: int, tmp_path: Path) -> None:
     outcome_of(scenario(name).changed({"run.seed": seed}), tmp_path / "run").check()

@@ -1,4 +1,4 @@
-"""A whole simulated run: repeatable, resumable to the bit, and the same engine as deployment."""
+"""Complete simulations are reproducible, resume bit-identically, and use the same engine as a deployment."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def last_closed(directory: Path) -> dict[int, tuple[str, ...]]:
 
 @pytest.mark.variant
 @pytest.mark.parametrize("world", [{}, WORLD], ids=["real time", "simulated time"])
-def test_a_run_repeats_to_the_bit(tmp_path: Path, world: dict[str, Any]) -> None:
+def test_a_repeated_run_is_bit_identical(tmp_path: Path, world: dict[str, Any]) -> None:
     scenario = Scenario.from_dict({**SCENARIO, **world})
     for name in ("first", "second"):
         simulate(scenario, tmp_path / name)
@@ -63,7 +63,7 @@ def test_a_run_repeats_to_the_bit(tmp_path: Path, world: dict[str, Any]) -> None
 
 
 @pytest.mark.parametrize(("room", "is_on_disk"), [(6, False), (5, True)])
-def test_a_cohorts_updates_are_in_memory_all_or_none(
+def test_a_cohorts_updates_are_either_all_in_memory_or_all_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int, is_on_disk: bool
 ) -> None:
     layout = Layout.of(parameters.get(registry.create("digits", {"network": "mlp"}).model()))
@@ -74,7 +74,7 @@ def test_a_cohorts_updates_are_in_memory_all_or_none(
 
 
 @pytest.mark.variant
-def test_a_run_that_is_stopped_after_any_line_ends_with_the_bits_and_the_survivors_of_the_undisturbed_one(
+def test_a_run_stopped_after_any_event_resumes_to_the_same_model_and_survivors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scenario = Scenario.from_dict({**SCENARIO, **WORLD})
@@ -101,7 +101,7 @@ def test_a_run_that_is_stopped_after_any_line_ends_with_the_bits_and_the_survivo
         assert model_of(directory) == model_of(tmp_path / "whole"), f"stopped after line {stop_after}"
 
 
-def test_the_journal_says_what_each_reply_cost_in_simulated_time(tmp_path: Path) -> None:
+def test_the_journal_records_each_replys_simulated_cost(tmp_path: Path) -> None:
     scenario = Scenario.from_dict({**SCENARIO, **WORLD})
     simulate(scenario, tmp_path / "run")
     landed = events_of(tmp_path / "run", events.UpdateLanded)
@@ -131,7 +131,7 @@ def test_the_configuration_in_the_journal_gives_the_same_run_again(tmp_path: Pat
 
 
 @pytest.mark.variant
-def test_a_journal_goes_on_that_lacks_a_key_of_later_releases(tmp_path: Path) -> None:
+def test_a_journal_without_keys_of_later_releases_can_be_resumed(tmp_path: Path) -> None:
     simulate(Scenario.from_dict(SCENARIO), tmp_path / "run")
     config = json.loads((tmp_path / "run" / "config.json").read_text())
     del config["round"]["rejoin_s"]
@@ -141,13 +141,13 @@ def test_a_journal_goes_on_that_lacks_a_key_of_later_releases(tmp_path: Path) ->
 
 
 @pytest.mark.variant
-def test_another_scenario_does_not_go_on_with_a_journal(tmp_path: Path) -> None:
+def test_a_different_scenario_cannot_resume_a_journal(tmp_path: Path) -> None:
     simulate(Scenario.from_dict(SCENARIO), tmp_path / "run")
     with pytest.raises(JournalError, match="is the journal of another run"):
         simulate(Scenario.from_dict({**SCENARIO, "split": {"kind": "iid"}}), tmp_path / "run")
 
 
-def test_progress_is_told_after_each_round(tmp_path: Path) -> None:
+def test_progress_is_reported_after_each_round(tmp_path: Path) -> None:
     told: list[Progress] = []
     simulate(Scenario.from_dict({**SCENARIO, **WORLD}), tmp_path / "run", progress=told.append)
     assert sorted({progress.round for progress in told}) == [1, 2, 3, 4]

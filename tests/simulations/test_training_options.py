@@ -1,4 +1,4 @@
-"""Whole runs with weights of classes, metrics of sums, schedules and models that diverge."""
+"""Complete runs with class weights, pooled metrics, learning rate schedules and diverging models."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from fl.tasks.trainer import parameters
 from simulations import Scenario, simulate
 
 SITES = {"north": 0.02, "south": 0.1, "west": 0.3}
-"""The share of the ill."""
+"""The share of positive cases."""
 
 OWN = '''
 import math
@@ -35,7 +35,7 @@ from fl.tasks.builtin.digits import Digits
 
 @dataclass(frozen=True, kw_only=True)
 class Lost(Digits):
-    """Measures what is no number."""
+    """Returns NaN as a metric."""
 
     def metrics(self, outputs, targets):
         return {"accuracy": 0.5, "score": math.nan}
@@ -44,7 +44,7 @@ class Lost(Digits):
 
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Tables of three sites that are nothing alike; at the first nobody is ill whom it evaluates."""
+    """Non-IID tables of three sites; the first has no positive cases in its evaluation set."""
     folder = tmp_path_factory.mktemp("wards")
     chance = random.Random(5)
     for site, share in SITES.items():
@@ -119,7 +119,7 @@ def test_sites_weigh_classes_by_counts_that_the_journal_has(plain: Path, data: P
 
 
 @pytest.mark.variant
-def test_the_fast_path_ends_where_the_plain_one_does(plain: Path, data: Path, tmp_path: Path) -> None:
+def test_the_fast_path_gives_the_same_model_as_the_plain_one(plain: Path, data: Path, tmp_path: Path) -> None:
     simulate(scenario(data, engine={"mode": "vectorised"}), tmp_path / "run")
     assert measured(tmp_path / "run") == pytest.approx(measured(plain), abs=1e-4)
     with ArrayFile(model_path(plain, 3)) as one, ArrayFile(model_path(tmp_path / "run", 3)) as other:
@@ -154,7 +154,7 @@ def test_masked_counts_and_metrics_are_the_same(data: Path, tmp_path: Path) -> N
 
 
 @pytest.mark.variant
-def test_a_number_is_measured_in_its_own_unit(data: Path, tmp_path: Path) -> None:
+def test_regression_metrics_use_the_targets_unit(data: Path, tmp_path: Path) -> None:
     task = {"name": "tabular", "target": "pulse", "columns": ["crp"], "target_mean": 70.0, "target_std": 10.0}
     made = scenario(data, task=task, training={}, evaluation={"metrics": ["rmse", "r2"]})
     simulate(made, tmp_path / "run")
@@ -165,7 +165,7 @@ def test_a_number_is_measured_in_its_own_unit(data: Path, tmp_path: Path) -> Non
 
 @pytest.mark.variant
 @pytest.mark.parametrize("arguments", [[], ["--json"]])
-def test_a_run_whose_last_evaluation_is_not_finite_says_so_last_and_fails(
+def test_a_run_whose_last_evaluation_is_not_finite_reports_it_last_and_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], arguments: list[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)

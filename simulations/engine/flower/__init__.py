@@ -1,1 +1,1 @@
-"""Flower's side of a simulation: a Grid inside one process, for apps that bring their own ServerApp."""
+"""In-process runtime for Flower apps: a ``Grid`` that delivers a ServerApp's messages to simulated nodes."""

@@ -1,4 +1,4 @@
-"""A ClientApp's answer to one message, in whichever process it is computed."""
+"""Call a ClientApp on one message, with per-message seeding. Used by the sequential and the forked dispatcher."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Job:
     """A message for a node.
 
     Attributes:
-        serial: Its number in the run, from 0.
+        serial: The message's sequence number in the run, from 0.
         message: The node's own copy.
     """
 
@@ -30,16 +30,16 @@ class Job:
 
     @property
     def node_id(self) -> int:
-        """Whose turn it is."""
+        """The destination node."""
         return self.message.metadata.dst_node_id
 
 
 @dataclasses.dataclass(slots=True)
 class Failure:
-    """What a ClientApp raised.
+    """An exception raised by a ClientApp.
 
     Attributes:
-        where: The lines it went through; two errors with the same are the same error.
+        where: The exception type and traceback lines, used to detect duplicates.
         text: The whole traceback.
     """
 
@@ -49,13 +49,13 @@ class Failure:
 
 @dataclasses.dataclass(slots=True)
 class Answer:
-    """What came of a job; the app has no hold on any of it.
+    """The result of a job. It shares no mutable state with the app.
 
     Attributes:
-        serial: The job's.
-        reply: The ClientApp's, or an error reply.
-        context: The node's context afterwards; ``None`` after an error, which leaves it as it was.
-        failure: What was raised.
+        serial: The job's sequence number.
+        reply: The ClientApp's reply, or an error reply.
+        context: The node's updated context, or ``None`` after an error, which leaves the context unchanged.
+        failure: The exception, if there was one.
     """
 
     serial: int
@@ -70,8 +70,8 @@ class Client:
 
     Attributes:
         app: The ClientApp.
-        seed: Of the run; a message's turn is seeded from it and from the message's number.
-        threads: Of torch, while the app computes.
+        seed: The run's seed. Each message's seed is derived from it and the sequence number.
+        threads: Number of torch threads for the app.
     """
 
     app: ClientApp
@@ -79,14 +79,14 @@ class Client:
     threads: int
 
     def answer(self, job: Job, context: Context) -> Answer:
-        """Let the app answer; the global generators and torch's threads are left as the app left them.
+        """Call the app. The global generators and torch's thread count are not restored afterwards.
 
         Args:
-            job: What to; the app may write to it.
-            context: The node's; the app may write to it.
+            job: The message, which the app may modify.
+            context: The node's context, which the app may modify.
 
         Returns:
-            The reply, or an error reply as Flower makes it when the app raises; nothing is raised for that.
+            The reply. If the app raises, an error reply as in Flower.
         """
         seed_all(derive(self.seed, "message", job.serial), self.threads)
         try:
@@ -99,7 +99,7 @@ class Client:
 
 
 def crashed(job: Job, reason: str) -> Answer:
-    """The answer for a node whose process ended."""
+    """Return the error reply for a job whose worker process crashed."""
     error = Error(CRASHED, reason)
     return Answer(job.serial, Message(error, reply_to=job.message), failure=Failure((reason,), reason))
 
@@ -109,14 +109,14 @@ def _check(reply: object, message: Message) -> None:
         raise TaskError(f"a ClientApp's function returned {type(reply).__name__}, not a Message", public=True)
     if reply.metadata.reply_to_message_id != message.metadata.message_id:
         raise TaskError(
-            "the ClientApp's message is no reply: make it with Message(content, reply_to=message)", public=True
+            "the ClientApp's message is not a reply: create it with Message(content, reply_to=message)", public=True
         )
 
 
 def _failed(job: Job, err: BaseException) -> Answer:
     frames = tuple(f"{frame.filename}:{frame.lineno}" for frame in traceback.extract_tb(err.__traceback__))
     text = "".join(traceback.format_exception(err))
-    error = Error(RAISED, disclosure.public(err))  # as of a real site
+    error = Error(RAISED, disclosure.public(err))  # redacted as at a deployed site
     return Answer(
         job.serial,
         Message(error, reply_to=job.message),

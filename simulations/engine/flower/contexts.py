@@ -1,4 +1,4 @@
-"""The contexts of all nodes: made when a node is first used, kept when they hold something."""
+"""Per-node Flower contexts for the dispatchers: created on first use, and stored only if an app modified them."""
 
 from __future__ import annotations
 
@@ -8,37 +8,40 @@ from simulations.engine.flower.records import own_context
 
 
 class Contexts:
-    """What each node remembers from one message to the next.
+    """The state that each node keeps between messages.
 
     Args:
-        run_id: The run's.
+        run_id: The run's ID.
         node_ids: All nodes; the first has partition 0.
-        run_config: The app's.
+        run_config: The app's run config.
     """
 
     def __init__(self, run_id: int, node_ids: range, run_config: UserConfig) -> None:
         self._run_id = run_id
         self._node_ids = node_ids
         self._run_config = run_config
-        self._kept: dict[int, Context] = {}
+        self._stored: dict[int, Context] = {}
 
     def __len__(self) -> int:
-        """How many nodes have something to remember."""
-        return len(self._kept)
+        """Return the number of stored contexts."""
+        return len(self._stored)
 
     def of(self, node_id: int) -> Context:
-        """A node's context, for its app to write to: it counts only when it is kept."""
-        if (kept := self._kept.get(node_id)) is not None:
-            return own_context(kept)
+        """Return a copy of a node's context. Changes take effect only when it is passed to ``keep``."""
+        if (stored := self._stored.get(node_id)) is not None:
+            return own_context(stored)
         return self._new(node_id)
 
     def keep(self, context: Context) -> None:
-        """Remember what an app left, if it is more than there was at first."""
+        """Store a context, unless it equals the initial one."""
         if context.state or context != self._new(context.node_id):
-            self._kept[context.node_id] = context
+            self._stored[context.node_id] = context
         else:
-            self._kept.pop(context.node_id, None)
+            self._stored.pop(context.node_id, None)
 
     def _new(self, node_id: int) -> Context:
-        place: UserConfig = {"partition-id": node_id - self._node_ids.start, "num-partitions": len(self._node_ids)}
-        return Context(self._run_id, node_id, place, RecordDict(), dict(self._run_config))
+        node_config: UserConfig = {
+            "partition-id": node_id - self._node_ids.start,
+            "num-partitions": len(self._node_ids),
+        }
+        return Context(self._run_id, node_id, node_config, RecordDict(), dict(self._run_config))

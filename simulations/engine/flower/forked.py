@@ -1,7 +1,8 @@
-"""Clients side by side in forked workers; what comes out is what comes out of one process.
+"""Dispatcher that runs a ClientApp in forked workers, with the same results as in a single process.
 
-Any worker may answer any node: a node's context travels with its message and back, so nothing is lost with a worker,
-and its message is simply given to another. What many nodes get alike, the global model, is sent to a worker once.
+Any worker can serve any node, because the node's context is sent with the message and returned with the reply. If a
+worker crashes, its message goes to another. Data shared by many messages, such as the global model, is sent to each
+worker only once.
 """
 
 from __future__ import annotations
@@ -22,29 +23,29 @@ from simulations.engine.flower.here import has_expired
 from simulations.engine.process import ForkServer
 
 MOST_DEATHS = 3
-"""Workers that a message may cost before it is answered with an error."""
+"""Worker crashes after which a message gets an error reply."""
 
 SMALL_BYTES = 4096
-"""Data below this is cheaper to send again than to remember."""
+"""Data smaller than this is cheaper to resend than to cache."""
 
 REMEMBERED = 4
-"""Messages after which a worker forgets data that none of them had."""
+"""A worker evicts cached data that this many consecutive messages have not used."""
 
 
 class Forked:
-    """Runs jobs in workers; a node's jobs one after the other, in order.
+    """Runs jobs in workers. The jobs of one node run one at a time, in order.
 
     Args:
-        client: What runs them.
-        contexts: What nodes remember.
-        workers: How many processes.
+        client: The ClientApp wrapper.
+        contexts: The nodes' contexts.
+        workers: Number of processes.
     """
 
     def __init__(self, client: Client, contexts: Contexts, workers: int) -> None:
         self._contexts = contexts
         self._queue: deque[Job] = deque()
         self._done: list[Answer] = []
-        self._deaths: dict[int, int] = {}
+        self._crashes: dict[int, int] = {}
         self._fork_server = ForkServer(lambda pipe: _serve(client, pipe))
         try:
             self._workers = [self._new_worker() for _ in range(workers)]
@@ -54,7 +55,7 @@ class Forked:
 
     @property
     def pids(self) -> list[int]:
-        """Process numbers of the workers."""
+        """The workers' process IDs."""
         return [worker.pid for worker in self._workers]
 
     def submit(self, job: Job) -> None:
@@ -66,22 +67,22 @@ class Forked:
         """Wait until a worker is done, and give it its next job.
 
         Args:
-            timeout_s: How long to wait at most.
+            timeout_s: Maximum time to wait.
 
         Returns:
             Answers, perhaps none, in the order of their jobs.
         """
-        self._dispatch()  # messages that have expired are no reason to wait
+        self._dispatch()  # drop expired messages instead of waiting for them
         pipes = {worker.pipe: worker for worker in self._workers if worker.job}
         if pipes and not self._done:
             for pipe in wait(list(pipes), timeout_s):
-                self._take(pipes[cast(Connection, pipe)])
+                self._receive(pipes[cast(Connection, pipe)])
             self._dispatch()
         done, self._done = self._done, []
         return sorted(done, key=lambda answer: answer.serial)
 
     def close(self) -> None:
-        """End all workers, also in the middle of a job."""
+        """Stop all workers, even during a job."""
         self._queue.clear()
         for worker in self._workers:
             worker.pipe.close()
@@ -98,7 +99,7 @@ class Forked:
                 if worker.pipe.closed:
                     worker = self._workers[index] = self._new_worker()
                 try:
-                    worker.give(job, self._contexts.of(job.node_id))
+                    worker.send_job(job, self._contexts.of(job.node_id))
                 except OSError:  # it has died since its last answer
                     self._handle_crash(worker)
 
@@ -115,33 +116,33 @@ class Forked:
                 return job
         return None
 
-    def _take(self, worker: _Worker) -> None:
+    def _receive(self, worker: _Worker) -> None:
         try:
             answer: Answer = pickle.loads(worker.pipe.recv_bytes())  # noqa: S301 - from our own process
         except (EOFError, OSError):
             self._handle_crash(worker)
             return
         worker.job = None
-        self._deaths.pop(answer.serial, None)
+        self._crashes.pop(answer.serial, None)
         if answer.context is not None:
             self._contexts.keep(answer.context)
         self._done.append(answer)
 
     def _handle_crash(self, worker: _Worker) -> None:
-        """Queue a dead worker's job again; it is answered with an error if it has cost too many."""
+        """Requeue a crashed worker's job, or fail the job if it has crashed too many workers."""
         assert worker.job is not None
         job, worker.job = worker.job, None
         worker.pipe.close()
-        self._deaths[job.serial] = self._deaths.get(job.serial, 0) + 1
-        if self._deaths[job.serial] < MOST_DEATHS:
+        self._crashes[job.serial] = self._crashes.get(job.serial, 0) + 1
+        if self._crashes[job.serial] < MOST_DEATHS:
             self._queue.appendleft(job)
         else:
-            self._done.append(crashed(job, f"{MOST_DEATHS} worker processes ended in the middle of this message"))
+            self._done.append(crashed(job, f"{MOST_DEATHS} worker processes crashed while handling this message"))
 
 
 @dataclasses.dataclass(slots=True)
-class _Held:
-    """Data that a worker has; it is kept here too, so that its ``id`` stays its own."""
+class _CacheEntry:
+    """Data in a worker's cache. The reference prevents its ``id`` from being reused."""
 
     number: int
     data: bytes
@@ -149,71 +150,71 @@ class _Held:
 
 
 class _Worker:
-    """Our side of a worker: its pipe, its job, and which data it has."""
+    """The parent's handle on a worker: its pipe, its current job and the contents of its cache."""
 
     def __init__(self, pid: int, pipe: Connection) -> None:
         self.pid = pid
         self.pipe = pipe
         self.job: Job | None = None
-        self._held: dict[int, _Held] = {}
-        self._given = 0
+        self._cache: dict[int, _CacheEntry] = {}
+        self._jobs_sent = 0
         self._numbers = 0
 
-    def give(self, job: Job, context: Context) -> None:
-        """Send a job; what the worker has already is named instead."""
+    def send_job(self, job: Job, context: Context) -> None:
+        """Send a job, replacing data that the worker has cached with cache keys."""
         self.job = job
-        self._given += 1
-        old = [key for key, held in self._held.items() if held.used < self._given - REMEMBERED]
-        forgotten = [self._held.pop(key).number for key in old]
+        self._jobs_sent += 1
+        old = [key for key, held in self._cache.items() if held.used < self._jobs_sent - REMEMBERED]
+        evicted = [self._cache.pop(key).number for key in old]
         new: dict[int, bytes] = {}
         packed = io.BytesIO()
-        _Pickler(packed, lambda data: self._name(data, new)).dump((job, context))
-        self.pipe.send((forgotten, list(new)))
+        _Pickler(packed, lambda data: self._cache_key(data, new)).dump((job, context))
+        self.pipe.send((evicted, list(new)))
         for data in new.values():
             self.pipe.send_bytes(data)
         self.pipe.send_bytes(packed.getbuffer())
 
-    def _name(self, data: bytes, new: dict[int, bytes]) -> int:
-        """A number for data; it is put among the new, too, if the worker doesn't have it."""
-        held = self._held.get(id(data))
+    def _cache_key(self, data: bytes, new: dict[int, bytes]) -> int:
+        """Return the cache key for data, and add the data to ``new`` if the worker does not have it."""
+        held = self._cache.get(id(data))
         if held is None:
             self._numbers += 1
-            held = self._held[id(data)] = _Held(self._numbers, data, self._given)
+            held = self._cache[id(data)] = _CacheEntry(self._numbers, data, self._jobs_sent)
             new[held.number] = data
-        held.used = self._given
+        held.used = self._jobs_sent
         return held.number
 
 
 class _Pickler(pickle.Pickler):
-    """Lets data be named."""
+    """Pickles large byte strings as cache keys."""
 
     def __init__(self, file: io.BytesIO, name: Callable[[bytes], int]) -> None:
         super().__init__(file, protocol=5)
-        self._name = name
+        self._cache_key = name
 
     def persistent_id(self, obj: object) -> int | None:
-        """The name of large data; ``None`` for all else."""
-        return self._name(obj) if type(obj) is bytes and len(obj) >= SMALL_BYTES else None
+        """Return the cache key for large data, and ``None`` for anything else."""
+        return self._cache_key(obj) if type(obj) is bytes and len(obj) >= SMALL_BYTES else None
 
 
 class _Unpickler(pickle.Unpickler):
-    """The worker's side of it."""
+    """Resolves cache keys in the worker."""
 
     def __init__(self, packed: bytes, held: Mapping[int, bytes]) -> None:
         super().__init__(io.BytesIO(packed))
-        self._held = held
+        self._cache = held
 
     def persistent_load(self, number: int) -> bytes:
-        """The data of that name."""
-        return self._held[number]
+        """Return the cached data."""
+        return self._cache[number]
 
 
 def _serve(client: Client, pipe: Connection) -> None:
     """Answer jobs until the pipe closes."""
     held: dict[int, bytes] = {}
     while True:
-        forgotten, new = pipe.recv()
-        for number in forgotten:
+        evicted, new = pipe.recv()
+        for number in evicted:
             del held[number]
         for number in new:
             held[number] = pipe.recv_bytes()

@@ -1,4 +1,4 @@
-"""Flower's Grid inside one process: what a ServerApp sends is run by nodes of this computer."""
+"""A Flower ``Grid`` that delivers a ServerApp's messages to simulated nodes. ``flower.run`` creates one per run."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ from simulations.engine.flower.records import own_message
 from simulations.engine.flower.turn import put_back
 
 PULL_S = 1.0
-"""How long ``pull_messages`` works, or waits for workers, if nothing is there: an app has a deadline of its own."""
+"""Maximum time that ``pull_messages`` blocks without a reply, so that an app can enforce its own deadline."""
 
 INTERRUPTED_S = 0.5
-"""How long to wait for workers in one piece; in a notebook, Ctrl-C reaches us between two."""
+"""Longest uninterrupted wait for workers. In a notebook, Ctrl-C is delivered only between waits."""
 
 log = logging.getLogger("flwr")
 
 
 class Carrier(Protocol):
-    """Has jobs answered: one after the other (``here``), or by workers (``forked``)."""
+    """Executes jobs, either in this process (``sequential``) or in workers (``forked``)."""
 
     def submit(self, job: Job) -> None:
-        """Take a job; jobs of one node are answered in this order."""
+        """Queue a job. The jobs of one node run in submission order."""
         ...
 
     def advance(self, timeout_s: float | None) -> list[Answer]:
-        """Get on with the jobs for about this long, until there is an answer at least."""
+        """Process jobs until there is a result, or for about ``timeout_s``."""
         ...
 
     def close(self) -> None:
-        """End what was started."""
+        """Stop all work and release resources."""
         ...
 
 
@@ -63,21 +63,21 @@ class InProcessGrid(Grid):
     Args:
         run: The run.
         node_ids: All nodes, in the order of their partitions.
-        carrier: What has messages answered.
+        carrier: The dispatcher that executes the messages.
 
     Guarantees:
-        What an app gets shares nothing with what another has that either can write to. ``send_and_receive`` gives
-        replies in the order of their messages, however many workers there are.
+        Apps share no mutable state through messages. ``send_and_receive`` returns replies in message order, for any
+        number of workers.
     """
 
-    def __init__(self, run: Run, node_ids: range, carrier: Carrier) -> None:
+    def __init__(self, run: Run, node_ids: range, dispatcher: Carrier) -> None:
         self._run = run
         self._node_ids = node_ids
-        self._carrier = carrier
+        self._dispatcher = dispatcher
         self._sent: dict[str, _Sent] = {}
         self._serial = 0
         self._answered = 0
-        self._told: set[tuple[str, ...]] = set()
+        self._logged_errors: set[tuple[str, ...]] = set()
         self._errors: dict[int, list[str]] = {}
 
     @property
@@ -87,7 +87,7 @@ class InProcessGrid(Grid):
 
     @property
     def errors(self) -> Mapping[int, list[str]]:
-        """Reasons of error replies by partition, in the order in which they came."""
+        """Reasons of error replies by partition, in order of arrival."""
         return self._errors
 
     def set_run(self, run: Run) -> None:
@@ -112,14 +112,14 @@ class InProcessGrid(Grid):
         return list(self._node_ids)
 
     def get_nodes(self) -> Iterator[NodeInfo]:
-        """The same with what Flower says of a node; names and locations are empty."""
+        """Return a ``NodeInfo`` for each node, with an empty name and location."""
         return (NodeInfo(node_id=node_id) for node_id in self._node_ids)
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        """Send messages; what becomes of the caller's objects afterwards doesn't matter.
+        """Send copies of the messages.
 
         Returns:
-            Their numbers, for ``pull_messages``. A message that Flower would refuse has none, and a line in the log.
+            Message IDs for ``pull_messages``. A message that Flower would reject is logged and gets no ID.
 
         Raises:
             ValueError: If a message is a reply, was delivered, or has no time to live.
@@ -137,33 +137,33 @@ class InProcessGrid(Grid):
             job.message.metadata.delivered_at = _now()
             self._serial += 1
             pushed.append(message_id)
-            self._carrier.submit(job)
+            self._dispatcher.submit(job)
         return pushed
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
-        """Replies that are there, in the order of their messages; for each that can't come any more, an error reply.
+        """Return the available replies in message order, with an error reply for each expired or unknown message.
 
-        In this process nodes work while somebody pulls; so this works for up to a second for what was asked for.
+        In-process nodes run only during a pull, so this call processes the requested messages for up to a second.
         """
         wanted = list(dict.fromkeys(message_ids))
-        self._work(wanted, time.time() + PULL_S)
+        self._run_nodes(wanted, time.time() + PULL_S)
         return [reply for message_id in wanted if (reply := self._reply(message_id)) is not None]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         """Send messages and wait for their replies.
 
         Args:
-            messages: What to send.
-            timeout: Seconds after which what isn't there is left out; it can be pulled later. In this process the
-                client whose turn it is ends its turn first.
+            messages: The messages to send.
+            timeout: Seconds after which missing replies are omitted; they can be pulled later. A client that is
+                running in this process finishes first.
         """
         message_ids = self.push_messages(messages)
         until = math.inf if timeout is None else time.time() + timeout
-        self._work(message_ids, until)
+        self._run_nodes(message_ids, until)
         return [reply for message_id in message_ids if (reply := self._reply(message_id, until)) is not None]
 
     def _problem(self, metadata: Metadata) -> str | None:
-        """Why Flower would refuse a message."""
+        """Return the reason why Flower would reject the message, if any."""
         if metadata.dst_node_id not in self._node_ids:
             return f"Invalid destination node ID for Message: {metadata.dst_node_id}"
         if metadata.src_node_id != SUPERLINK_NODE_ID:
@@ -172,8 +172,8 @@ class InProcessGrid(Grid):
             return f"Invalid run ID for Message: {metadata.run_id}"
         return "Message TTL has expired" if _expires_at(metadata) <= time.time() else None
 
-    def _work(self, message_ids: Iterable[str], until: float) -> None:
-        """Have nodes work until these messages are answered or have expired, or the time is up."""
+    def _run_nodes(self, message_ids: Iterable[str], until: float) -> None:
+        """Run nodes until these messages are answered or expired, or until the deadline."""
         waiting = {key for key in message_ids if (sent := self._sent.get(key)) and sent.reply is None}
         first_expiry = 0.0
         with put_back():
@@ -182,32 +182,32 @@ class InProcessGrid(Grid):
                     waiting = {key for key in waiting if not self._sent[key].has_expired(now)}
                     first_expiry = min((_expires_at(self._sent[key].metadata) for key in waiting), default=0.0)
                     continue
-                for answer in self._carrier.advance(min(first_expiry - now, until - now, INTERRUPTED_S)):
-                    self._settle(answer)
+                for answer in self._dispatcher.advance(min(first_expiry - now, until - now, INTERRUPTED_S)):
+                    self._store_answer(answer)
                     waiting.discard(_message_id(answer.serial))
 
-    def _settle(self, answer: Answer) -> None:
-        """Keep an answer until it is pulled; tell of an error once."""
+    def _store_answer(self, answer: Answer) -> None:
+        """Store a reply until it is pulled, and log each distinct error once."""
         self._answered += 1
         message_id = _message_id(answer.serial)
         set_id(answer.reply, f"{message_id}-reply")
         sent = self._sent.get(message_id)
-        if sent is None:  # the ServerApp was told that it has expired
+        if sent is None:  # already reported to the ServerApp as expired
             return
         sent.reply, sent.answered_at = answer.reply, time.time()
         if answer.failure:
-            partition = self._note(sent, answer.reply.error.reason or "")
-            if answer.failure.where not in self._told:
-                self._told.add(answer.failure.where)
+            partition = self._record_error(sent, answer.reply.error.reason or "")
+            if answer.failure.where not in self._logged_errors:
+                self._logged_errors.add(answer.failure.where)
                 log.error("partition %d raised (the same error of other partitions isn't shown):", partition)
                 log.error(answer.failure.text)
 
     def _reply(self, message_id: str, until: float = math.inf) -> Message | None:
-        """What a pull gives for a message: nothing yet, its reply, or SuperLink's word that there won't be one.
+        """Return a message's reply, ``None`` if it is pending, or SuperLink's error reply if it cannot arrive.
 
         Args:
-            message_id: Its number.
-            until: A reply that came later isn't there yet.
+            message_id: The message's ID.
+            until: Replies that arrived after this time count as pending.
         """
         now = time.time()
         sent = self._sent.get(message_id)
@@ -217,20 +217,20 @@ class InProcessGrid(Grid):
             return None
         del self._sent[message_id]
         if sent.has_expired(now):
-            self._note(sent, "no reply within the message's time to live")
+            self._record_error(sent, "no reply within the message's time to live")
             return self._unavailable(message_id, to=sent.metadata)
         assert sent.reply is not None
         if _expires_at(sent.reply.metadata) < now:
-            self._note(sent, "the reply's time to live was over before it was pulled")
+            self._record_error(sent, "the reply's time to live expired before it was pulled")
             return self._unavailable(message_id, REPLY_UNAVAILABLE, to=sent.metadata)
         sent.reply.metadata.delivered_at = _now()
         return sent.reply
 
     def _unavailable(self, message_id: str, code: int = UNAVAILABLE, *, to: Metadata | None = None) -> Message:
-        reason = "the message or its reply has expired, was pulled before, or never was"
+        reason = "the message or its reply has expired, was already pulled, or never existed"
         return no_reply(self._run.run_id, message_id, code, reason, to=to)
 
-    def _note(self, sent: _Sent, reason: str) -> int:
+    def _record_error(self, sent: _Sent, reason: str) -> int:
         partition = sent.metadata.dst_node_id - self._node_ids.start
         self._errors.setdefault(partition, []).append(reason)
         return partition

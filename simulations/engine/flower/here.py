@@ -1,4 +1,4 @@
-"""Clients one after the other in this process, when the ServerApp waits for them."""
+"""Dispatcher that runs a ClientApp in this process, one message at a time, while the ServerApp waits for replies."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from simulations.engine.flower.contexts import Contexts
 
 
 class Here:
-    """Runs jobs in the order in which they were given.
+    """Runs jobs in submission order.
 
     Args:
-        client: What runs them.
-        contexts: What nodes remember.
+        client: The ClientApp wrapper.
+        contexts: The nodes' contexts.
     """
 
     def __init__(self, client: Client, contexts: Contexts) -> None:
@@ -30,7 +30,7 @@ class Here:
         """Run the next job, however long it takes.
 
         Args:
-            timeout_s: Isn't looked at: a client can't be interrupted in this process.
+            timeout_s: Ignored, because a client in this process cannot be interrupted.
         """
         while self._queue:
             job = self._queue.popleft()
@@ -43,7 +43,7 @@ class Here:
         return []
 
     def close(self) -> None:
-        """Forget the jobs that nobody waited for."""
+        """Discard the pending jobs."""
         self._queue.clear()
 
 

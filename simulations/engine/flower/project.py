@@ -1,4 +1,4 @@
-"""An app from its directory: its ``pyproject.toml``, its run config, its modules loaded for as long as it runs."""
+"""Load a Flower app for simulation: read its ``pyproject.toml`` and run config, and import its modules temporarily."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fl.flower.wire import apps, moved
 from fl.flower.wire.apps import Project
 from simulations.engine.flower.sources import DEPRECATED, Use, deprecated_use, own_modules
 
-BY_RAY = "--backend ray (backend='ray' in Python) runs it as it is"
+BY_RAY = "--backend ray (backend='ray' in Python) runs it unchanged"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,9 +31,9 @@ class App:
     Attributes:
         server: Its ServerApp.
         client: Its ClientApp.
-        run_config: Flat, with the overrides in it.
-        directory: Where it was loaded from, if it was.
-        project: What its ``pyproject.toml`` says, if it has one.
+        run_config: The flattened run config, with overrides applied.
+        directory: The directory that it was loaded from, if any.
+        project: Its parsed ``pyproject.toml``, if any.
     """
 
     server: ServerApp
@@ -44,25 +44,25 @@ class App:
 
 
 def given(apps: tuple[object, object], run_config: Mapping[str, Any]) -> App:
-    """An app of two objects.
+    """Return an app for a ``(ServerApp, ClientApp)`` pair.
 
     Raises:
-        InputError: If they are something else.
+        InputError: If the objects have other types.
     """
     server, client = apps
     if not isinstance(server, ServerApp) or not isinstance(client, ClientApp):
         kinds = f"{type(server).__name__}, {type(client).__name__}"
-        raise InputError(f"an app is a ServerApp and a ClientApp, not {kinds}")
+        raise InputError(f"an app must be a ServerApp and a ClientApp, not {kinds}")
     return App(server, client, dict(run_config))
 
 
 @contextlib.contextmanager
 def loaded(directory: Path, overrides: Mapping[str, Any], *, allow_deprecated: bool = False) -> Iterator[App]:
-    """Load an app, and forget its modules at the end: the next app may have modules of the same names.
+    """Load an app, and unload its modules on exit because the next app may use the same module names.
 
     Args:
         directory: Where its ``pyproject.toml`` is.
-        overrides: Other values for keys of its run config.
+        overrides: Overrides for its run config.
         allow_deprecated: Whether it may use Flower's deprecated API.
 
     Raises:
@@ -74,14 +74,14 @@ def loaded(directory: Path, overrides: Mapping[str, Any], *, allow_deprecated: b
         project = apps.read_project(directory)
         defaults = apps.run_config(directory, {})
     except FileNotFoundError:
-        raise ConfigError(f"no pyproject.toml in {directory}", hint="give an app's directory") from None
+        raise ConfigError(f"no pyproject.toml in {directory}", hint="pass a Flower app's directory") from None
     except ValueError as err:
         raise ConfigError(f"cannot use {directory / 'pyproject.toml'}: {err}") from err
     for key, value in overrides.items():
         if key not in defaults:
             raise unknown("key of the app's run config", key, defaults)
         if not isinstance(value, bool | int | float | str):
-            raise ConfigError(f"{key} is {value!r}, must be a number, a text, true or false")
+            raise ConfigError(f"{key} is {value!r}, must be a number, a string, true or false")
     names = {reference.partition(":")[0] for reference in (project.serverapp, project.clientapp)}
     modules = own_modules(directory, *names)
     if not allow_deprecated:
@@ -95,10 +95,10 @@ def loaded(directory: Path, overrides: Mapping[str, Any], *, allow_deprecated: b
 
 
 def refuse_deprecated(app: App) -> None:
-    """Look at the objects themselves.
+    """Check that the ServerApp and ClientApp objects do not use Flower's deprecated API.
 
     Raises:
-        InputError: If one was made in the deprecated way.
+        InputError: If one of them does.
     """
     if apps.is_legacy(app.server, app.client):
         raise InputError(
@@ -129,9 +129,9 @@ def _load(reference: str, kind: type, directory: Path) -> Any:
 
 @contextlib.contextmanager
 def _modules(directory: Path, own: Iterable[str]) -> Iterator[None]:
-    """Let modules be imported from a directory, past those of the same names; then put everything back."""
-    tops = {name.partition(".")[0] for name in own}
-    aside = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in tops}
+    """Temporarily import from a directory, shadowing already imported modules of the same names."""
+    top_level = {name.partition(".")[0] for name in own}
+    shadowed = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in top_level}
     sys.path.insert(0, str(directory))
     importlib.invalidate_caches()
     try:
@@ -140,9 +140,9 @@ def _modules(directory: Path, own: Iterable[str]) -> Iterator[None]:
         with contextlib.suppress(ValueError):
             sys.path.remove(str(directory))
         for name in list(sys.modules):
-            if name.partition(".")[0] in tops or _is_below(sys.modules[name], directory):
+            if name.partition(".")[0] in top_level or _is_below(sys.modules[name], directory):
                 del sys.modules[name]
-        sys.modules.update(aside)
+        sys.modules.update(shadowed)
 
 
 def _is_below(module: object, directory: Path) -> bool:

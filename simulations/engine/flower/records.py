@@ -1,7 +1,7 @@
-"""Handing records over without serialising them: each side owns its containers, and they share the immutable bytes.
+"""Copy Flower records without serialising them, so that simulated nodes and the ServerApp share no mutable state.
 
-What an app can write to is a record's dictionary, a list in it, an ``Array``'s fields, and a message's metadata; those
-are copied. An array's data is ``bytes``, which nobody can write to, so a model of any size is passed as a reference.
+The mutable parts are copied: a record's dictionary, its lists, an ``Array``'s fields and a message's metadata. An
+array's data is immutable ``bytes``, so a model of any size is passed by reference.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from fl.flower.wire.simulation import entries, make_message
 
 
 def own_records(records: RecordDict) -> RecordDict:
-    """A copy that shares nothing which can be written to; in the time of a few dictionary copies."""
+    """Return a copy that shares no mutable state, at the cost of a few dictionary copies."""
     owned = records.copy()
     for name, record in records.items():
         mine = record.copy()
@@ -29,7 +29,7 @@ def own_records(records: RecordDict) -> RecordDict:
 
 
 def own_message(message: Message) -> Message:
-    """The same for a message, with its metadata or its error."""
+    """Return an independent copy of a message, including its metadata and error."""
     metadata = copy.copy(message.metadata)
     if message.has_error():
         return make_message(metadata, error=Error(message.error.code, message.error.reason))
@@ -37,7 +37,7 @@ def own_message(message: Message) -> Message:
 
 
 def own_context(context: Context) -> Context:
-    """The same for a context."""
+    """Return an independent copy of a context."""
     return Context(
         context.run_id,
         context.node_id,
@@ -49,7 +49,7 @@ def own_context(context: Context) -> Context:
 
 
 def _own_array(array: Any) -> Array:
-    # Past ``Array.__init__``, which looks at every argument; bytes(…) of bytes is no copy.
+    # Bypass the argument validation in ``Array.__init__``. bytes(…) does not copy a bytes object.
     owned = Array.__new__(Array)
     owned.dtype, owned.shape, owned.stype, owned.data = array.dtype, array.shape, array.stype, bytes(array.data)
     return owned

@@ -1,4 +1,4 @@
-"""What came of an app's run."""
+"""The return type of ``simulate_app``, in its own module so that importing it does not import Flower."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class AppResult:
-    """What came of an app's run.
+    """The result of a simulated Flower app.
 
     Attributes:
-        state: What the ServerApp left in its context's ``state``.
-        seconds: How long it ran, without loading it.
-        answered: Messages that nodes have answered.
-        errors: Reasons of error replies and expired messages, by the node's partition. With Ray, neither is
-            known: Flower's log has them.
+        state: The final ``state`` of the ServerApp's context.
+        seconds: Run time, excluding loading.
+        answered: Number of messages that nodes replied to.
+        errors: Reasons of error replies and expired messages, by partition. With Ray, neither this nor ``answered`` is
+            available; see Flower's log.
     """
 
     state: RecordDict
@@ -29,7 +29,7 @@ class AppResult:
 
     @property
     def metrics(self) -> dict[str, Any]:
-        """Numbers in ``state``: ``{"record.key": value}``."""
+        """The metrics in ``state``, as ``{"record.key": value}``."""
         return {
             f"{name}.{key}": value
             for name, record in self.state.metric_records.items()

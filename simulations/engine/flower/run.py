@@ -1,4 +1,4 @@
-"""One run of an app: its ServerApp in this process, its clients here, in workers, or with Ray."""
+"""Implements ``simulate_app``: the ServerApp runs in this process; clients run here, in workers or on Ray."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from simulations.engine.flower.project import App
 from simulations.engine.flower.result import AppResult
 from simulations.engine.flower.turn import put_back, seed_all
 
-_one_at_a_time = threading.Lock()  # whose messages a process makes is a fact of the whole process
+_app_lock = threading.Lock()  # Flower stores the sender's identity in a process-wide global
 
 log = logging.getLogger("flwr")
 
@@ -45,9 +45,9 @@ def run_app(
     seed: int,
     backend: str,
 ) -> AppResult:
-    """What ``simulations.app.simulate_app`` does, on the same arguments."""
+    """Run an app. See ``simulations.app.simulate_app`` for the arguments."""
     with_ray = backend == "ray"
-    with _alone(), contextlib.ExitStack() as stack:
+    with _exclusive(), contextlib.ExitStack() as stack:
         if isinstance(app, Path):
             found = stack.enter_context(project.loaded(app, run_config, allow_deprecated=with_ray))
         else:
@@ -59,8 +59,8 @@ def run_app(
 
 
 def _run(app: App, overrides: Mapping[str, Any], *, sites: int, workers: int, threads: int, seed: int) -> AppResult:
-    run = _describe(app, overrides, seed)
-    # Neither small enough to pass for a partition's number, nor a list of a million random ones.
+    run = _flower_run(app, overrides, seed)
+    # IDs are large, so that they cannot be mistaken for partition IDs, and consecutive, so that no list is needed.
     first = 2**62 + 2**40 * derive(seed, "nodes") % 2**61
     node_ids = range(first, first + sites)
     client = Client(app.client, seed, threads)
@@ -69,21 +69,21 @@ def _run(app: App, overrides: Mapping[str, Any], *, sites: int, workers: int, th
         log.warning("clients run in one process: a daemonic process cannot start workers")
         workers = 1
     if workers > 1 and _has_xla():
-        log.warning("clients run in one process: JAX or TensorFlow has started its threads, which no other would have")
+        log.warning("clients run in one process: JAX or TensorFlow has started threads that do not survive a fork")
         workers = 1
     if workers > 1 and app.directory and (held := random_state.module_generators(app.directory)):
         log.warning("clients run in one process: each worker would draw the same numbers from %s", held[0])
         workers = 1
-    carrier = Here(client, contexts) if workers == 1 else Forked(client, contexts, min(workers, sites))
-    with contextlib.closing(carrier):
-        grid = InProcessGrid(run, node_ids, carrier)
+    dispatcher = Here(client, contexts) if workers == 1 else Forked(client, contexts, min(workers, sites))
+    with contextlib.closing(dispatcher):
+        grid = InProcessGrid(run, node_ids, dispatcher)
         began = time.perf_counter()
         context = _serve(app, grid, run, seed)
     return AppResult(context.state, time.perf_counter() - began, grid.answered, grid.errors)
 
 
 def _has_xla() -> bool:
-    """Whether threads of XLA run in this process; one that is forked from it would wait for them for ever.
+    """Return whether XLA threads run in this process. A forked child would wait for them forever.
 
     JAX starts them with its first array, which many apps make when they are imported, and TensorFlow does the same.
     """
@@ -110,12 +110,12 @@ def _serve(app: App, grid: Grid, run: Run, seed: int) -> Context:
 def _run_with_ray(app: App, overrides: Mapping[str, Any], *, sites: int, workers: int, seed: int) -> AppResult:
     _check_ray()
     if app.project is None and app.run_config:
-        raise ConfigError("Ray's clients get no run config from apps given as objects", hint="give the app's directory")
+        raise ConfigError("Ray's clients get no run config from apps given as objects", hint="pass the app's directory")
     began = time.perf_counter()
     context = run_with_ray(
         (app.server, app.client),
         sites=sites,
-        run=_describe(app, overrides, seed),
+        run=_flower_run(app, overrides, seed),
         project=(app.directory, app.project) if app.directory and app.project else None,
         config=app.run_config,
         workers=workers,
@@ -131,7 +131,7 @@ def _check_ray() -> None:
         raise ConfigError("backend 'ray' needs Ray, which is not installed", hint=installing.command("ray"))
 
 
-def _describe(app: App, overrides: Mapping[str, Any], seed: int) -> Run:
+def _flower_run(app: App, overrides: Mapping[str, Any], seed: int) -> Run:
     run = Run.create_empty(derive(seed, "run"))
     if app.project:
         run.fab_id, run.fab_version = app.project.name, app.project.version
@@ -140,10 +140,10 @@ def _describe(app: App, overrides: Mapping[str, Any], seed: int) -> Run:
 
 
 @contextlib.contextmanager
-def _alone() -> Iterator[None]:
-    if not _one_at_a_time.acquire(blocking=False):
-        raise BusyError("an app is already simulated in this process", hint="start another process")
+def _exclusive() -> Iterator[None]:
+    if not _app_lock.acquire(blocking=False):
+        raise BusyError("this process is already simulating an app", hint="start another process")
     try:
         yield
     finally:
-        _one_at_a_time.release()
+        _app_lock.release()

@@ -1,4 +1,4 @@
-"""The modules of an app, read without running them: which are its own, and what deprecated parts of Flower they use."""
+"""Static analysis of a Flower app for ``project``: find the app's modules and their uses of the deprecated API."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fl.flower.wire.moved import CURRENT
 DEPRECATED = {
     "flwr.client": "ClientApp of flwr.clientapp, with functions under @app.train() and @app.evaluate()",
     "flwr.server": "ServerApp of flwr.serverapp with a function under @app.main(), and flwr.serverapp.strategy",
-    "flwr.simulation": "nothing: the simulator takes its place",
+    "flwr.simulation": "fl sim run, which needs no import",
 }
 """Packages of Flower's deprecated API, and what to use instead."""
 
@@ -25,8 +25,8 @@ class Use:
 
     Attributes:
         path: The module's file.
-        line: Where in it.
-        name: What is imported.
+        line: The line number.
+        name: The imported name.
         package: Its key in ``DEPRECATED``.
     """
 
@@ -37,11 +37,11 @@ class Use:
 
 
 def own_modules(directory: Path, *names: str) -> dict[str, Path]:
-    """Modules below a directory that some modules import, themselves included, sorted by name.
+    """Return the named modules and those that they import transitively from a directory, sorted by name.
 
     Args:
-        directory: The app's.
-        names: Modules to begin with; what isn't below the directory is left out.
+        directory: The app's directory.
+        names: The modules to start from. Modules outside the directory are skipped.
     """
     found: dict[str, Path] = {}
     waiting = list(names)
@@ -60,7 +60,7 @@ def own_modules(directory: Path, *names: str) -> dict[str, Path]:
 def deprecated_use(path: Path) -> Use | None:
     """The first use of Flower's deprecated API in a module, if there is one.
 
-    A name counts by what it is: ``flwr.server.ServerApp`` is the ServerApp of ``flwr.serverapp``.
+    Names are resolved to objects, so ``flwr.server.ServerApp``, a re-export from ``flwr.serverapp``, is accepted.
     """
     for line, name in sorted(_old_names(_parse(path))):
         return Use(path, line, name, _package(name))
@@ -68,7 +68,7 @@ def deprecated_use(path: Path) -> Use | None:
 
 
 def _parse(path: Path) -> ast.Module:
-    """The module's tree; an empty one if Python can't read it: its import will say so better."""
+    """Parse a module. Return an empty tree on a syntax error, which the import reports better."""
     try:
         return ast.parse(path.read_bytes(), filename=str(path))
     except (SyntaxError, ValueError):
@@ -84,7 +84,7 @@ def _file(directory: Path, name: str) -> Path | None:
 
 
 def _imports(tree: ast.Module, package: str) -> Iterator[tuple[int, str]]:
-    """Line and full name of all that is imported anywhere in a module; some may be no modules."""
+    """Yield the line and full name of every import in a module. Some names may not be modules."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
@@ -96,7 +96,7 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[int, str]]:
 
 
 def _old_names(tree: ast.Module) -> Iterator[tuple[int, str]]:
-    """Line and package of each name that is used of the deprecated API, and of nothing else."""
+    """Yield the line and package of each use of a name that exists only in the deprecated API."""
     bound: dict[str, str] = {}
     whole: list[tuple[int, str]] = []
     for node in ast.walk(tree):
@@ -123,7 +123,7 @@ def _old_names(tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 
 def _attributes(tree: ast.Module, bound: Mapping[str, str]) -> Iterator[tuple[int, str]]:
-    """Line and full name of what is used of imported packages: ``fl.server.ServerApp`` after ``import flwr as fl``."""
+    """Yield the line and full name of each attribute used on an imported package, such as ``fl.server.ServerApp``."""
     inner = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     for node in ast.walk(tree):
         if not isinstance(node, ast.Attribute) or id(node) in inner:
@@ -138,12 +138,12 @@ def _attributes(tree: ast.Module, bound: Mapping[str, str]) -> Iterator[tuple[in
 
 
 def _package(name: str) -> str:
-    """The deprecated package that a full name is of; empty for any other."""
+    """Return the deprecated package that a full name belongs to, or an empty string."""
     return next((package for package in DEPRECATED if f"{name}.".startswith(f"{package}.")), "")
 
 
 def _is_current(name: str) -> bool:
-    """Whether a name of a deprecated package, or what it is an attribute of, is an object of Flower's present API."""
+    """Return whether a name in a deprecated package, or its parent, is also exported by Flower's current API."""
     package = _package(name)
     value: Any = importlib.import_module(package)
     for part in name.removeprefix(f"{package}.").split("."):

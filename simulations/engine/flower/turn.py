@@ -1,9 +1,8 @@
-"""A client's turn in a process: global generators and threads as if it had the process for itself.
+"""Seed and restore global generators and torch's thread count, so that simulated clients do not affect each other.
 
-Apps draw from Python's, NumPy's and torch's global generators (``DataLoader(shuffle=True)`` does), often without a
-seed. If a generator went on where the last client left it, a result would depend on who ran before, and so on the
-number of workers. Seeding takes microseconds, but keeping what was there takes a hundred: that is done once for many
-turns.
+Apps draw from the global generators of Python, NumPy and torch (``DataLoader(shuffle=True)`` does), often without a
+seed. Without reseeding, a result would depend on which client ran before, and therefore on the number of workers.
+Seeding takes a few microseconds but saving the state takes about a hundred, so it is saved once for many messages.
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ import numpy as np
 
 
 def seed_all(seed: int, threads: int | None = None) -> None:
-    """Start the global generators from a seed; those of a GPU too, if torch uses one.
+    """Seed the global generators, including the GPU's if torch has initialised CUDA.
 
     Args:
-        seed: Of 63 bits at most.
-        threads: For torch on the CPU, whose sums depend on it; ``None`` leaves it.
+        seed: At most 63 bits.
+        threads: torch's CPU thread count, which affects floating-point sums. ``None`` leaves it unchanged.
     """
     random.seed(seed)
     np.random.seed(seed % 2**32)
-    if torch := sys.modules.get("torch"):  # an app without torch isn't made to wait for its import
+    if torch := sys.modules.get("torch"):  # do not import torch for an app that does not use it
         torch.default_generator.manual_seed(seed)
         if torch.cuda.is_initialized():
             torch.cuda.manual_seed_all(seed)
@@ -35,16 +34,16 @@ def seed_all(seed: int, threads: int | None = None) -> None:
 
 @contextlib.contextmanager
 def put_back() -> Iterator[None]:
-    """Have the generators and the threads at the end as they are now; not those of a GPU, which would have to wait."""
+    """Restore the global generators and thread count on exit, except GPU generators, which would need a sync."""
     torch = sys.modules.get("torch")
-    kept_python, kept_numpy = random.getstate(), np.random.get_state()
+    python_state, numpy_state = random.getstate(), np.random.get_state()
     if torch:
-        kept_torch, kept_threads = torch.get_rng_state(), torch.get_num_threads()
+        torch_state, threads = torch.get_rng_state(), torch.get_num_threads()
     try:
         yield
     finally:
-        random.setstate(kept_python)
-        np.random.set_state(kept_numpy)
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
         if torch:
-            torch.set_rng_state(kept_torch)
-            torch.set_num_threads(kept_threads)
+            torch.set_rng_state(torch_state)
+            torch.set_num_threads(threads)

@@ -1,6 +1,6 @@
-"""Many sites trained in one computation: their parameters stand side by side, and each step is taken for all of them.
+"""The ``vectorised`` executor: trains many sites in one batched computation, with one model copy (lane) per site.
 
-``layers`` are the batched kernels, ``program`` puts a model together from them, ``functional`` does the same for any
-model through ``torch.func``, ``lanes`` lines up the sites' examples, ``optimisers`` take the steps, and ``executor``
-is what the simulator calls.
+``layers`` has the batched kernels, and ``program`` assembles a model from them. ``functional`` handles any other model
+through ``torch.func``. ``lanes`` batches the sites' examples, ``optimisers`` applies the steps, and ``executor`` is the
+entry point for the simulator.
 """

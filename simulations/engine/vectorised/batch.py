@@ -1,4 +1,4 @@
-"""What several copies of a model are trained on in one step."""
+"""The input of one vectorised training step: a minibatch for each model copy. ``lanes`` produces these batches."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ class Batch:
     Attributes:
         inputs: ``(K, B, …)``.
         targets: ``(K, B)``.
-        weights: Each example's part in its copy's mean, ``(K, B)``, 0 for padding; one number where there is none.
-        counts: How many of each copy's examples are none of the padding.
-        generators: Each copy's random numbers, if the model draws some.
-        class_weights: How much an example of each class counts in the loss, ``(C,)``, if they don't count alike.
+        weights: Each example's weight in its copy's mean, ``(K, B)``, with 0 for padding; a scalar without padding.
+        counts: Each copy's number of examples, excluding padding.
+        generators: Each copy's random generator, if the model needs one.
+        class_weights: Loss weight per class, ``(C,)``, or ``None`` for equal weights.
     """
 
     __slots__ = ("class_weights", "counts", "generators", "inputs", "targets", "weights")
@@ -36,5 +36,5 @@ class Batch:
 
     @property
     def in_loss(self) -> Tensor | float:
-        """Each example's part in its copy's loss, in the form of ``weights``."""
+        """Each example's weight in its copy's loss, including class weights."""
         return self.weights if self.class_weights is None else self.weights * self.class_weights[self.targets]

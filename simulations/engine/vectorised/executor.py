@@ -1,4 +1,4 @@
-"""The sites of a group trained side by side: see ``simulations.engine.work.Executor``."""
+"""Entry point of the vectorised engine: an ``Executor`` that trains a group of sites in one batched computation."""
 
 from __future__ import annotations
 
@@ -41,66 +41,64 @@ from simulations.engine.work import BLOCK, Executor, Job, Model, groups
 log = logging.getLogger(__name__)
 
 COPIES_BYTES = 16 << 20
-"""What the parameters, gradients and optimiser states of all copies may take on a CPU: memory stays flat, whatever
-the cohort."""
+"""CPU memory budget for the parameters, gradients and optimiser state of all copies, whatever the cohort size."""
 
 GPU_SHARE = 0.25
-"""The same as a share of a GPU's memory."""
+"""The corresponding budget on a GPU, as a fraction of its free memory."""
 
 EXAMPLES_BYTES = 256 << 20
-"""What kept examples may take on a CPU."""
+"""CPU memory budget for cached examples."""
 
 TRIM_BYTES = 128 << 20
-"""After so many bytes of updates, what is free is given back. They leave no gaps, as they are made where those before
-them were; but what else comes and goes does."""
+"""The heap is trimmed after this many bytes of updates. Updates reuse their buffers, but other allocations fragment
+the heap."""
 
 TOLERANCE = 1e-4
-"""How far an update may be from the sequential one, as a share of its length (L2): only the order of sums differs."""
+"""Maximum distance from the sequential update, relative to its L2 norm. Only the summation order differs."""
 
 VECTORS, VECTORS_NATIVE = 5, 3
-"""Vectors of the parameters' size a copy: values, gradients, two of the optimiser, the update; and of the native
-function, which has all but the update once a thread."""
+"""Model-sized vectors per copy: values, gradients, two optimiser states and the update. Native kernels need fewer,
+because they allocate all but the update once per thread."""
 
 
 class Vectorised:
-    """Trains the sites of a group side by side.
+    """Trains a group of sites in one batched computation.
 
-    Its updates equal those of the sequential path but for the order in which float32 sums are added: their distance
-    is below ``TOLERANCE`` of their length (L2), unless training is so unstable that differences of rounding grow from
-    step to step, as they then do between two computers, too. What cannot be done side by side (a site whose data cannot
-    be read, a phase other than training) goes the sequential way.
+    Updates differ from sequential ones only in the order of float32 sums, by less than ``TOLERANCE`` of their L2 norm.
+    The exception is unstable training, which amplifies rounding errors, as it also does between two machines. Sites
+    whose data cannot be read, and phases other than training, fall back to the sequential executor.
 
     Args:
-        task: What is learned.
-        training: How.
-        trained_by: What computes the steps.
-        alone: The sequential way.
-        width: How many sites side by side at most.
+        task: The learning task.
+        training: Local training hyperparameters.
+        trained_by: The program that computes the gradients.
+        sequential: The sequential executor.
+        width: Maximum number of sites per group.
 
     Attributes:
-        width: How many sites side by side at most: fewer than was asked for once memory ran out.
-        program: What computes the steps.
-        threads: How many may train sites that have nothing in common; it changes no bit.
-        problem: Why some sites could not be trained side by side, if that happened.
+        width: Maximum number of sites per group; halved whenever memory runs out.
+        program: The program that computes the gradients.
+        threads: Number of threads for native kernels. It does not affect the result.
+        problem: The reason why some sites fell back to sequential training, if any did.
         is_on_trial: Whether the caller reports ``problem``, so that it is not logged here.
     """
 
     def __init__(
-        self, task: Task, training: TrainingConfig, trained_by: Program, alone: Executor, *, width: int
+        self, task: Task, training: TrainingConfig, trained_by: Program, sequential: Executor, *, width: int
     ) -> None:
-        self._task, self._training, self._alone = task, training, alone
+        self._task, self._training, self._sequential = task, training, sequential
         self._device = choose(training.device)
         self.program, self.width = trained_by, width
         self._precision = choose_precision(training.precision, self._device)
-        self._shelf = Shelf(
+        self._example_cache = Shelf(
             task,
             self._device,
             is_channels_last=trained_by.is_channels_last,
             limit_bytes=EXAMPLES_BYTES if self._device.type == "cpu" else _gpu_bytes(self._device),
         )
-        self._rooms: dict[int, Parameters] = {}
-        self._gaps = Gaps(TRIM_BYTES)
-        self._helpers: ThreadPoolExecutor | None = None
+        self._buffers: dict[int, Parameters] = {}
+        self._trimmer = Gaps(TRIM_BYTES)
+        self._thread_pool: ThreadPoolExecutor | None = None
         self.threads = 1
         if self._device.type == "cpu":
             keep()
@@ -110,53 +108,53 @@ class Vectorised:
 
     @property
     def name(self) -> str:
-        """For the log."""
+        """The executor's description in the log."""
         return f"vectorised, {self.width} sites at once ({self.program.name})"
 
     @property
     def chunk(self) -> int:
-        """As ``Executor`` says."""
+        """See ``Executor``."""
         return BLOCK * self.width
 
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
-        """As ``Executor`` says."""
+        """See ``Executor``."""
         if model is None or not jobs or jobs[0].request.phase != "train" or self._is_abandoned:
-            yield from self._alone.execute(jobs, model)
+            yield from self._sequential.execute(jobs, model)
             return
         waiting = deque(groups(jobs, self.width))
         while waiting:
             some = waiting.popleft()
-            self._gaps.left(len(some) * model.layout.size_bytes)
+            self._trimmer.left(len(some) * model.layout.size_bytes)
             try:
                 with _threads(self._training.cpu_threads):
                     replies = self._train(some, model)
             except torch.OutOfMemoryError:
                 if self.width == 1:
-                    replies = _kept(self._alone.execute(some, model))
+                    replies = _copied(self._sequential.execute(some, model))
                 else:
                     self.width = max(1, self.width // 2)
-                    self._rooms.clear()
-                    log.warning("out of memory on the GPU: from now on %d sites side by side", self.width)
+                    self._buffers.clear()
+                    log.warning("out of memory on the GPU; reducing the width to %d sites", self.width)
                     left = [job for group in (some, *waiting) for job in group]
                     waiting = deque(groups(left, self.width))
                     continue
-            except Exception as err:  # what a user's task raises; alone, each site says so for itself
-                self._note(err)
-                replies = _kept(self._alone.execute(some, model))
+            except Exception as err:  # raised by the task; each site reports its own error sequentially
+                self._record_problem(err)
+                replies = _copied(self._sequential.execute(some, model))
             yield from replies
 
     def close(self) -> None:
-        """Nothing was started; what was kept for the next time is forgotten."""
-        self._rooms.clear()
-        self._shelf.clear()
-        if self._helpers:
-            self._helpers.shutdown()
-            self._helpers = None
+        """Release the cached buffers and examples, and stop the helper threads."""
+        self._buffers.clear()
+        self._example_cache.clear()
+        if self._thread_pool:
+            self._thread_pool.shutdown()
+            self._thread_pool = None
 
-    def _note(self, err: Exception) -> None:
+    def _record_problem(self, err: Exception) -> None:
         """Record and log the first reason for training sites sequentially."""
         if self.problem is None:
-            # A run's journal keeps it. What torch's vmap says is about the model's code.
+            # The reason is stored in the journal. vmap errors describe the model's code, so they need no redaction.
             is_vmap = isinstance(err, RuntimeError) and str(err).startswith("vmap:")
             self.problem = disclosure.private(err)[:200] if is_vmap else disclosure.public(err)
             level = (
@@ -164,13 +162,13 @@ class Vectorised:
                 if self.is_on_trial and (is_vmap or isinstance(err, UnsupportedError))
                 else logging.WARNING
             )
-            log.log(level, "sites cannot be trained side by side (%s), so one after the other", disclosure.private(err))
+            log.log(level, "cannot vectorise (%s); training the sites sequentially", disclosure.private(err))
 
     def _train(self, jobs: Sequence[Job], model: Model) -> list[Reply]:
-        """The replies of sites that are trained together."""
+        """Train a group of sites, and return their replies."""
         if self._is_abandoned:
-            return _kept(self._alone.execute(jobs, model))
-        with contextlib.nullcontext() if all(job.site in self._shelf for job in jobs) else put_back():
+            return _copied(self._sequential.execute(jobs, model))
+        with contextlib.nullcontext() if all(job.site in self._example_cache for job in jobs) else put_back():
             found = [self._examples(job) for job in jobs]
         first = next((it for it in found if it is not None), None)
         together = [
@@ -178,25 +176,25 @@ class Vectorised:
         ]
         replies: dict[str, Reply] = {}
         if together and first:
-            replies = self._side_by_side([job for job, _ in together], [it for _, it in together], model)
+            replies = self._train_batched([job for job, _ in together], [it for _, it in together], model)
         if len(together) < len(jobs):
             rest = [job for job in jobs if job.site.id not in replies]
-            replies |= {reply.site: reply for reply in _kept(self._alone.execute(rest, model))}
+            replies |= {reply.site: reply for reply in _copied(self._sequential.execute(rest, model))}
         return [replies[job.site.id] for job in jobs]
 
     def _examples(self, job: Job) -> lanes.Examples | None:
-        """A site's examples; ``None`` where they cannot be had, which it will explain itself."""
+        """Return a site's examples, or ``None`` if they cannot be loaded; the sequential fallback reports why."""
         try:
-            return self._shelf.get(job.site, job.request.seed)
+            return self._example_cache.get(job.site, job.request.seed)
         except torch.OutOfMemoryError:
             raise
         except UnsupportedError as err:
-            self._note(err)
+            self._record_problem(err)
             return None
         except Exception:
             return None
 
-    def _side_by_side(self, jobs: Sequence[Job], examples: Sequence[lanes.Examples], model: Model) -> dict[str, Reply]:
+    def _train_batched(self, jobs: Sequence[Job], examples: Sequence[lanes.Examples], model: Model) -> dict[str, Reply]:
         started_s = time.perf_counter()
         request = jobs[0].request
         training = training_in(request, self._training)
@@ -204,25 +202,25 @@ class Vectorised:
             raise UnsupportedError("the strategy changes the device or the precision", public=True)
         seeds = [seeding.derive(request.seed, job.site.id) for job in jobs]
         network, done = self.program.network, None
-        lined_up = Lanes(examples, seeds, training, self._device, network.draw if network else None)
-        start_P = self._start(model)
+        batched = Lanes(examples, seeds, training, self._device, network.draw if network else None)
+        start_P = self._initial_parameters(model)
         if network:
-            done = network.train(lined_up, start_P, training, self._on_threads)
+            done = network.train(batched, start_P, training, self._on_threads)
         if not done:
             with self._without_side_effects() if self._runs_user_code else contextlib.nullcontext():
-                done = self._step_by_step(lined_up, seeds, torch.tensor(start_P, device=self._device), training)
-        moved_KP, metrics_K = done
-        moved_KP = _spread(moved_KP, self.program.layout, model.layout)
+                done = self._train_with_torch(batched, seeds, torch.tensor(start_P, device=self._device), training)
+        updates_KP, metrics_K = done
+        updates_KP = _expand(updates_KP, self.program.layout, model.layout)
         wall_s = time.perf_counter() - started_s
-        report = self._report(training, wall_s / len(jobs), lined_up.samples / wall_s)
+        report = self._report(training, wall_s / len(jobs), batched.samples / wall_s)
         replies = {}
-        for lane, (place, metrics) in enumerate(zip(lined_up.order, metrics_K, strict=True)):
+        for lane, (place, metrics) in enumerate(zip(batched.order, metrics_K, strict=True)):
             replies[jobs[place].site.id] = Reply(
                 site=jobs[place].site.id,
                 request=jobs[place].request,
                 num_examples=examples[place].number,
                 metrics=metrics,
-                arrays=VectorArrays(model.layout, moved_KP[lane]),
+                arrays=VectorArrays(model.layout, updates_KP[lane]),
                 report=report,
                 warnings=examples[place].warnings,
                 fingerprint=examples[place].fingerprint,
@@ -249,20 +247,20 @@ class Vectorised:
             )
 
     @torch.no_grad()
-    def _step_by_step(
-        self, lined_up: Lanes, seeds: Sequence[int], start_P: Tensor, training: TrainingConfig
+    def _train_with_torch(
+        self, batched: Lanes, seeds: Sequence[int], start_P: Tensor, training: TrainingConfig
     ) -> tuple[F32, list[dict[str, float]]]:
-        """How far each lane moves, ``(K, P)``, valid until the next time; and what it measures."""
-        number = len(lined_up.order)
-        parameters = self._room(number)
+        """Return each lane's update, ``(K, P)``, valid until the next call, and its metrics."""
+        number = len(batched.order)
+        parameters = self._buffers_for(number)
         parameters.fill(start_P)
         optimiser = Optimiser(parameters, training)
         parameters.rate = training.learning_rate
         parameters.descending = self.program.descends if is_plain(training) else frozenset()
         others = len(self.program.layout.entries) - len(parameters.descending)
-        generators = [torch.Generator().manual_seed(seeds[i]) for i in lined_up.order] if self.program.draws else []
+        generators = [torch.Generator().manual_seed(seeds[i]) for i in batched.order] if self.program.draws else []
         means, weights_C = Means(self._task, number, self._device), class_weights(training, self._device)
-        for batch, is_last_K in lined_up.batches():
+        for batch, is_last_K in batched.batches():
             batch.class_weights = weights_C
             if generators:
                 batch.generators = generators[: len(batch.counts)]
@@ -274,35 +272,35 @@ class Vectorised:
         return parameters.minus(start_P), means.of_lanes()
 
     def _on_threads(self, work: Callable[[int, int], bool]) -> list[bool]:
-        """Share something out: ``work(0, n)`` here, ``work(1, n)`` and so on on helpers."""
+        """Run ``work(0, n)`` in this thread, and ``work(1, n)`` to ``work(n - 1, n)`` in helper threads."""
         number = self.threads
         if number == 1:
             return [work(0, 1)]
-        if self._helpers is None:
-            self._helpers = ThreadPoolExecutor(number - 1)
-        others = [self._helpers.submit(work, first, number) for first in range(1, number)]
+        if self._thread_pool is None:
+            self._thread_pool = ThreadPoolExecutor(number - 1)
+        others = [self._thread_pool.submit(work, first, number) for first in range(1, number)]
         return [work(0, number), *(other.result() for other in others)]
 
-    def _room(self, number: int) -> Parameters:
-        """Vectors for so many copies; those of an earlier time if there were as many: groups differ by one in size."""
-        if number not in self._rooms:
-            if len(self._rooms) == 2:
-                del self._rooms[next(iter(self._rooms))]
-            self._rooms[number] = Parameters(self.program.layout, number, self._device)
-        return self._rooms[number]
+    def _buffers_for(self, number: int) -> Parameters:
+        """Return parameter buffers for this many copies. Two sizes are cached, because group sizes differ by one."""
+        if number not in self._buffers:
+            if len(self._buffers) == 2:
+                del self._buffers[next(iter(self._buffers))]
+            self._buffers[number] = Parameters(self.program.layout, number, self._device)
+        return self._buffers[number]
 
-    def _start(self, model: Model) -> F32:
+    def _initial_parameters(self, model: Model) -> F32:
         """The trained parameters of the global model, shape ``(P,)``."""
         arrays = model.arrays()
         self.program.load(arrays)
-        mine = self.program.layout
+        layout_trained = self.program.layout
         vector_P: F32 = (
             model.vector_P
-            if mine.entries == model.layout.entries
-            else np.concatenate([arrays[name].ravel() for name, _ in mine.entries])
+            if layout_trained.entries == model.layout.entries
+            else np.concatenate([arrays[name].ravel() for name, _ in layout_trained.entries])
         )
-        if mine.size != len(vector_P):
-            raise ValueError("these parameters are not of this model")
+        if layout_trained.size != len(vector_P):
+            raise ValueError("the parameters do not match the model")
         return vector_P
 
     def _report(self, training: TrainingConfig, wall_s: float, samples_per_s: float) -> dict[str, Any]:
@@ -320,12 +318,12 @@ class Vectorised:
         return {name: getattr(report, name) for name in LoopReport.__slots__}
 
 
-def _spread(moved_KP: F32, trained: Layout, whole: Layout) -> F32:
-    """Movements of what is trained as such of the whole model, the rest of which stays where it is."""
+def _expand(updates_KP: F32, trained: Layout, whole: Layout) -> F32:
+    """Expand updates of the trainable parameters to the whole model, with zeros for the rest."""
     if trained == whole:
-        return moved_KP
-    moved = dict(_columns(moved_KP, trained))
-    everything_KP = np.zeros((len(moved_KP), whole.size), np.float32)
+        return updates_KP
+    moved = dict(_columns(updates_KP, trained))
+    everything_KP = np.zeros((len(updates_KP), whole.size), np.float32)
     for name, part_KN in _columns(everything_KP, whole):
         if name in moved:
             part_KN[:] = moved[name]
@@ -339,8 +337,8 @@ def _columns(vectors_KP: F32, layout: Layout) -> Iterator[tuple[str, F32]]:
         yield name, vectors_KP[:, at : (at := at + math.prod(shape))]
 
 
-def _kept(replies: Iterable[Reply]) -> list[Reply]:
-    """Replies whose arrays outlast the next one."""
+def _copied(replies: Iterable[Reply]) -> list[Reply]:
+    """Copy the replies' arrays, so that they stay valid after the next reply."""
     return [
         dataclasses.replace(reply, arrays=reply.arrays and {name: array.copy() for name, array in reply.arrays.items()})
         for reply in replies
@@ -348,9 +346,9 @@ def _kept(replies: Iterable[Reply]) -> list[Reply]:
 
 
 def width_for(layout_bytes: int, device: torch.device, vectors: int = VECTORS) -> int:
-    """How many copies of a model there is room for side by side, with so many vectors of its size each."""
-    room = COPIES_BYTES if device.type == "cpu" else _gpu_bytes(device)
-    return max(1, room // (vectors * max(1, layout_bytes)))
+    """Return how many model copies fit in the memory budget, with ``vectors`` model-sized vectors each."""
+    budget = COPIES_BYTES if device.type == "cpu" else _gpu_bytes(device)
+    return max(1, budget // (vectors * max(1, layout_bytes)))
 
 
 def _gpu_bytes(device: torch.device) -> int:
@@ -361,11 +359,11 @@ def _gpu_bytes(device: torch.device) -> int:
 
 @contextlib.contextmanager
 def _threads(number: int) -> Iterator[None]:
-    kept = torch.get_num_threads()
-    if kept != number:
+    previous = torch.get_num_threads()
+    if previous != number:
         torch.set_num_threads(number)
     try:
         yield
     finally:
-        if kept != number:
-            torch.set_num_threads(kept)
+        if previous != number:
+            torch.set_num_threads(previous)

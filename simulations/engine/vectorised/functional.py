@@ -1,4 +1,4 @@
-"""One training step of several copies of any model and loss, through ``torch.func``: slower than the kernels."""
+"""Fallback ``Program`` of the vectorised engine: batches any model and loss with ``torch.func``, more slowly."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from simulations.engine.vectorised.parameters import Parameters
 
 
 class Functional:
-    """See ``program.Program``.
+    """A ``Program`` that computes per-copy gradients with ``vmap``.
 
     Args:
-        task: Its model and loss may be anything that ``torch.func`` can follow.
-        device: Where it runs.
+        task: Its model and loss may be anything that ``torch.func`` can transform.
+        device: The training device.
         precision: ``bfloat16`` for automatic mixed precision.
     """
 
@@ -48,14 +48,14 @@ class Functional:
         self.name = "torch.func"
 
     def compile(self) -> None:
-        """As ``Program`` says."""
+        """See ``Program``."""
         if not self.name.endswith("compiled"):
             mode = "reduce-overhead" if self._device_type == "cuda" else None  # CUDA graphs
             self._step = torch.compile(self._step, dynamic=False, mode=mode)
             self.name += ", compiled"
 
     def load(self, arrays: Arrays) -> None:
-        """As ``Program`` says: what is not trained is in the model."""
+        """See ``Program``. Frozen parameters and buffers are loaded into the shared model."""
         if (base := base_of(arrays)) != self._base:
             self._whole.model.load_state_dict(values.load_model(self._task, arrays).state_dict())
             self._base = base
@@ -66,30 +66,30 @@ class Functional:
         return Snapshot(self._whole.model, "model", copies_bytes=0)
 
     def gradients(self, parameters: Parameters, batch: Batch) -> tuple[Tensor, Tensor]:
-        """As ``Program`` says; copies whose batches are smaller take their steps apart."""
+        """See ``Program``. Copies with different batch sizes are computed in separate calls."""
         number = len(batch.inputs)
         values = {name: parameters.value(name, number) for name, _ in self.layout.entries}
-        places = [(parameters.gradient(name, number), name) for name, _ in self.layout.entries]
+        buffers = [(parameters.gradient(name, number), name) for name, _ in self.layout.entries]
         weights = batch.class_weights
         if min(batch.counts) == max(batch.counts):
             gradients, (losses_K, outputs) = self._step(values, batch.inputs, batch.targets, weights)
-            for place, name in places:
-                place.copy_(gradients[name])
+            for buffer, name in buffers:
+                buffer.copy_(gradients[name])
             return outputs.float(), losses_K.float()
-        losses_K, whole = torch.empty(number, device=batch.inputs.device), None
+        losses_K, all_outputs = torch.empty(number, device=batch.inputs.device), None
         for count in sorted(set(batch.counts)):
-            some = torch.tensor([k for k in range(number) if batch.counts[k] == count], device=batch.inputs.device)
-            mine = {name: value[some] for name, value in values.items()}
-            inputs, targets = batch.inputs[some, :count], batch.targets[some, :count]
-            gradients, (losses, outputs) = self._step(mine, inputs, targets, weights)
-            for place, name in places:
-                place[some] = gradients[name]
-            losses_K[some] = losses.float()
-            if whole is None:
-                whole = torch.zeros((*batch.targets.shape[:2], *outputs.shape[2:]), device=losses_K.device)
-            whole[some, :count] = outputs.float()
-        assert whole is not None
-        return whole, losses_K
+            lanes = torch.tensor([k for k in range(number) if batch.counts[k] == count], device=batch.inputs.device)
+            subset_values = {name: value[lanes] for name, value in values.items()}
+            inputs, targets = batch.inputs[lanes, :count], batch.targets[lanes, :count]
+            gradients, (losses, outputs) = self._step(subset_values, inputs, targets, weights)
+            for buffer, name in buffers:
+                buffer[lanes] = gradients[name]
+            losses_K[lanes] = losses.float()
+            if all_outputs is None:
+                all_outputs = torch.zeros((*batch.targets.shape[:2], *outputs.shape[2:]), device=losses_K.device)
+            all_outputs[lanes, :count] = outputs.float()
+        assert all_outputs is not None
+        return all_outputs, losses_K
 
     def _loss(
         self, values: dict[str, Tensor], inputs: Tensor, targets: Tensor, class_weights: Tensor | None
@@ -99,12 +99,12 @@ class Functional:
             loss = functional_call(self._whole, prefixed, (inputs, targets, class_weights))
         outputs, self._whole.outputs = self._whole.outputs, None  # traced code must leave none of its tensors behind
         if not isinstance(outputs, Tensor):
-            raise TaskError("the loss does not call the model as a whole, or it gives more than one tensor")
+            raise TaskError("the loss does not call the model as a whole, or the model returns more than one tensor")
         return loss, outputs.detach()
 
 
 class _Loss(nn.Module):
-    """A task's loss as a module, which remembers what the model gave."""
+    """Wraps a task's loss as a module, and captures the model's output."""
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         super().__init__()

@@ -1,4 +1,7 @@
-"""Where a network's numbers lie for the native function: its layers as a table, made for one shape of examples."""
+"""Memory layout for the native kernels: a table of a network's layers and offsets, for one input shape.
+
+``network`` calls ``geometry``, and passes the result to ``native.train``. All sizes and offsets count float32 values.
+"""
 
 from __future__ import annotations
 
@@ -17,39 +20,39 @@ from fl.arrays import I64
 Pair = tuple[int, int]
 
 
-def _whole(*names: str) -> list[tuple[str, type]]:
+def _int_fields(*names: str) -> list[tuple[str, type]]:
     return [(name, np.int64) for name in names]
 
 
 SPARE = 32
-"""Numbers behind what a site needs: whole registers are read."""
+"""Padding after each buffer, because the kernels read whole vector registers."""
 
 LINE = 16
-"""Numbers in a line of a processor's cache, with which each part of a site's memory begins."""
+"""Values per cache line. Each buffer starts on a cache line."""
 
-PRODUCT = np.dtype(_whole("places", "rows", "a_segment", "a_step", "b_segment", "b_step", "segments", "length"))
-"""A layer's part in ``products.multiply``; ``places`` is where the rows of its left factor stand in a table."""
+PRODUCT = np.dtype(_int_fields("places", "rows", "a_segment", "a_step", "b_segment", "b_step", "segments", "length"))
+"""A layer's arguments to ``products.multiply``. ``places`` is its offset in the table of left-operand row offsets."""
 
 LAYER = np.dtype([
-    ("forward", PRODUCT),  # what goes out: what came in times the weight
-    ("back", PRODUCT),  # the gradient of what came in: that of what goes out times the turned weight
-    ("gradient", PRODUCT),  # that of the weight: what came in times the gradient of what goes out
-    # Where the weight begins in a site's vector, its size as three factors, and whether a bias follows it.
-    *_whole("weight", "pixels", "channels", "outputs", "has_bias"),
-    # Whether a batch is one picture; what is behind the products, and how many rows and columns of ``row`` that leaves.
-    *_whole("is_joint", "is_rectified", "is_pooled", "high", "wide", "row"),
-    # What comes in, with zeros around it: where, how much of an example, its first number, its rows and their length.
-    *_whole("x", "x_size", "x_first", "x_row", "x_length"),
-    # What goes out, which is what comes into the next layer.
-    *_whole("y", "y_size", "y_first", "y_row"),
-    # How many numbers a picture leaves, and where it stands which of four each is; its gradient, with zeros around it.
-    *_whole("left", "largest", "dy_size", "dy_first"),
+    ("forward", PRODUCT),  # output = input × weight
+    ("back", PRODUCT),  # input gradient = output gradient × transposed weight
+    ("gradient", PRODUCT),  # weight gradient = input × output gradient
+    # The weight's offset in a site's vector, its size as three factors, and whether a bias follows it.
+    *_int_fields("weight", "pixels", "channels", "outputs", "has_bias"),
+    # Whether the layer is linear, has a ReLU and has pooling; the output's height and width; the width before pooling.
+    *_int_fields("is_linear", "is_rectified", "is_pooled", "high", "wide", "row"),
+    # The zero-padded input: buffer offset, size per example, offset of the first value, row stride and row length.
+    *_int_fields("x", "x_size", "x_first", "x_row", "x_length"),
+    # The same for the output, which is the next layer's input.
+    *_int_fields("y", "y_size", "y_first", "y_row"),
+    # Output values per image, and the offset of their pooling indices; the zero-padded gradient's size and first value.
+    *_int_fields("left", "largest", "dy_size", "dy_first"),
 ])  # fmt: skip
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Part:
-    """A layer with parameters, and what is behind it: a ReLU, the largest of each 2 × 2, or both."""
+    """A trainable layer, optionally followed by a ReLU, 2 × 2 max pooling, or both."""
 
     module: nn.Linear | nn.Conv2d
     is_rectified: bool = False
@@ -58,15 +61,15 @@ class Part:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Geometry:
-    """A network for the native function.
+    """The memory layout of a network for the native kernels.
 
     Attributes:
         layers: Of type ``LAYER``.
-        places: Where the rows of left factors begin.
-        order_P: In which place of a site's vector each of torch's parameters stands.
-        begins: Where each part of a site's memory does: those of ``native.Memory``, the parameters it starts with, as
-            they are and their velocity; and the end of all.
-        largest: How many numbers ``native.Memory.largest`` has.
+        places: Row offsets of the left operands.
+        order_P: The index of each of torch's parameters in a site's vector.
+        begins: Buffer offsets: those of ``native.Memory``, then the initial parameters, the current parameters, the
+            velocity, and the total size.
+        largest: The size of ``native.Memory.largest``.
     """
 
     layers: npt.NDArray[Any]
@@ -77,17 +80,17 @@ class Geometry:
 
 
 def geometry(parts: Sequence[Part], shape: Sequence[int], batch: int) -> Geometry | None:
-    """Where everything lies.
+    """Compute a network's memory layout.
 
     Args:
         parts: The layers.
-        shape: Of an example: ``(height, width, channels)``, or anything where the first layer is linear.
-        batch: Examples at once, at most.
+        shape: An example's shape: ``(height, width, channels)``, or any shape if the first layer is linear.
+        batch: Maximum batch size.
 
     Returns:
-        ``None`` if these are no examples for these layers.
+        The layout, or ``None`` if the shape does not fit the layers.
     """
-    layers, table, order = np.zeros(len(parts), LAYER), _Places(), []
+    layers, table, order = np.zeros(len(parts), LAYER), _OffsetTable(), []
     parameters = x = largest = 0
     most = np.zeros(5, np.int64)
     for it, part in zip(layers, parts, strict=True):
@@ -95,27 +98,27 @@ def geometry(parts: Sequence[Part], shape: Sequence[int], batch: int) -> Geometr
         if grid is None:
             return None
         grid.describe(it, table)
-        pictures = 1 if it["is_joint"] else batch
+        images = 1 if it["is_linear"] else batch
         it["weight"], it["x"], it["largest"] = parameters, x, largest
         order += [parameters + places for places in _order(part.module, shape)]
         parameters += sum(map(len, order[-1 - it["has_bias"] :]))
         x += batch * it["x_size"]
-        largest += pictures * it["left"]
+        largest += images * it["left"]
         most = np.maximum(most, [
             grid.rows * grid.row * grid.outputs, it["dy_size"],
-            max(pictures * it["left"], batch * math.prod(shape)),
-            grid.channels * (batch if it["is_joint"] else math.prod(grid.kernel) * grid.outputs),
+            max(images * it["left"], batch * math.prod(shape)),
+            grid.channels * (batch if it["is_linear"] else math.prod(grid.kernel) * grid.outputs),
             grid.outputs,
         ])  # fmt: skip
-        shape = (grid.outputs,) if it["is_joint"] else (int(it["high"]), int(it["wide"]), grid.outputs)
+        shape = (grid.outputs,) if it["is_linear"] else (int(it["high"]), int(it["wide"]), grid.outputs)
     for it, following in itertools.pairwise(layers):
         for name in ("", "_size", "_first"):
             it["y" + name] = following["x" + name]
-        it["y_row"] = it["wide"] * it["outputs"] if following["is_joint"] else following["x_row"]
+        it["y_row"] = it["wide"] * it["outputs"] if following["is_linear"] else following["x_row"]
     layers[-1]["y"], layers[-1]["y_size"] = x, shape[-1]
-    products, gradients, of_batch, turned, of_bias = most.tolist()
+    products, gradients, of_batch, transposed, of_bias = most.tolist()
     sizes = (
-        x + batch * shape[-1], products, gradients, turned, of_bias, of_bias, of_batch, of_batch,
+        x + batch * shape[-1], products, gradients, transposed, of_bias, of_bias, of_batch, of_batch,
         parameters, parameters, parameters,
     )  # fmt: skip
     begins = np.cumsum([0, *(-(-(size + SPARE) // LINE) * LINE for size in sizes)])
@@ -124,7 +127,7 @@ def geometry(parts: Sequence[Part], shape: Sequence[int], batch: int) -> Geometr
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Grid:
-    """A layer as a convolution: ``rows`` × ``row`` are its products."""
+    """A layer expressed as a convolution with ``rows`` × ``row`` output positions."""
 
     part: Part
     high: int
@@ -143,7 +146,7 @@ class _Grid:
         if isinstance(module, nn.Linear):
             if math.prod(shape) != module.in_features:
                 return None
-            # A batch is one picture of single pixels, each of which has all that there is of an example.
+            # Treat the batch as one image with a pixel per example, whose channels are the example's features.
             return cls(part, 1, batch, module.in_features, module.out_features, 1, batch)
         if len(shape) != 3 or shape[2] != module.in_channels:
             return None
@@ -157,19 +160,19 @@ class _Grid:
             return None
         return cls(part, high, wide, channels, module.out_channels, rows, row, kernel, stride, padding)
 
-    def describe(self, it: Any, table: _Places) -> None:
-        """Write what hangs on nothing but the layer itself."""
+    def describe(self, it: Any, table: _OffsetTable) -> None:
+        """Fill in the fields of a ``LAYER`` record that do not depend on other layers."""
         (height, width), (down, across), (above, before) = self.kernel, self.stride, self.padding
         channels, outputs, pooled = self.channels, self.outputs, 1 + self.part.is_pooled
-        is_joint = isinstance(self.part.module, nn.Linear)
+        is_linear = isinstance(self.part.module, nn.Linear)
         x_row, length = (self.wide + 2 * before) * channels, width * channels
         dy_row = (self.wide + width - 1) * outputs
         it["forward"] = (
             *table.add((self.rows, down * x_row), (self.row, across * channels)),
             x_row, 1, length * outputs, outputs, height, length,
         )  # fmt: skip
-        # Of a linear layer the other way round: the weight times the gradients of a batch.
-        steps = [(channels, outputs)] if is_joint else [(self.high, dy_row), (self.wide, outputs)]
+        # A linear layer swaps the operands: the weight times the batch's gradients.
+        steps = [(channels, outputs)] if is_linear else [(self.high, dy_row), (self.wide, outputs)]
         it["back"] = (
             *table.add(*steps), dy_row, 1, width * outputs * channels, channels, height, width * outputs
         )  # fmt: skip
@@ -182,16 +185,16 @@ class _Grid:
             "channels": channels,
             "outputs": outputs,
             "has_bias": self.part.module.bias is not None,
-            "is_joint": is_joint,
+            "is_linear": is_linear,
             "is_rectified": self.part.is_rectified,
             "is_pooled": self.part.is_pooled,
             "high": self.rows // pooled,
             "wide": self.row // pooled,
             "row": self.row,
-            "x_size": channels if is_joint else (self.high + 2 * above) * x_row,
+            "x_size": channels if is_linear else (self.high + 2 * above) * x_row,
             "x_first": above * x_row + before * channels,
-            "x_row": channels if is_joint else x_row,
-            "x_length": channels if is_joint else self.wide * channels,
+            "x_row": channels if is_linear else x_row,
+            "x_length": channels if is_linear else self.wide * channels,
             "left": (self.rows // pooled) * (self.row // pooled) * outputs,
             "dy_size": (self.high + height - 1) * dy_row,
             "dy_first": (height - 1 - above) * dy_row + (width - 1 - before) * outputs,
@@ -199,14 +202,14 @@ class _Grid:
             it[name] = value
 
 
-class _Places:
-    """The table of places, as it grows."""
+class _OffsetTable:
+    """Builds the table of row offsets."""
 
     def __init__(self) -> None:
         self.parts: list[I64] = []
 
     def add(self, *steps: Pair) -> Pair:
-        """Every sum of multiples, fewer than so many, of these steps: where they begin, and how many they are."""
+        """Append the offsets of a strided grid of ``(count, stride)`` axes. Return their start and count."""
         found = np.zeros(1, np.int64)
         for number, step in steps:
             found = np.add.outer(found, np.arange(number) * step).ravel()
@@ -215,10 +218,10 @@ class _Places:
 
 
 def _order(module: nn.Linear | nn.Conv2d, shape: Sequence[int]) -> list[I64]:
-    """Where torch has the numbers of a weight as ``(height, width, in, out)``, and those of its bias."""
+    """Return torch's indices of a weight in ``(height, width, in, out)`` order, and those of its bias."""
     size = module.weight.numel()
     of_torch = np.arange(size)
-    if isinstance(module, nn.Linear) and len(shape) == 3:  # torch flattens pictures with their channels first
+    if isinstance(module, nn.Linear) and len(shape) == 3:  # torch flattens images channels first
         of_torch = of_torch.reshape(len(module.weight), shape[2], *shape[:2])
     else:
         of_torch = of_torch.reshape(*module.weight.shape[:2], -1, 1)

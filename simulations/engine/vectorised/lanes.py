@@ -1,7 +1,7 @@
-"""The examples of several sites lined up for training side by side: which ones each takes in each step.
+"""Batch the examples of several sites for the vectorised executor. A lane is one site's copy of the model.
 
-The order of a site's examples is that of ``fl.tasks.trainer.loop``: drawn from the site's own seed, epoch after epoch.
-Lanes are sorted by how many steps they have, so that those which still train are always the first ones.
+A site's examples are shuffled exactly as in ``fl.tasks.trainer.loop``: from the site's own seed, once per epoch. Lanes
+are sorted by descending step count, so that the lanes that are still training always form a prefix.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ from simulations.engine.vectorised.randomness import call_seeded
 from simulations.engine.vectorised.support import UnsupportedError
 
 AT_ONCE_BYTES = 16 << 20
-"""Batches that are smaller than this together are gathered once for all steps."""
+"""If the batches of all steps total less than this, they are gathered in one operation."""
 
 
 Draw = Callable[[Sequence[int], int, int], I64]
-"""See ``drawn_by_torch``."""
+"""Generates example orders; see ``torch_permutations``."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Examples:
-    """What a site trains on.
+    """A site's training examples.
 
     Attributes:
-        inputs: ``(N, …)``; of pictures, the channels may be last in memory.
+        inputs: ``(N, …)``. Images may be channels-last in memory.
         targets: ``(N, …)``.
-        warnings: About the data, as ``Worker.answer`` reports them.
-        fingerprint: Likewise.
-        kind: Shapes and types of one of them: sites side by side have the same.
-        number: How many they are, N.
+        warnings: Data warnings, as ``Worker.answer`` reports them.
+        fingerprint: The data fingerprint, as ``Worker.answer`` reports it.
+        kind: The shapes and dtypes of one example, which must match within a group of sites.
+        number: The number of examples, N.
     """
 
     inputs: Tensor
@@ -67,50 +67,50 @@ class Examples:
 
     @property
     def size_bytes(self) -> int:
-        """Memory that they take."""
+        """Memory used by the tensors."""
         return self.inputs.nbytes + self.targets.nbytes
 
 
 class Shelf:
-    """The examples of the sites that trained last, on the device, as long as there is room.
+    """An LRU cache of the sites' examples on the training device.
 
     Args:
-        task: Gives them.
-        device: Where they are kept.
-        is_channels_last: Whether pictures are kept with their channels last in memory.
-        limit_bytes: Room.
+        task: Provides the examples.
+        device: The device that holds them.
+        is_channels_last: Whether images are stored channels-last.
+        limit_bytes: The cache's capacity.
     """
 
     def __init__(self, task: Task, device: torch.device, *, is_channels_last: bool, limit_bytes: int) -> None:
         self._task, self._device = task, device
         self._is_channels_last, self._limit_bytes = is_channels_last, limit_bytes
-        self._kept: OrderedDict[str, Examples] = OrderedDict()
+        self._cache: OrderedDict[str, Examples] = OrderedDict()
         self._size_bytes = 0
 
     def __contains__(self, site: Site) -> bool:
-        return site.id in self._kept
+        return site.id in self._cache
 
     def get(self, site: Site, round_seed: int) -> Examples:
-        """The examples of a site; reading them reseeds the global generators.
+        """Return a site's examples. Loading them reseeds the global generators.
 
         Raises:
             TaskError: If there are none.
-            UnsupportedError: If they cannot be lined up, or change with the seed of the round.
+            UnsupportedError: If they cannot be batched, or depend on the round's seed.
         """
-        found = self._kept.get(site.id)
+        found = self._cache.get(site.id)
         if found is not None:
-            self._kept.move_to_end(site.id)
+            self._cache.move_to_end(site.id)
             return found
         found = self._read(site, seeding.derive(round_seed, site.id))
-        self._kept[site.id] = found
+        self._cache[site.id] = found
         self._size_bytes += found.size_bytes
-        while self._size_bytes > self._limit_bytes and len(self._kept) > 1:
-            self._size_bytes -= self._kept.popitem(last=False)[1].size_bytes
+        while self._size_bytes > self._limit_bytes and len(self._cache) > 1:
+            self._size_bytes -= self._cache.popitem(last=False)[1].size_bytes
         return found
 
     def clear(self) -> None:
-        """Keep none."""
-        self._kept.clear()
+        """Empty the cache."""
+        self._cache.clear()
         self._size_bytes = 0
 
     def _read(self, site: Site, seed: int) -> Examples:
@@ -127,7 +127,7 @@ class Shelf:
             with data_warnings.collect():
                 again, drawn_again = call_seeded(read, seed + 1)
             if unsupported(again) or not drawn_again.items() <= drawn.items() or not _are_equal(dataset, again):
-                raise UnsupportedError("train_data draws other random numbers in every round", public=True)
+                raise UnsupportedError("train_data draws different random numbers in every round", public=True)
         inputs, targets = (tensor.to(self._device) for tensor in dataset.tensors)  # type: ignore[attr-defined]
         if self._is_channels_last and inputs.dim() == 4:
             inputs = channels_last(inputs)
@@ -136,7 +136,7 @@ class Shelf:
 
 
 def unsupported(dataset: object) -> str | None:
-    """Why a dataset cannot be lined up with others; ``None`` if it can."""
+    """Return why a dataset cannot be batched with others, or ``None`` if it can."""
     if type(dataset) is not TensorDataset:
         return f"train_data returns a {type(dataset).__name__}, not a plain TensorDataset"
     if len(dataset.tensors) != 2:
@@ -149,26 +149,26 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 
 class Lanes:
-    """Sites side by side.
+    """The batch schedule of a group of sites, with one lane per site.
 
     Args:
-        examples: Of each site.
-        seeds: Of each site's training.
-        training: Epochs, batch size and limit.
-        device: Where the batches are wanted.
-        draw: Gives the orders of the examples.
+        examples: Each site's examples.
+        seeds: Each site's training seed.
+        training: Provides the epochs, batch size and batch limit.
+        device: The device for the batches.
+        draw: Generates the example orders.
 
     Attributes:
-        order: Which site is in which lane, shape ``(K,)``; those that have more steps come first.
-        steps: How many there are.
-        samples: How many examples are trained on altogether.
+        order: The site index of each lane, shape ``(K,)``, by descending step count.
+        steps: The largest number of steps of any lane.
+        samples: The total number of examples processed.
         inputs: All examples' inputs, shape ``(N, …)``.
         targets: Their targets, ``(N, …)``.
-        at_SKB: Which examples are in the batch of a step in a lane: the first ``counts_SK``; the rest is padding.
-        counts_SK: How many those are; 0 in lanes that have no such step.
-        last_K: How many steps a lane has.
-        per_epoch_K: How many of them in an epoch.
-        measured_K: How many examples in an epoch.
+        at_SKB: Example indices per step and lane. The first ``counts_SK`` are valid, and the rest is padding.
+        counts_SK: The batch size per step and lane; 0 once a lane has finished.
+        last_K: Each lane's number of steps.
+        per_epoch_K: Each lane's steps per epoch.
+        measured_K: Each lane's examples per epoch.
     """
 
     def __init__(
@@ -193,29 +193,29 @@ class Lanes:
             self.at_SKB[: places_KSB.shape[1], alike.lanes] = (places_KSB + shape.starts_K[alike.lanes]).swapaxes(0, 1)
 
     def _join(self, examples: Sequence[Examples]) -> None:
-        """Put all examples into one tensor; rows are gathered, so channels that are last in memory are last in it."""
+        """Concatenate all examples. Channels-last images get their channel axis last, so that gathering keeps it."""
         inputs = [it.inputs for it in examples]
         self._is_channels_last = inputs[0].dim() == 4 and inputs[0].stride(1) == 1
         self.inputs = torch.cat([it.movedim(1, -1) for it in inputs] if self._is_channels_last else inputs)
         self.targets = torch.cat([it.targets for it in examples])
 
     def batches(self) -> Iterator[tuple[Batch, npt.NDArray[np.bool_] | None]]:
-        """The batches of each step for the lanes that still train, and which lanes are in their last epoch, if any."""
+        """Yield each step's batch for the active lanes, and a mask of the lanes in their last epoch, if any."""
         at = torch.from_numpy(self.at_SKB).to(self._device)
         is_small = at.numel() * self.inputs[0].nbytes <= AT_ONCE_BYTES
         gathered = self._gathered(at) if is_small else None
-        yield from self._whole(at, gathered) if self.samples == at.numel() else self._ragged(at, gathered)
+        yield from self._uniform(at, gathered) if self.samples == at.numel() else self._ragged(at, gathered)
 
-    def _whole(
+    def _uniform(
         self, at: Tensor, gathered: tuple[Tensor, Tensor] | None
     ) -> Iterator[tuple[Batch, npt.NDArray[np.bool_] | None]]:
-        """Where every batch of every lane has as many examples: whole steps are cut faster."""
+        """Yield the batches on the fast path, where all of them have the same size."""
         _, lanes, width = at.shape
         every_K, counts = np.ones(lanes, bool), [width] * lanes
         cut = zip(*(part.unbind() for part in gathered), strict=True) if gathered else map(self._gathered, at)
         for step, (inputs, targets) in enumerate(cut):
             is_last_K = every_K if step >= self.steps - self.per_epoch_K[0] else None
-            yield Batch(self._seen(inputs), targets, 1 / width, counts), is_last_K
+            yield Batch(self._model_order(inputs), targets, 1 / width, counts), is_last_K
 
     def _ragged(
         self, at: Tensor, gathered: tuple[Tensor, Tensor] | None
@@ -224,8 +224,8 @@ class Lanes:
         widths = self.counts_SK.max(1).tolist()
         first_measured = int((self.last_K - self.per_epoch_K).min())
         all_counts = self.counts_SK.tolist()
-        there_SKB = np.arange(at.size(2)) < self.counts_SK[..., None]
-        weights_SKB = np.where(there_SKB, 1 / np.maximum(self.counts_SK, 1)[..., None], 0).astype(np.float32)
+        is_valid_SKB = np.arange(at.size(2)) < self.counts_SK[..., None]
+        weights_SKB = np.where(is_valid_SKB, 1 / np.maximum(self.counts_SK, 1)[..., None], 0).astype(np.float32)
         weights = torch.from_numpy(weights_SKB).to(self._device)
         for step, (number, width) in enumerate(zip(numbers, widths, strict=True)):
             if gathered:
@@ -236,10 +236,10 @@ class Lanes:
             if step >= first_measured:
                 is_last_K = step >= self.last_K[:number] - self.per_epoch_K[:number]
             weights_KB = weights[step, :number, :width]
-            yield Batch(self._seen(inputs), targets, weights_KB, all_counts[step][:number]), is_last_K
+            yield Batch(self._model_order(inputs), targets, weights_KB, all_counts[step][:number]), is_last_K
 
-    def _seen(self, inputs: Tensor) -> Tensor:
-        """As the model sees them."""
+    def _model_order(self, inputs: Tensor) -> Tensor:
+        """Restore the axis order that the model expects."""
         return inputs.movedim(-1, 2) if self._is_channels_last else inputs
 
     def _gathered(self, at: Tensor) -> tuple[Tensor, Tensor]:
@@ -249,7 +249,7 @@ class Lanes:
 
 
 def drawn_by_torch(seeds: Sequence[int], epochs: int, size: int) -> I64:
-    """The order of as many examples for each of these seeds in each epoch, shape ``(K, E, size)``."""
+    """Return each seed's ``torch.randperm`` order for each epoch, shape ``(K, E, size)``."""
     drawn, generator = [], torch.Generator()
     for seed in seeds:
         generator.manual_seed(seed)
@@ -259,8 +259,8 @@ def drawn_by_torch(seeds: Sequence[int], epochs: int, size: int) -> I64:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Alike:
-    """Lanes next to each other that have as many examples."""
+class _EqualLanes:
+    """Adjacent lanes with the same number of examples."""
 
     lanes: slice
     size: int
@@ -269,12 +269,12 @@ class _Alike:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Shape:
-    """What the numbers of examples say of lanes; see ``Lanes``.
+    """The part of a schedule that depends only on the sites' sizes; see ``Lanes``.
 
     Attributes:
-        width: Of a batch.
-        starts_K: Where a lane's examples begin among all of them, shape ``(K, 1, 1)``.
-        alike: The lanes by their numbers of examples.
+        width: The largest batch size.
+        starts_K: The offset of each lane's examples in the concatenated tensor, shape ``(K, 1, 1)``.
+        alike: The lanes, grouped by their number of examples.
     """
 
     order: I64
@@ -285,7 +285,7 @@ class _Shape:
     samples: int
     width: int
     starts_K: I64
-    alike: Sequence[_Alike]
+    alike: Sequence[_EqualLanes]
 
 
 @functools.lru_cache(maxsize=64)
@@ -304,7 +304,7 @@ def _shape(numbers: tuple[int, ...], batch_size: int, max_batches: int | None, e
     counts_SK = np.where((steps_S + 1) % per_epoch_K == 0, rest_K, batch_K) * (steps_S < last_K)
     alike, lane = [], 0
     for (size, in_epoch), those in itertools.groupby(zip(sizes.tolist(), per_epoch_K.tolist(), strict=True)):
-        alike.append(_Alike(slice(lane, lane := lane + len(list(those))), size, in_epoch))
+        alike.append(_EqualLanes(slice(lane, lane := lane + len(list(those))), size, in_epoch))
     return _Shape(
         order=order,
         per_epoch_K=per_epoch_K,
@@ -319,7 +319,7 @@ def _shape(numbers: tuple[int, ...], batch_size: int, max_batches: int | None, e
 
 
 def _places(orders_KEN: I64, in_epoch: int, width: int) -> I64:
-    """Which of its examples each site takes in each step, ``(K, S, width)``, padded with the first."""
+    """Return each site's example indices per step, ``(K, S, width)``, padded with 0."""
     lanes, epochs, size = orders_KEN.shape
     number = min(size, in_epoch * width)
     if number == in_epoch * width:

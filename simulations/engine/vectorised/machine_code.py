@@ -1,8 +1,8 @@
-"""The functions of ``native`` as machine code in a file, which a process can call without Numba.
+"""Compile the kernels in ``native`` to a cached object file, and load it without Numba. Used by ``network``.
 
-Numba takes some twenty seconds to compile them, and still a second and 130 MiB to read back what it kept itself. So it
-compiles once on a computer, in a process of its own, and from then on LLVM reads the result, which takes a tenth of the
-time and 50 MiB. The file lies in the user's cache directory, one for each processor, version and text of the sources.
+Numba needs about 20 s to compile them, and still 1 s and 130 MiB to load them from its own cache. So they are compiled
+once per machine in a child process, and afterwards LLVM loads the object file in a tenth of the time and with 50 MiB.
+The file is stored in the user's cache directory, keyed by the CPU, Numba's version and the source text.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ log = logging.getLogger(__name__)
 Array = npt.NDArray[Any]
 
 Function = Callable[..., bool]
-"""Takes arrays, whose numbers follow each other, and runs while other threads may have Python.
+"""A native kernel. It takes C-contiguous arrays and releases the GIL.
 
-It raises ``TypeError`` if they are others than ``FUNCTIONS`` says.
+It raises ``TypeError`` if their dtypes do not match ``FUNCTIONS``.
 """
 
 _I64, _F32, _F64 = np.int64, np.float32, np.float64
@@ -46,13 +46,13 @@ FUNCTIONS: dict[str, tuple[Any, ...]] = {
     ),
     "draw": (_I64, _I64, _I64, _I64),
 }  # fmt: skip
-"""The numbers in the arrays that each function of ``native`` takes."""
+"""The dtypes of the array arguments of each function in ``native``."""
 
 SOURCES = ("geometry.py", "machine_code.py", "native.py", "products.py", "target.py")
 
 
 def _address(array: Array) -> int:
-    """Where its numbers begin; the first way takes a third of the time, and needs some that may be written."""
+    """Return an array's data pointer. The ctypes route is three times faster, but needs a writable, non-empty array."""
     try:
         return ctypes.addressof(ctypes.c_char.from_buffer(array.data))
     except (TypeError, ValueError):
@@ -61,11 +61,11 @@ def _address(array: Array) -> int:
 
 @functools.cache
 def functions() -> dict[str, Function]:
-    """The functions of ``native``, compiled now if that was never done on this computer.
+    """Load the kernels in ``native``, compiling them first if they are not cached.
 
     Raises:
         ImportError: If LLVM cannot be used.
-        Exception: What Numba raises where it cannot be imported or compile.
+        Exception: Whatever Numba raises if it cannot be imported or cannot compile.
     """
     import llvmlite.binding as llvm
 
@@ -74,9 +74,9 @@ def functions() -> dict[str, Function]:
     path = _path()
     code = _read(path)
     if code is None:
-        log.info("compiling the native functions, once on this computer: about 20 s")
+        log.info("compiling the native kernels (once per machine, about 20 s)")
         code = run_in_child(lambda: _compile(llvm))
-        _keep(path, code)
+        _write_cache(path, code)
     engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), _machine(llvm))
     engine.add_object_file(llvm.ObjectFileRef.from_data(code))
     engine.finalize_object()
@@ -85,12 +85,12 @@ def functions() -> dict[str, Function]:
 
 def _function(engine: Any, name: str, kinds: Sequence[Any]) -> Function:
     native: Any = ctypes.CFUNCTYPE(ctypes.c_bool, *[ctypes.c_void_p] * len(kinds))(engine.get_function_address(name))
-    native.engine = engine  # the code is there as long as what read it
+    native.engine = engine  # the code is freed with the engine
 
     def call(*arrays: Array) -> bool:
         for array, kind in zip(arrays, kinds, strict=True):
             if array.dtype != kind or not array.flags.c_contiguous:
-                raise TypeError(f"{name} takes {np.dtype(kind)}, one after the other, and no {array.dtype}")
+                raise TypeError(f"{name} takes a contiguous {np.dtype(kind)} array, got {array.dtype}")
         done: bool = native(*map(_address, arrays))
         return done
 
@@ -104,7 +104,7 @@ def _machine(llvm: Any) -> Any:
 
 
 def _path() -> Path | None:
-    """Where the code is kept; ``None`` without a home."""
+    """Return the cache file's path, or ``None`` if the user has no home directory."""
     digest = hashlib.sha256(repr([*processor(), importlib.metadata.version("numba")]).encode())
     for source in SOURCES:
         digest.update(Path(__file__).with_name(source).read_bytes())
@@ -116,16 +116,16 @@ def _path() -> Path | None:
 
 
 def _read(path: Path | None) -> bytes | None:
-    """The code in a file, behind its digest: LLVM would end this process over half of it."""
+    """Return the cached code if its leading digest matches, because LLVM would abort on a truncated file."""
     with contextlib.suppress(OSError):
-        kept = path.read_bytes() if path else b""
-        if hashlib.sha256(kept[32:]).digest() == kept[:32]:
-            return kept[32:]
+        content = path.read_bytes() if path else b""
+        if hashlib.sha256(content[32:]).digest() == content[:32]:
+            return content[32:]
     return None
 
 
-def _keep(path: Path | None, code: bytes) -> None:
-    """Or not, where nothing can be written: then the next process compiles, too."""
+def _write_cache(path: Path | None, code: bytes) -> None:
+    """Cache the code if possible. Otherwise the next process compiles it again."""
     with contextlib.suppress(OSError, StorageError):
         if path:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -138,7 +138,7 @@ def _compile(llvm: Any) -> bytes:
     module = llvm.parse_assembly("")
     for name, function in native.compiled(FUNCTIONS):
         one = llvm.parse_assembly(function.inspect_llvm())
-        for it in one.functions:  # what cannot be called from elsewhere can be seen never to fail
+        for it in one.functions:  # internal linkage lets LLVM prove that helpers never fail
             if it.name == function.native_name:
                 it.name = name
             elif not it.is_declaration:

@@ -1,4 +1,4 @@
-"""What sites that train side by side measure: the means over each one's last epoch."""
+"""Training metrics for the vectorised executor: each site's means over its last epoch."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.program import FEW, has_default
 
 TOGETHER_BYTES = 16 << 20
-"""Outputs of whole batches that are smaller than this together are measured at once."""
+"""Outputs of full batches are buffered up to this size, and then evaluated together."""
 
 
 class Means:
-    """The means over each lane's last epoch, of the loss and what the task measures.
+    """Accumulates each lane's mean loss and task metrics over its last epoch.
 
     Args:
-        task: Says what is measured.
-        number: Lanes.
-        device: Where they train.
+        task: Defines the metrics.
+        number: Number of lanes.
+        device: The training device.
     """
 
     def __init__(self, task: Task, number: int, device: torch.device) -> None:
@@ -33,26 +33,26 @@ class Means:
         self._losses_K = torch.zeros(number, device=device)
         self._hits_K = torch.zeros(number, device=device)
         self._sums: list[dict[str, float]] = [{} for _ in range(number)]
-        self._later: list[tuple[Tensor, Tensor]] = []
-        self._later_bytes = 0
+        self._buffered: list[tuple[Tensor, Tensor]] = []
+        self._buffered_bytes = 0
 
     def add(self, batch: Batch, outputs: Tensor, losses_K: Tensor | None, is_last_K: Any) -> None:
         """Measure a batch of the lanes that are in their last epoch.
 
         Args:
-            batch: What they trained on.
-            outputs: What they made of it, ``(K, B, …)``.
-            losses_K: The loss of each; ``None`` where that is cross entropy.
-            is_last_K: Which lanes that are.
+            batch: The training batch.
+            outputs: The model's outputs, ``(K, B, …)``.
+            losses_K: Each lane's loss; ``None`` for cross entropy.
+            is_last_K: Mask of the lanes that are in their last epoch.
         """
         counts_K = np.asarray(batch.counts) * is_last_K
         number = len(counts_K)
         self._numbers_K[:number] += counts_K
         if losses_K is None and self._is_default and isinstance(batch.in_loss, float) and is_last_K.all():
-            self._later.append((outputs, batch.targets))
-            self._later_bytes += outputs.nbytes
-            if self._later_bytes > TOGETHER_BYTES:
-                self._measure_later()
+            self._buffered.append((outputs, batch.targets))
+            self._buffered_bytes += outputs.nbytes
+            if self._buffered_bytes > TOGETHER_BYTES:
+                self._flush()
             return
         if losses_K is None:
             losses_K = (_losses(outputs, batch.targets) * batch.in_loss).sum(1)
@@ -70,7 +70,7 @@ class Means:
 
     def of_lanes(self) -> list[dict[str, float]]:
         """The means of each lane."""
-        self._measure_later()
+        self._flush()
         losses_K = (self._losses_K.double().cpu().numpy() / self._numbers_K).tolist()
         if self._is_default:
             hits_K = (self._hits_K.double().cpu().numpy() / self._numbers_K).tolist()
@@ -80,12 +80,12 @@ class Means:
             for sums, number, loss in zip(self._sums, self._numbers_K, losses_K, strict=True)
         ]
 
-    def _measure_later(self) -> None:
-        """Measure whole batches together: each would take as long as all of them."""
-        if not self._later:
+    def _flush(self) -> None:
+        """Evaluate the buffered batches together, which takes about as long as evaluating one."""
+        if not self._buffered:
             return
-        outputs, targets = (torch.cat(parts, 1) for parts in zip(*self._later, strict=True))
-        self._later, self._later_bytes = [], 0
+        outputs, targets = (torch.cat(parts, 1) for parts in zip(*self._buffered, strict=True))
+        self._buffered, self._buffered_bytes = [], 0
         self._losses_K += _losses(outputs, targets).sum(1)
         self._hits_K += (outputs.argmax(-1) == targets).sum(1)
 

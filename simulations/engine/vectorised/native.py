@@ -1,16 +1,16 @@
-"""The whole training of a network as one native function, and the order of its examples as another.
+"""Numba kernels that train a small network with SGD (``train``) and shuffle its examples (``draw``).
 
-Telling torch of its dozen operations takes longer than a small network's step, and what a convolution gives travels to
-memory and back between them. Here nothing is told: one call trains a site from its first batch to its last, its weights
-and one picture in the processor's caches, and no site waits for another. ``machine_code`` has Numba compile this, once
-on a computer; where it is called there is no Numba, so nothing here raises an error or asks for memory.
+For a small network, dispatching a dozen torch operations takes longer than computing the step, and convolution outputs
+make a round trip through memory between them. Here one call trains a site from its first batch to its last, with the
+weights and one image in the CPU cache and no synchronisation between sites. ``machine_code`` compiles the kernels once
+per machine, and ``network`` calls them without the Numba runtime, so they must not raise or allocate.
 
-Every layer is a convolution, whose outputs a ReLU may cut and of which each 2 × 2 may leave its largest; a linear layer
-is one of single pixels, in a picture as wide as the batch. In memory channels come last; pictures have the zeros around
-them that a convolution wants, and so have their gradients. A weight lies as ``(height, width, in, out)``.
+Every layer is a convolution with an optional ReLU and optional 2 × 2 max pooling. A linear layer is a 1 × 1 convolution
+over an image as wide as the batch. Images and their gradients are stored channels-last with the zero padding that the
+convolution needs. Weights are stored as ``(height, width, in, out)``.
 
-Letters: N examples, K sites, E epochs, S steps, B examples of a batch, F features that come in, P parameters. Arrays
-have one dimension: what is called ``at_SKB`` has ``at[s, k, b]`` in place ``(s * K + k) * B + b``.
+Shape suffixes: N examples, K sites, E epochs, S steps, B batch size, F input features, P parameters. Arrays are flat:
+``at_SKB`` stores ``at[s, k, b]`` at index ``(s * K + k) * B + b``.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ F = TypeVar("F", bound=Callable[..., Any])
 I32 = npt.NDArray[np.int32]
 
 OPTIONS: dict[str, Any] = {
-    # Numbers may be multiplied and added at once; but no sum in another order, and what is not a number stays none.
+    # Allow fused multiply-add, but do not reorder sums, and keep propagating NaN.
     "fastmath": {"contract", "nsz"},
     "error_model": "numpy",
 }
 
 NUMBA, TYPES = cast(tuple[Any, Any], (numba, types))
-"""Numba says the types of few of its functions, and of some the wrong ones."""
+"""Untyped aliases, because Numba's type annotations are incomplete and partly wrong."""
 
 carray = NUMBA.carray
 
@@ -47,8 +47,8 @@ ZERO, ONE = np.float32(0), np.float32(1)
 
 
 @inlined
-def _leave(it: Any, wide: int, y: F32, bias: F32, to: F32, largest: I32) -> None:
-    """From a layer's products to what the next layer gets of a picture."""
+def _activate_image(it: Any, wide: int, y: F32, bias: F32, to: F32, largest: I32) -> None:
+    """Apply the bias, ReLU and pooling to one image's products, and write the next layer's input."""
     outputs, by, to_row = it.outputs, 1 + it.is_pooled, it.y_row
     rectifies, pools = it.is_rectified != 0, it.is_pooled != 0
     row = it.row * outputs
@@ -63,8 +63,8 @@ def _leave(it: Any, wide: int, y: F32, bias: F32, to: F32, largest: I32) -> None
 
 
 @inlined
-def _enter(it: Any, wide: int, dy: F32, largest: I32, to: F32, bias: F32) -> None:
-    """From the gradient of what the next layer got to that of the products, with zeros between and around."""
+def _activate_image_backward(it: Any, wide: int, dy: F32, largest: I32, to: F32, bias: F32) -> None:
+    """Backpropagate through pooling and ReLU into the zero-padded gradient of the products."""
     outputs, by, pools = it.outputs, 1 + it.is_pooled, it.is_pooled != 0
     row, step = it.gradient.b_segment, it.gradient.b_step
     for i in range(it.high):
@@ -90,7 +90,7 @@ def _transpose(m: F32, rows: int, columns: int, to: F32) -> None:
 
 @inlined
 def _loss(outputs_BC: F32, classes: int, targets_B: I64, count: int, gradient_BC: F32) -> tuple[float, int]:
-    """Cross entropy: its sum and the number of hits; the gradient of its mean is written."""
+    """Return the summed cross entropy and the number of correct predictions, and write the mean loss's gradient."""
     loss, hits, part = 0.0, 0, ONE / np.float32(count)
     for b in range(count):
         row, out, target = gradient_BC[b * classes :], outputs_BC[b * classes :], targets_B[b]
@@ -112,19 +112,21 @@ def _loss(outputs_BC: F32, classes: int, targets_B: I64, count: int, gradient_BC
 
 
 @inlined
-def _slow_down(w: F32, start: F32, v: F32, momentum: np.float32, decay: np.float32, pull: np.float32) -> None:
-    """What a velocity becomes before the gradient of the loss is added: of weight decay and FedProx's term, too."""
+def _update_velocity(
+    w: F32, start: F32, v: F32, momentum: np.float32, decay: np.float32, proximal_mu: np.float32
+) -> None:
+    """Update the velocity with momentum, weight decay and the FedProx term, before the loss gradient is added."""
     for n in range(len(v)):
-        v[n] = momentum * v[n] + decay * w[n] + pull * (w[n] - start[n])
+        v[n] = momentum * v[n] + decay * w[n] + proximal_mu * (w[n] - start[n])
 
 
 @inlined
-def _move(w: F32, v: F32, rate: np.float32) -> None:
+def _apply_velocity(w: F32, v: F32, rate: np.float32) -> None:
     for n in range(len(w)):
         w[n] -= rate * v[n]
 
 
-# Loops, because slices that are assigned take Numba half a second each to compile.
+# Explicit loops, because each slice assignment takes Numba half a second to compile.
 
 
 @inlined
@@ -134,8 +136,8 @@ def _fill(to: F32, size: int, value: np.float32) -> None:
 
 
 @inlined
-def _put(it: Any, example: F32, features: int, x: F32) -> None:
-    """An example with zeros around it."""
+def _copy_example(it: Any, example: F32, features: int, x: F32) -> None:
+    """Copy an example into the zero-padded input buffer."""
     length = it.x_length
     for row in range(features // length):
         from_, to = example[row * length :], x[it.x_first + row * it.x_row :]
@@ -144,27 +146,27 @@ def _put(it: Any, example: F32, features: int, x: F32) -> None:
 
 
 class Memory(NamedTuple):
-    """What a site needs beside its parameters; where each begins is said by ``Geometry.begins``.
+    """A site's scratch buffers. Their offsets are in ``Geometry.begins``.
 
     Attributes:
-        x: What comes into all layers, and goes out of the last.
-        y: What a picture's products are, or gradients of a batch, turned.
-        dy: The gradient of a picture's products.
-        turned: A weight for the way back, or the gradient of what comes in, turned.
-        of_bias: The gradient of a bias.
-        nothing: Zeros in place of a bias.
-        here: The gradient of what goes out of a layer.
-        there: That of what came in.
-        largest: See ``products.leave``.
-        targets: The classes of a batch.
+        x: The inputs of all layers, and the output of the last.
+        y: One image's products, or a batch's transposed gradients.
+        dy: The gradient of one image's products.
+        transposed: A transposed weight for the backward pass, or a transposed input gradient.
+        bias_gradient: The gradient of a bias.
+        zeros: Zeros, for layers without a bias.
+        here: The gradient of a layer's output.
+        there: The gradient of its input.
+        largest: Pooling indices; see ``products.activate``.
+        targets: The batch's class labels.
     """
 
     x: F32
     y: F32
     dy: F32
-    turned: F32
-    of_bias: F32
-    nothing: F32
+    transposed: F32
+    bias_gradient: F32
+    zeros: F32
     here: F32
     there: F32
     largest: I32
@@ -183,66 +185,68 @@ def _product(
 
 @inlined
 def _forward(it: Any, memory: Memory, w_P: F32, places: I64, count: int) -> None:
-    """What a layer makes of a batch."""
+    """Run one layer's forward pass on a batch."""
     go, bias_at = it.forward, it.weight + it.pixels * it.channels * it.outputs
-    bias = w_P[bias_at:] if it.has_bias else memory.nothing
-    pictures, rows, wide = (1, count, count) if it.is_joint else (count, go.rows, it.wide)
-    for picture in range(pictures):
-        x, y = memory.x[it.x + picture * it.x_size :], memory.x[it.y + picture * it.y_size + it.y_first :]
+    bias = w_P[bias_at:] if it.has_bias else memory.zeros
+    images, rows, wide = (1, count, count) if it.is_linear else (count, go.rows, it.wide)
+    for image in range(images):
+        x, y = memory.x[it.x + image * it.x_size :], memory.x[it.y + image * it.y_size + it.y_first :]
         _product(memory.y, it.outputs, x, places, go, rows, go.length, w_P[it.weight :], ONE, False)
-        _leave(it, wide, memory.y, bias, y, memory.largest[it.largest + picture * it.left :])
+        _activate_image(it, wide, memory.y, bias, y, memory.largest[it.largest + image * it.left :])
 
 
 @inlined
 def _backward(
     it: Any, memory: Memory, w_P: F32, into_P: F32, scale: np.float32, places: I64, count: int, dy: F32, dx: F32
 ) -> None:
-    """Add a layer's scaled gradient to ``into_P``; the gradient of what came in is written, unless there is no room."""
+    """Add a layer's scaled gradient to ``into_P``, and write the input gradient to ``dx`` unless that is empty."""
     back, go, is_wanted = it.back, it.gradient, len(dx) > 0
     size = it.channels * it.outputs
-    if is_wanted and not it.is_joint:  # the weight's pixels from the last to the first, each as (out, in)
+    if is_wanted and not it.is_linear:  # flip the kernel, and transpose each position to (out, in)
         for pixel in range(it.pixels):
-            to = memory.turned[(it.pixels - 1 - pixel) * size :]
+            to = memory.transposed[(it.pixels - 1 - pixel) * size :]
             _transpose(w_P[it.weight + pixel * size :], it.channels, it.outputs, to)
     _fill(memory.dy, it.dy_size, ZERO)
-    _fill(memory.of_bias, it.outputs, ZERO)
-    pictures, wide, length = (1, count, count) if it.is_joint else (count, it.wide, go.length)
-    for picture in range(pictures):
-        largest, left = memory.largest[it.largest + picture * it.left :], dy[picture * it.left :]
-        _enter(it, wide, left, largest, memory.dy[it.dy_first :], memory.of_bias)
-        if is_wanted and it.is_joint:  # the weight as it is: what stands on both sides of it is much smaller
+    _fill(memory.bias_gradient, it.outputs, ZERO)
+    images, wide, length = (1, count, count) if it.is_linear else (count, it.wide, go.length)
+    for image in range(images):
+        largest, left = memory.largest[it.largest + image * it.left :], dy[image * it.left :]
+        _activate_image_backward(it, wide, left, largest, memory.dy[it.dy_first :], memory.bias_gradient)
+        if is_wanted and it.is_linear:  # transpose the gradients, which are much smaller than the weight
             _transpose(memory.dy, count, it.outputs, memory.y)
             rows = places[back.places : back.places + back.rows]
-            multiply(memory.turned, count, w_P[it.weight :], rows, 0, 1, memory.y, 0, count, 1, it.outputs, ONE, False)
-            _transpose(memory.turned, it.channels, count, dx)
+            multiply(
+                memory.transposed, count, w_P[it.weight :], rows, 0, 1, memory.y, 0, count, 1, it.outputs, ONE, False
+            )
+            _transpose(memory.transposed, it.channels, count, dx)
         elif is_wanted:
-            to = dx[picture * back.rows * it.channels :]
-            _product(to, it.channels, memory.dy, places, back, back.rows, back.length, memory.turned, ONE, False)
-        x = memory.x[it.x + picture * it.x_size :]
+            to = dx[image * back.rows * it.channels :]
+            _product(to, it.channels, memory.dy, places, back, back.rows, back.length, memory.transposed, ONE, False)
+        x = memory.x[it.x + image * it.x_size :]
         _product(into_P[it.weight :], it.outputs, x, places, go, go.rows, length, memory.dy[it.dy_first :], scale, True)
     if it.has_bias:
-        of_bias = into_P[it.weight + it.pixels * size :]
+        bias_gradient = into_P[it.weight + it.pixels * size :]
         for n in range(it.outputs):
-            of_bias[n] += scale * memory.of_bias[n]
+            bias_gradient[n] += scale * memory.bias_gradient[n]
 
 
 @inlined
-def _site(
+def _train_site(
     layers: Any, places: I64, memory: Memory, start_P: F32, w_P: F32, v_P: F32, inputs_NF: F32, features: int,
     targets_N: I64, at_SKB: I64, batch: int, counts_SK: I64, sites: int, k: int, steps: int, measured: int,
-    rate: np.float32, momentum: np.float32, decay: np.float32, pull: np.float32,
+    rate: np.float32, momentum: np.float32, decay: np.float32, proximal_mu: np.float32,
 ) -> tuple[float, int, bool]:  # fmt: skip
-    """Train one site; ``w_P`` moves. Its loss and hits from step ``measured`` on; and whether its targets exist."""
+    """Train one site, updating ``w_P``. Return loss and hits from step ``measured`` on, and if targets are valid."""
     here, there, targets = memory.here, memory.there, memory.targets
     classes, made = layers[-1].outputs, layers[-1].y
-    is_plain = momentum == ZERO and decay == ZERO and pull == ZERO
+    is_plain = momentum == ZERO and decay == ZERO and proximal_mu == ZERO
     loss, hits = 0.0, 0
     for step in range(steps):
         row = step * sites + k
         count = counts_SK[row]
         for b in range(count):
             example = at_SKB[row * batch + b]
-            _put(layers[0], inputs_NF[example * features :], features, memory.x[b * layers[0].x_size :])
+            _copy_example(layers[0], inputs_NF[example * features :], features, memory.x[b * layers[0].x_size :])
             targets[b] = targets_N[example]
             if not 0 <= targets[b] < classes:
                 return loss, hits, False
@@ -254,54 +258,54 @@ def _site(
         for number in range(len(layers) - 1, -1, -1):
             it = layers[number]
             at, end = it.weight, it.weight + it.outputs * (it.pixels * it.channels + it.has_bias)
-            # A plain step of a linear layer is one product, which moves the parameters at once; what is the sum of
-            # several, or comes on top of others, moves the velocity, and that the parameters.
-            is_direct = is_plain and it.is_joint != 0
+            # With plain SGD, a linear layer's step is one product that updates the parameters directly. Otherwise the
+            # gradient is accumulated in the velocity, which then updates the parameters.
+            is_direct = is_plain and it.is_linear != 0
             if not is_direct:
-                _slow_down(w_P[at:end], start_P[at:end], v_P[at:end], momentum, decay, pull)
+                _update_velocity(w_P[at:end], start_P[at:end], v_P[at:end], momentum, decay, proximal_mu)
             into_P, scale = (w_P, -rate) if is_direct else (v_P, ONE)
             _backward(it, memory, w_P, into_P, scale, places, count, here, there if number else there[:0])
             if not is_direct:
-                _move(w_P[at:end], v_P[at:end], rate)
+                _apply_velocity(w_P[at:end], v_P[at:end], rate)
             here, there = there, here
     return loss, hits, True
 
 
 ANY = 1 << 40
-"""For the length of an array that nobody asks for."""
+"""A nominal length for arrays whose length is never read."""
 
 
 def train(
     layers: Any, places: Any, begins: Any, order_P: Any, sizes: Any, start_P: Any, inputs_NF: Any, targets_N: Any,
-    at_SKB: Any, counts_SK: Any, steps_K: Any, measured_K: Any, constants: Any, moved_KP: Any, losses_K: Any,
+    at_SKB: Any, counts_SK: Any, steps_K: Any, measured_K: Any, constants: Any, updates_KP: Any, losses_K: Any,
     hits_K: Any, share: Any, numbers: Any, largest: Any, targets_B: Any,
 ) -> bool:  # fmt: skip
-    """Train every so many sites one: sites, and so processors, have nothing in common.
+    """Train every n-th site. Sites share no state, so threads can call this concurrently.
 
     Args:
-        layers: As ``geometry.Geometry`` has them.
-        places: As there.
-        begins: As there.
-        order_P: As there.
-        sizes: The numbers of layers, parameters, features, examples of a batch and sites.
-        start_P: What each site begins with, in torch's order.
-        inputs_NF: Examples of all sites, channels last.
-        targets_N: Their classes.
-        at_SKB: Which of them are in the batch of a step at a site.
-        counts_SK: How many those are; the others are padding.
-        steps_K: How many steps a site has.
-        measured_K: The step from which on loss and hits count.
-        constants: The learning rate, SGD's momentum, the decay of weights and FedProx's mu.
-        moved_KP: How far each site's parameters moved goes here.
-        losses_K: The sum of its losses.
-        hits_K: The number of its hits.
-        share: The first site to train, and which ones after it.
-        numbers: Memory, as ``Geometry`` says.
-        largest: Memory, as there.
-        targets_B: Memory.
+        layers: See ``geometry.Geometry``.
+        places: See ``geometry.Geometry``.
+        begins: See ``geometry.Geometry``.
+        order_P: See ``geometry.Geometry``.
+        sizes: The numbers of layers, parameters, features, examples per batch and sites.
+        start_P: The initial parameters, in torch's order.
+        inputs_NF: The examples of all sites, channels-last.
+        targets_N: Their class labels.
+        at_SKB: Example indices per step and site.
+        counts_SK: The batch size per step and site; further indices are padding.
+        steps_K: Each site's number of steps.
+        measured_K: The first step that counts towards each site's metrics.
+        constants: The learning rate, momentum, weight decay and FedProx's mu.
+        updates_KP: Output: each site's update.
+        losses_K: Output: each site's summed loss.
+        hits_K: Output: each site's number of correct predictions.
+        share: The first site to train, and the stride n.
+        numbers: Scratch memory, sized by ``Geometry.begins``.
+        largest: Scratch memory, sized by ``Geometry.largest``.
+        targets_B: Scratch memory for one batch's labels.
 
     Returns:
-        Whether all targets are classes of the model; if not, nothing that was written counts.
+        Whether all targets are valid classes. If not, the outputs must be discarded.
     """
     depth, size, features, batch, sites, k = sizes[0], sizes[1], sizes[2], sizes[3], sizes[4], share[0]
     at = carray(numbers, ANY)
@@ -316,7 +320,7 @@ def train(
     while k < sites:
         for place in range(size):
             w_P[place], v_P[place] = ready_P[place], ZERO
-        losses_K[k], hits_K[k], is_good = _site(
+        losses_K[k], hits_K[k], is_good = _train_site(
             carray(layers, depth), carray(places, ANY), memory, ready_P, w_P, v_P, carray(inputs_NF, ANY), features,
             carray(targets_N, ANY), carray(at_SKB, ANY), batch, carray(counts_SK, ANY), sites, k, steps_K[k],
             measured_K[k], constants[0], constants[1], constants[2], constants[3],
@@ -326,7 +330,7 @@ def train(
         for place in range(size):
             w_P[place] -= ready_P[place]
         for place in range(size):
-            moved_KP[k * size + place] = w_P[order_P[place]]
+            updates_KP[k * size + place] = w_P[order_P[place]]
         k += share[1]
     return True
 
@@ -335,20 +339,20 @@ AHEAD, LOW = 397, 0xFFFFFFFF
 
 
 def draw(sizes: Any, seeds_K: Any, state: Any, orders_KEN: Any) -> bool:
-    """The order of each site's examples in each epoch, as ``torch.randperm`` draws it from a generator of that seed.
+    """Shuffle each site's examples for each epoch, exactly as ``torch.randperm`` does with the same seed.
 
-    Torch's generator is the Mersenne Twister (Matsumoto and Nishimura 1998), seeded with 32 bits; of its state only the
-    words that are drawn are made. It shuffles from the front (``randperm_cpu`` in ATen). Whoever uses this compares the
-    two first.
+    Torch's generator is the Mersenne Twister (Matsumoto and Nishimura 1998) with a 32-bit seed; only the state words
+    that are drawn are regenerated here. It shuffles from the front (``randperm_cpu`` in ATen). Callers must verify the
+    result against torch first.
 
     Args:
         sizes: The numbers of sites, epochs and examples.
-        seeds_K: Of the generators.
-        state: Memory for ``WORDS`` numbers.
-        orders_KEN: Goes here.
+        seeds_K: Each site's seed.
+        state: Scratch memory for ``WORDS`` values.
+        orders_KEN: Output: the permutations.
 
     Returns:
-        Yes.
+        Always true.
     """
     epochs, size, at = sizes[1], sizes[2], 0
     for k in range(sizes[0]):
@@ -378,7 +382,7 @@ def draw(sizes: Any, seeds_K: Any, state: Any, orders_KEN: Any) -> bool:
 
 
 def compiled(functions: Mapping[str, Sequence[Any]]) -> Iterator[tuple[str, Any]]:
-    """Functions by name, as C can call them, with pointers to numbers of these types; that takes a while."""
+    """Compile the named functions as C callbacks that take pointers to the given dtypes. This is slow."""
     compile_products()
     for name, kinds in functions.items():
         pointers = [TYPES.CPointer(NUMBA.from_dtype(np.dtype(kind))) for kind in kinds]

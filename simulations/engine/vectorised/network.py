@@ -1,4 +1,4 @@
-"""Networks that the native function of ``native`` trains: which ones they are, and the call."""
+"""Recognise models that the kernels in ``native`` can train, and call those kernels for the vectorised executor."""
 
 from __future__ import annotations
 
@@ -21,43 +21,47 @@ from simulations.engine.vectorised.pictures import flattens, halves
 from simulations.engine.vectorised.target import WORDS
 
 Spread = Callable[[Callable[[int, int], bool]], list[bool]]
-"""Calls something with ``(0, n)``, ``(1, n)``, … ``(n - 1, n)``, at once if it can."""
+"""Calls a function with ``(0, n)``, ``(1, n)``, … ``(n - 1, n)``, in parallel if possible."""
 
 
 class Network:
-    """Convolutions and then linear layers, with ReLU and maxima of 2 × 2 between them, and cross entropy at the end.
+    """Convolutions followed by linear layers, with ReLU and 2 × 2 max pooling, trained with cross entropy.
 
     Args:
         parts: The layers.
     """
 
     def __init__(self, parts: Sequence[Part]) -> None:
-        self._is_of_pictures = isinstance(parts[0].module, nn.Conv2d)
+        self._takes_images = isinstance(parts[0].module, nn.Conv2d)
         self._geometry: Callable[..., Geometry | None] = functools.lru_cache(functools.partial(geometry, parts))
-        self._moved_KP: F32 = np.empty((0, 0), np.float32)
+        self._updates_KP: F32 = np.empty((0, 0), np.float32)
         self._native: dict[str, Function] = {}
-        self._draws_as_torch = False
+        self._matches_torch = False
 
     def compile(self) -> None:
-        """Have the native function, compiled now if that was never done on this computer.
+        """Load the native kernels, compiling them first if they are not cached.
 
         Raises:
             TaskError: If Numba cannot be used here.
         """
         try:
             self._native = functions()
-        except Exception as err:  # of Numba, LLVM or the process in which they work
+        except Exception as err:  # from Numba, LLVM or the compiling process
             raise TaskError(f"Numba cannot be used: {err!r}") from err
-        self._draws_as_torch = all(
-            np.array_equal(self._drawn([5, 1 << 40], 2, size), drawn_by_torch([5, 1 << 40], 2, size))
+        self._matches_torch = all(
+            np.array_equal(self._native_permutations([5, 1 << 40], 2, size), drawn_by_torch([5, 1 << 40], 2, size))
             for size in (1, 15, 1000)
         )
 
     def draw(self, seeds: Sequence[int], epochs: int, size: int) -> I64:
         """See ``lanes.Draw``."""
-        return self._drawn(seeds, epochs, size) if self._draws_as_torch else drawn_by_torch(seeds, epochs, size)
+        return (
+            self._native_permutations(seeds, epochs, size)
+            if self._matches_torch
+            else drawn_by_torch(seeds, epochs, size)
+        )
 
-    def _drawn(self, seeds: Sequence[int], epochs: int, size: int) -> I64:
+    def _native_permutations(self, seeds: Sequence[int], epochs: int, size: int) -> I64:
         orders_KEN = np.empty((len(seeds), epochs, size), np.int64)
         self._native["draw"](np.array(orders_KEN.shape), np.array(seeds), np.empty(WORDS, np.int64), orders_KEN)
         return orders_KEN
@@ -65,17 +69,17 @@ class Network:
     def train(
         self, lanes: Lanes, start_P: F32, training: TrainingConfig, spread: Spread
     ) -> tuple[F32, list[dict[str, float]]] | None:
-        """Take all steps of SGD.
+        """Run all SGD steps of all lanes.
 
         Args:
-            lanes: The sites.
-            start_P: Where they begin, shape ``(P,)``.
-            training: Its constants.
-            spread: Over threads; the result does not hang on their number.
+            lanes: The sites' batch schedule.
+            start_P: The initial parameters, shape ``(P,)``.
+            training: Local training hyperparameters.
+            spread: Distributes the work over threads, whose number does not affect the result.
 
         Returns:
-            How far each lane moved, ``(K, P)``, valid until the next time, and what it measured; ``None`` where it is
-            not compiled, or these are no examples for it.
+            Each lane's update, ``(K, P)``, valid until the next call, and its metrics. ``None`` if the kernels are not
+            compiled or do not support these examples.
         """
         inputs, targets = lanes.inputs, lanes.targets
         if not has_native_steps(training):  # a strategy can change them in any round
@@ -83,43 +87,47 @@ class Network:
         if not self._native or inputs.dtype != torch.float32 or targets.dtype != torch.int64 or targets.dim() != 1:
             return None
         shape = tuple(inputs.shape[1:])
-        it = self._geometry(shape if self._is_of_pictures else (math.prod(shape),), lanes.at_SKB.shape[2])
-        if it is None or not shape:
+        layout = self._geometry(shape if self._takes_images else (math.prod(shape),), lanes.at_SKB.shape[2])
+        if layout is None or not shape:
             return None
         number = len(lanes.order)
-        if self._moved_KP.shape != (number, len(start_P)):
-            self._moved_KP = np.empty((number, len(start_P)), np.float32)
+        if self._updates_KP.shape != (number, len(start_P)):
+            self._updates_KP = np.empty((number, len(start_P)), np.float32)
         losses_K, hits_K = np.empty(number), np.empty(number, np.int64)
         constants = training.learning_rate, training.momentum, training.weight_decay, training.proximal_mu
         batch = lanes.at_SKB.shape[2]
         common = (
-            it.layers, it.places, it.begins, it.order_P,
-            np.array([len(it.layers), len(start_P), inputs[0].numel(), batch, number]), start_P,
+            layout.layers, layout.places, layout.begins, layout.order_P,
+            np.array([len(layout.layers), len(start_P), inputs[0].numel(), batch, number]), start_P,
             np.ascontiguousarray(inputs.numpy()), np.ascontiguousarray(targets.numpy()), lanes.at_SKB, lanes.counts_SK,
             lanes.last_K, lanes.last_K - lanes.per_epoch_K, np.array(constants, np.float32),
-            self._moved_KP, losses_K, hits_K,
+            self._updates_KP, losses_K, hits_K,
         )  # fmt: skip
 
-        def some(first: int, stride: int) -> bool:
-            memory = np.empty(it.begins[-1], np.float32), np.empty(it.largest, np.int32), np.empty(batch, np.int64)
+        def train_share(first: int, stride: int) -> bool:
+            memory = (
+                np.empty(layout.begins[-1], np.float32),
+                np.empty(layout.largest, np.int32),
+                np.empty(batch, np.int64),
+            )
             return self._native["train"](*common, np.array([first, stride]), *memory)
 
-        if not all(spread(some)):
-            return None  # torch knows better what to say of it
+        if not all(spread(train_share)):
+            return None  # invalid targets: torch gives the better error message
         numbers_K = lanes.measured_K
-        return self._moved_KP, [
+        return self._updates_KP, [
             {"accuracy": hits, "loss": loss}
             for hits, loss in zip((hits_K / numbers_K).tolist(), (losses_K / numbers_K).tolist(), strict=True)
         ]
 
 
 def has_native_steps(training: TrainingConfig) -> bool:
-    """Whether the native function implements these training settings."""
+    """Return whether the native kernels implement these training settings."""
     return training.optimiser == "sgd" and training.class_weights is None and training.max_gradient_norm is None
 
 
 def network_of(modules: Sequence[nn.Module]) -> Network | None:
-    """The network that a sequence of layers is, if it is one and Numba is there."""
+    """Return the native network for a sequence of layers, or ``None`` if they are unsupported or Numba is missing."""
     if not importlib.util.find_spec("numba"):
         return None
     parts: list[Part] = []
@@ -144,7 +152,7 @@ def network_of(modules: Sequence[nn.Module]) -> Network | None:
 
 
 def _is_plain(module: nn.Conv2d) -> bool:
-    """Whether a convolution has one group and no gaps, and pads with fewer zeros than its kernel is wide."""
+    """Return whether a convolution has no groups or dilation, and zero padding smaller than its kernel."""
     if module.groups != 1 or set(module.dilation) != {1} or module.padding_mode != "zeros":
         return False
     return not isinstance(module.padding, str) and all(

@@ -1,4 +1,4 @@
-"""The optimisers of ``Task.optimiser`` for several copies of a model at once, as torch's own compute them."""
+"""Batched equivalents of the optimisers in ``Task.optimiser``, for all model copies of the vectorised executor."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from simulations.engine.vectorised.parameters import Parameters
 
 
 def is_plain(training: TrainingConfig) -> bool:
-    """Whether a step is nothing but the gradient times the learning rate."""
+    """Return whether a step is plain SGD: only the gradient times the learning rate."""
     others = training.momentum or training.weight_decay or training.proximal_mu or training.max_gradient_norm
     return training.optimiser == "sgd" and not others
 
 
 class Optimiser:
-    """SGD with momentum, Adam (Kingma and Ba 2015) or AdamW (Loshchilov and Hutter 2019), with FedProx's pull.
+    """SGD with momentum, Adam (Kingma and Ba 2015) or AdamW (Loshchilov and Hutter 2019), with the FedProx term.
 
     Args:
-        parameters: What is trained.
-        training: Which of them, and its constants.
+        parameters: The parameters of all copies.
+        training: Selects the optimiser and its hyperparameters.
     """
 
     def __init__(self, parameters: Parameters, training: TrainingConfig) -> None:
         self._parameters, self._training = parameters, training
-        self._taken = 0
+        self._step_count = 0
         self._pieces: tuple[int, list[list[Tensor] | None]] = 0, []
         zeros = torch.zeros_like
         values_Q = parameters.values_Q
@@ -36,9 +36,9 @@ class Optimiser:
         self._global_Q = values_Q.clone() if training.proximal_mu else None
 
     def step(self, number: int) -> None:
-        """Move the first copies along their gradients; those behind them have finished."""
-        self._taken += 1
-        values, gradients, means, squares, starts = self._of_first(number)
+        """Update the first ``number`` copies. The others have finished training."""
+        self._step_count += 1
+        values, gradients, means, squares, starts = self._active_slices(number)
         assert values
         assert gradients
         for place, start in enumerate(starts or ()):  # mu / 2 * |local - global|**2, Li et al. 2020, eq. 2
@@ -51,16 +51,16 @@ class Optimiser:
             else:
                 self._sgd(value, gradient, means[place] if means else None)
 
-    def _clip(self, number: int, most: float) -> None:
-        """Shorten the gradients of the first copies that are longer, as ``torch.nn.utils.clip_grad_norm_`` does."""
+    def _clip(self, number: int, max_norm: float) -> None:
+        """Clip each active copy's gradient to an L2 norm, as ``torch.nn.utils.clip_grad_norm_`` does."""
         parts = [self._parameters.gradient(name, number).flatten(1) for name, _ in self._parameters.layout.entries]
-        length_K = torch.stack([part.norm(dim=1) for part in parts]).norm(dim=0)
-        scale_K1 = (most / (length_K + 1e-6)).clamp(max=1)[:, None]
+        norm_K = torch.stack([part.norm(dim=1) for part in parts]).norm(dim=0)
+        scale_K1 = (max_norm / (norm_K + 1e-6)).clamp(max=1)[:, None]
         for part in parts:
             part.mul_(scale_K1)
 
-    def _of_first(self, number: int) -> list[list[Tensor] | None]:
-        """The pieces of all vectors that belong to the first copies; mostly those of the step before."""
+    def _active_slices(self, number: int) -> list[list[Tensor] | None]:
+        """Return the active copies' slices of all state vectors, cached between steps."""
         if self._pieces[0] != number:
             of, split = self._parameters, self._parameters.prefix
             vectors = of.values_Q, of.gradients_Q, self._mean_Q, self._square_Q, self._global_Q
@@ -76,7 +76,7 @@ class Optimiser:
         value.add_(gradient, alpha=-training.learning_rate)
 
     def _adam(self, value: Tensor, gradient: Tensor, mean: Tensor, square: Tensor) -> None:
-        training, taken = self._training, self._taken
+        training, taken = self._training, self._step_count
         if training.optimiser == "adamw":
             value.mul_(1 - training.learning_rate * training.weight_decay)
         elif training.weight_decay:

@@ -1,4 +1,4 @@
-"""The parameters of several copies of a model, and their gradients, each in one vector."""
+"""Storage for the vectorised engine: the parameters and gradients of all model copies, each in one flat vector."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ class Matrix(NamedTuple):
     Attributes:
         value: The weight, ``(K, out, in)``.
         transposed: ``(K, in, out)``.
-        gradient: Where the weight's gradient goes.
+        gradient: The buffer for the weight's gradient.
         bias: ``(K, out)``, if there is one.
         row: The same as ``(K, 1, out)``.
-        bias_gradient: Where its gradient goes, ``(K, out)``.
+        bias_gradient: The buffer for the bias's gradient, ``(K, out)``.
     """
 
     value: Tensor
@@ -32,27 +32,27 @@ class Matrix(NamedTuple):
 
 
 class Parameters:
-    """Parameters of ``count`` copies, one parameter after the other: whole for the optimiser, views for the kernels.
+    """The parameters of ``count`` copies: one flat vector for the optimiser, and per-parameter views for the kernels.
 
     Args:
-        layout: Names and shapes of what is trained.
-        count: Copies.
-        device: Where.
+        layout: Names and shapes of the trainable parameters.
+        count: Number of copies.
+        device: The training device.
 
     Attributes:
         values_Q: All of them, float32, shape ``(count * P,)``: the first parameter of every copy, then the second, ….
-        gradients_Q: Likewise.
-        descending: Parameters that their layers move themselves, on their way back, along gradients that are never
-            written: one pass over them instead of three. An optimiser moves the others.
-        rate: The learning rate with which they do.
-        scale: What those gradients are still to be multiplied with.
+        gradients_Q: Their gradients, in the same layout.
+        descending: Parameters whose SGD step is fused into the backward pass, without storing the gradient. That takes
+            one pass over them instead of three. The optimiser updates the others.
+        rate: The learning rate for fused steps.
+        scale: A factor that fused steps still have to apply to their gradients.
     """
 
     def __init__(self, layout: Layout, count: int, device: torch.device) -> None:
         self.layout, self.count = layout, count
         self.values_Q = torch.empty(layout.size * count, device=device)
         self.gradients_Q = torch.zeros(layout.size * count, device=device)
-        self._moved_KP = torch.empty(count, layout.size, device=device)
+        self._updates_KP = torch.empty(count, layout.size, device=device)
         self.descending: frozenset[str] = frozenset()
         self.rate = self.scale = 1.0
         self._values = self._views(self.values_Q)
@@ -73,12 +73,12 @@ class Parameters:
         return value if number == self.count else value[:number]
 
     def gradient(self, name: str, number: int) -> Tensor:
-        """Where the gradient of such a parameter goes."""
+        """Return the gradient buffer of a parameter of the first ``number`` copies."""
         gradient = self._gradients[name]
         return gradient if number == self.count else gradient[:number]
 
     def matrix(self, weight: str, bias: str | None, number: int) -> Matrix:
-        """A weight and its bias as the products want them: making views anew took a tenth of a small step."""
+        """Return cached views of a weight and its bias. Creating them every time took a tenth of a small step."""
         found = self._matrices.get((weight, number))
         if found is None:
             value, row = self.value(weight, number), self.value(bias, number) if bias else None
@@ -93,25 +93,25 @@ class Parameters:
         return found
 
     def take(self, name: str, gradient: Tensor, number: int) -> None:
-        """A gradient of the first ``number`` copies, whatever its shape: descended, or kept for the optimiser."""
+        """Apply a gradient of the first ``number`` copies as a fused step, or store it for the optimiser."""
         if name in self.descending:
             value = self.value(name, number)
             value.add_(gradient.view_as(value), alpha=-self.rate * self.scale)
         else:
-            kept = self.gradient(name, number)
-            kept.copy_(gradient.view_as(kept))
+            buffer = self.gradient(name, number)
+            buffer.copy_(gradient.view_as(buffer))
 
     def prefix(self, vector_Q: Tensor, number: int) -> list[Tensor]:
-        """The parts of a vector that belong to the first copies and do not descend; one part if those are all."""
+        """Return a vector's slices for the first copies, without fused parameters; one slice if that is everything."""
         if number == self.count and not self.descending:
             return [vector_Q]
         return [view[:number] for name, view in self._views(vector_Q).items() if name not in self.descending]
 
     def minus(self, vector_P: Tensor) -> F32:
-        """How far each copy is from a vector, shape ``(count, P)``; on a CPU valid until the next time."""
+        """Return each copy minus a vector, shape ``(count, P)``. On a CPU it is valid until the next call."""
         parts = [view.flatten(1) for view in self._values.values()]
-        moved: F32 = torch.cat(parts, 1, out=self._moved_KP).sub_(vector_P).cpu().numpy()
-        return moved
+        updates: F32 = torch.cat(parts, 1, out=self._updates_KP).sub_(vector_P).cpu().numpy()
+        return updates
 
     def _views(self, vector_Q: Tensor) -> dict[str, Tensor]:
         views, at = {}, 0

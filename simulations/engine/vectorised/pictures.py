@@ -1,4 +1,4 @@
-"""Batched kernels for pictures ``(K, B, C, H, W)``: see ``layers``."""
+"""Batched convolution, pooling and flattening kernels for images ``(K, B, C, H, W)``; see ``layers``."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from simulations.engine.vectorised.parameters import Parameters
 
 
 class Conv2d:
-    """``nn.Conv2d`` of each copy: one grouped convolution, a group a copy.
+    """``nn.Conv2d`` for all copies, as one grouped convolution with a group per copy.
 
-    On a CPU pictures lie as ``(B, H, W, K, C)`` in memory, which is what oneDNN groups fastest: in any other order
-    its grouped convolutions take several times longer than one convolution after the other.
+    On a CPU, images are stored as ``(B, H, W, K, C)``. With any other memory format, oneDNN's grouped convolution is
+    several times slower than separate convolutions.
     """
 
     def __init__(self, module: nn.Conv2d, prefix: str) -> None:
         self._weight, self._bias = prefix + "weight", prefix + "bias" if module.bias is not None else None
         self.names = [prefix + name for name, _ in module.named_parameters()]
         self._groups = module.groups
-        self._how: tuple[list[int], list[int], list[int]] = (
+        self._options: tuple[list[int], list[int], list[int]] = (
             list(module.stride),
             [int(side) for side in module.padding],
             list(module.dilation),
@@ -31,21 +31,21 @@ class Conv2d:
     def forward(self, x: Tensor, parameters: Parameters) -> Tensor:
         """``(K, B, in, H, W)`` to ``(K, B, out, H', W')``."""
         number = x.size(0)
-        self._x = _side_by_side(x)
+        self._x = _merge_copies(x)
         weight = parameters.value(self._weight, number).flatten(0, 1)
         bias = parameters.value(self._bias, number).flatten() if self._bias else None
-        return _apart(torch.conv2d(self._x, weight, bias, *self._how, number * self._groups), number)
+        return _split_copies(torch.conv2d(self._x, weight, bias, *self._options, number * self._groups), number)
 
     def backward(self, dy: Tensor, parameters: Parameters, *, wanted: bool) -> Tensor | None:
-        """As ``Layer`` says."""
+        """See ``Layer``."""
         number = dy.size(0)
         weight = parameters.value(self._weight, number)
         dx, dw, db = torch.ops.aten.convolution_backward(
-            _side_by_side(dy),
+            _merge_copies(dy),
             self._x,
             weight.flatten(0, 1),
             [number * weight.size(1)],
-            *self._how,
+            *self._options,
             False,
             [0, 0],
             number * self._groups,
@@ -55,17 +55,17 @@ class Conv2d:
         parameters.take(self._weight, dw, number)
         if self._bias:
             parameters.take(self._bias, db, number)
-        return _apart(dx, number) if wanted else None
+        return _split_copies(dx, number) if wanted else None
 
 
 class MaxPool2x2:
-    """``nn.MaxPool2d(2)``: three maxima of four strided pictures, much faster on a CPU than torch's own kernel.
+    """``nn.MaxPool2d(2)`` as three maxima of four strided views, which is much faster on a CPU than torch's kernel.
 
-    Of equal values the first in reading order gets the gradient, as torch has it. Once compiled, each pass is one
-    loop over the pictures and several times faster again; both ways give the same bits, because nothing is rounded.
+    On ties, the first value in row-major order gets the gradient, as in torch. Compiled, each pass is a single loop and
+    several times faster again. Both versions are bit-identical, because nothing is rounded.
 
     Args:
-        is_rectified: Whether a ReLU comes with it.
+        is_rectified: Whether a ReLU is fused with it.
     """
 
     def __init__(self, *, is_rectified: bool) -> None:
@@ -74,7 +74,7 @@ class MaxPool2x2:
         self._code: Tensor | None = None
 
     def compile(self) -> None:
-        """Have torch compile both passes for pictures as ``Conv2d`` has them; it does so when they first run."""
+        """Enable ``torch.compile`` for both passes on ``Conv2d``'s memory format. It compiles on the first call."""
         self._compiled = torch.compile(_pooled, dynamic=False), torch.compile(_unpooled, dynamic=False)
 
     def forward(self, x: Tensor, parameters: Parameters) -> Tensor:
@@ -83,7 +83,7 @@ class MaxPool2x2:
         pixels = pixels_last(x)
         if self._compiled and self._is_even(x) and pixels.is_contiguous():
             y, self._code = self._compiled[0](of_any_number(pixels.flatten(3)), is_rectified=self._is_rectified)
-            return _copies(y, x.size(0))
+            return _split_copies_last(y, x.size(0))
         self._x, self._code = x, None
         a, b, c, d = self._quarters(x)
         self._right_above, self._right_below = b > a, d > c
@@ -95,11 +95,11 @@ class MaxPool2x2:
         return self._y
 
     def backward(self, dy: Tensor, parameters: Parameters, *, wanted: bool) -> Tensor | None:
-        """As ``Layer`` says."""
+        """See ``Layer``."""
         if self._code is not None and self._compiled:
             dx = self._compiled[1](of_any_number(pixels_last(dy).contiguous().flatten(3)), of_any_number(self._code))
             self._code = None
-            return _copies(dx, dy.size(0))
+            return _split_copies_last(dx, dy.size(0))
         if self._is_rectified:
             dy = torch.ops.aten.threshold_backward(dy, self._y, 0)
         dx = torch.empty_like(self._x)
@@ -124,14 +124,14 @@ class MaxPool2x2:
 
 
 def _pooled(x: Tensor, *, is_rectified: bool) -> tuple[Tensor, Tensor]:
-    """The maxima of pictures ``(N, H, W, C)``."""
+    """Max-pool images ``(N, H, W, C)``."""
     return maxima(x[:, ::2, ::2], x[:, ::2, 1::2], x[:, 1::2, ::2], x[:, 1::2, 1::2], is_rectified=is_rectified)
 
 
 def maxima(a: Tensor, b: Tensor, c: Tensor, d: Tensor, *, is_rectified: bool) -> tuple[Tensor, Tensor]:
-    """The largest of four numbers, and which of them it is, as 0 to 3; 4 where a ReLU cuts it off.
+    """Return the maximum of four tensors and its index, 0 to 3, or 4 where the ReLU zeroes it.
 
-    Places are float32 like everything else: mixed widths would keep the compiler from vectorising.
+    The indices are float32, because mixed element widths would prevent the compiler from vectorising.
     """
     above, below = torch.maximum(a, b), torch.maximum(c, d)
     y = torch.maximum(above, below)
@@ -140,7 +140,7 @@ def maxima(a: Tensor, b: Tensor, c: Tensor, d: Tensor, *, is_rectified: bool) ->
 
 
 def _unpooled(dy: Tensor, code: Tensor) -> Tensor:
-    """The gradient of what ``_pooled`` had."""
+    """Return the gradient of ``_pooled``'s input."""
     number, height, width, channels = dy.shape
     place = torch.arange(4, device=dy.device, dtype=torch.float32).view(2, 1, 2, 1)
     dx = torch.where(code[:, :, None, :, None] == place, dy[:, :, None, :, None], 0.0)
@@ -148,19 +148,19 @@ def _unpooled(dy: Tensor, code: Tensor) -> Tensor:
 
 
 def of_any_number(x: Tensor) -> Tensor:
-    """The same, of which compiled code is to take any number of pictures and of copies."""
+    """Mark the batch and copy axes as dynamic, so that compiled code accepts any size."""
     torch._dynamo.maybe_mark_dynamic(x, 0)
     torch._dynamo.maybe_mark_dynamic(x, 3)
     return x
 
 
 def flattens(module: nn.Module) -> bool:
-    """Whether a module makes one row of each example."""
+    """Return whether a module flattens each example to one row."""
     return type(module) is nn.Flatten and (module.start_dim, module.end_dim) == (1, -1)
 
 
 def halves(module: nn.Module) -> bool:
-    """Whether a module leaves the largest number of each 2 × 2."""
+    """Return whether a module is plain 2 × 2 max pooling."""
     return (
         type(module) is nn.MaxPool2d
         and module.kernel_size in (2, (2, 2))
@@ -172,7 +172,7 @@ def halves(module: nn.Module) -> bool:
 
 
 class Flatten:
-    """``nn.Flatten()``: channels first, whatever the memory's order."""
+    """``nn.Flatten()``, in channels-first order for any memory format."""
 
     def forward(self, x: Tensor, parameters: Parameters) -> Tensor:
         """``(K, B, …)`` to ``(K, B, all)``."""
@@ -181,7 +181,7 @@ class Flatten:
         return x.flatten(2)
 
     def backward(self, dy: Tensor, parameters: Parameters, *, wanted: bool) -> Tensor | None:
-        """As ``Layer`` says; what comes out lies in memory as what came in."""
+        """See ``Layer``. The gradient has the same memory format as the input."""
         dx = dy.view(self._shape)
         if self._is_ordered:
             return dx
@@ -189,20 +189,20 @@ class Flatten:
 
 
 def channels_last(x: Tensor) -> Tensor:
-    """The same ``(…, C, H, W)`` with the channels behind the pixels in memory."""
+    """Return a channels-last copy of ``(…, C, H, W)``."""
     behind = x.movedim(-3, -1)
-    # Not ``contiguous``: of a single channel that copies nothing, and torch takes the strides for channels first.
+    # ``contiguous`` would not copy a single channel, and torch would then interpret the strides as channels first.
     return torch.empty(behind.shape, dtype=x.dtype, device=x.device).copy_(behind).movedim(-1, -3)
 
 
-def _side_by_side(x: Tensor) -> Tensor:
-    """``(K, B, C, H, W)`` to ``(B, K * C, H, W)``: a view if the memory's order is the right one, else a copy."""
+def _merge_copies(x: Tensor) -> Tensor:
+    """``(K, B, C, H, W)`` to ``(B, K * C, H, W)``: a view if the memory format allows it, else a copy."""
     if x.device.type == "cpu":
         return pixels_last(x).contiguous().flatten(3).movedim(-1, 1)
     return x.transpose(0, 1).flatten(1, 2)
 
 
-def _apart(x: Tensor, number: int) -> Tensor:
+def _split_copies(x: Tensor, number: int) -> Tensor:
     """``(B, K * C, H, W)`` to ``(K, B, C, H, W)``."""
     return unflattened(x, 1, (number, -1)).transpose(0, 1)
 
@@ -212,7 +212,7 @@ def pixels_last(x: Tensor) -> Tensor:
     return x.permute(1, 3, 4, 0, 2)
 
 
-def _copies(x: Tensor, number: int) -> Tensor:
+def _split_copies_last(x: Tensor, number: int) -> Tensor:
     """``(B, H, W, K * C)`` to ``(K, B, C, H, W)``."""
     return unflattened(x, 3, (number, -1)).permute(3, 0, 4, 1, 2)
 

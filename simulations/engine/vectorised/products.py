@@ -1,12 +1,12 @@
-"""Matrix products for the native functions, written as vector instructions.
+"""Matrix multiplication and activation kernels for ``native``, written as LLVM vector instructions.
 
-Left to itself a compiler keeps few sums of a product in registers and reads its factors again and again. Here a tile of
-``ROWS`` rows and twice ``LANES`` columns stays there until it is summed up, which comes near the speed at which a
-processor multiplies (Goto and van de Geijn 2008). The rows of the left factor may begin anywhere, so that a convolution
-is a product, too, and no picture is copied for it (Dukhan 2019, "The Indirect Convolution Algorithm").
+A compiler on its own keeps few accumulators in registers and reloads the operands repeatedly. Here a tile of ``ROWS``
+rows and twice ``LANES`` columns stays in registers until it is complete, which approaches the CPU's peak throughput
+(Goto and van de Geijn 2008). The left operand's rows may start at any offset, so a convolution is also a product and
+needs no im2col copy (Dukhan 2019, "The Indirect Convolution Algorithm").
 
-Each sum is made in the order of its terms, whatever the tile: computers with registers of another width give the same
-bits, if they multiply and add in one instruction, as all do that have AVX2.
+Each sum is accumulated in term order, whatever the tile size. CPUs with different register widths therefore give
+bit-identical results if they have fused multiply-add, as all CPUs with AVX2 do.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ from simulations.engine.vectorised.target import processor
 F = TypeVar("F", bound=Callable[..., Any])
 
 BUILD: Any = cgutils
-"""What writes instructions; it says few types, and some wrong ones."""
+"""Numba's code generation helpers, untyped because their annotations are incomplete and partly wrong."""
 
 intrinsic: Callable[[F], Callable[..., Any]] = cast(Any, extending).intrinsic
-"""A function whose instructions are written here; callers leave its first argument out."""
+"""Decorator for functions that emit LLVM instructions. Callers omit the first argument."""
 
 WORD = ir.IntType(64)
 WHOLE, MANY = types.int64, types.float32[::1]
 
 
 def _registers(features: str) -> tuple[int, int, int]:
-    """How many numbers a register holds; of how many rows sums fit into all, with two registers a row, and with one."""
-    there = set(features.split(","))
-    if "+avx512f" in there:
+    """Return the floats per register, and the tile height with two registers per row and with one."""
+    flags = set(features.split(","))
+    if "+avx512f" in flags:
         return 16, 12, 8
-    if "+avx2" in there:
+    if "+avx2" in flags:
         return 8, 6, 8
-    return 4, 12 if "+neon" in there else 6, 8
+    return 4, 12 if "+neon" in flags else 6, 8
 
 
 LANES, ROWS, NARROW = _registers(processor()[1])
@@ -65,14 +65,14 @@ def _tile(
 
 
 def _generate(context: Any, builder: Any, signature: Any, values: Sequence[Any]) -> Any:
-    """The instructions of ``_tile``: a branch for each number of rows, and for one and two registers of columns."""
-    builder.function.attributes.add("noinline")  # they are many, and would be compiled wherever ``multiply`` is called
+    """Emit ``_tile``, with a branch for each number of rows and for one or two registers of columns."""
+    builder.function.attributes.add("noinline")  # the code is large, and would be duplicated in every caller
     (
         c, c_at, c_row, a, places, place, a_segment, a_step,
         b, b_at, b_segment, b_step, segments, length, rows, columns, scale, adds,
     ) = _pointers(context, builder, signature, values)  # fmt: skip
     c, places, b = (builder.gep(pointer, [at]) for pointer, at in ((c, c_at), (places, place), (b, b_at)))
-    nothing = builder.bitcast(BUILD.alloca_once_value(builder, ZEROS), ir.FloatType().as_pointer())
+    zeros = builder.bitcast(BUILD.alloca_once_value(builder, ZEROS), ir.FloatType().as_pointer())
     done = builder.append_basic_block("done")
     is_wide = builder.icmp_signed(">", columns, WORD(LANES))
     branches = builder.switch(builder.select(is_wide, builder.add(rows, WORD(NARROW)), rows), done)
@@ -91,16 +91,16 @@ def _generate(context: Any, builder: Any, signature: Any, values: Sequence[Any])
                     _load(builder, builder.gep(b, [builder.add(b_here, WORD(v * LANES))])) for v in range(vectors)
                 ]
                 for begin, of_row in zip(begins, sums, strict=True):
-                    one = _spread(builder, builder.load(builder.gep(begin, [a_here])))
+                    one = _broadcast(builder, builder.load(builder.gep(begin, [a_here])))
                     for total, factor in zip(of_row, factors, strict=True):
-                        builder.store(_multiplied(builder, one, factor, builder.load(total)), total)
-        factor, results = _spread(builder, scale), []
+                        builder.store(_fma(builder, one, factor, builder.load(total)), total)
+        factor, results = _broadcast(builder, scale), []
         for row, of_row in enumerate(sums):
             for v, total in enumerate(of_row):
                 to = builder.gep(c, [builder.add(builder.mul(c_row, WORD(row)), WORD(v * LANES))])
-                there = _first(builder, builder.sub(columns, WORD(v * LANES)))
-                old = _masked_load(builder, builder.select(adds, to, nothing), there)
-                results.append((_multiplied(builder, factor, builder.load(total), old), to, there))
+                lane_mask = _prefix_mask(builder, builder.sub(columns, WORD(v * LANES)))
+                old = _masked_load(builder, builder.select(adds, to, zeros), lane_mask)
+                results.append((_fma(builder, factor, builder.load(total), old), to, lane_mask))
         for result in results:  # after all loads: one that overlaps with a store has to wait for it
             _masked_store(builder, *result)
         builder.branch(done)
@@ -109,7 +109,7 @@ def _generate(context: Any, builder: Any, signature: Any, values: Sequence[Any])
 
 
 def _pointers(context: Any, builder: Any, signature: Any, values: Sequence[Any]) -> Sequence[Any]:
-    """Arguments, of arrays only where their numbers begin."""
+    """Return the arguments, with arrays replaced by their data pointers."""
     return [
         context.make_array(kind)(context, builder, value).data if isinstance(kind, types.Array) else value
         for kind, value in zip(signature.args, values, strict=True)
@@ -120,17 +120,17 @@ def _load(builder: Any, pointer: Any) -> Any:
     return builder.load(pointer, align=4, typ=VECTOR)
 
 
-def _spread(builder: Any, number: Any) -> Any:
-    """A register full of one number."""
+def _broadcast(builder: Any, number: Any) -> Any:
+    """Broadcast a scalar to a vector."""
     kind = ir.VectorType(number.type, LANES)
     first = builder.insert_element(kind(ir.Undefined), number, ir.IntType(32)(0))
     return builder.shuffle_vector(first, kind(ir.Undefined), ir.VectorType(ir.IntType(32), LANES)([0] * LANES))
 
 
-def _first(builder: Any, number: Any) -> Any:
-    """Which places of a register are before a number."""
+def _prefix_mask(builder: Any, number: Any) -> Any:
+    """Return a mask of the first ``number`` lanes."""
     places = ir.VectorType(WORD, LANES)(list(range(LANES)))
-    return builder.icmp_signed("<", places, _spread(builder, number))
+    return builder.icmp_signed("<", places, _broadcast(builder, number))
 
 
 def _call(builder: Any, name: str, returns: Any, *arguments: Any) -> Any:
@@ -138,7 +138,7 @@ def _call(builder: Any, name: str, returns: Any, *arguments: Any) -> Any:
     return builder.call(BUILD.get_or_insert_function(builder.module, kind, name), arguments)
 
 
-def _multiplied(builder: Any, a: Any, b: Any, added: Any) -> Any:
+def _fma(builder: Any, a: Any, b: Any, added: Any) -> Any:
     return _call(builder, f"llvm.fmuladd.v{LANES}f32", VECTOR, a, b, added)
 
 
@@ -153,7 +153,7 @@ def _masked_store(builder: Any, value: Any, pointer: Any, mask: Any) -> None:
 
 
 CUT = 4
-"""In place of the number of the largest of four: a ReLU has cut it."""
+"""The pooling index that marks a value zeroed by the ReLU."""
 
 
 @intrinsic
@@ -161,9 +161,9 @@ def leave(
     typing: Any, y: Any, at: Any, right: Any, below: Any, bias: Any, left: Any, to: Any, goes: Any, largest: Any,
     place: Any, columns: Any, rectifies: Any, pools: Any,
 ) -> Any:  # fmt: skip
-    """Add the bias to some numbers of a pixel, or of four, of which the largest counts, and cut it if it is below 0.
+    """Add the bias to one vector of a pixel's channels, then optionally apply 2 × 2 max pooling and a ReLU.
 
-    Of equals the first counts, as torch has it. Which it was is written to ``largest``.
+    On ties the first value wins, as in torch. Its index is written to ``largest``.
     """
     signature = types.void(
         y, WHOLE, WHOLE, WHOLE, bias, WHOLE, to, WHOLE, largest, WHOLE, WHOLE, types.boolean, types.boolean
@@ -173,7 +173,7 @@ def leave(
         y, at, right, below, bias, left, to, goes, largest, place, columns, rectifies, pools = _pointers(
             context, builder, signature, values
         )
-        there, add = _first(builder, columns), _load(builder, builder.gep(bias, [left]))
+        lane_mask, add = _prefix_mask(builder, columns), _load(builder, builder.gep(bias, [left]))
 
         def number(*steps: Any) -> Any:
             where = at
@@ -197,9 +197,9 @@ def leave(
                 builder.store(number(), found[0])
                 builder.store(numbers[0], found[1])
         one, which = map(builder.load, found)
-        is_cut = builder.and_(builder.fcmp_ordered("<=", one, ZEROS), _spread(builder, rectifies))
-        _masked_store(builder, builder.select(is_cut, ZEROS, one), builder.gep(to, [goes]), there)
-        _masked_store(builder, builder.select(is_cut, numbers[CUT], which), builder.gep(largest, [place]), there)
+        is_cut = builder.and_(builder.fcmp_ordered("<=", one, ZEROS), _broadcast(builder, rectifies))
+        _masked_store(builder, builder.select(is_cut, ZEROS, one), builder.gep(to, [goes]), lane_mask)
+        _masked_store(builder, builder.select(is_cut, numbers[CUT], which), builder.gep(largest, [place]), lane_mask)
         return context.get_dummy_value()
 
     return signature, generate
@@ -210,14 +210,14 @@ def enter(
     typing: Any, dy: Any, largest: Any, place: Any, to: Any, at: Any, right: Any, below: Any, bias: Any, left: Any,
     columns: Any, pools: Any,
 ) -> Any:  # fmt: skip
-    """The gradient of ``leave``; that of the bias is added to it."""
+    """Backpropagate through ``activate``, and accumulate the bias gradient."""
     signature = types.void(dy, largest, WHOLE, to, WHOLE, WHOLE, WHOLE, bias, WHOLE, WHOLE, types.boolean)
 
     def generate(context: Any, builder: Any, signature: Any, values: Sequence[Any]) -> Any:
         dy, largest, place, to, at, right, below, bias, left, columns, pools = _pointers(
             context, builder, signature, values
         )
-        there = _first(builder, columns)
+        lane_mask = _prefix_mask(builder, columns)
         one = _load(builder, builder.gep(dy, [place]))
         which = builder.load(builder.gep(largest, [place]), align=4, typ=PLACES)
 
@@ -226,7 +226,7 @@ def enter(
 
         def write(number: int, step: Any) -> None:
             here = builder.gep(to, [builder.add(at, step)])
-            _masked_store(builder, builder.select(where(number), one, ZEROS), here, there)
+            _masked_store(builder, builder.select(where(number), one, ZEROS), here, lane_mask)
 
         write(0, WORD(0))
         with builder.if_then(pools):
@@ -235,7 +235,7 @@ def enter(
             write(3, builder.add(below, right))
         sums = builder.gep(bias, [left])
         added = builder.select(where(CUT), ZEROS, one)
-        _masked_store(builder, builder.fadd(_load(builder, sums), added), sums, there)
+        _masked_store(builder, builder.fadd(_load(builder, sums), added), sums, lane_mask)
         return context.get_dummy_value()
 
     return signature, generate
@@ -249,22 +249,22 @@ def multiply(
     """``c[m, n] = scale * sum(a[places[m] + s * a_segment + i * a_step] * b[s * b_segment + i * b_step + n])``.
 
     Args:
-        c: The product, one row of ``columns`` numbers after the other.
-        columns: Of ``b``, too.
-        a: The left factor.
-        places: Where its rows begin.
-        a_segment: From one segment of a row to the next.
-        a_step: From one number of a segment to the next.
-        b: The right factor; there must be ``LANES`` numbers behind it.
-        b_segment: From one segment of its rows to the next.
-        b_step: From one row to the next.
-        segments: How many there are.
-        length: Of each.
-        scale: Of the product.
-        adds: Whether to add the product to what ``c`` holds.
+        c: The output, row-major.
+        columns: Number of columns of ``c`` and ``b``.
+        a: The left operand.
+        places: The offsets of its rows.
+        a_segment: Stride between the segments of a row.
+        a_step: Stride within a segment.
+        b: The right operand, which must be followed by ``LANES`` readable values.
+        b_segment: Stride between the segments of its rows.
+        b_step: Stride between its rows.
+        segments: Number of segments.
+        length: Length of each segment.
+        scale: Factor applied to the product.
+        adds: Whether to add the product to ``c`` instead of overwriting it.
     """
     left = 0
-    while left < columns:  # a range whose step is no constant could raise an error
+    while left < columns:  # range() with a variable step could raise
         rows, row = ROWS if columns - left > LANES else NARROW, 0
         while row < len(places):
             _tile(
@@ -276,7 +276,7 @@ def multiply(
 
 
 def compile_products() -> None:
-    """Compile ``multiply`` before its callers: they would have it compiled as they are, which is into them."""
+    """Compile ``multiply`` before its callers, which would otherwise force it to be inlined like themselves."""
     signature = types.void(
         MANY, WHOLE, MANY, WHOLE[::1], WHOLE, WHOLE, MANY, WHOLE, WHOLE, WHOLE, WHOLE, types.float32, types.boolean
     )

@@ -1,4 +1,4 @@
-"""A model put together from batched kernels: one training step of several copies of it, without autograd."""
+"""Build the ``Program`` that computes gradients for the vectorised executor: batched kernels, or ``torch.func``."""
 
 from __future__ import annotations
 
@@ -25,31 +25,30 @@ STATELESS: tuple[type[nn.Module], ...] = (
     nn.MaxPool1d, nn.MaxPool2d, nn.AvgPool1d, nn.AvgPool2d, nn.AdaptiveAvgPool1d, nn.AdaptiveAvgPool2d,
     nn.AdaptiveMaxPool2d, nn.Flatten, nn.Unflatten, nn.ZeroPad2d, nn.ReflectionPad2d, nn.PixelShuffle,
 )  # fmt: skip
-"""Layers without parameters that treat each example alike."""
+"""Layers without parameters that process each example independently."""
 
 
 FEW = 16
-"""With fewer classes than a register has places for, torch goes through a softmax one number at a time, unless it is
-taken across memory: at 10 classes that is 1.5 to 8 times faster."""
+"""With fewer classes than a vector register has lanes, torch's softmax is scalar unless it runs over a strided axis.
+At 10 classes the strided version is 1.5 to 8 times faster."""
 
 LOOPS_S, NATIVE_S = 120.0, 1.0
-"""A run that is over sooner is not worth compiling some loops for, or the one function for all networks: that is done
-once on a computer."""
+"""Minimum run times that justify ``torch.compile``, and the native kernels, which are compiled once per machine."""
 
 
 class Program(Protocol):
     """One training step of several copies of a model.
 
     Attributes:
-        name: For the log.
-        layout: What is trained: names and shapes.
-        is_channels_last: Whether pictures are to come with their channels last in memory.
-        draws: Whether the model draws random numbers while it trains.
-        can_compile: Whether there is something to compile.
-        pays_s: A run that is over sooner is not worth compiling for.
-        fits_any_width: Whether what is compiled serves any number of copies.
-        network: What takes all steps at once, if the model is one that it can train, on a CPU.
-        descends: Which parameters it can take the steps of plain SGD with itself: see ``Parameters.descending``.
+        name: The description in the log.
+        layout: Names and shapes of the trainable parameters.
+        is_channels_last: Whether images must be channels-last in memory.
+        draws: Whether the model uses random numbers during training.
+        can_compile: Whether there is anything to compile.
+        pays_s: The minimum run time that justifies compiling.
+        fits_any_width: Whether the compiled code accepts any number of copies.
+        network: The native network that runs all steps in one call, if the model is supported and on a CPU.
+        descends: The parameters whose plain SGD step it can fuse; see ``Parameters.descending``.
     """
 
     name: str
@@ -63,29 +62,29 @@ class Program(Protocol):
     descends: frozenset[str]
 
     def compile(self) -> None:
-        """Have torch compile what it can; that takes effect, and a good while, at the next step."""
+        """Enable compilation. It happens during the next step, and takes a while."""
         ...
 
     def load(self, arrays: Arrays) -> None:
-        """Take over what a global model has beside the parameters that are trained."""
+        """Load the parts of a global model that are not trained."""
         ...
 
     def gradients(self, parameters: Parameters, batch: Batch) -> tuple[Tensor, Tensor | None]:
-        """Write the gradients of the mean loss of each copy, or descend them.
+        """Write the gradient of each copy's mean loss, or apply it as a fused step.
 
         Returns:
-            Its outputs, ``(K, B, …)``, and the loss of each copy, ``(K,)``; none where that is cross entropy.
+            The outputs, ``(K, B, …)``, and each copy's loss, ``(K,)``, which is ``None`` for cross entropy.
         """
         ...
 
 
 class Kernels:
-    """A sequence of layers with cross entropy behind them.
+    """A ``Program`` of batched layer kernels followed by cross entropy, without autograd.
 
     Args:
-        model: A sequence that ``unsupported`` has nothing against.
-        device: Where it will run.
-        network: The same for the native function, if it is one for it.
+        model: An ``nn.Sequential`` that ``unsupported`` accepts.
+        device: The training device.
+        network: The same model for the native kernels, if they support it.
     """
 
     fits_any_width = True
@@ -93,7 +92,7 @@ class Kernels:
     def __init__(self, model: nn.Module, device: torch.device, network: Network | None = None) -> None:
         named = list(_flat(model))
         self.layout = Layout(tuple((name, tuple(p.shape)) for name, p in model.named_parameters()))
-        self._layers = list(_put_together(named))
+        self._layers = list(_fused_layers(named))
         self._dropouts = [layer for layer in self._layers if isinstance(layer, layers.Dropout)]
         self._first = next((i for i, layer in enumerate(self._layers) if isinstance(layer, TRAINED)), 0)
         self.has_convolutions = any(isinstance(layer, pictures.Conv2d | FirstConvolution) for layer in self._layers)
@@ -111,7 +110,7 @@ class Kernels:
         self.name = "batched kernels"
 
     def compile(self) -> None:
-        """As ``Program`` says."""
+        """See ``Program``."""
         if self.network:
             self.network.compile()
             self.name = "native"
@@ -121,10 +120,10 @@ class Kernels:
         self.name = "batched kernels, compiled"
 
     def load(self, arrays: Arrays) -> None:
-        """As ``Program`` says: there is nothing else."""
+        """See ``Program``. All parameters of such a model are trained, so there is nothing to load."""
 
     def gradients(self, parameters: Parameters, batch: Batch) -> tuple[Tensor, None]:
-        """As ``Program`` says."""
+        """See ``Program``."""
         for dropout in self._dropouts:
             dropout.generators, dropout.counts = list(batch.generators), list(batch.counts)
         x = batch.inputs
@@ -143,7 +142,7 @@ class Kernels:
         if isinstance(weights, Tensor):
             dy.mul_(weights.unsqueeze(-1))
         elif len(parameters.descending) == len(self.layout.entries):
-            parameters.scale = weights  # once a layer instead of once a number
+            parameters.scale = weights  # applied once per layer instead of per element
         else:
             dy.mul_(weights)
         for place in range(len(self._layers) - 1, self._first - 1, -1):
@@ -153,16 +152,16 @@ class Kernels:
 
 
 def unsupported(model: nn.Module) -> str | None:
-    """Why a model without an ``unsupported_feature`` cannot be put together from kernels; ``None`` if it can."""
+    """Return why a model that passes ``unsupported_feature`` cannot be built from kernels, or ``None``."""
     if type(model) is not nn.Sequential:
-        return f"{type(model).__name__} is no plain nn.Sequential"
+        return f"{type(model).__name__} is not a plain nn.Sequential"
     if not all(map(is_from_torch, model.modules())):
-        return "a layer has a forward method of its own"
+        return "a layer has a custom forward method"
     for prefix, module in _flat(model):
         name = f"layer {prefix.rstrip('.')} ({type(module).__name__})"
         if any(not parameter.requires_grad for parameter in module.parameters()):
             return f"{name} has frozen parameters"
-        if why := _no_layer(module):
+        if why := _unsupported_layer(module):
             return f"{name} {why}"
     names = [name for name, _ in model.named_parameters()]
     if not names:
@@ -182,15 +181,15 @@ def has_default(task: Task, *names: str) -> bool:
 
 
 def program_for(task: Task, training: TrainingConfig, device: torch.device) -> tuple[Program | None, str]:
-    """What trains several copies of a task's model at once, with its name; or ``None`` and why nothing does."""
+    """Return a task's program and its description, or ``None`` and the reason why there is none."""
     from simulations.engine.vectorised.functional import Functional
 
     if not has_default(task, "optimiser"):
-        return None, "the task brings an optimiser of its own"
+        return None, "the task has a custom optimiser"
     if has_fit(task):
-        return None, "the task brings a training loop of its own"
+        return None, "the task has a custom training loop"
     if not has_default(task, "travels"):
-        return None, "the task chooses what travels"
+        return None, "the task chooses which parameters are sent"
     precision: str = choose_precision(training.precision, device)
     model = task.model()
     if why := unsupported_feature(model):
@@ -198,7 +197,7 @@ def program_for(task: Task, training: TrainingConfig, device: torch.device) -> t
     if precision != "float32":
         why = "kernels compute in float32 only"
     elif not has_default(task, "loss", "weighted_loss"):
-        why = "the task brings a loss of its own"
+        why = "the task has a custom loss"
     else:
         why = unsupported(model)
     if not why:
@@ -208,12 +207,12 @@ def program_for(task: Task, training: TrainingConfig, device: torch.device) -> t
     return Functional(task, device, precision), f"torch.func, because {why}"
 
 
-def _no_layer(module: nn.Module) -> str | None:
+def _unsupported_layer(module: nn.Module) -> str | None:
     """Why there is no kernel for a module."""
     kind = type(module)
     if kind is nn.Conv2d:
         if module.padding_mode != "zeros" or isinstance(module.padding, str):
-            return "pads in another way than with a number of zeros"
+            return "uses padding other than a fixed number of zeros"
         return None
     if kind is nn.Embedding:
         special = module.scale_grad_by_freq or module.padding_idx is not None
@@ -225,7 +224,7 @@ def _no_layer(module: nn.Module) -> str | None:
     if kind in STATELESS and getattr(module, "dim", getattr(module, "start_dim", None)) == 0:
         return "works across the examples of a batch"
     if isinstance(module, nn.modules.batchnorm._NormBase):
-        return "keeps statistics of the batches that it has seen"
+        return "keeps running batch statistics"
     if kind in STATELESS:
         return None
     return "has no batched kernel"
@@ -233,7 +232,7 @@ def _no_layer(module: nn.Module) -> str | None:
 
 def _flat(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
     """The layers of nested sequences in order, with the prefixes of their parameters' names."""
-    for name, child in module._modules.items():  # ``named_children`` leaves out what is there twice
+    for name, child in module._modules.items():  # ``named_children`` would skip repeated modules
         if child is None:
             continue
         if type(child) is nn.Sequential:
@@ -242,10 +241,10 @@ def _flat(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]
             yield f"{prefix}{name}.", child
 
 
-def _put_together(named: Sequence[tuple[str, nn.Module]]) -> Iterator[layers.Layer]:
-    """The layers in order; a ReLU and the maximum behind it are one, which is equal, and works on a quarter of it.
+def _fused_layers(named: Sequence[tuple[str, nn.Module]]) -> Iterator[layers.Layer]:
+    """Yield the kernels in order, fusing a ReLU with the pooling after it, so that it sees a quarter of the values.
 
-    Both are one with a convolution before them, if nothing before that is trained.
+    Both are also fused with a preceding convolution, if that is the first trainable layer.
     """
     place, is_first = 0, True
     while place < len(named):
@@ -288,7 +287,7 @@ TRAINED = (*layers.TRAINED, FirstConvolution)
 """Layers that may have parameters."""
 
 DESCENDING = (layers.Linear, pictures.Conv2d, FirstConvolution)
-"""Those that move theirs themselves."""
+"""Layers that can fuse their SGD step into the backward pass."""
 
 
 def _is_pool(following: Sequence[nn.Module]) -> bool:

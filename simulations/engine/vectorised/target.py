@@ -1,15 +1,15 @@
-"""What the native functions are compiled for: a processor, and the state of torch's generator that they go on with."""
+"""Compilation target of the native kernels: the CPU, and the state size of torch's generator. Avoids Numba imports."""
 
 from __future__ import annotations
 
 import os
 
 WORDS = 624
-"""Numbers in the state of torch's generator."""
+"""Number of words in the state of torch's Mersenne Twister."""
 
 
 def processor() -> tuple[str, str]:
-    """Its name and what it can do; or those that Numba is told to compile for."""
+    """Return the CPU's name and features, or Numba's overrides from the environment."""
     import llvmlite.binding as llvm
 
     name = os.environ.get("NUMBA_CPU_NAME") or llvm.get_host_cpu_name()

@@ -1,4 +1,4 @@
-"""The result of a simulation shows what its metrics alone would hide."""
+"""Simulation results report problems that the metrics alone would hide."""
 
 import json
 from pathlib import Path
@@ -19,7 +19,7 @@ SCALING = 'set data.scale = "all"'
 
 @pytest.fixture
 def fl(capsys, tmp_path, monkeypatch):
-    """Run a command in a temporary directory; gives its status, stdout with single spaces, and stderr."""
+    """Run a command in a temporary directory, and return its status, stdout with single spaces, and stderr."""
     monkeypatch.chdir(tmp_path)
 
     def fl(*arguments):
@@ -63,7 +63,7 @@ def test_json_has_the_same_findings(fl, tmp_path):
     assert (found["split_method"], found["from_training"]) == ("hash", [])
 
 
-def test_a_value_that_no_evaluation_measured_is_labelled_as_that_of_training(fl, tmp_path):
+def test_a_metric_without_evaluation_is_labelled_as_a_training_metric(fl, tmp_path):
     _, out, err = fl("sim", "run", study(tmp_path, "[evaluation]\nsites_every = 0\n"), "--out", "a")
     assert [line.rpartition(" ")[0] for line in out.splitlines()] == [
         "rounds",
@@ -99,7 +99,7 @@ def test_per_site_scaling_is_warned_about_and_labels_the_comparison(fl, tmp_path
     assert SCALING not in fl("sim", "run", file, "--set", "run.initial_model=b/rounds/0004/model.safetensors")[2]
 
 
-def test_one_site_or_a_given_scale_needs_no_warning(fl, tmp_path):
+def test_a_single_site_or_fixed_scaling_needs_no_warning(fl, tmp_path):
     alone = study(tmp_path / "alone", "[round]\nmin_online = 1\n", north=(AGES, ILL))
     for arguments in ([alone], [study(tmp_path), "--set", "task.scale={age = [50, 17]}"]):
         status, _, err = fl("sim", "run", *arguments)

@@ -1,4 +1,4 @@
-"""``fl sim run`` and ``fl sim list``: what is run, what is gone on with, what is repeated, and what Ctrl-C leaves."""
+"""``fl sim run`` and ``fl sim list``: running, resuming, repeating and interrupting scenarios."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def said(capfd: pytest.CaptureFixture[str]) -> str:
-    """All that was printed, on one line."""
+    """Return all captured output on one line."""
     captured = capfd.readouterr()
     return " ".join((captured.out + captured.err).split())
 
@@ -89,7 +89,7 @@ def said(capfd: pytest.CaptureFixture[str]) -> str:
         (["small.toml", "--seed", "-1"], "-1 is not in the range"),
     ],
 )
-def test_what_cannot_be_run_is_refused_with_a_way_out(
+def test_invalid_input_is_rejected_with_a_hint(
     file: Path, arguments: list[str], words: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     Path("nothing").mkdir()
@@ -103,7 +103,7 @@ def test_what_cannot_be_run_is_refused_with_a_way_out(
 
 
 @pytest.mark.variant
-def test_a_run_tells_its_figures_and_what_was_expected(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_run_prints_its_results_and_expectations(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["sim", "run", "small.toml", "--out", "first"]) == 0
     told = said(capfd)
     assert "as expected: accuracy at least 0.2" in told
@@ -112,9 +112,7 @@ def test_a_run_tells_its_figures_and_what_was_expected(file: Path, capfd: pytest
 
 
 @pytest.mark.variant
-def test_a_run_that_misses_what_is_expected_ends_with_a_status_of_its_own(
-    file: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_a_missed_expectation_sets_the_exit_status(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     miss = ["sim", "run", "small.toml", "--set", "scenario.expect.accuracy.at_least=0.999"]
     assert cli.run([*miss, "--out", "first"]) == 1
     assert "fl: error: small: accuracy at least 0.999 expected, reached 0." in said(capfd)
@@ -125,7 +123,7 @@ def test_a_run_that_misses_what_is_expected_ends_with_a_status_of_its_own(
 
 
 @pytest.mark.variant
-def test_a_complete_run_is_run_again_and_compared_to_the_bit(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_completed_run_is_repeated_and_is_bit_identical(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["sim", "run", "small.toml", "--out", "first", "--set", "training.epochs=2", "--seed", "9"]) == 0
     capfd.readouterr()
     assert cli.run(["sim", "run", "first", "--out", "second"]) == 0
@@ -136,7 +134,7 @@ def test_a_complete_run_is_run_again_and_compared_to_the_bit(file: Path, capfd: 
     assert "the run of first is complete" in said(capfd)
 
 
-def test_another_scenario_does_not_go_on_with_an_unfinished_run(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_different_scenario_cannot_resume_an_unfinished_run(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     def stop(progress: Progress) -> None:
         raise InterruptedError
 
@@ -149,7 +147,7 @@ def test_another_scenario_does_not_go_on_with_an_unfinished_run(file: Path, capf
 
 
 @pytest.mark.variant
-def test_a_task_of_ones_own_is_kept_with_the_journal(file: Path) -> None:
+def test_a_custom_task_is_copied_into_the_journal(file: Path) -> None:
     Path("mine.py").write_text(OWN_TASK)
     file.write_text(SCENARIO.replace('"digits"', '"mine:Mine"'))
     assert cli.run(["sim", "run", "small.toml", "--out", "first"]) == 0
@@ -158,7 +156,7 @@ def test_a_task_of_ones_own_is_kept_with_the_journal(file: Path) -> None:
     assert model_path(Path("first"), 2).read_bytes() == model_path(Path("second"), 2).read_bytes()
 
 
-def test_the_list_has_every_scenario_with_what_it_teaches(capfd: pytest.CaptureFixture[str]) -> None:
+def test_list_shows_every_built_in_scenario_with_its_description(capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["sim", "list"]) == 0
     lines = capfd.readouterr().out.splitlines()[1:]
     assert [line.split()[0] for line in lines] == list(shipped())
@@ -169,7 +167,7 @@ def test_the_list_has_every_scenario_with_what_it_teaches(capfd: pytest.CaptureF
 
 
 def stop_early(file: Path, directory: str, rounds: int = 60, after: int = 3) -> str:
-    """Send Ctrl-C to a real run after some of its rounds; what it said."""
+    """Send Ctrl-C to a real run after a few rounds, and return its output."""
     argv = [FL, "sim", "run", file.name, "--out", directory, "--set", f"run.rounds={rounds}"]
     process = subprocess.Popen(argv, cwd=file.parent, stderr=subprocess.PIPE, text=True, start_new_session=True)
     try:
@@ -190,9 +188,7 @@ def stop_early(file: Path, directory: str, rounds: int = 60, after: int = 3) -> 
 
 
 @pytest.mark.slow
-def test_ctrl_c_leaves_a_whole_journal_from_which_the_run_goes_on_to_the_same_model(
-    file: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_a_run_interrupted_by_ctrl_c_resumes_to_the_same_model(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     told = stop_early(file, "stopped")
     assert "fl sim run stopped goes on where it stands" in told
     assert "Traceback" not in told

@@ -1,4 +1,4 @@
-"""``fl sim run`` of a Flower app: what it says, what it refuses, and what a program gets."""
+"""``fl sim run APP``: output, rejected options and JSON."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ EXAMPLE = str(ROOT / "examples" / "flower_app")
 
 
 @pytest.mark.variant
-def test_an_app_is_run_as_it_is(capsys):
+def test_an_app_runs_unmodified(capsys):
     assert cli.run(["sim", "run", MEAN, "--sites", "20", "--set", "rounds=2", "--workers", "2"]) == 0
     out = capsys.readouterr().out
     assert "the mean is [10.5, 10.5, 10.5]" in out
     assert "40 answered, 0 of them with an error" in out
 
 
-def test_the_run_config_is_changed_in_the_words_of_flwr_run(tmp_path, capsys):
+def test_the_run_config_is_overridden_as_with_flwr_run(tmp_path, capsys):
     (tmp_path / "more.toml").write_text("rounds = 3\n")
     for words in (["-c", "rounds=3 pause-s=0", "--stream"], ["--run-config", str(tmp_path / "more.toml")]):
         assert cli.run(["sim", "run", MEAN, "--sites", "2", "--workers", "1", *words]) == 0
         assert "6 answered" in capsys.readouterr().out
 
 
-def test_a_program_gets_json_and_nothing_of_what_the_app_prints(capsys):
+def test_json_output_excludes_the_apps_own_output(capsys):
     assert cli.run(["sim", "run", MEAN, "--sites", "4", "--json"]) == 0
     told = capsys.readouterr()
     facts = json.loads(told.out)
@@ -49,7 +49,7 @@ def test_the_example_learns_the_same_with_any_number_of_workers(capsys):
 
 
 @pytest.mark.variant
-def test_sites_that_fail_are_told_and_the_run_goes_on(tmp_path, capsys):
+def test_failing_sites_are_reported_and_the_run_continues(tmp_path, capsys):
     app = tmp_path / "app"
     app.mkdir()
     for path in sorted(Path(MEAN).rglob("*")):
@@ -83,7 +83,7 @@ def test_sites_that_fail_are_told_and_the_run_goes_on(tmp_path, capsys):
         (["--fresh"], "--fresh is for scenarios", "leave out --fresh"),
     ],
 )
-def test_what_does_not_fit_an_app_is_refused_in_one_line(options, message, hint, capsys):
+def test_options_that_do_not_apply_to_apps_are_rejected_in_one_line(options, message, hint, capsys):
     assert cli.run(["sim", "run", MEAN, *options]) == 2
     err = capsys.readouterr().err
     assert message in err
@@ -96,13 +96,13 @@ def test_the_options_of_apps_are_refused_for_scenarios(capsys):
     assert "--backend is for Flower apps" in capsys.readouterr().err
 
 
-def test_a_directory_that_is_neither_says_so(tmp_path, capsys):
+def test_a_directory_that_is_neither_journal_nor_app_is_rejected(tmp_path, capsys):
     assert cli.run(["sim", "run", str(tmp_path)]) == 2
     assert "is neither a journal nor a Flower app" in capsys.readouterr().err
 
 
 @pytest.mark.variant
-def test_sites_of_a_scenario_can_be_said_too(tmp_path, monkeypatch, capsys):
+def test_sites_option_also_applies_to_scenarios(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert cli.run(
         ["sim", "run", "first-steps", "--sites", "5", "--set", "run.rounds=1", "--out", "run", "--json"]

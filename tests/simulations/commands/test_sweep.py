@@ -1,4 +1,4 @@
-"""``fl sim sweep``: real processes, which fail, die and are interrupted, and a table in the end."""
+"""``fl sim sweep`` with real worker processes that fail, crash and are interrupted."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ from fl.tasks.builtin.digits import Digits
 @dataclass(frozen=True, kw_only=True)
 class Fragile(Digits):
     how: str = "well"
-    """What becomes of it."""
+    """How the run ends."""
 
     def train_data(self, site):
         if self.how == "fails":
@@ -82,12 +82,12 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def digests(directory: Path) -> dict[str, str | None]:
-    """The last model of each run that is below a directory."""
+    """Return the final model digest of each run in a directory."""
     return {path.parent.name: load_state(path.parent).model_digest for path in sorted(directory.glob("*/events.jsonl"))}
 
 
 def committed(directory: Path) -> int:
-    """How many rounds there are in all runs below a directory."""
+    """Return the total number of rounds of all runs in a directory."""
     return sum(load_state(path.parent).committed_rounds for path in directory.glob("*/events.jsonl"))
 
 
@@ -131,7 +131,7 @@ def test_seeds_that_cannot_be_read_are_refused(text: str) -> None:
         (["small.toml", "--jobs", "0"], "0 is not in the range"),
     ],
 )
-def test_what_cannot_be_swept_is_refused_before_anything_runs(
+def test_an_invalid_sweep_is_rejected_before_anything_runs(
     file: Path, arguments: list[str], words: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     (file.parent / "alone.toml").write_text('[task]\nname = "digits"\n')
@@ -143,7 +143,7 @@ def test_what_cannot_be_swept_is_refused_before_anything_runs(
 
 
 @pytest.mark.slow
-def test_a_sweep_runs_every_variant_with_every_seed_and_sets_them_side_by_side(
+def test_a_sweep_runs_every_variant_with_every_seed_and_compares_them(
     file: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert cli.run(["sim", "sweep", "small.toml", "--out", "swept", "--jobs", "2"]) == 0
@@ -157,12 +157,12 @@ def test_a_sweep_runs_every_variant_with_every_seed_and_sets_them_side_by_side(
     assert "fl sim compare swept and fl sim report swept tell more" in captured.err
     assert not list(Path("swept").glob("*.log"))
 
-    # The same models as of runs in this process, one after the other.
+    # The models equal those of sequential runs in this process.
     for variant in Scenario.from_file(file).variants()[::3]:
         simulate(variant.scenario, Path("alone") / variant.name)
     assert digests(Path("alone")).items() <= models.items()
 
-    # What is complete is left as it is; a run that is missing is made again, and is the same.
+    # Completed runs are skipped; a missing run is repeated with the same result.
     shutil.rmtree("swept/epochs-2_seed-1")
     before = Path("swept/epochs-1_seed-1/events.jsonl").read_bytes()
     assert cli.run(["sim", "sweep", "small.toml", "--out", "swept", "--json"]) == 0
@@ -175,13 +175,13 @@ def test_a_sweep_runs_every_variant_with_every_seed_and_sets_them_side_by_side(
     assert [bool(run["expected"]) for run in told["runs"]] == [True, True, False, False]
     assert Path("swept/epochs-1_seed-1/events.jsonl").read_bytes() == before
 
-    # Another sweep does not mix with it.
+    # A different sweep cannot use the same directory.
     assert cli.run(["sim", "sweep", "small.toml", "--out", "swept", "--set", "run.rounds=3"]) == 2
     assert "swept/epochs-1_seed-1 was begun with another run" in " ".join(capfd.readouterr().err.split())
 
 
 @pytest.mark.slow
-def test_a_run_that_fails_or_dies_is_told_and_the_others_go_on(
+def test_a_failed_or_crashed_run_is_reported_and_the_others_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -204,7 +204,7 @@ def test_a_run_that_fails_or_dies_is_told_and_the_others_go_on(
 
 
 @pytest.mark.slow
-def test_what_does_not_fit_leaves_nothing_behind_and_what_misses_its_expectation_is_told(
+def test_invalid_runs_leave_no_journal_and_missed_expectations_are_reported(
     file: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     file.write_text(SCENARIO.replace("rounds = { at_least = 2 }", "accuracy = { at_least = 0.999 }"))
@@ -255,7 +255,7 @@ def sweeping(*arguments: str, cwd: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 def members(group: int) -> set[int]:
-    """The living processes of a group."""
+    """Return the live processes of a process group."""
     found = set()
     for status in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
@@ -274,10 +274,10 @@ def members(group: int) -> set[int]:
         pytest.param(False, id="to the command alone"),
     ],
 )
-def test_ctrl_c_ends_all_processes_and_the_sweep_goes_on_later_to_the_same_models(
+def test_ctrl_c_stops_all_processes_and_the_sweep_resumes_to_the_same_models(
     file: Path, to_all: bool, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    # On a slow computer a trial would choose, and might choose another way, with other last digits, the second time.
+    # On a slow machine the trial might choose a different mode the second time, which changes the last digits.
     file.write_text(file.read_text() + '\n[engine]\nmode = "sequential"\n')
     long = ["small.toml", "--set", "run.rounds=30", "--seeds", "1"]
     with sweeping(*long, "--out", "swept", "--jobs", "2", cwd=file.parent) as process:
@@ -300,7 +300,7 @@ def test_ctrl_c_ends_all_processes_and_the_sweep_goes_on_later_to_the_same_model
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
-def test_a_sweep_that_is_killed_leaves_no_process_and_goes_on(file: Path) -> None:
+def test_a_killed_sweep_leaves_no_process_and_can_be_resumed(file: Path) -> None:
     long = ["small.toml", "--set", "run.rounds=30", "--seeds", "1", "--out", "swept"]
     with sweeping(*long, cwd=file.parent) as process:
         wait_until(lambda: committed(Path("swept")) >= 3)

@@ -1,4 +1,4 @@
-"""Which way trains the sites, how it is said, and that a run keeps to it."""
+"""Choosing the execution mode, logging the choice, and keeping it for the whole run."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def normalised() -> nn.Module:
 
 
 class ByValue(nn.Module):
-    """Python decides by a value."""
+    """A model with data-dependent Python control flow."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -63,9 +63,7 @@ def chosen(
     return executor, choice
 
 
-def test_sites_of_a_tiny_model_are_trained_side_by_side(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_tiny_model_is_vectorised(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("simulations.engine.choose.UNIT_S", 1.0)  # that little work however slow the computer is
     with caplog.at_level(logging.INFO):
         _, choice = chosen(EngineConfig(workers=1, compile=False))
@@ -74,7 +72,7 @@ def test_sites_of_a_tiny_model_are_trained_side_by_side(
     assert "engine: vectorised, 64 sites at once (batched kernels): the fastest of the trial (ms a site:" in caplog.text
 
 
-def test_a_short_run_is_not_tried_out() -> None:
+def test_a_short_run_skips_the_trial() -> None:
     _, choice = chosen(EngineConfig(), left=12)
     assert choice.plan == Plan()
     assert choice.why.startswith("the run takes about")
@@ -82,7 +80,7 @@ def test_a_short_run_is_not_tried_out() -> None:
 
 
 @pytest.mark.variant
-def test_exact_never_trains_side_by_side() -> None:
+def test_exact_never_vectorises() -> None:
     _, choice = chosen(EngineConfig(workers=2), exact=True)
     assert choice.plan == Plan(workers=2)
     with pytest.raises(ConfigError, match=r"engine.mode is vectorised, whose last digits"):
@@ -103,7 +101,7 @@ def test_exact_never_trains_side_by_side() -> None:
     ],
     ids=lambda value: "",
 )
-def test_what_the_scenario_says_is_done(config: EngineConfig, plan: Plan) -> None:
+def test_the_configured_mode_is_used(config: EngineConfig, plan: Plan) -> None:
     _, choice = chosen(config)
     assert choice.plan == plan
     assert choice.plan.mode == config.mode
@@ -117,9 +115,7 @@ def test_what_the_scenario_says_is_done(config: EngineConfig, plan: Plan) -> Non
     ],
     ids=["batch norm", "control flow"],
 )
-def test_what_cannot_be_trained_side_by_side_is_trained_otherwise_and_the_reason_is_told(
-    make: Any, reason: str
-) -> None:
+def test_a_task_that_cannot_be_vectorised_falls_back_and_logs_the_reason(make: Any, reason: str) -> None:
     task = MadeUp(make=make, sizes=(8,) * 4)
     training = dataclasses.replace(TRAINING, batch_size=4)
     executor, choice = chosen(EngineConfig(workers=1), task, training=training)
@@ -149,7 +145,7 @@ def test_every_plan_gives_the_same_updates() -> None:
             executor.close()
 
 
-def test_a_choice_is_kept_beside_the_journal_and_decides_what_comes_after(tmp_path: Path) -> None:
+def test_the_choice_is_stored_with_the_journal_and_reused(tmp_path: Path) -> None:
     choice = Choice(Plan(side_by_side=True, width=8, workers=2, is_compiled=True), "the fastest", {"sequential": 0.1})
     write(tmp_path, choice)
     assert json.loads((tmp_path / FILE).read_text())["seconds_a_site"] == {"sequential": 0.1}
@@ -193,7 +189,7 @@ def test_a_cohort_is_divided_evenly_among_the_processes_that_are_tried(monkeypat
 
 
 @pytest.mark.variant
-def test_a_network_for_the_native_function_is_compiled_for_a_run_that_takes_another_second() -> None:
+def test_native_kernels_are_compiled_for_a_run_longer_than_a_second() -> None:
     task = MadeUp(make=lambda: nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3)), sizes=(8,) * 12)
     _, choice = chosen(EngineConfig(), task)
     assert choice.plan.is_compiled
@@ -203,7 +199,7 @@ def test_a_network_for_the_native_function_is_compiled_for_a_run_that_takes_anot
 
 
 @pytest.mark.slow
-def test_a_long_run_is_compiled_and_the_log_says_what_that_took(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_long_run_is_compiled_and_the_compile_time_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     def convolved() -> nn.Module:
         return nn.Sequential(
             nn.Conv2d(1, 16, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Dropout(0.1),

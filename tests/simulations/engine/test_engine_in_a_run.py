@@ -1,4 +1,4 @@
-"""The ways to train sites in whole runs: what is chosen is kept, and neither Ctrl-C nor a lost worker changes a bit."""
+"""Execution modes in complete runs: the choice is stored, and Ctrl-C or a lost worker does not change the model."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_every_mode_gives_the_same_model(tmp_path: Path) -> None:
 
 
 @pytest.mark.variant
-def test_a_journals_scenario_trains_in_the_way_that_was_chosen(tmp_path: Path) -> None:
+def test_a_journals_scenario_uses_the_stored_mode(tmp_path: Path) -> None:
     simulate(scenario(), tmp_path / "first")
     chosen = Scenario.from_journal(tmp_path / "first").engine
     assert chosen == EngineConfig(mode="sequential")  # so short a run is not tried out
@@ -78,7 +78,7 @@ def test_a_journals_scenario_trains_in_the_way_that_was_chosen(tmp_path: Path) -
     assert {key: kept[key] for key in record} == record
 
 
-def test_exact_refuses_the_way_whose_last_digits_differ(tmp_path: Path) -> None:
+def test_exact_rejects_the_vectorised_mode(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="vectorised"):
         simulate(scenario(mode="vectorised"), tmp_path / "run", exact=True)
 

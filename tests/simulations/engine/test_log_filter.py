@@ -26,7 +26,7 @@ class Broken(Digits):
         return super().train_data(site)
 
 
-def test_an_error_of_many_sites_is_told_once_and_recorded_each_time(
+def test_an_error_at_many_sites_is_logged_once_and_journalled_each_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(registry, "create", lambda name, *rest, **more: Broken(network="mlp"))

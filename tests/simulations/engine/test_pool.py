@@ -1,4 +1,4 @@
-"""Forked workers: the same answers in the same order, whatever their number and whoever dies."""
+"""The pool returns the same replies in the same order, for any number of workers and despite crashes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def mlp() -> nn.Module:
 
 @dataclasses.dataclass(frozen=True)
 class Deadly(MadeUp):
-    """One site's data kills who reads it: the first time, or always."""
+    """One site's data kills the process that reads it, either once or always."""
 
     once: Path | None = None
 
@@ -66,7 +66,7 @@ def same(mine: list[Reply], theirs: list[Reply]) -> bool:
 
 @pytest.mark.variant
 @pytest.mark.parametrize(("workers", "group"), [(1, 1), (2, 1), (3, 2), (2, 100)])
-def test_any_number_of_workers_gives_the_bits_of_one_process(workers: int, group: int, closing: list[Pool]) -> None:
+def test_any_number_of_workers_is_bit_identical_to_one_process(workers: int, group: int, closing: list[Pool]) -> None:
     task = MadeUp(make=mlp, sizes=(7, 12, 3, 12, 10, 1, 30, 8, 9, 10, 11))
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     closing.append(pool := pool_of(task, workers, group))
@@ -75,9 +75,7 @@ def test_any_number_of_workers_gives_the_bits_of_one_process(workers: int, group
         assert same(kept(pool.execute(jobs, model)), theirs)
 
 
-def test_more_updates_than_there_is_room_for_wait_for_their_turn(
-    closing: list[Pool], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_updates_wait_when_all_slots_are_in_use(closing: list[Pool], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("simulations.engine.pool.SLOTS_BYTES", 0)
     task = MadeUp(make=mlp, sizes=(5,) * 12)
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
@@ -85,7 +83,7 @@ def test_more_updates_than_there_is_room_for_wait_for_their_turn(
     assert same(kept(pool.execute(jobs, model)), kept(alone(task, TRAINING).execute(jobs, model)))
 
 
-def test_what_a_killed_worker_had_begun_is_done_again_with_the_same_result(
+def test_a_killed_workers_jobs_are_repeated_with_the_same_result(
     tmp_path: Path, closing: list[Pool], caplog: pytest.LogCaptureFixture
 ) -> None:
     task = Deadly(make=mlp, once=tmp_path / "died", sizes=(7, 12, 3, 12))
@@ -114,7 +112,7 @@ def test_a_worker_that_is_killed_from_outside_is_replaced(
 
 
 @pytest.mark.variant
-def test_a_site_that_kills_every_worker_is_given_up_and_the_others_answer(
+def test_a_site_that_kills_every_worker_is_reported_lost_and_the_others_reply(
     closing: list[Pool], caplog: pytest.LogCaptureFixture
 ) -> None:
     task = Deadly(make=mlp, sizes=(7, 12, 3, 12, 10))
@@ -126,7 +124,7 @@ def test_a_site_that_kills_every_worker_is_given_up_and_the_others_answer(
     assert caplog.text.count("died (SIGKILL)") == ATTEMPTS
 
 
-def test_replies_that_nobody_takes_are_dropped_and_the_next_request_is_answered(closing: list[Pool]) -> None:
+def test_unconsumed_replies_are_dropped_and_the_next_request_is_answered(closing: list[Pool]) -> None:
     task = MadeUp(make=mlp, sizes=(5,) * 20)
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     closing.append(pool := pool_of(task, 2))
@@ -155,7 +153,7 @@ def test_evaluation_goes_through_the_workers_too(closing: list[Pool]) -> None:
     assert [(reply.site, reply.metrics) for reply in mine] == [(reply.site, reply.metrics) for reply in theirs]
 
 
-def test_what_a_worker_logs_reaches_the_log(closing: list[Pool], caplog: pytest.LogCaptureFixture) -> None:
+def test_worker_log_records_reach_the_parent(closing: list[Pool], caplog: pytest.LogCaptureFixture) -> None:
     @dataclasses.dataclass(frozen=True)
     class Broken(MadeUp):
         def train_data(self, site: Site) -> TensorDataset:
@@ -181,7 +179,7 @@ def test_workers_end_with_the_pool() -> None:
 
 
 @pytest.mark.variant
-def test_sites_side_by_side_within_workers_are_grouped_alike_whatever_the_number_of_workers(
+def test_vectorised_groups_do_not_depend_on_the_number_of_workers(
     closing: list[Pool],
 ) -> None:
     task = MadeUp(make=mlp, sizes=(7, 12, 3, 12, 10, 8, 9))

@@ -10,14 +10,14 @@ import pytest
 from simulations.engine.process import ForkServer, WorkerProcess, run_in_child
 
 
-def test_what_work_returns_or_raises_comes_back():
+def test_a_childs_result_or_exception_reaches_the_parent():
     assert run_in_child(lambda: os.getppid()) == os.getpid()
     with pytest.raises(ZeroDivisionError):
         run_in_child(lambda: 1 / 0)
 
 
 @pytest.mark.timeout(20)
-def test_whoever_is_interrupted_while_waiting_leaves_no_process_that_waits_for_them():
+def test_an_interrupted_caller_leaves_no_blocked_child():
     def interrupted(*_):
         raise KeyboardInterrupt
 

@@ -30,7 +30,7 @@ def test_the_sum_is_the_plain_one_and_no_process_is_left(tmp_path):
     np.testing.assert_allclose(model_after(tmp_path / "masked", 1), model_after(tmp_path / "plain", 1), atol=1e-5)
 
 
-def test_a_process_that_dies_is_told(tmp_path, monkeypatch):
+def test_a_crashed_worker_raises_an_error(tmp_path, monkeypatch):
     monkeypatch.setattr(secure.SideBySide, "_answer", lambda *arguments: os._exit(9))
     with pytest.raises(ProcessError, match="the process that simulated site-1 died"):
         simulate(RunConfig.from_dict(RUN | {"secagg": {}}), tmp_path / "run", sites=3)

@@ -20,12 +20,12 @@ def sizes(number: int, width: int) -> list[int]:
     ("number", "width", "expected"),
     [(0, 4, []), (1, 4, [1]), (4, 4, [4]), (5, 4, [2, 3]), (50, 7, [6, 6, 6, 7, 6, 6, 6, 7]), (9, 1, [1] * 9)],
 )
-def test_groups_are_as_even_as_can_be(number: int, width: int, expected: list[int]) -> None:
+def test_groups_are_as_even_as_possible(number: int, width: int, expected: list[int]) -> None:
     assert sizes(number, width) == expected
 
 
 @pytest.mark.parametrize("calls", [1, 2, 3])
-def test_groups_are_the_same_in_whatever_calls_whole_blocks_come(calls: int) -> None:
+def test_groups_do_not_depend_on_how_whole_blocks_are_split_into_calls(calls: int) -> None:
     jobs: Any = range(100)
     size = calls * BLOCK * 3
     in_parts = [group for start in range(0, 100, size) for group in groups(jobs[start : start + size], 3)]
@@ -44,7 +44,7 @@ def test_groups_are_the_same_in_whatever_calls_whole_blocks_come(calls: int) -> 
         (7, 8, 1, 7),
     ],
 )
-def test_a_cohort_is_divided_so_that_the_busiest_process_has_the_least_to_do(
+def test_the_width_minimises_the_load_on_the_busiest_process(
     sites: int, widest: int, processes: int, width: int
 ) -> None:
     assert even_width(sites, widest, processes) == width

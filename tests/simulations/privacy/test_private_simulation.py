@@ -1,4 +1,4 @@
-"""Private runs in the simulator: the short way beside the whole protocol, a trusted centre, whole sites, the audit."""
+"""Private simulations: the fast path versus the full protocol, central DP, site-level DP and the audit."""
 
 import dataclasses
 import json
@@ -42,8 +42,8 @@ def trained(what, directory, **how):
 
 @pytest.mark.parametrize("protects", ["record", pytest.param("site", marks=pytest.mark.variant)])
 @pytest.mark.parametrize(("mode", "times"), [("distributed", 5 / 3), ("local", 5), ("central", 1)])
-def test_both_ways_repeat_and_have_the_noise_that_was_promised(tmp_path, mode, times, protects):
-    """4,810 parameters give a deviation to 1 %: five times that is a false alarm at one seed in a million."""
+def test_both_paths_are_reproducible_and_have_the_guaranteed_noise(tmp_path, mode, times, protects):
+    """4,810 parameters estimate the standard deviation to 1 %, so a 5 % bound fails for one seed in a million."""
     privacy = {"epsilon": 8, "mode": mode, "protects": protects}
     what = config(1, mode=mode, task={"name": "digits", "network": "mlp"}, privacy=privacy, strategy={"name": "fedavg"})
     without, number = trained(what, tmp_path / "without", noise=False)
@@ -78,13 +78,13 @@ def test_whole_sites_take_turns_drop_out_and_learn_with_a_trusted_centre(tmp_pat
         ({"secagg": {}}, "the server is trusted"),
     ],
 )
-def test_what_would_get_around_a_centres_noise_is_refused(tmp_path, tables, words):
+def test_features_that_would_bypass_central_noise_are_rejected(tmp_path, tables, words):
     with pytest.raises(ConfigError, match=words):
         simulate(config(mode="central", **tables), tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
 
-def test_what_every_site_would_refuse_is_refused_before_the_run(tmp_path):
+def test_settings_that_every_site_would_refuse_are_rejected_before_the_run(tmp_path):
     with pytest.raises(TaskError, match="does not say whose each example is"):
         simulate(config(privacy={"epsilon": 4, "protects": "patient"}), tmp_path / "run")
     assert not (tmp_path / "run").exists()
@@ -92,7 +92,7 @@ def test_what_every_site_would_refuse_is_refused_before_the_run(tmp_path):
 
 @pytest.mark.variant
 @pytest.mark.parametrize(("name", "mode"), [("secure-cohort", "distributed"), ("hospital-hours", "local")])
-def test_a_private_run_goes_on_without_sites_that_drop_or_whose_owners_allow_no_work(tmp_path, name, mode):
+def test_a_private_run_continues_despite_dropouts_and_closed_training_windows(tmp_path, name, mode):
     changes = {"run.rounds": 3, "training": {}, "sweep": {}, "privacy": {"epsilon": 4, "mode": mode, "max_dropouts": 2}}
     state = simulate(scenario(name).changed(changes), tmp_path / "run")
     assert state.rounds[3].committed.metrics["epsilon"] <= 4
@@ -101,7 +101,7 @@ def test_a_private_run_goes_on_without_sites_that_drop_or_whose_owners_allow_no_
     )
 
 
-def test_an_audit_finds_noise_that_is_too_small_by_half_and_none_that_is_right():
+def test_an_audit_detects_halved_noise_and_accepts_correct_noise():
     random, mu = np.random.default_rng(1), math.sqrt(2 * rho_of(2, 1e-5))
 
     def audits(factor):
@@ -145,7 +145,7 @@ def test_the_commands_try_and_audit_a_run_file(tmp_path, capsys):
 
 
 @pytest.mark.variant
-def test_a_report_says_what_was_promised_and_evens_out_the_noise(tmp_path):
+def test_a_report_states_the_guarantee_and_smooths_the_noise(tmp_path):
     simulate(config(7), tmp_path / "run", sites=4)
     fl(["report", str(tmp_path / "run"), "--out", str(tmp_path / "page.html")])
     page = (tmp_path / "page.html").read_text()

@@ -1,4 +1,4 @@
-"""Simulations that took place, for what is read from them."""
+"""Completed simulations as input for the report tests."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ SWEEP = {"seeds": [1, 2], "strategy": [{"name": "fedavg"}, {"name": "fedadam", "
 
 
 def scenario(**changed: Any) -> Scenario:
-    """The small one, with other tables; ``None`` takes one away."""
+    """Return the small scenario with tables overridden; ``None`` removes a table."""
     tables = {**copy.deepcopy(SCENARIO), **changed}
     return Scenario.from_dict({name: table for name, table in tables.items() if table is not None})
 
 
 @pytest.fixture(scope="session")
 def sweep(tmp_path_factory) -> Path:
-    """Two strategies with two seeds each, as ``fl sim sweep`` leaves them; nobody may change it."""
+    """Two strategies with two seeds each, as ``fl sim sweep`` writes them. Tests must not modify it."""
     directory = tmp_path_factory.mktemp("sims") / "strategies"
     directory.mkdir()
     for variant in scenario(sweep=SWEEP).variants():

@@ -1,4 +1,4 @@
-"""Variants side by side: final figures, fairness, and what a value costs."""
+"""Comparing variants: final metrics, fairness, and the cost to reach a target."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def trial(run: Path) -> Trial:
 
 
 @pytest.mark.variant
-def test_final_figures_are_those_of_the_last_models(sweep: Path, comparison: Comparison) -> None:
+def test_final_metrics_come_from_the_last_models(sweep: Path, comparison: Comparison) -> None:
     assert (comparison.metric, comparison.place) == ("accuracy", "centre")
     for line in comparison.lines:
         trials = [trial for trial in find(sweep).trials if trial.facts.run.strategy == line.variant.label]
@@ -63,7 +63,7 @@ def test_final_figures_are_those_of_the_last_models(sweep: Path, comparison: Com
         assert len(worst) == 2
 
 
-def test_a_value_is_reached_in_the_first_round_that_is_as_good(trial: Trial) -> None:
+def test_a_target_is_reached_in_the_first_round_that_meets_it(trial: Trial) -> None:
     one = curve(trial, [0.2, 0.6, 0.5, 0.8])
     for target, number in ((0.1, 1), (0.2, 1), (0.21, 2), (0.6, 2), (0.61, 4)):
         point = first(one, "centre", "accuracy", target)
@@ -76,7 +76,7 @@ def test_a_value_is_reached_in_the_first_round_that_is_as_good(trial: Trial) -> 
     assert point.round == 2
 
 
-def test_the_price_is_a_mean_over_the_seeds_that_got_there(trial: Trial) -> None:
+def test_the_cost_is_a_mean_over_the_seeds_that_reached_the_target(trial: Trial) -> None:
     (variant,) = variants([curve(trial, [0.5, 0.9]), curve(trial, [0.9], seed=2), curve(trial, [0.1], seed=3)])
     price = reached(variant, "centre", "accuracy", 0.9)
     assert price.count == 2
@@ -90,7 +90,7 @@ def test_the_price_is_a_mean_over_the_seeds_that_got_there(trial: Trial) -> None
     assert prices(price, of=3) == ("1.5 ± 0.7 (2 of 3)", "150 ± 71 B", "15.0 ± 7.1 s", "3 ± 1 J")
 
 
-def test_without_a_target_the_best_is_taken_that_all_runs_reached(trial: Trial) -> None:
+def test_the_default_target_is_the_best_value_that_all_runs_reached(trial: Trial) -> None:
     found = compared(curve(trial, [0.5, 0.9, 0.4]), curve(trial, [0.7, 0.6], seed=2), curve(trial, [], seed=3))
     assert found.target == 0.7
     assert not found.is_given
@@ -102,7 +102,7 @@ def test_without_a_target_the_best_is_taken_that_all_runs_reached(trial: Trial) 
 
 
 @pytest.mark.variant
-def test_time_that_is_not_simulated_is_in_no_figure(untimed: Path) -> None:
+def test_untimed_runs_report_no_simulated_time(untimed: Path) -> None:
     (line,) = compare(untimed).lines
     assert line.simulated_s is None
     assert line.energy_j is None
@@ -131,7 +131,7 @@ def test_the_best_variant_is_that_with_the_best_mean(comparison: Comparison, swe
     assert losses[by_loss.best.variant.label] == min(losses.values())
 
 
-def test_a_metric_that_nobody_measured_and_a_target_out_of_reach_are_refused(sweep: Path) -> None:
+def test_an_unmeasured_metric_and_an_out_of_range_target_are_rejected(sweep: Path) -> None:
     with pytest.raises(ConfigError, match="no run measured f1") as raised:
         compare(sweep, metric="f1")
     assert raised.value.hint == "one of: accuracy, loss"
@@ -141,13 +141,13 @@ def test_a_metric_that_nobody_measured_and_a_target_out_of_reach_are_refused(swe
     assert compare(sweep, metric="loss", target=90).target == 90
 
 
-def test_runs_that_measured_nothing_yet_are_compared_by_nothing(trial: Trial) -> None:
+def test_runs_without_measurements_have_no_comparison_metric(trial: Trial) -> None:
     found = compared(curve(trial, []))
     assert (found.metric, found.place, found.target, found.best) == (None, None, None, None)
     assert rows(found)[1][0][:2] == ["small-strategy-fedavg", 1]
 
 
-def test_the_table_for_spreadsheets_has_a_mean_and_a_deviation_a_figure(comparison: Comparison) -> None:
+def test_csv_rows_have_a_mean_and_a_standard_deviation_per_statistic(comparison: Comparison) -> None:
     columns, table = rows(comparison)
     assert len({len(columns), *map(len, table)}) == 1
     (fedadam, _) = (dict(zip(columns, row, strict=True)) for row in table)
@@ -171,11 +171,11 @@ def test_as_json_every_number_is_finite(comparison: Comparison, trial: Trial) ->
     ("values", "text"),
     [([0.5], "50.0 %"), ([0.5, 0.5], "50.0 %"), ([0.5, 0.50001], "50.0 %"), ([0.5, 0.6], "55.0 ± 7.1 %"), ([], "–")],
 )
-def test_a_share_over_seeds_is_told_in_per_cent(values: list[float], text: str) -> None:
+def test_a_fraction_is_formatted_as_a_percentage(values: list[float], text: str) -> None:
     assert of_metric("accuracy", Stat.of(values)) == text
 
 
-def test_other_figures_are_as_exact_as_their_deviation() -> None:
+def test_other_metrics_have_the_precision_of_their_standard_deviation() -> None:
     assert of_metric("loss", Stat.of([1.0, 1.2])) == "1.10 ± 0.14"
     assert of_metric("loss", Stat.of([100.0, 300.0])) == "200 ± 141"
     assert of_metric("loss", Stat.of([1.0, 1.0 + 1e-9])) == "1 ± 7.071e-10"

@@ -1,4 +1,4 @@
-"""What a reader is told first."""
+"""Problems and warnings in a comparison of simulations."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def with_run(trial: Trial, **changed: object) -> Trial:
     )
 
 
-def test_a_sweep_as_it_should_be_needs_no_attention(sweep: Path) -> None:
+def test_a_healthy_sweep_has_no_problems(sweep: Path) -> None:
     assert told(*find(sweep).trials) == []
 
 
@@ -50,11 +50,11 @@ def test_a_run_that_cannot_be_read_is_named(trial: Trial) -> None:
         ("stopped", "error", "stopped after 4 rounds"),
     ],
 )
-def test_a_run_that_is_not_complete_says_how_it_stands(trial: Trial, status: str, level: str, what: str) -> None:
+def test_an_unfinished_run_reports_its_status(trial: Trial, status: str, level: str, what: str) -> None:
     assert told(with_run(trial, status=status)) == [(level, f"strategy-fedavg_seed-1 {what}")]
 
 
-def test_a_run_can_be_gone_on_with_by_the_command_that_is_told(trial: Trial) -> None:
+def test_an_unfinished_run_comes_with_its_resume_command(trial: Trial) -> None:
     (concern,) = concerns(compare(Found((with_run(trial, status="interrupted"),), ())))
     assert concern.command == f"fl sim run {trial.directory}"
 
@@ -81,7 +81,7 @@ def test_a_run_that_diverged_is_an_error_and_one_whose_loss_rose_a_warning(trial
         assert words in concern.do
 
 
-def test_what_a_scenario_expects_and_did_not_get_is_an_error(trial: Trial) -> None:
+def test_a_missed_expectation_is_an_error(trial: Trial) -> None:
     missed = dataclasses.replace(trial, expected=(Expected("accuracy", Interval(at_least=0.9), 0.5),))
     assert told(missed) == [
         ("error", "strategy-fedavg_seed-1: accuracy at least 0.9 expected, reached 0.5"),
@@ -89,18 +89,18 @@ def test_what_a_scenario_expects_and_did_not_get_is_an_error(trial: Trial) -> No
     assert told(dataclasses.replace(trial, expected=(Expected("accuracy", Interval(at_least=0.4), 0.5),))) == []
 
 
-def test_runs_of_unequal_length_are_told(trial: Trial) -> None:
+def test_runs_of_unequal_length_are_reported(trial: Trial) -> None:
     longer = with_run(dataclasses.replace(trial, directory=Path("longer")), rounds_planned=9, seed=7)
     assert ("warning", "the runs have unequal numbers of rounds: 4, 9") in told(trial, longer)
 
 
-def test_a_second_run_of_a_seed_is_told(trial: Trial) -> None:
+def test_a_duplicate_seed_is_reported(trial: Trial) -> None:
     assert told(trial, dataclasses.replace(trial, directory=Path("again"), points=trial.points[:1])) == [
         ("note", "1 run left out: again")
     ]
 
 
-def test_runs_that_were_not_evaluated_or_not_at_the_same_place_are_told(trial: Trial, untimed: Path) -> None:
+def test_missing_or_incomparable_evaluations_are_reported(trial: Trial, untimed: Path) -> None:
     plain = read_trial(untimed)
     assert told(plain) == [
         ("warning", "accuracy is that of the training: models of the run were not evaluated"),

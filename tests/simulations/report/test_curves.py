@@ -1,4 +1,4 @@
-"""Lines over seeds, and what lies around them."""
+"""Curves over seeds, and their bands."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def seeds(
     metric: str = "accuracy",
     status: str = "completed",
 ) -> Variant:
-    """A variant with a run a curve, each of times and accuracies."""
+    """Return a variant with one run per curve of times and accuracies."""
     runs = []
     for seed, curve in enumerate(curves, 1):
         points = [
@@ -41,7 +41,7 @@ def seeds(
     return Variant(label, tuple(runs), {})
 
 
-def test_by_round_a_line_is_the_mean_and_its_bands_the_ends_and_the_deviation(trial: Trial) -> None:
+def test_a_curve_by_round_is_the_mean_with_range_and_standard_deviation_bands(trial: Trial) -> None:
     variant = seeds(trial, [(1, 0.1), (2, 0.5)], [(1, 0.3), (2, 0.9)])
     (line,) = panels([("v0", variant)], "centre", "accuracy")[0].series
     assert line.name == "fedavg (mean of 2 seeds)"
@@ -62,7 +62,7 @@ def test_one_seed_has_no_bands_and_its_own_name(trial: Trial) -> None:
     assert (line.name, list(line.values), list(line.bands)) == ("fedavg", [0.1, 0.5], [])
 
 
-def test_along_time_one_seed_has_a_value_where_it_was_measured_and_nowhere_else(trial: Trial) -> None:
+def test_a_single_seed_is_not_interpolated_over_time(trial: Trial) -> None:
     one = seeds(trial, [(1.0, 0.1), (4.0, 0.5)])
     other = seeds(trial, [(2.0, 0.3), (3.0, 0.4)], label="median")
     panel = panels([("v0", one), ("v1", other)], "centre", "accuracy")[1]
@@ -70,7 +70,7 @@ def test_along_time_one_seed_has_a_value_where_it_was_measured_and_nowhere_else(
     assert [list(line.values) for line in panel.series] == [[0.1, None, None, 0.5], [None, 0.3, 0.4, None]]
 
 
-def test_a_loss_that_ran_away_does_not_hide_the_others_and_the_chart_says_so(trial: Trial) -> None:
+def test_a_diverged_loss_is_truncated_with_a_note(trial: Trial) -> None:
     def losses(label: str, *values: float) -> Variant:
         curve = [(float(i), value) for i, value in enumerate(values, 1)]
         return seeds(trial, curve, label=label, metric="loss")
@@ -86,7 +86,7 @@ def test_a_loss_that_ran_away_does_not_hide_the_others_and_the_chart_says_so(tri
     assert panel.chart().note == ""
 
 
-def test_along_time_a_seed_that_is_done_keeps_its_last_value_and_one_that_is_not_ends_the_line(trial: Trial) -> None:
+def test_a_completed_run_keeps_its_last_value_and_an_unfinished_one_ends_the_curve(trial: Trial) -> None:
     curves = [(1.0, 0.2), (2.0, 0.4)], [(2.0, 0.6), (10.0, 1.0)]
     done, going = seeds(trial, *curves), seeds(trial, *curves, status="running")
     for variant, end, value in ((done, 10.0, 0.7), (going, 2.0, 0.5)):
@@ -101,7 +101,7 @@ def test_along_time_a_seed_that_is_done_keeps_its_last_value_and_one_that_is_not
 
 @pytest.mark.variant
 @given(st.lists(st.lists(st.floats(0, 1), min_size=1, max_size=6), min_size=1, max_size=4))
-def test_bands_lie_around_their_line_wherever_it_is(trial: Trial, curves: list[list[float]]) -> None:
+def test_bands_enclose_their_curve(trial: Trial, curves: list[list[float]]) -> None:
     timed = [
         [(1.0 + 0.7 * i + 0.1 * seed, value) for i, value in enumerate(curve)] for seed, curve in enumerate(curves)
     ]
@@ -127,7 +127,7 @@ def test_time_is_drawn_only_if_it_is_simulated(sweep: Path, untimed: Path) -> No
     assert along(untimed, "centre") == []
 
 
-def test_of_too_many_variants_the_best_have_a_colour_of_their_own(trial: Trial) -> None:
+def test_only_the_best_variants_are_plotted_if_there_are_too_many(trial: Trial) -> None:
     many = [seeds(trial, [(1, number / 20)], label=str(number)) for number in (7, 3, 1, 9, 2, 4, 5, 6, 8, 10)]
     drawn = drawn_of(many, "centre", "accuracy")
     assert [variant.label for _, variant in drawn] == ["7", "3", "9", "4", "5", "6", "8", "10"]

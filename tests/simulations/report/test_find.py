@@ -1,4 +1,4 @@
-"""Which runs a directory stands for, and what is said of those that cannot be read."""
+"""Finding the runs in a directory, and reporting unreadable ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def broken(sweep: Path, tmp_path: Path) -> Path:
     return directory
 
 
-def test_a_journal_is_itself_and_a_sweep_the_journals_in_it(sweep: Path, run: Path) -> None:
+def test_a_directory_resolves_to_its_journal_or_its_sweeps_journals(sweep: Path, run: Path) -> None:
     assert [trial.directory for trial in find(run).trials] == [run]
     found = find(sweep)
     assert [trial.directory.name for trial in found.trials] == sorted(path.name for path in sweep.iterdir())
@@ -38,7 +38,7 @@ def test_a_run_that_is_named_twice_counts_once(sweep: Path, run: Path) -> None:
     assert len(find([run, sweep, run / ".." / run.name]).trials) == 4
 
 
-def test_what_cannot_be_read_in_a_sweep_is_said_and_left_out(broken: Path) -> None:
+def test_unreadable_runs_in_a_sweep_are_reported_and_skipped(broken: Path) -> None:
     found = find(broken)
     assert [trial.directory.name for trial in found.trials] == ["strategy-fedadam_seed-1", "strategy-fedadam_seed-2"]
     assert {run.directory.name: run.why for run in found.unread} == {
@@ -55,7 +55,7 @@ def test_a_broken_run_that_is_asked_for_by_name_is_an_error(broken: Path, name: 
         find([broken / name])
 
 
-def test_a_directory_that_is_nothing_of_the_kind_is_an_error(tmp_path: Path) -> None:
+def test_a_directory_without_journals_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(JournalError, match="no such directory"):
         find(tmp_path / "nowhere")
     (tmp_path / "one").mkdir()

@@ -1,4 +1,4 @@
-"""What the guide to reading simulations shows can be typed."""
+"""The commands in the how-to guide on simulation results work."""
 
 from __future__ import annotations
 

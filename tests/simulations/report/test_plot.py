@@ -1,4 +1,4 @@
-"""The comparison as one picture."""
+"""Plots of a comparison."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_run_without_time_sites_and_seeds_is_drawn(untimed: Path) -> None:
 
 
 @pytest.mark.variant
-def test_what_a_run_is_called_is_no_formula(run: Path, tmp_path: Path) -> None:
+def test_a_run_name_is_not_parsed_as_mathtext(run: Path, tmp_path: Path) -> None:
     trial = read_trial(run)
     facts = dataclasses.replace(trial.facts, run=dataclasses.replace(trial.facts.run, name=r"$\frac{1}{$ <b>"))
     comparison = compare_found(Found((dataclasses.replace(trial, facts=facts),), ()))
@@ -62,7 +62,7 @@ def test_what_a_run_is_called_is_no_formula(run: Path, tmp_path: Path) -> None:
     assert r"$\frac{1}{$ &lt;b&gt;" in (tmp_path / "odd.svg").read_text()
 
 
-def test_the_ending_says_what_is_written(written: Path) -> None:
+def test_the_file_extension_selects_the_format(written: Path) -> None:
     beginnings = {"svg": b"<?xml", "png": b"\x89PNG", "html": b"<!doctype html>"}
     for ending, beginning in beginnings.items():
         assert (written / f"plot.{ending}").read_bytes().startswith(beginning)

@@ -1,4 +1,4 @@
-"""``fl sim report`` and ``fl sim compare`` as they are typed."""
+"""The ``fl sim report`` and ``fl sim compare`` commands."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def damaged(sweep: Path, tmp_path: Path) -> Path:
     return directory
 
 
-def test_compare_prints_a_row_a_variant(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compare_prints_one_row_per_variant(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert fl(["sim", "compare", str(sweep), "--to", "0.2"]) == 0
     out, err = capsys.readouterr()
     header, *rows = out.splitlines()
@@ -60,7 +60,7 @@ def test_compare_prints_json_and_csv_and_nothing_else_on_stdout(
 
 
 @pytest.mark.variant
-def test_compare_draws(sweep: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compare_writes_a_plot(sweep: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert fl(["sim", "compare", str(sweep), "--plot", str(tmp_path / "plot.svg")]) == 0
     assert (tmp_path / "plot.svg").stat().st_size > 10_000
     capsys.readouterr()
@@ -70,7 +70,7 @@ def test_compare_draws(sweep: Path, tmp_path: Path, capsys: pytest.CaptureFixtur
     assert "cannot draw" in err
 
 
-def test_what_is_damaged_or_unfinished_in_a_sweep_is_told_and_the_rest_compared(
+def test_damaged_or_unfinished_runs_are_reported_and_the_rest_compared(
     damaged: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert fl(["sim", "compare", str(damaged)]) == 0
@@ -89,7 +89,7 @@ def test_what_is_damaged_or_unfinished_in_a_sweep_is_told_and_the_rest_compared(
         (["nowhere"], "nowhere is not a journal: no such directory"),
     ],
 )
-def test_what_cannot_be_compared_is_one_line_and_writes_nothing(
+def test_invalid_input_gives_a_one_line_error_and_writes_nothing(
     sweep: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str, arguments: list[str], message: str
 ) -> None:
     copied = tmp_path / "sweep"

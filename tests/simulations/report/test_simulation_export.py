@@ -1,4 +1,4 @@
-"""Every measurement for other programs: the same numbers in every format."""
+"""Exports of simulation measurements have the same values in every format."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def without(package: str, monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def test_a_frame_has_a_row_a_run_round_place_and_metric(sweep: Path) -> None:
+def test_a_frame_has_one_row_per_run_round_place_and_metric(sweep: Path) -> None:
     data = export.frame(sweep)
     assert list(data.columns) == list(export.COLUMNS)
     expected = [
@@ -51,7 +51,7 @@ def test_a_frame_has_a_row_a_run_round_place_and_metric(sweep: Path) -> None:
     assert (data.groupby("run").energy_j.apply(lambda joules: joules.is_monotonic_increasing)).all()
 
 
-def test_what_the_frame_says_is_what_the_comparison_says(sweep: Path) -> None:
+def test_the_frame_agrees_with_the_comparison(sweep: Path) -> None:
     data = export.frame(sweep)
     last = data[(data.metric == "accuracy") & (data.place == "centre") & (data["round"] == 4)]
     means = last.groupby("variant").value.agg(["mean", "std"])
@@ -61,7 +61,7 @@ def test_what_the_frame_says_is_what_the_comparison_says(sweep: Path) -> None:
         )
 
 
-def test_a_comparison_as_a_frame_has_a_row_a_variant(sweep: Path) -> None:
+def test_a_comparison_frame_has_one_row_per_variant(sweep: Path) -> None:
     comparison = compare(sweep, target=0.2)
     figures = export.table(comparison)
     assert list(figures.index) == ["fedadam", "fedavg"]
@@ -70,7 +70,7 @@ def test_a_comparison_as_a_frame_has_a_row_a_variant(sweep: Path) -> None:
         assert figures.loc[line.variant.label, "target"] == 0.2
 
 
-def test_with_its_sites_the_frame_has_what_each_measured(run: Path) -> None:
+def test_the_frame_can_include_per_site_metrics(run: Path) -> None:
     data = export.frame(run, sites=True)
     (trial,) = find(run).trials
     single = data[data.site.notna() & (data["round"] == 2) & (data.metric == "accuracy")]
@@ -80,7 +80,7 @@ def test_with_its_sites_the_frame_has_what_each_measured(run: Path) -> None:
     assert set(single.place) == {"sites"}
 
 
-def test_a_run_whose_time_is_not_simulated_has_none(untimed: Path) -> None:
+def test_an_untimed_run_exports_no_simulated_time(untimed: Path) -> None:
     data = export.frame(untimed)
     assert len(data) > 0
     assert data.simulated_s.isna().all()
@@ -139,9 +139,7 @@ def mlflow(monkeypatch: pytest.MonkeyPatch) -> Any:
     return pytest.importorskip("mlflow", reason="mlflow is not installed: pip install mlflow-skinny")
 
 
-def test_mlflow_has_a_run_a_seed_with_its_curves_also_after_a_second_export(
-    sweep: Path, tmp_path: Path, mlflow: Any
-) -> None:
+def test_mlflow_has_one_run_per_seed_even_after_a_second_export(sweep: Path, tmp_path: Path, mlflow: Any) -> None:
     uri = (tmp_path / "mlruns").as_uri()
     export.to_mlflow(sweep, "strategies", tracking_uri=uri)
     ids = export.to_mlflow(sweep, "strategies", tracking_uri=uri)
@@ -157,9 +155,7 @@ def test_mlflow_has_a_run_a_seed_with_its_curves_also_after_a_second_export(
     assert [(one.step, one.value) for one in history] == [(p.round, v) for p, v in trial.curve("centre", "accuracy")]
 
 
-def test_mlflow_gets_names_that_it_takes_and_an_export_that_fails_leaves_the_one_before(
-    tmp_path: Path, mlflow: Any
-) -> None:
+def test_mlflow_names_are_sanitised_and_a_failed_export_keeps_the_previous_one(tmp_path: Path, mlflow: Any) -> None:
     uri = (tmp_path / "mlruns").as_uri()
     scalars = [boards.Scalar(1, 1.0, tag, float(i)) for i, tag in enumerate(["F1 (macro)/centre", "F1 [macro]/centre"])]
     settings = {f"task.a={i}": "x" for i in range(150)}
@@ -178,7 +174,7 @@ def test_mlflow_gets_names_that_it_takes_and_an_export_that_fails_leaves_the_one
 
 
 @given(st.lists(st.text(), unique=True, max_size=8))
-def test_every_name_has_another_at_mlflow(names: list[str]) -> None:
+def test_distinct_names_stay_distinct_in_mlflow(names: list[str]) -> None:
     found = boards.mlflow_names(names)
     assert list(found) == names
     assert len(set(found.values())) == len(names)
@@ -187,13 +183,13 @@ def test_every_name_has_another_at_mlflow(names: list[str]) -> None:
         assert posixpath.normpath(name) == name not in (".", "..")
 
 
-def test_what_mlflow_refuses_is_one_line(sweep: Path, tmp_path: Path, mlflow: Any) -> None:
+def test_an_mlflow_error_is_reported_in_one_line(sweep: Path, tmp_path: Path, mlflow: Any) -> None:
     with pytest.raises(StorageError, match=r"^cannot export to mlflow: [^\n]+$"):
         export.to_mlflow(sweep, "", tracking_uri=(tmp_path / "mlruns").as_uri())
 
 
 @pytest.mark.parametrize("package", ["pandas", "pyarrow", "tensorboard", "mlflow"])
-def test_what_is_not_installed_is_named_with_what_to_type(
+def test_a_missing_package_is_reported_with_its_install_command(
     sweep: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, package: str
 ) -> None:
     without(package, monkeypatch)
@@ -209,7 +205,7 @@ def test_what_is_not_installed_is_named_with_what_to_type(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_another_ending_and_another_directory_are_refused(tmp_path: Path) -> None:
+def test_an_unknown_extension_and_an_unrelated_directory_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot export to .*\.xlsx"):
         export.check(tmp_path / "all.xlsx")
     with pytest.raises(JournalError):
@@ -217,7 +213,7 @@ def test_another_ending_and_another_directory_are_refused(tmp_path: Path) -> Non
 
 
 @given(st.lists(st.text(min_size=1), unique=True))
-def test_every_label_has_a_directory_of_its_own_that_leads_nowhere_else(labels: list[str]) -> None:
+def test_labels_become_unique_directory_names_without_path_traversal(labels: list[str]) -> None:
     names = export.directory_names(labels)
     assert len(names) == len(labels) == len(set(names))
     for name in names:

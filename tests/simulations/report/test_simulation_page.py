@@ -1,4 +1,4 @@
-"""The page of simulations: what is on it, and that it is one file that asks for nothing."""
+"""The HTML simulation report: its content, and that it is self-contained."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_elements_are_closed_ids_are_unique_and_links_lead_somewhere(html: str) 
     assert named | linked <= set(ids)
 
 
-def test_the_page_asks_for_nothing_from_anywhere_and_only_its_own_script_may_run(html: str) -> None:
+def test_the_page_makes_no_requests_and_allows_only_its_own_script(html: str) -> None:
     page = Page(html)
     assert not re.search(r"https?:|//[a-z]|@import|url\(", html)
     for name in ("src", "srcset", "action", "style", "onclick", "onload", "onerror"):
@@ -73,7 +73,7 @@ def test_every_line_has_the_colour_of_its_variant(html: str) -> None:
     assert {"v0", "v1", "spread", "worst"} <= used <= styled
 
 
-def test_a_run_alone_has_no_table_of_variants(run: Path) -> None:
+def test_a_single_run_has_no_table_of_variants(run: Path) -> None:
     page = Page(render(compare(run), title="one"))
     assert "variants" not in {attributes.get("id") for attributes in page.of("section")}
     assert "its best" in page.text
@@ -97,7 +97,7 @@ def test_a_run_that_has_just_begun_has_a_page(run: Path) -> None:
     assert "0 of 4" in text
 
 
-def test_what_run_files_and_journals_say_is_text(run: Path) -> None:
+def test_text_from_run_files_and_journals_is_escaped(run: Path) -> None:
     trial = read_trial(run)
     facts = dataclasses.replace(
         trial.facts,
@@ -115,7 +115,7 @@ def test_what_run_files_and_journals_say_is_text(run: Path) -> None:
     assert ATTACK in page.text
 
 
-def test_of_a_thousand_concerns_the_gravest_are_there_and_the_page_says_so(run: Path) -> None:
+def test_only_the_most_severe_of_many_problems_are_shown_with_a_note(run: Path) -> None:
     unread = tuple(Unread(Path(f"run-{number}"), "it is damaged") for number in range(1000))
     page = Page(render(compare_found(Found((read_trial(run),), unread)), title="many"))
     assert sum("is left out" in text for text in page.texts) == MOST_CONCERNS
@@ -123,7 +123,7 @@ def test_of_a_thousand_concerns_the_gravest_are_there_and_the_page_says_so(run: 
 
 
 @pytest.mark.variant
-def test_it_is_written_beside_the_journals_unless_told_otherwise(
+def test_the_report_is_written_next_to_the_journals_by_default(
     sweep: Path, run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

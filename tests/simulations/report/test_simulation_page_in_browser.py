@@ -1,4 +1,4 @@
-"""The page of simulations in a real browser: nothing is loaded, nothing fails, and it fits a phone."""
+"""The HTML simulation report in a real browser: no requests, no errors, and a layout that fits a phone."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_click_on_a_heading_sorts_by_the_numbers_behind_the_cells(page: Page) 
         assert values == sorted(values, reverse=order == "descending")
 
 
-def test_a_chart_tells_its_numbers_to_the_pointer(page: Page) -> None:
+def test_a_chart_shows_its_values_on_hover(page: Page) -> None:
     point_at(page, "#curves .chart svg", 0.99)
     text = page.locator("#tip").inner_text()
     assert text.startswith("round 4")

@@ -1,4 +1,4 @@
-"""What is read from one journal, held against the journal's own lines."""
+"""Reading a trial from a journal, checked against the journal's records."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def trial(run: Path) -> Trial:
 
 
 def with_values(trial: Trial, values: list[float], *, place: Place = "centre", metric: str = "loss") -> Trial:
-    """The trial with another curve, a round a value."""
+    """Return the trial with a different curve, one value per round."""
     points = [
         Point(i + 1, 10.0 * (i + 1), 100 * (i + 1), 1.0 * (i + 1), {place: {metric: value}})
         for i, value in enumerate(values)
@@ -90,7 +90,7 @@ def test_time_is_simulated_where_something_takes_simulated_time(trial: Trial, un
     assert plain.points[-1].energy_j is None
 
 
-def test_what_is_not_finite_is_in_no_curve_and_is_said(trial: Trial) -> None:
+def test_non_finite_values_are_reported_and_excluded_from_curves(trial: Trial) -> None:
     odd = with_values(trial, [2.0, math.inf, math.nan])
     assert [value for _, value in odd.curve("centre", "loss")] == [2.0]
     assert odd.diverged_in == 2
@@ -100,7 +100,7 @@ def test_what_is_not_finite_is_in_no_curve_and_is_said(trial: Trial) -> None:
 
 
 @given(st.lists(st.floats(0, 1), min_size=1, max_size=40))
-def test_the_worst_decile_is_the_mean_of_the_tenth_that_fares_worst(trial: Trial, values: list[float]) -> None:
+def test_the_worst_decile_is_the_mean_of_the_worst_ten_per_cent(trial: Trial, values: list[float]) -> None:
     fair = with_sites(trial, {f"site-{i}": value for i, value in enumerate(values)}).fairness("accuracy")
     assert fair is not None
     worst = sorted(values)[: math.ceil(len(values) / 10)]
@@ -110,7 +110,7 @@ def test_the_worst_decile_is_the_mean_of_the_tenth_that_fares_worst(trial: Trial
     assert fair.num_sites == len(values)
 
 
-def test_hostile_sites_are_not_in_the_worst_decile_and_one_whose_metric_is_not_finite_fares_worst(trial: Trial) -> None:
+def test_the_worst_decile_excludes_hostile_sites_and_ranks_non_finite_values_worst(trial: Trial) -> None:
     fair = with_sites(trial, {"a": 0.0, "b": 0.5, "c": 0.9}, hostile=("a",)).fairness("accuracy")
     assert fair is not None
     assert (fair.num_sites, fair.worst_site, fair.worst, fair.round) == (2, "b", 0.5, 2)
@@ -132,6 +132,6 @@ def test_hostile_sites_are_not_in_the_worst_decile_and_one_whose_metric_is_not_f
         ("mse", False),
     ],
 )
-def test_the_name_of_a_metric_says_which_way_is_better(metric: str, is_higher: bool) -> None:
+def test_a_metrics_name_determines_whether_higher_is_better(metric: str, is_higher: bool) -> None:
     assert is_better_higher(metric) == is_higher
     assert (badness(metric, 1.0) < badness(metric, 0.0)) == is_higher

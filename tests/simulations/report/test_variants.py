@@ -1,4 +1,4 @@
-"""Runs that differ in their seed alone are one variant, and variants have short names of their own."""
+"""Runs that differ only in their seed form one variant, with a short, unique label."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ def test_runs_of_a_sweep_are_its_variants_over_their_seeds(sweep: Path) -> None:
     assert fedavg.settings == {"strategy.name": "fedavg", "strategy.server_learning_rate": None}
 
 
-def test_a_variant_alone_is_called_after_its_run(trial: Trial) -> None:
+def test_a_single_variant_is_named_after_its_run(trial: Trial) -> None:
     assert labels(trial, changed(trial, seed=2)) == ["small-strategy-fedavg"]
 
 
-def test_the_engine_the_journal_and_the_name_make_no_other_variant(trial: Trial) -> None:
+def test_engine_journal_and_name_do_not_create_a_variant(trial: Trial) -> None:
     other = changed(trial, seed=2, journal={"keep_updates": True}, run={"name": "else"})
     simulation = {**other.facts.config["simulation"], "engine": {"mode": "pool"}, "scenario": {"title": "x"}}
     assert len(variants([trial, changed(other, seed=2, simulation=simulation)])) == 1
@@ -77,7 +77,7 @@ def test_a_label_has_every_setting_that_differs_except_the_options_of_a_strategy
     ]
 
 
-def test_settings_that_end_alike_have_their_whole_name_and_those_that_some_lack_say_so(trial: Trial) -> None:
+def test_ambiguous_settings_use_their_full_key_and_absent_ones_are_marked(trial: Trial) -> None:
     variations = [
         changed(trial, strategy={"learning_rate": rate}, training={"learning_rate": other})
         for rate, other in itertools.product((1.0, 2.0), (0.1, 0.2))
@@ -92,7 +92,7 @@ def test_a_table_that_one_run_omits_is_labelled_by_the_key_that_is_not_at_its_de
     assert labels(trial, changed(trial, round={"encoding": "bfloat16"})) == ["encoding float32", "encoding bfloat16"]
 
 
-def test_a_default_that_is_written_out_makes_no_other_variant(trial: Trial) -> None:
+def test_an_explicit_default_does_not_create_a_variant(trial: Trial) -> None:
     assert len(variants([trial, changed(trial, seed=2, data={"scale": "site"}, round={"work": "epochs"})])) == 1
     fedprox = changed(trial, strategy={"name": "fedprox"})
     default = dataclasses.asdict(strategies.create("fedprox", {}))  # type: ignore[call-overload]
@@ -108,13 +108,13 @@ def test_an_option_is_named_only_for_the_strategy_that_has_it(trial: Trial) -> N
     ]
 
 
-def test_a_label_counts_the_differences_that_it_has_no_room_for(trial: Trial) -> None:
+def test_a_long_label_counts_the_remaining_differences(trial: Trial) -> None:
     training = {"epochs": 7, "batch_size": 7, "learning_rate": 0.7, "momentum": 0.7, "weight_decay": 0.7}
     assert labels(trial, changed(trial, training=training))[1].endswith(" 0.7, +1 more")
 
 
 @given(st.lists(st.tuples(*[st.integers(0, 2)] * 4), min_size=1, max_size=12))
-def test_no_two_variants_have_one_label(trial: Trial, points: list[tuple[int, ...]]) -> None:
+def test_variant_labels_are_unique(trial: Trial, points: list[tuple[int, ...]]) -> None:
     runs = [
         changed(trial, training={"epochs": a + 1, "batch_size": b + 1}, strategy={"name": f"s{c}"}, split={"alpha": d})
         for a, b, c, d in points
@@ -146,7 +146,7 @@ def test_a_metric_is_compared_where_all_runs_that_have_it_measured_it(sweep: Pat
 
 
 @given(st.lists(st.one_of(st.none(), st.floats(-1e6, 1e6), st.just(math.nan), st.just(math.inf))))
-def test_a_figure_over_seeds_is_of_those_that_have_it(values: list[float | None]) -> None:
+def test_a_statistic_skips_seeds_without_a_value(values: list[float | None]) -> None:
     there = [value for value in values if value is not None]
     stat = Stat.of(values)
     if not there:

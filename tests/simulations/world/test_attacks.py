@@ -1,4 +1,4 @@
-"""Hostile sites: who they are, what they train on, what they send."""
+"""Hostile sites: their assignment, poisoned data and poisoned updates."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ UPDATE_P = np.linspace(-1, 1, 1000, dtype=np.float32)
 
 
 def one(**table: Any) -> Conspiracy:
-    """A conspiracy of everybody."""
+    """Return an assignment in which every site attacks."""
     return Conspiracy([HostileConfig.from_dict({"share": 1.0, **table})], seed=1)
 
 
@@ -49,7 +49,7 @@ def targets(task: Task, site: str = "site-0001") -> list[int]:
     return [int(target) for _, target in task.train_data(Site(site))]  # type: ignore[attr-defined]
 
 
-# ---- who ----
+# ---- assignment ----
 
 
 def test_as_many_sites_as_asked_follow_each_table() -> None:
@@ -67,13 +67,13 @@ def test_two_halves_leave_nobody_honest() -> None:
 
 
 @given(seed=st.integers(0, 1000), order=st.permutations(SITES[:8]))
-def test_who_is_hostile_hangs_on_seed_and_name_only(seed: int, order: list[str]) -> None:
+def test_the_assignment_depends_only_on_seed_and_name(seed: int, order: list[str]) -> None:
     tables = [HostileConfig(kind="noise", share=0.5)]
     drawn = {site: Conspiracy(tables, seed).of(site) for site in order}
     assert drawn == {site: Conspiracy(tables, seed).of(site) for site in SITES[:8]}
 
 
-def test_the_same_sites_are_hostile_whichever_way_they_attack() -> None:
+def test_the_same_sites_are_hostile_for_any_attack() -> None:
     def hostile(kind: Any) -> list[str]:
         return [site for site in SITES if Conspiracy([HostileConfig(kind=kind, share=0.3)], 1).of(site)]
 
@@ -89,7 +89,7 @@ def test_an_attack_begins_in_its_round() -> None:
     np.testing.assert_array_equal(conspiracy.corrupt("site-1", 3, UPDATE_P), -UPDATE_P)
 
 
-# ---- what they send ----
+# ---- update attacks ----
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_an_update_is_multiplied(kind: str, factor: float, times: float) -> None
     assert sent_P.dtype == np.float32
 
 
-def test_noise_has_the_deviation_asked_for_and_a_free_rider_sends_next_to_nothing() -> None:
+def test_noise_has_the_configured_standard_deviation_and_a_free_rider_sends_nearly_zero() -> None:
     noise_P = one(kind="noise", factor=2.0).corrupt("site-1", 1, UPDATE_P)
     assert noise_P.dtype == np.float32
     assert noise_P.std() == pytest.approx(2.0, rel=0.1)  # of 1,000: relative standard deviation 0.022
@@ -111,7 +111,7 @@ def test_noise_has_the_deviation_asked_for_and_a_free_rider_sends_next_to_nothin
     assert free_P.any()
 
 
-def test_noise_is_repeatable_and_other_in_another_round_and_at_another_site() -> None:
+def test_noise_is_reproducible_and_differs_between_rounds_and_sites() -> None:
     conspiracy = one(kind="noise")
     first_P = conspiracy.corrupt("site-1", 1, UPDATE_P)
     np.testing.assert_array_equal(first_P, one(kind="noise").corrupt("site-1", 1, UPDATE_P))
@@ -123,7 +123,7 @@ def test_an_honest_site_sends_its_own_update() -> None:
     assert Conspiracy([], 1).corrupt("site-1", 1, UPDATE_P) is UPDATE_P
 
 
-# ---- what they train on ----
+# ---- data poisoning ----
 
 
 @pytest.mark.parametrize("as_list", [False, True], ids=["a tensor data set", "any other"])
@@ -132,7 +132,7 @@ def test_flipped_labels_are_the_next_ones(as_list: bool) -> None:
 
 
 @pytest.mark.parametrize("labels", [(0, 0), (1,), (3, 3, 0)])
-def test_no_label_is_its_own_next(labels: tuple[int, ...]) -> None:
+def test_no_label_is_flipped_to_itself(labels: tuple[int, ...]) -> None:
     flipped = targets(PoisonedTask(Small(labels), one(kind="label_flip")))
     assert all(before != after for before, after in zip(labels, flipped, strict=True))
 
@@ -162,7 +162,7 @@ def test_the_mark_is_four_bright_pixels_and_nothing_else() -> None:
     assert inputs.max() <= 0.5  # the honest examples are as they were
 
 
-def test_honest_sites_and_evaluation_keep_the_honest_data_and_the_rest_is_the_task_inside() -> None:
+def test_only_attackers_training_data_is_poisoned_and_the_rest_is_delegated() -> None:
     inner = Digits(network="mlp")
     conspiracy = Conspiracy([HostileConfig(kind="label_flip", share=0.5)], seed=1)
     poisoned = PoisonedTask(inner, conspiracy)
@@ -201,6 +201,6 @@ def test_data_that_has_no_labels_cannot_be_poisoned() -> None:
         ({"share": 0.1}, "hostile.kind is missing"),
     ],
 )
-def test_an_attack_that_makes_no_sense_is_refused(table: dict[str, Any], message: str) -> None:
+def test_an_invalid_attack_is_rejected(table: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         HostileConfig.from_dict(table)

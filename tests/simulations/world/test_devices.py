@@ -1,4 +1,4 @@
-"""How fast sites are and when they are there: costs by hand, shares by count, hours by the clock."""
+"""Devices and links: request costs, shares of the population, and availability."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def equipment(
 
 
 def there(device: DeviceConfig, hour: float) -> float:
-    """The share of a thousand sites that is there."""
+    """Return the share of a thousand sites that is online."""
     them = equipment([device])
     return sum(them.is_there(name, hour * HOUR_S) for name in NAMES) / len(NAMES)
 
 
-def test_a_request_costs_what_one_reckons_by_hand() -> None:
+def test_a_requests_cost_matches_a_manual_calculation() -> None:
     device = DeviceConfig(name="box", samples_per_s=50.0, watts=20.0)
     link = LinkConfig(name="wire", down_mbit_s=8.0, up_mbit_s=2.0, latency_ms=100.0)
     cost = equipment([device], [link]).cost("site-0001", samples=200, down_bytes=3_000_000, up_bytes=1_000_000)
@@ -77,7 +77,7 @@ def test_a_site_keeps_its_device_in_whatever_order_sites_are_asked(seed: int, or
     assert {name: device(once, name) for name in NAMES[:8]} == found
 
 
-def test_a_fleet_says_who_has_which_device_and_link() -> None:
+def test_a_fleet_file_assigns_devices_and_links() -> None:
     devices, links = [DeviceConfig(name="a"), DeviceConfig(name="b")], [LinkConfig(name="x"), LinkConfig(name="y")]
     named = {name: {"device": "b", "link": "y"} for name in NAMES[:50]}
     them = equipment(devices, links, named=named)
@@ -90,10 +90,10 @@ def test_a_fleet_says_who_has_which_device_and_link() -> None:
         equipment(devices, links, named={"site-0001": {"link": "z"}})
 
 
-# ---- hours ----
+# ---- availability ----
 
 
-def test_phones_are_there_at_night_and_workstations_in_office_hours() -> None:
+def test_phones_are_online_at_night_and_workstations_in_office_hours() -> None:
     phone, workstation = DeviceConfig.from_dict({"name": "phone"}), DeviceConfig.from_dict({"name": "workstation"})
     assert there(phone, 3) > 0.85  # 0.9, standard deviation 0.01
     assert there(phone, 12) < 0.15
@@ -103,8 +103,8 @@ def test_phones_are_there_at_night_and_workstations_in_office_hours() -> None:
 
 
 @pytest.mark.parametrize("offset_h", [-14.0, -8.0, -0.5, 0.0, 5.5, 14.0])
-def test_the_hour_that_counts_is_that_of_the_site(offset_h: float) -> None:
-    """There with certainty in its own hour 10 alone; looked at in the middle of each hour of the run."""
+def test_availability_uses_the_sites_local_hour(offset_h: float) -> None:
+    """The site is online only in its local hour 10, and is checked in the middle of each hour of the run."""
     by_hour = tuple(1.0 if hour == 10 else 0.0 for hour in range(24))
     them = equipment([DeviceConfig(name="shift", availability=by_hour, utc_offset_h=offset_h)])
     hours = [hour for hour in range(48) if them.is_there("site-0001", (hour + 0.5) * HOUR_S)]
@@ -113,14 +113,14 @@ def test_the_hour_that_counts_is_that_of_the_site(offset_h: float) -> None:
 
 
 @given(hour=st.integers(0, 100), within=st.floats(0, 0.999), offset_h=st.sampled_from([-3.5, 0.0, 5.75]))
-def test_who_is_there_stays_for_the_hour(hour: int, within: float, offset_h: float) -> None:
+def test_availability_is_constant_within_an_hour(hour: int, within: float, offset_h: float) -> None:
     device = DeviceConfig(name="a", availability=(0.5,) * 12 + (0.2,) * 12, utc_offset_h=offset_h)
     them = equipment([device])
     for name in NAMES[:10]:
         assert them.is_there(name, hour * HOUR_S) == them.is_there(name, (hour + within) * HOUR_S)
 
 
-def test_who_is_there_changes_from_hour_to_hour_and_from_seed_to_seed() -> None:
+def test_availability_varies_between_hours_and_seeds() -> None:
     device = DeviceConfig(name="a", availability=(0.5,) * 24)
 
     def present(seed: int, hour: int) -> list[bool]:
@@ -132,7 +132,7 @@ def test_who_is_there_changes_from_hour_to_hour_and_from_seed_to_seed() -> None:
     assert present(1, 0) == present(1, 0)
 
 
-def test_whether_everybody_is_always_there_is_known_without_asking_anybody() -> None:
+def test_constant_availability_is_detected_without_checking_each_site() -> None:
     assert equipment().is_always_there
     assert equipment([DeviceConfig(name="a")]).is_always_there
     assert not equipment([DeviceConfig(name="a"), DeviceConfig(name="b", availability="office")]).is_always_there
@@ -166,7 +166,7 @@ def test_a_preset_fills_in_what_a_table_leaves_out() -> None:
         ({}, "devices.name is missing"),
     ],
 )
-def test_a_device_that_makes_no_sense_is_refused(table: dict[str, Any], message: str) -> None:
+def test_an_invalid_device_is_rejected(table: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         DeviceConfig.from_dict(table)
 
@@ -181,6 +181,6 @@ def test_a_device_that_makes_no_sense_is_refused(table: dict[str, Any], message:
         ({"name": "a", "up_mbits": 1.0}, "unknown key links.up_mbits"),
     ],
 )
-def test_a_link_that_makes_no_sense_is_refused(table: dict[str, Any], message: str) -> None:
+def test_an_invalid_link_is_rejected(table: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         LinkConfig.from_dict(table)

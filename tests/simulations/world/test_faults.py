@@ -1,4 +1,4 @@
-"""What becomes of a site's work: as often as asked, and the same for the same seed."""
+"""Faults occur at the configured rates, and are the same for the same seed."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def test_by_default_nothing_goes_wrong() -> None:
 
 @pytest.mark.variant
 @pytest.mark.parametrize("chance", [0.05, 0.5, 0.9])
-def test_sites_fall_silent_and_crash_as_often_as_asked(chance: float) -> None:
+def test_sites_drop_out_and_crash_at_the_configured_rates(chance: float) -> None:
     assert share(FaultConfig(dropout=chance), "silent") == pytest.approx(chance, abs=0.04)
     assert share(FaultConfig(dropout=chance), "crashes") == 0
     assert share(FaultConfig(crash=chance), "crashes") == pytest.approx(chance, abs=0.04)
     assert share(FaultConfig(crash=chance), "silent") == 0
 
 
-def test_certainties_are_certain() -> None:
+def test_a_probability_of_one_always_applies() -> None:
     assert share(FaultConfig(dropout=1.0, crash=1.0), "silent") == 1
     assert share(FaultConfig(dropout=1.0, crash=1.0), "crashes") == 1
 
@@ -59,13 +59,13 @@ def test_jitter_stays_within_its_bound_and_changes_from_round_to_round(jitter: f
     seed=st.integers(0, 1000),
     order=st.permutations([(site, number, attempt) for site in "ab" for number in (1, 2) for attempt in (1, 2)]),
 )
-def test_the_same_seed_gives_the_same_fates_in_whatever_order(seed: int, order: list[tuple[str, int, int]]) -> None:
+def test_the_same_seed_gives_the_same_faults_in_any_order(seed: int, order: list[tuple[str, int, int]]) -> None:
     config = FaultConfig(dropout=0.5, crash=0.5, straggler_share=0.5, jitter=0.5)
     drawn = {asked: fate(config, seed, *asked) for asked in order}
     assert drawn == {asked: fate(config, seed, *asked) for asked in sorted(order)}
 
 
-def test_another_attempt_is_another_chance() -> None:
+def test_each_attempt_samples_its_faults_again() -> None:
     config = FaultConfig(dropout=0.5)
     first = [fate(config, 1, site, number, 1).silent for site, number in MANY]
     second = [fate(config, 1, site, number, 2).silent for site, number in MANY]
@@ -84,6 +84,6 @@ def test_another_attempt_is_another_chance() -> None:
         ({"jitter": float("nan")}, "faults.jitter is nan, must be a finite number"),
     ],
 )
-def test_faults_that_cannot_be_are_refused(values: dict[str, Any], message: str) -> None:
+def test_invalid_fault_settings_are_rejected(values: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         FaultConfig(**values)

@@ -1,4 +1,4 @@
-"""Who the sites are: divisions, drawn examples, fleets and directories, and a million sites in no memory."""
+"""The population: partitions, sampled examples, fleet files, data directories, and constant memory use."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LABELS = np.repeat(np.arange(10), 30)
 
 @dataclasses.dataclass(frozen=True)
 class Labelled(Task):
-    """Common data of which only the labels matter."""
+    """A dataset of which only the labels matter."""
 
     of: Any = None
 
@@ -51,7 +51,7 @@ def examples_of(people: Population, name: str) -> list[int]:
     return examples.tolist()
 
 
-# ---- a division ----
+# ---- partitions ----
 
 SPLITS = st.sampled_from([
     SplitConfig(kind="iid"),
@@ -69,7 +69,7 @@ def test_every_example_is_at_one_site(split: SplitConfig, sites: int, seed: int)
     assert sum(people.examples_of(name) for name in people.names) == len(LABELS)
 
 
-def test_the_seed_of_the_population_keeps_who_has_what_when_the_seed_of_the_run_changes() -> None:
+def test_the_population_seed_fixes_the_partition_when_the_run_seed_changes() -> None:
     def held(seed: int, of_population: int | None) -> list[list[int]]:
         config = PopulationConfig(sites=5, seed=of_population)
         people = Population(config, SplitConfig(kind="dirichlet"), Labelled(LABELS), seed)
@@ -84,7 +84,7 @@ def test_without_a_split_a_site_takes_its_part_as_a_deployed_one_does() -> None:
     assert (site.partition_id, site.num_partitions, site.examples) == (2, 5, None)
 
 
-def test_a_task_that_cannot_be_divided_gets_numbers_only() -> None:
+def test_a_task_that_cannot_be_partitioned_gets_only_partition_ids() -> None:
     people = population(labels=None, sites=1000)
     assert people.site("site-0001").num_partitions == 1000
     assert people.examples_of("site-0001") == 10
@@ -101,7 +101,7 @@ def test_a_task_that_cannot_be_divided_gets_numbers_only() -> None:
         (SplitConfig(kind="iid", minimum=43), {"sites": 7}, "suffice", "population.examples"),
     ],
 )
-def test_more_sites_than_examples_are_refused_with_a_way_out(
+def test_more_sites_than_examples_are_rejected_with_a_hint(
     split: SplitConfig | None, config: dict[str, Any], message: str, hint: str
 ) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
@@ -109,7 +109,7 @@ def test_more_sites_than_examples_are_refused_with_a_way_out(
     assert hint in str(caught.value.hint)
 
 
-def test_a_split_that_leaves_a_site_with_too_little_says_which_and_offers_a_minimum() -> None:
+def test_a_split_that_leaves_a_site_too_few_examples_names_it_and_suggests_a_minimum() -> None:
     rare = np.array([0] * 60 + [1] * 4)
     split = SplitConfig(kind="label", labels_per_site=1, minimum=5)
     with pytest.raises(ConfigError, match=r"site-\d would have 2 examples, at least 5 needed") as caught:
@@ -119,14 +119,14 @@ def test_a_split_that_leaves_a_site_with_too_little_says_which_and_offers_a_mini
     assert min(people.examples_of(name) for name in people.names) == 2
 
 
-def test_a_split_that_leaves_a_site_empty_says_which_and_offers_one_that_does_not() -> None:
+def test_a_split_that_leaves_a_site_empty_names_it_and_suggests_an_alternative() -> None:
     with pytest.raises(ConfigError, match=r"site-\d would have 0 examples") as caught:
         population(SplitConfig(kind="label", labels_per_site=1), labels=np.array([0, 0, 0, 0, 1]), sites=4)
     assert "minimum = 0" not in str(caught.value.hint)
     assert 'kind = "dirichlet", which fills every site up to split.minimum' in str(caught.value.hint)
 
 
-# ---- examples that are drawn ----
+# ---- sampled examples ----
 
 
 @given(
@@ -135,7 +135,7 @@ def test_a_split_that_leaves_a_site_empty_says_which_and_offers_one_that_does_no
     seed=st.integers(0, 1000),
     order=st.permutations(range(6)),
 )
-def test_a_site_draws_the_same_different_examples_in_whatever_order_sites_are_looked_at(
+def test_a_site_samples_the_same_distinct_examples_in_any_access_order(
     number: int, alpha: float | None, seed: int, order: list[int]
 ) -> None:
     config: dict[str, Any] = {"sites": 6, "examples": number, "label_alpha": alpha}
@@ -149,7 +149,7 @@ def test_a_site_draws_the_same_different_examples_in_whatever_order_sites_are_lo
         assert set(drawn) <= set(range(len(LABELS)))
 
 
-def test_sites_that_draw_differ_from_each_other_and_from_seed_to_seed() -> None:
+def test_sampled_examples_differ_between_sites_and_seeds() -> None:
     people, other = population(sites=9, examples=20), population(sites=9, examples=20, seed=2)
     assert examples_of(people, "site-1") != examples_of(people, "site-2")
     assert examples_of(people, "site-1") != examples_of(other, "site-1")
@@ -166,7 +166,7 @@ def test_a_small_alpha_gives_sites_of_few_labels_and_a_large_one_all_of_them() -
     assert 8.3 < labels(None) < 9.3
 
 
-def test_drawing_follows_how_frequent_labels_are() -> None:
+def test_sampling_follows_the_label_frequencies() -> None:
     uneven = np.array([0] * 900 + [1] * 100)
     people = population(labels=uneven, sites=200, examples=50, label_alpha=1000.0)
     shares = [np.mean(uneven[examples_of(people, name)]) for name in people.names]
@@ -184,7 +184,7 @@ def test_drawing_follows_how_frequent_labels_are() -> None:
         (LABELS[:0], {"examples": 5}, "has no common data"),
     ],
 )
-def test_draws_that_cannot_be_are_refused(labels: Any, config: dict[str, Any], message: str) -> None:
+def test_invalid_sampling_settings_are_rejected(labels: Any, config: dict[str, Any], message: str) -> None:
     with pytest.raises((ConfigError, TaskError), match=message):
         population(labels=labels, **config)
 
@@ -204,7 +204,7 @@ def test_a_million_sites_take_no_more_memory_than_ten() -> None:
     assert peak(1_000_000) < 1.2 * peak(10) + 10_000
 
 
-def test_a_site_that_is_not_there_is_a_mistake_of_the_caller() -> None:
+def test_an_unknown_site_raises_a_value_error() -> None:
     with pytest.raises(ValueError, match="site-11"):
         population(sites=10, examples=3).site("site-11")
 
@@ -218,7 +218,7 @@ def fleet(directory: Path, text: str) -> Path:
     return path
 
 
-def test_a_fleet_names_its_sites_and_says_how_many_examples_each_draws(tmp_path: Path) -> None:
+def test_a_fleet_file_sets_site_names_and_sample_sizes(tmp_path: Path) -> None:
     path = fleet(tmp_path, "sites:\n  - {id: ulm, examples: 7}\n  - {id: bonn, device: jetson}\n")
     people = population(fleet=str(path), examples=4)
     assert list(people.names) == ["bonn", "ulm"]
@@ -229,7 +229,7 @@ def test_a_fleet_names_its_sites_and_says_how_many_examples_each_draws(tmp_path:
         people.site("kiel")
 
 
-def test_a_fleet_may_share_a_division(tmp_path: Path) -> None:
+def test_a_fleet_can_use_a_partition(tmp_path: Path) -> None:
     path = fleet(tmp_path, "sites:\n  - id: ulm\n  - id: bonn\n")
     people = population(SplitConfig(), fleet=str(path))
     assert sorted(examples_of(people, "bonn") + examples_of(people, "ulm")) == list(range(300))
@@ -248,7 +248,7 @@ def test_a_fleet_may_share_a_division(tmp_path: Path) -> None:
         ("sites: [{id: 007}]", "id is 007, which YAML reads as 7"),
     ],
 )
-def test_a_fleet_that_makes_no_sense_is_refused(tmp_path: Path, text: str, message: str) -> None:
+def test_an_invalid_fleet_file_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         read_fleet(fleet(tmp_path, text))
     with pytest.raises(ConfigError, match="no such file"):

@@ -1,4 +1,4 @@
-"""The port to simulated sites: time, order, lateness, and who is not asked to work."""
+"""The transport to simulated sites: timing, order, late replies and lazy computation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NEXT = Request(phase="train", round=2, attempt=1, seed=8)
 
 
 class Working:
-    """Answers with the number of the job, and notes who worked."""
+    """Replies with the job's index, and records which sites ran."""
 
     name, chunk = "noting", 2
 
@@ -69,7 +69,7 @@ def port_of(world: Timetable, time: VirtualTime | None) -> tuple[SimulatedSites,
     return SimulatedSites(world, working, lambda jobs, model: working, time), working
 
 
-def test_replies_land_in_the_order_of_their_times_and_time_goes_on_to_each(model: ArrayFile) -> None:
+def test_replies_arrive_in_time_order_and_advance_the_clock(model: ArrayFile) -> None:
     time = VirtualTime(100.0)
     port, _ = port_of(Timetable({"a": 30.0, "b": 10.0, "c": 20.0}), time)
     port.ask(["a", "b", "c"], TRAIN, model)
@@ -77,7 +77,7 @@ def test_replies_land_in_the_order_of_their_times_and_time_goes_on_to_each(model
     assert landed == [("b", 110.0), ("c", 120.0), ("a", 130.0)]
 
 
-def test_a_time_out_in_which_nothing_lands_passes(model: ArrayFile) -> None:
+def test_a_timeout_without_replies_advances_the_clock(model: ArrayFile) -> None:
     time = VirtualTime()
     port, working = port_of(Timetable({"a": 90.0}), time)
     port.ask(["a"], TRAIN, model)
@@ -88,7 +88,7 @@ def test_a_time_out_in_which_nothing_lands_passes(model: ArrayFile) -> None:
     assert time.now_s == 90.0
 
 
-def test_what_nobody_waits_for_any_more_lands_late_and_was_never_made(model: ArrayFile) -> None:
+def test_abandoned_replies_arrive_late_and_are_never_computed(model: ArrayFile) -> None:
     time = VirtualTime()
     port, working = port_of(Timetable({"a": 1.0, "b": 2.0, "c": 50.0, "d": 60.0}), time)
     port.ask(["a", "b", "c", "d"], TRAIN, model)
@@ -117,7 +117,7 @@ def test_a_crash_is_a_failure_in_its_place_among_the_replies(model: ArrayFile) -
     assert working.worked == ["a", "c"]
 
 
-def test_without_simulated_time_replies_come_in_the_order_of_the_asked(model: ArrayFile) -> None:
+def test_without_simulated_time_replies_arrive_in_site_order(model: ArrayFile) -> None:
     port, _ = port_of(Timetable({"b": 0.0, "a": 0.0, "c": 0.0}), None)
     port.ask(["a", "b", "c"], TRAIN, model)
     replies = list(port.replies(1.0))
@@ -125,7 +125,7 @@ def test_without_simulated_time_replies_come_in_the_order_of_the_asked(model: Ar
     assert replies[0].report == {"worked": True, "down_bytes": 12, "up_bytes": 12}
 
 
-def test_closing_ends_what_does_the_work(model: ArrayFile) -> None:
+def test_close_closes_the_executors(model: ArrayFile) -> None:
     port, working = port_of(Timetable({"a": 0.0}), None)
     port.ask(["a"], TRAIN, model)
     list(port.replies(1.0))

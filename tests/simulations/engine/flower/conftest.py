@@ -1,4 +1,4 @@
-"""Whole apps, as files in a directory."""
+"""Fixtures that write complete Flower apps to a directory."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def make_app(tmp_path: Path) -> MakeApp:
 
 @pytest.fixture(autouse=True)
 def flower_log(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixture]:
-    """Flower's log; not on the terminal of the tests."""
+    """Capture Flower's log instead of printing it."""
     logger = logging.getLogger("flwr")
     handlers, logger.handlers = logger.handlers, []
     with caplog.at_level(logging.INFO, logger="flwr"):

@@ -1,4 +1,4 @@
-"""Unmodified Flower apps find in the simulator what Flower gives them: config, contexts, mods, lifespan, errors."""
+"""The simulator gives unmodified Flower apps the same config, contexts, mods, lifespan and errors as Flower."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ def test_both_sides_find_the_run_config_with_the_overrides(make_app):
     assert dict(result.state["client"]) == expected
 
 
-def test_a_key_that_the_app_does_not_have_is_refused_with_the_nearest(make_app):
+def test_an_unknown_run_config_key_is_rejected_with_a_suggestion(make_app):
     with pytest.raises(ConfigError, match="unknown key of the app's run config ruonds") as raised:
         simulate_app(make_app("pass", ECHO, "rounds = 3"), sites=2, run_config={"ruonds": 2})
     assert raised.value.hint == "did you mean rounds?"
 
 
-def test_a_directory_that_is_no_app_is_refused(tmp_path):
+def test_a_directory_that_is_not_an_app_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match=r"no pyproject\.toml in"):
         simulate_app(tmp_path, sites=2)
     (tmp_path / "pyproject.toml").write_text("[project]\nname = 'other'")
@@ -66,7 +66,7 @@ def test_a_directory_that_is_no_app_is_refused(tmp_path):
         simulate_app(tmp_path, sites=2)
 
 
-def test_an_app_that_cannot_be_imported_says_why(make_app):
+def test_an_import_error_in_the_app_is_reported(make_app):
     app = make_app("pass", "import no_such_package")
     with pytest.raises(ConfigError, match=r"cannot load written\.client:app .*No module named 'no_such_package'"):
         simulate_app(app, sites=2)
@@ -102,7 +102,7 @@ def test_a_node_keeps_its_context_and_only_its_own(make_app, workers):
     }
 
 
-def test_mods_and_lifespans_wrap_what_they_should(make_app):
+def test_mods_and_lifespans_wrap_the_handlers(make_app):
     app = make_app(
         """
         (reply,) = grid.send_and_receive(ask("train.slowly"))
@@ -177,7 +177,7 @@ def test_a_client_that_raises_is_an_error_reply_and_a_traceback_that_is_shown_on
     assert "in train" in flower_log.text
 
 
-def test_what_is_no_reply_is_an_error_reply(make_app):
+def test_an_invalid_return_value_becomes_an_error_reply(make_app):
     app = make_app(
         """
         for kind in ("train", "evaluate", "query", "train.unheard_of"):
@@ -205,7 +205,7 @@ def test_what_is_no_reply_is_an_error_reply(make_app):
     assert "ValueError" in result.state["train.unheard_of"]["reason"]
 
 
-def test_what_the_server_raises_ends_the_run_with_one_line_and_its_traceback_in_the_log(make_app, flower_log):
+def test_a_server_exception_ends_the_run_with_one_line_and_a_logged_traceback(make_app, flower_log):
     with pytest.raises(RunError, match="the ServerApp raised ZeroDivisionError: division by zero") as raised:
         simulate_app(make_app("1 / 0", ECHO), sites=1)
     assert isinstance(raised.value.__cause__, ZeroDivisionError)
@@ -295,7 +295,7 @@ def test_a_process_simulates_one_app_at_a_time(make_app):
         ({"sites": 2, "backend": "spark"}, "unknown backend 'spark'"),
     ],
 )
-def test_impossible_options_are_refused(make_app, options, message):
+def test_out_of_range_options_are_rejected(make_app, options, message):
     with pytest.raises(ConfigError, match=message):
         simulate_app(make_app("pass", ECHO), **options)
 
@@ -383,7 +383,7 @@ def test_an_app_that_shuffles_without_a_seed_gives_the_same_model_again_with_ano
     assert [array.data for array in other.state["model"].values()] != first
 
 
-def test_the_generators_of_the_caller_go_on_as_if_nothing_had_been(make_app):
+def test_the_callers_random_generators_are_unaffected(make_app):
     import random
 
     import torch

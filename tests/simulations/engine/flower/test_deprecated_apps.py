@@ -1,4 +1,4 @@
-"""An app of Flower's deprecated API is refused in one line that says where and what to do."""
+"""An app that uses Flower's deprecated API is rejected with the location and the replacement."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ def test_an_import_of_the_deprecated_api_is_found_before_anything_runs(make_app,
         "from flwr import client\napp = client.ClientApp()",
     ],
 )
-def test_what_is_the_same_object_by_its_old_name_is_fine(make_app, code):
+def test_a_current_object_under_its_old_name_is_accepted(make_app, code):
     assert simulate_app(make_app("pass", f"from written import part\n{NEW}", part=code), sites=1).errors == {}
 
 
-def test_relative_imports_are_followed_and_what_the_app_does_not_import_is_left_alone(make_app):
+def test_relative_imports_are_followed_and_unimported_modules_are_ignored(make_app):
     fine = make_app("pass", NEW, legacy="from flwr.client import NumPyClient")
     assert simulate_app(fine, sites=1).answered == 0
     (fine / "written" / "client.py").write_text("from . import legacy\n")
@@ -62,7 +62,7 @@ def test_relative_imports_are_followed_and_what_the_app_does_not_import_is_left_
         simulate_app(fine, sites=1)
 
 
-def test_of_several_uses_that_of_the_first_file_by_name_is_told(make_app):
+def test_the_first_deprecated_use_by_file_name_is_reported(make_app):
     old = "from flwr.client import NumPyClient"
     with pytest.raises(InputError, match=r"written/b\.py:1"):
         simulate_app(make_app("pass", "from written import c, b, d", b=old, c=old, d=old), sites=1)

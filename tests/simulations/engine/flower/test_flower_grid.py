@@ -1,4 +1,4 @@
-"""The Grid inside one process keeps the rules of Flower's: numbers, times, refusals, and nobody's objects shared."""
+"""The in-process Grid follows Flower's rules for IDs, TTLs and invalid messages, and shares no mutable objects."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def train(message: Message, context: Context) -> Message:
 
 @pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 2])
-def test_messages_have_numbers_and_their_replies_refer_to_them(make_app, workers):
+def test_messages_have_ids_that_their_replies_refer_to(make_app, workers):
     app = make_app(
         """
         messages = ask(group_id="round 7", ttl=60.0)
@@ -64,7 +64,7 @@ def test_replies_of_send_and_receive_come_in_the_order_of_the_messages(make_app)
 
 @pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 2])
-def test_what_is_late_is_left_out_and_can_be_pulled_afterwards(make_app, workers):
+def test_late_replies_are_omitted_and_can_be_pulled_afterwards(make_app, workers):
     app = make_app(
         """
         slow = RecordDict({"for": MetricRecord({"seconds": 0.6})})
@@ -84,7 +84,7 @@ def test_what_is_late_is_left_out_and_can_be_pulled_afterwards(make_app, workers
 
 @pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_message_that_outlives_its_time_gets_flowers_error_and_the_run_goes_on(make_app, workers):
+def test_an_expired_message_gets_flowers_error_and_the_run_continues(make_app, workers):
     app = make_app(
         """
         slow = RecordDict({"for": MetricRecord({"seconds": 0.6})})
@@ -118,7 +118,7 @@ def test_a_message_that_expires_in_the_queue_is_never_delivered(make_app):
     assert simulate_app(app, sites=2).answered == 1
 
 
-def test_a_reply_that_is_pulled_after_its_own_time_is_an_error(make_app):
+def test_a_reply_pulled_after_its_ttl_is_an_error(make_app):
     app = make_app(
         """
         ids = grid.push_messages(ask())
@@ -140,7 +140,7 @@ def test_a_reply_that_is_pulled_after_its_own_time_is_an_error(make_app):
     assert len(simulate_app(app, sites=1).errors[0]) == 1
 
 
-def test_what_flower_refuses_is_refused(make_app, flower_log):
+def test_messages_that_flower_rejects_are_rejected(make_app, flower_log):
     app = make_app(
         """
         content = RecordDict()
@@ -164,7 +164,7 @@ def test_what_flower_refuses_is_refused(make_app, flower_log):
     assert "Invalid destination node ID for Message: 12345" in flower_log.text
 
 
-def test_nodes_and_the_deprecated_way_to_make_a_message(make_app):
+def test_node_ids_and_the_deprecated_create_message(make_app):
     app = make_app(
         """
         assert [node.node_id for node in grid.get_nodes()] == list(grid.get_node_ids())
@@ -181,7 +181,7 @@ def test_nodes_and_the_deprecated_way_to_make_a_message(make_app):
     assert simulate_app(app, sites=3, run_config={"rate": 2}).answered == 1
 
 
-# Both sides write to all that they are given, and to what they have given away.
+# Both sides mutate everything that they receive and everything that they have sent.
 MUTATING_SERVER = """
 shared = RecordDict({
     "arrays": ArrayRecord({"w": Array(np.zeros(2))}),
@@ -253,7 +253,7 @@ def evaluate(message: Message, context: Context) -> Message:
 
 @pytest.mark.variant
 @pytest.mark.parametrize("workers", [1, 2])
-def test_nobody_sees_what_another_writes(make_app, workers):
+def test_mutations_are_not_visible_to_other_apps(make_app, workers):
     app = make_app(MUTATING_SERVER, MUTATING_CLIENT, "rate = 1")
     result = simulate_app(app, sites=3, workers=workers)
     assert result.errors == {}
@@ -273,7 +273,7 @@ def test_a_model_is_passed_without_a_copy_of_its_bytes(make_app):
     assert simulate_app(app, sites=1).answered == 1
 
 
-def test_only_nodes_with_something_to_remember_are_kept():
+def test_only_modified_contexts_are_stored():
     from flwr.app import MetricRecord
 
     from simulations.engine.flower.contexts import Contexts

@@ -1,4 +1,4 @@
-"""Forked workers: what comes out doesn't depend on them, nor on one that dies, and none outlives the run."""
+"""Forked workers: results do not depend on their number or on crashes, and no worker outlives the run."""
 
 from __future__ import annotations
 
@@ -62,14 +62,14 @@ def is_alive(pid):
 
 
 @pytest.mark.variant
-def test_the_number_of_workers_changes_no_bit(make_app):
+def test_results_are_bit_identical_for_any_number_of_workers(make_app):
     app = make_app(DRAWING_SERVER, DRAWING_CLIENT)
     alone = model(simulate_app(app, sites=6, seed=11))
     assert [model(simulate_app(app, sites=6, seed=11, workers=workers)) for workers in (2, 3, 9)] == [alone] * 3
 
 
 @pytest.mark.variant
-def test_what_a_killed_worker_had_is_done_again_with_the_same_result(make_app, tmp_path):
+def test_a_killed_workers_message_is_repeated_with_the_same_result(make_app, tmp_path):
     undisturbed = make_app(DRAWING_SERVER, DRAWING_CLIENT)
     disturbed = make_app(DRAWING_SERVER, DRAWING_CLIENT + DEATH, f"directory = {str(tmp_path)!r}")
     expected = simulate_app(undisturbed, sites=6)
@@ -105,7 +105,7 @@ def test_a_message_that_kills_every_worker_is_an_error_reply(make_app):
 
 
 @pytest.mark.variant
-def test_a_model_is_sent_to_a_worker_once_and_forgotten_when_it_is_old(make_app):
+def test_a_model_is_sent_to_a_worker_once_and_evicted_when_unused(make_app):
     app = make_app(
         """
         old = RecordDict({"arrays": ArrayRecord([np.ones(50_000)])})
@@ -127,7 +127,7 @@ def test_a_model_is_sent_to_a_worker_once_and_forgotten_when_it_is_old(make_app)
     assert simulate_app(app, sites=20, workers=2).errors == {}
 
 
-def test_a_node_answers_its_messages_one_after_the_other(make_app):
+def test_a_node_handles_its_messages_in_order(make_app):
     app = make_app(
         """
         node = grid.get_node_ids()[:1]

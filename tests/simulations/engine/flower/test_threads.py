@@ -1,4 +1,4 @@
-"""Apps whose import starts threads that no forked process would have."""
+"""Apps whose import starts threads that do not survive a fork."""
 
 import pytest
 
@@ -23,11 +23,11 @@ def train(message, context):
     asked.put(context.node_config["partition-id"])
     return Message(RecordDict({"it": MetricRecord({"sum": answered.get(timeout=20)})}), reply_to=message)
 """
-"""Like JAX and TensorFlow: a thread, named as theirs are, does the work."""
+"""Like JAX and TensorFlow, computes in a thread with an XLA thread's name."""
 
 
 @pytest.mark.timeout(60)
-def test_clients_that_need_threads_of_xla_run_where_these_are(make_app, flower_log):
+def test_clients_that_need_xla_threads_run_in_the_main_process(make_app, flower_log):
     app = make_app(
         "assert sorted(reply.content['it']['sum'] for reply in grid.send_and_receive(ask())) == [1, 2, 3, 4]", COMPUTES
     )

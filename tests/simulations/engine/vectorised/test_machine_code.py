@@ -1,4 +1,4 @@
-"""The native functions as a file: compiled once, called without Numba, and with no other arrays than theirs."""
+"""Cached native kernels: compiled once, called without Numba, and only with arrays of the right type."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ print(sorted(order.tolist()), "numba" in sys.modules)
 
 
 @pytest.mark.slow
-def test_what_was_compiled_before_is_called_without_numba() -> None:
+def test_cached_kernels_are_called_without_numba() -> None:
     machine_code.functions()
     done = subprocess.run([sys.executable, "-c", DRAW], capture_output=True, text=True, check=True)
     assert done.stdout == "[0, 1, 2, 3, 4] False\n"
 
 
-def test_half_a_file_is_not_read(tmp_path: Path) -> None:
+def test_a_truncated_cache_file_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "cache" / "native.o"
     machine_code._keep(path, b"code of a function")
     assert machine_code._read(path) == b"code of a function"
@@ -44,7 +44,7 @@ def test_half_a_file_is_not_read(tmp_path: Path) -> None:
     assert machine_code._read(path) is None
 
 
-def test_where_nothing_can_be_kept_nothing_is(tmp_path: Path) -> None:
+def test_an_unwritable_cache_is_skipped(tmp_path: Path) -> None:
     (tmp_path / "cache").write_text("no directory")
     for path in (tmp_path / "cache" / "native.o", None):
         machine_code._keep(path, b"code")
@@ -52,12 +52,12 @@ def test_where_nothing_can_be_kept_nothing_is(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("wrong", [np.zeros(4), np.zeros(8, np.int64)[::2]], ids=["numbers", "gaps"])
-def test_a_function_is_not_called_with_other_arrays(wrong: Any) -> None:
+def test_a_kernel_rejects_arrays_of_the_wrong_type(wrong: Any) -> None:
     with pytest.raises(TypeError, match="takes int64, one after the other"):
         machine_code.functions()["draw"](np.array([1, 1, 4]), wrong, wrong, wrong)
 
 
-def test_a_numba_that_cannot_be_used_is_told_of(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_an_unusable_numba_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     network = network_of([nn.Linear(6, 3)])
     assert network
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

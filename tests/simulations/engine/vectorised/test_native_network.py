@@ -1,4 +1,4 @@
-"""Networks by the native function: the same as alone, whatever the network, the sites and the threads."""
+"""Native kernels match sequential training for any supported network, sites and thread count."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def native(task: MadeUp, training: TrainingConfig, *, width: int = 8, threads: i
 
 @pytest.fixture
 def stepless(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is trained step by step."""
+    """Fail if training falls back to torch."""
 
     def fail(*_: Any) -> None:
         raise AssertionError("trained step by step")
@@ -108,7 +108,7 @@ TRAININGS = {
     + [(name, it) for it in TRAININGS.values() for name in ("deep", "one bias", "convolutions")],
     ids=[*NETWORKS, *(f"{name}, {it}" for it in TRAININGS for name in ("deep", "one bias", "convolutions"))],
 )
-def test_a_network_trains_as_its_sites_alone(name: str, training: TrainingConfig) -> None:
+def test_native_training_matches_sequential_training(name: str, training: TrainingConfig) -> None:
     task = MadeUp(**NETWORKS[name])
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     mine = kept(native(task, training).execute(jobs, model))
@@ -119,7 +119,7 @@ def test_a_network_trains_as_its_sites_alone(name: str, training: TrainingConfig
 
 @pytest.mark.usefixtures("stepless")
 @pytest.mark.parametrize(("width", "threads"), [(1, 1), (2, 2), (5, 2), (8, 3)])
-def test_neither_the_width_nor_the_threads_change_a_bit(width: int, threads: int) -> None:
+def test_results_are_bit_identical_for_any_width_and_thread_count(width: int, threads: int) -> None:
     task = MadeUp(**NETWORKS["deep"])
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     one = kept(native(task, TRAINING).execute(jobs, model))
@@ -148,26 +148,26 @@ def test_neither_the_width_nor_the_threads_change_a_bit(width: int, threads: int
     [nn.Conv2d(1, 2, 3, padding=1, padding_mode="reflect"), nn.Flatten(), nn.Linear(8, 3)],
     [nn.Flatten()],
 ], ids=lambda modules: ", ".join(type(module).__name__ for module in modules))  # fmt: skip
-def test_what_is_no_such_network_is_trained_otherwise(modules: list[nn.Module]) -> None:
+def test_unsupported_networks_do_not_use_native_kernels(modules: list[nn.Module]) -> None:
     assert network_of(modules) is None
 
 
 @pytest.mark.parametrize(("task", "optimiser"), [(MadeUp(), "adam"), (MadeUp(), "adamw"), (Counting(), "sgd")])
-def test_another_optimiser_or_metrics_of_the_tasks_own_are_not_compiled(task: MadeUp, optimiser: Any) -> None:
+def test_other_optimisers_and_custom_metrics_do_not_use_native_kernels(task: MadeUp, optimiser: Any) -> None:
     program, why = program_for(task, dataclasses.replace(TRAINING, optimiser=optimiser), CPU)
     assert program, why
     assert (program.network, program.can_compile) == (None, False)
 
 
 @pytest.mark.usefixtures("stepless")
-def test_what_a_strategy_asks_for_is_done() -> None:
+def test_a_strategys_overrides_are_applied() -> None:
     task = MadeUp(**NETWORKS["deep"])
     model, jobs = made_up.start_of(task), made_up.jobs_of(task, proximal_mu=0.5)
     mine = kept(native(task, TRAINING).execute(jobs, model))
     assert distance(mine, kept(alone(task, TRAINING).execute(jobs, model))) < TOLERANCE
 
 
-def test_a_site_whose_classes_the_model_does_not_have_answers_for_itself_and_harms_no_other() -> None:
+def test_a_site_with_unknown_classes_fails_without_affecting_others() -> None:
     @dataclasses.dataclass(frozen=True)
     class OneIsWrong(MadeUp):
         def train_data(self, site: Site) -> TensorDataset:
@@ -210,14 +210,14 @@ def test_inputs_of_another_type_are_left_to_torch() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 15, 1000])
-def test_orders_are_those_that_torch_draws(size: int) -> None:
+def test_permutations_match_torch(size: int) -> None:
     network = _compiled()
     seeds = [0, 5, 1 << 32, (1 << 62) + 11]
     assert (network.draw(seeds, 3, size) == drawn_by_torch(seeds, 3, size)).all()
     assert network._draws_as_torch
 
 
-def test_a_torch_that_draws_in_another_way_draws_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torch_shuffles_if_the_native_permutations_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     def backwards(seeds: Any, epochs: int, size: int) -> Any:
         return drawn_by_torch(seeds, epochs, size)[..., ::-1]
 
@@ -227,7 +227,7 @@ def test_a_torch_that_draws_in_another_way_draws_itself(monkeypatch: pytest.Monk
     assert (network.draw([7], 2, 9) == backwards([7], 2, 9)).all()
 
 
-def test_without_numba_there_is_no_such_network(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_native_kernels_are_unavailable_without_numba(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     assert network_of([nn.Linear(6, 3)]) is None
 
@@ -246,7 +246,7 @@ print(digest.hexdigest())
 
 
 def digest(**environment: str) -> str:
-    """Of what some networks learn in a process of its own."""
+    """Return a digest of several networks' updates, computed in a new process."""
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), **environment}
     return subprocess.run(
         [sys.executable, "-c", DIGEST], env=environment, check=True, capture_output=True, text=True
@@ -254,7 +254,7 @@ def digest(**environment: str) -> str:
 
 
 @pytest.mark.slow
-def test_what_is_compiled_now_and_what_is_read_back_give_the_same_bits(tmp_path: Path) -> None:
+def test_freshly_compiled_and_cached_kernels_are_bit_identical(tmp_path: Path) -> None:
     def kept_files() -> dict[Path, int]:
         return {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*.o")}
 
@@ -266,7 +266,7 @@ def test_what_is_compiled_now_and_what_is_read_back_give_the_same_bits(tmp_path:
 
 
 @pytest.mark.slow
-def test_a_computer_with_registers_of_another_width_gives_the_same_bits(tmp_path: Path) -> None:
+def test_results_are_bit_identical_for_any_register_width(tmp_path: Path) -> None:
     import llvmlite.binding
 
     there = llvmlite.binding.get_host_cpu_features()

@@ -1,4 +1,4 @@
-"""What happens to sites that cannot be trained side by side, and when memory runs out."""
+"""The vectorised executor's fallbacks: sites that cannot be batched, and running out of memory."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def linear() -> nn.Module:
 
 
 class ByValue(nn.Module):
-    """Python decides by a value: no two sites take the same way."""
+    """A model with data-dependent Python control flow, which differs between sites."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class ByValue(nn.Module):
 
 @dataclasses.dataclass(frozen=True)
 class Uneven(MadeUp):
-    """The third site has no data, the fourth wider pictures than the others."""
+    """The third site has no data, and the fourth has wider images than the others."""
 
     def train_data(self, site: Site) -> TensorDataset:
         if site.partition_id == 2:
@@ -58,7 +58,7 @@ class Uneven(MadeUp):
         return super().train_data(site)
 
 
-def test_the_width_does_not_decide_what_comes_out() -> None:
+def test_the_result_does_not_depend_on_the_width() -> None:
     task = MadeUp(make=mlp)
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     one, *others = (kept(made_up.side_by_side(task, TRAINING, width=width).execute(jobs, model)) for width in (1, 2, 5))
@@ -66,7 +66,7 @@ def test_the_width_does_not_decide_what_comes_out() -> None:
         assert distance(other, one) < TOLERANCE
 
 
-def test_the_same_work_gives_the_same_bits() -> None:
+def test_repeated_training_is_bit_identical() -> None:
     task = MadeUp(make=mlp)
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     executor = made_up.side_by_side(task, TRAINING, width=2)
@@ -74,7 +74,7 @@ def test_the_same_work_gives_the_same_bits() -> None:
     assert distance(first, second) == 0
 
 
-def test_a_site_that_cannot_join_the_others_answers_for_itself() -> None:
+def test_a_site_that_cannot_be_batched_is_trained_sequentially() -> None:
     task = Uneven(make=mlp)
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     mine = kept(made_up.side_by_side(task, TRAINING).execute(jobs, model))
@@ -85,7 +85,7 @@ def test_a_site_that_cannot_join_the_others_answers_for_itself() -> None:
     assert distance([mine[i] for i in working], [theirs[i] for i in working]) < TOLERANCE
 
 
-def test_control_flow_of_python_is_trained_one_site_after_the_other_and_the_log_says_why(
+def test_python_control_flow_falls_back_to_sequential_and_logs_the_reason(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     task = MadeUp(make=ByValue)
@@ -102,7 +102,7 @@ def test_control_flow_of_python_is_trained_one_site_after_the_other_and_the_log_
 
 @dataclasses.dataclass(frozen=True)
 class Smooth(MadeUp):
-    """A loss of its own, which goes another way than cross entropy does."""
+    """A custom loss, which takes a different code path from cross entropy."""
 
     def loss(self, model: nn.Module, inputs: Any, targets: Any) -> torch.Tensor:
         return functional.cross_entropy(model(inputs), targets, label_smoothing=0.1)
@@ -124,7 +124,7 @@ class Smooth(MadeUp):
         {"max_gradient_norm": 0.3, "optimiser": "adam", "class_weights": (0.4, 1.0, 7.5)},
     ],
 )
-def test_weights_of_classes_and_clipped_gradients_are_those_of_a_site_alone(
+def test_class_weights_and_gradient_clipping_match_sequential_training(
     of: type[MadeUp], special: dict[str, Any]
 ) -> None:
     task, training = of(make=mlp if of is MadeUp else linear), dataclasses.replace(TRAINING, **special)
@@ -148,7 +148,7 @@ def test_weights_that_cannot_be_used_are_refused_by_each_site(weights: Any) -> N
         assert "training.class_weights" in reply.failure.reason
 
 
-def test_a_rate_and_weights_that_come_with_a_round_count() -> None:
+def test_a_rounds_learning_rate_and_class_weights_are_applied() -> None:
     task = MadeUp(make=mlp)
     options: dict[str, Any] = {"learning_rate": 0.002, "class_weights": (0.4, 1.0, 7.5)}
     model, jobs = made_up.start_of(task), made_up.jobs_of(task, **options)
@@ -159,7 +159,7 @@ def test_a_rate_and_weights_that_come_with_a_round_count() -> None:
     assert distance(mine, kept(alone(task, as_written).execute(made_up.jobs_of(task), model))) < TOLERANCE
 
 
-def test_what_a_task_measures_is_measured_for_each_site() -> None:
+def test_custom_metrics_are_computed_per_site() -> None:
     task = Counting(make=mlp)
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     mine = kept(made_up.side_by_side(task, TRAINING).execute(jobs, model))
@@ -177,7 +177,7 @@ def test_a_diverging_site_is_reported_as_it_is_and_harms_no_other() -> None:
 
 
 class Small(Kernels):
-    """Kernels on a device that has room for two sites: where torch raises, this raises the same."""
+    """Kernels on a device with memory for two sites; raises torch's out-of-memory error beyond that."""
 
     refused = 0
 
@@ -188,7 +188,7 @@ class Small(Kernels):
         return super().gradients(parameters, batch)
 
 
-def test_out_of_memory_fewer_sites_are_trained_at_once_and_none_is_lost(caplog: pytest.LogCaptureFixture) -> None:
+def test_out_of_memory_reduces_the_width_and_loses_no_site(caplog: pytest.LogCaptureFixture) -> None:
     task = MadeUp(make=mlp)
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     executor = made_up.side_by_side(task, TRAINING, width=5, of=Small(mlp(), CPU))
@@ -202,7 +202,7 @@ def test_out_of_memory_fewer_sites_are_trained_at_once_and_none_is_lost(caplog: 
     assert Small.refused == 1  # it stays with what worked
 
 
-def test_evaluation_is_that_of_a_site_alone() -> None:
+def test_evaluation_matches_the_sequential_executor() -> None:
     task = MadeUp(make=mlp)
     model = made_up.start_of(task)
     request = Request(phase="evaluate", round=1, attempt=1, seed=7)
@@ -215,7 +215,7 @@ def test_evaluation_is_that_of_a_site_alone() -> None:
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("precision", ["float32", "bfloat16"])
-def test_on_a_gpu_sites_train_side_by_side_as_alone(precision: Any) -> None:
+def test_vectorised_training_on_a_gpu_matches_sequential(precision: Any) -> None:
     task = MadeUp(make=lambda: nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3)))
     training = TrainingConfig(epochs=4, batch_size=5, device="cuda", precision=precision)
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)

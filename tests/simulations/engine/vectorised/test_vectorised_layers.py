@@ -1,4 +1,4 @@
-"""Each layer and optimiser, side by side as alone."""
+"""Each batched layer and optimiser matches sequential training."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def tail(inputs: int) -> list[nn.Module]:
 
 
 class Inline(nn.Module):
-    """What no kernel exists for: a skip connection."""
+    """A model without a batched kernel: it has a skip connection."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -141,12 +141,12 @@ def compare(task: MadeUp, training: TrainingConfig = TRAINING, program: str = ""
 
 @pytest.mark.variant
 @pytest.mark.parametrize("name", KERNELS)
-def test_a_layer_trains_side_by_side_as_alone(name: str) -> None:
+def test_a_batched_layer_matches_sequential_training(name: str) -> None:
     compare(MadeUp(**KERNELS[name]), program="batched kernels")
 
 
 @pytest.mark.parametrize("name", KERNELS)
-def test_a_layer_keeps_nothing_of_a_step_that_is_over(name: str) -> None:
+def test_a_layer_releases_its_activations_after_each_step(name: str) -> None:
     task = MadeUp(**KERNELS[name])
     executor = made_up.side_by_side(task, TRAINING)
     kept(executor.execute(made_up.jobs_of(task), made_up.start_of(task)))
@@ -158,7 +158,7 @@ def test_a_layer_keeps_nothing_of_a_step_that_is_over(name: str) -> None:
 
 @pytest.mark.variant
 @pytest.mark.parametrize("name", FUNCTIONAL)
-def test_a_model_without_kernels_trains_side_by_side_as_alone(name: str) -> None:
+def test_a_model_without_kernels_matches_sequential_training(name: str) -> None:
     compare(MadeUp(**FUNCTIONAL[name]), program="torch.func")
 
 
@@ -183,7 +183,7 @@ def mlp() -> nn.Module:
     ],
     ids=str,
 )
-def test_an_optimiser_takes_the_same_steps_side_by_side_as_alone(
+def test_a_batched_optimiser_matches_sequential_training(
     make: Callable[[], nn.Module], settings: dict[str, Any]
 ) -> None:
     compare(MadeUp(make=make), TrainingConfig(**{"epochs": 3, "batch_size": 5, "device": "cpu"} | settings))
@@ -191,19 +191,17 @@ def test_an_optimiser_takes_the_same_steps_side_by_side_as_alone(
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("make", [mlp, Inline], ids=["kernels", "torch.func"])
-def test_sites_with_whole_batches_only_take_the_same_steps_side_by_side_as_alone(
-    make: Callable[[], nn.Module], momentum: float
-) -> None:
+def test_sites_with_only_full_batches_match_sequential_training(make: Callable[[], nn.Module], momentum: float) -> None:
     training = TrainingConfig(epochs=3, batch_size=5, momentum=momentum, device="cpu")
     compare(MadeUp(make=make, sizes=(10, 10, 10)), training)
 
 
-def test_the_strategys_proximal_term_reaches_sites_side_by_side() -> None:
+def test_the_strategys_proximal_term_reaches_vectorised_sites() -> None:
     compare(MadeUp(make=mlp), proximal_mu=0.4)
 
 
 @pytest.mark.parametrize("make", [mlp, Inline], ids=["sequence", "module"])
-def test_mixed_precision_side_by_side_is_as_near_to_float32_as_alone(make: Callable[[], nn.Module]) -> None:
+def test_vectorised_mixed_precision_is_as_close_to_float32_as_sequential(make: Callable[[], nn.Module]) -> None:
     """Roundings of bfloat16 (8 bits) differ with the order of sums, so the bound is that of the format."""
     task, training = MadeUp(make=make), TrainingConfig(batch_size=5, device="cpu", precision="bfloat16")
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
@@ -214,7 +212,7 @@ def test_mixed_precision_side_by_side_is_as_near_to_float32_as_alone(make: Calla
 
 
 @pytest.mark.slow
-def test_compiled_pools_give_the_same_bits() -> None:
+def test_compiled_pooling_is_bit_identical() -> None:
     task = MadeUp(**KERNELS["two convolutions"])
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     plain = kept(made_up.side_by_side(task, TRAINING).execute(jobs, model))
@@ -236,7 +234,7 @@ def test_compiled_pools_give_the_same_bits() -> None:
     ],
     ids=["square", "oblong, odd, without bias or ReLU"],
 )
-def test_a_compiled_first_convolution_trains_side_by_side_as_alone(
+def test_a_compiled_first_convolution_matches_sequential_training(
     convolution: dict[str, Any], side: int, rectified: bool
 ) -> None:
     def make() -> nn.Module:
@@ -257,7 +255,7 @@ def test_a_compiled_first_convolution_trains_side_by_side_as_alone(
 
 
 @pytest.mark.slow
-def test_a_compiled_model_trains_side_by_side_as_alone() -> None:
+def test_a_compiled_model_matches_sequential_training() -> None:
     task = MadeUp(make=Inline, sizes=(10, 10, 10))
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     program, _ = program_for(task, TRAINING, CPU)
@@ -279,7 +277,7 @@ BATCH_NORM = "1 (BatchNorm1d) keeps statistics of the batches that it has seen"
     ],
     ids=["batch norm", "shared parameters"],
 )
-def test_what_cannot_train_side_by_side_says_why(make: Callable[[], nn.Module], reason: str) -> None:
+def test_an_unsupported_model_reports_the_reason(make: Callable[[], nn.Module], reason: str) -> None:
     assert program_for(MadeUp(make=make), TRAINING, CPU) == (None, reason)
 
 
@@ -291,7 +289,7 @@ def test_one_activation_in_two_places_works_in_both() -> None:
     compare(MadeUp(make=twice), program="batched kernels")
 
 
-def test_convolved_updates_differ_only_in_rounding_however_many_sites_are_side_by_side() -> None:
+def test_convolution_updates_differ_only_in_rounding_for_any_width() -> None:
     task = MadeUp(**KERNELS["two convolutions"])
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     all_at_once = kept(made_up.side_by_side(task, TRAINING, width=8).execute(jobs, model))
