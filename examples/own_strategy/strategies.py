@@ -1,4 +1,4 @@
-"""Two strategies in one file: one that needs the mean of the updates, and one that compares the updates."""
+"""Two custom strategies: one needs only the mean update, and the other compares individual updates."""
 
 from dataclasses import dataclass
 
@@ -10,10 +10,10 @@ from fl.strategies import FedAvg, Strategy, WeightedSum
 
 @dataclass(frozen=True, kw_only=True)
 class ShorterSteps(FedAvg):
-    """FedAvg whose steps become shorter from round to round, so that the model settles."""
+    """FedAvg with an exponentially decaying server learning rate."""
 
     half_life: float = 10.0
-    """After how many rounds a step is half as long."""
+    """Number of rounds after which the server learning rate is halved."""
 
     def __post_init__(self):
         check_range("strategy.half_life", self.half_life, above=0)
@@ -24,7 +24,7 @@ class ShorterSteps(FedAvg):
 
 
 class WithoutTheLongest(Strategy):
-    """The mean of all updates but the longest one, which most often comes from a site that went astray."""
+    """Average all updates except the one with the largest L2 norm, which is the most likely outlier."""
 
     def minimum_updates(self):
         return 3

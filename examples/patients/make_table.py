@@ -1,6 +1,6 @@
-"""Write patients.csv: invented patients with some visits each, saved as a German spreadsheet does.
+"""Write patients.csv: synthetic patients with several visits each, in the format of a German spreadsheet.
 
-A visit ends with sepsis the more likely, the higher CRP and fever are, above all on the ward of surgery.
+Sepsis is more likely with high CRP, with fever, and on the surgical ward.
 """
 
 import datetime

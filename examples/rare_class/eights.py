@@ -1,4 +1,4 @@
-"""A class that is rare: which of the handwritten digits are an eight."""
+"""An imbalanced binary task: is a handwritten digit an eight?"""
 
 from dataclasses import dataclass
 
@@ -10,7 +10,7 @@ from fl import Digits, Site
 
 @dataclass(frozen=True, kw_only=True)
 class Eights(Digits):
-    """One in ten is; a model that never says so is right nine times of ten."""
+    """Detect eights, which are 10 % of the digits."""
 
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Flatten(), nn.Linear(64, 2))

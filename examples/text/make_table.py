@@ -1,4 +1,4 @@
-"""Writes docstrings.csv and held_out.csv: first lines of docstrings of Python's own library, and their packages."""
+"""Write docstrings.csv and held_out.csv: first lines of standard library docstrings, labelled by package."""
 
 import ast
 import csv

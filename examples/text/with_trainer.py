@@ -1,4 +1,4 @@
-"""The task text, trained by Hugging Face's Trainer: name = "with_trainer:WithTrainer" in the run file."""
+"""The ``text`` task with Hugging Face's Trainer. Select it with ``name = "with_trainer:WithTrainer"``."""
 
 import tempfile
 

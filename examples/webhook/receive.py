@@ -1,4 +1,4 @@
-"""Prints what a centre tells: ``python receive.py SECRET_FILE [PORT]``. Needs ``pip install standardwebhooks``."""
+"""Print a centre's notifications: ``python receive.py SECRET_FILE [PORT]``. Needs ``pip install standardwebhooks``."""
 
 import http.server
 import sys
@@ -6,23 +6,23 @@ from pathlib import Path
 
 from standardwebhooks import Webhook, WebhookVerificationError
 
-LONGEST_BYTES = 20_000
-KNOWN = set()
+MAX_BODY_BYTES = 20_000
+SEEN_IDS = set()
 
 
 class Receiver(http.server.BaseHTTPRequestHandler):
     webhook: Webhook
 
     def do_POST(self):
-        body = self.rfile.read(min(int(self.headers.get("content-length") or 0), LONGEST_BYTES))
+        body = self.rfile.read(min(int(self.headers.get("content-length") or 0), MAX_BODY_BYTES))
         try:
             message = self.webhook.verify(body, dict(self.headers))
         except WebhookVerificationError:
             self.send_error(401, "not signed with our secret")
             return
-        # A message comes again, under the same id, when the centre did not get our answer.
-        if self.headers["webhook-id"] not in KNOWN:
-            KNOWN.add(self.headers["webhook-id"])
+        # If our response is lost, the centre sends the notification again with the same ID.
+        if self.headers["webhook-id"] not in SEEN_IDS:
+            SEEN_IDS.add(self.headers["webhook-id"])
             print(message["timestamp"][:16], message["type"], message["data"]["summary"], sep="  ", flush=True)
         self.send_response(204)
         self.end_headers()
