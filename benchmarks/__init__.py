@@ -1,1 +1,1 @@
-"""A regular package, or the one of this name that Opacus installs would be found first."""
+"""Benchmarks. This must be a regular package, or the ``benchmarks`` package that Opacus installs would shadow it."""

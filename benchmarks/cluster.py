@@ -1,6 +1,6 @@
-"""The numbers of a site in a cluster: how fast a task starts in a pod, what a site costs that waits, images.
+"""Benchmarks of a site on Kubernetes: task start-up time in a pod, idle resource usage and image sizes.
 
-Needs root, and the test cluster (tests/support/cluster/up.sh), which is started if it is not up and stays up.
+Needs root and the test cluster (tests/support/cluster/up.sh), which is started if necessary and left running.
 
     python -m benchmarks.cluster [--quick] [--json] [NAME …]
 """
@@ -36,7 +36,7 @@ STARTED = re.compile(r"the task started in the (warm|new) pod \S+ after ([0-9.]+
 
 
 def task_start(quick: bool) -> list[Row]:
-    """From the call of the executor to the message in the pod; a new pod still imports torch after that."""
+    """Time from the executor's call until the pod has the message, excluding a new pod's import of torch."""
     kube, images = _cluster("site-torch")
     kube.apply(RIGHTS)
     with tempfile.TemporaryDirectory() as folder:
@@ -69,7 +69,7 @@ def task_start(quick: bool) -> list[Row]:
 
 
 def site(quick: bool) -> list[Row]:
-    """A site from its chart: how soon it is ready, and what its pod takes while it waits."""
+    """Measure how soon a site installed from its chart is ready, and its pod's idle memory and CPU."""
     kube, (server, *images) = _cluster("server", "site", "site-torch")
     with tempfile.TemporaryDirectory() as folder:
         centre = Centre(kube, Path(folder), server)
@@ -83,11 +83,11 @@ def site(quick: bool) -> list[Row]:
             ready_s = time.monotonic() - began
             time.sleep(10 if quick else 60)
             pod = fleet.pod("berlin")["metadata"]["name"]
-            words = "cat /sys/fs/cgroup/memory/memory.stat /sys/fs/cgroup/cpuacct/cpuacct.usage"
+            command = "cat /sys/fs/cgroup/memory/memory.stat /sys/fs/cgroup/cpuacct/cpuacct.usage"
             readings = []
             for _ in range(2):
-                said = kube.run("fl-system-berlin", pod, "sh", "-c", words, container="site")
-                readings.append((time.monotonic(), int(said.split()[-1]) / 1e9, said))
+                output = kube.run("fl-system-berlin", pod, "sh", "-c", command, container="site")
+                readings.append((time.monotonic(), int(output.split()[-1]) / 1e9, output))
                 time.sleep(10 if quick else 30)
             used_s = (readings[1][1] - readings[0][1]) / (readings[1][0] - readings[0][0])
             stat = dict(line.split() for line in readings[1][2].splitlines() if line.count(" ") == 1)
@@ -103,7 +103,7 @@ def site(quick: bool) -> list[Row]:
 
 
 def bare_host(quick: bool) -> list[Row]:
-    """All of ``fl fleet apply`` for a host that has SSH and a cluster with the images, and nothing of the fleet."""
+    """Time ``fl fleet apply`` on a host that has SSH, a cluster and the images, but no site."""
     kube, (server, _, task_image) = _cluster("server", "site", "site-torch")
     with tempfile.TemporaryDirectory() as folder:
         centre = Centre(kube, Path(folder), server)
@@ -115,19 +115,19 @@ def bare_host(quick: bool) -> list[Row]:
             took_s = []
             for _ in range(2):
                 began = time.monotonic()
-                status, said = fleet.fl("apply", "fleet.yaml")
+                status, output = fleet.fl("apply", "fleet.yaml")
                 took_s.append(time.monotonic() - began)
-                assert status == 0, said
+                assert status == 0, output
             assert centre.api("/api/v1/sites/oslo").json()["row"]["condition"] == "ready"
         finally:
             fleet.close()
             centre.close()
     again = f"{took_s[1]:.1f} s with nothing to do"
-    return [Row("bare_host_ready_s", took_s[0], "s", again, "3 s of it are soak", "≤ 60 s", took_s[0] <= 60)]
+    return [Row("bare_host_ready_s", took_s[0], "s", again, "includes 3 s of soak time", "≤ 60 s", took_s[0] <= 60)]
 
 
 def image_mb(quick: bool) -> list[Row]:
-    """What a node fetches of an image (compressed), and what it takes on its disk."""
+    """Measure each image's compressed download size and its size on disk."""
     rows = []
     for name, target in (("server", 250), ("site", 300), ("site-torch", 0)):
         if quick and not (CACHE / "images" / f"{name}.tar").exists():

@@ -1,4 +1,4 @@
-"""What a newcomer waits for: help, the first line of the demo, and the second message of an unmodified Flower app.
+"""Start-up latency: ``fl --help``, the demo's first line, and the second message of an unmodified Flower app.
 
 python -m benchmarks.commands [--quick] [--json] [NAME …]
 """
@@ -20,7 +20,7 @@ APP = Path(__file__).parents[1] / "examples" / "flower_app"
 
 
 def first_words(quick: bool) -> list[Row]:
-    """Medians, beside a Python that only prints."""
+    """Measure the median time to the first line of output, compared with a bare Python."""
 
     def median_s(*argv: str) -> float:
         return statistics.median(_first_line_s(argv) for _ in range(3 if quick else 7))
@@ -34,9 +34,9 @@ def first_words(quick: bool) -> list[Row]:
 
 
 def second_message(quick: bool) -> list[Row]:
-    """At the slower of two real sites, from taking the message to having handed in the reply.
+    """Time a message from claim to reply at the slower of two real sites.
 
-    The median of the second message and four more; its way from the ServerApp, who still uploads it, is in that time.
+    The result is the median of messages 2 to 6, and includes waiting for the ServerApp's upload.
     """
     from fl.simulation import simulate_app
 
@@ -49,7 +49,7 @@ def second_message(quick: bool) -> list[Row]:
         second_s = max(statistics.median(map(float, times[1:])) for times in logs)
     _, warm = (simulate_app(APP, sites=2, run_config={"rounds": 2}, workers=1) for _ in range(2))
     work_s = warm.seconds / warm.answered
-    more_s, limit = second_s - work_s, f"{work_s:.2f} s: its work, inside one process"
+    more_s, limit = second_s - work_s, f"{work_s:.2f} s: the same work in one process"
     return [Row("second_message_seconds", more_s, "s more", "-", limit, "≤ 0.5", more_s <= 0.5)]
 
 

@@ -1,7 +1,7 @@
-"""The fleet over SSH: how long a plan, an apply with nothing to do, a deploy and an upload take.
+"""Benchmarks of fleet rollouts over SSH: a plan, a no-op apply, a deployment and an upload.
 
-All but ``refused`` need root: hosts are namespaces of this machine with their own sshd (tests/support/fleet/hosts.py).
-200 sites are one host behind as many ports of a proxy that delays each direction by 40 ms, so its sshd works for all.
+All but ``refused`` need root, because each host is a namespace with its own sshd (tests/support/fleet/hosts.py).
+The 200 sites share one host and its sshd, behind 200 ports of a proxy that delays each direction by 40 ms.
 
     python -m benchmarks.fleet [--quick] [--json] [NAME …]
 """
@@ -42,7 +42,7 @@ KUBECONFIG = "/etc/kubernetes/admin.conf"
 
 STUB = """\
 #!/bin/sh
-# What the doubles answered after the first apply, without its start-up time.
+# Replays the test doubles' output from the first apply, without their start-up time.
 case "$*" in
 version*) echo v4.1.4;;
 *history*) cat /var/lib/doubles/history;;
@@ -80,7 +80,7 @@ class Fleet:
 
 
 class Centre:
-    """Sees every site with the right version, and makes tokens at no cost."""
+    """A fake centre that reports every site as healthy and issues tokens instantly."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -98,11 +98,11 @@ class Centre:
         return f"fl1.{site}"
 
     def smoke(self, run_file: Path, timeout_s: float) -> str:
-        raise AssertionError("none is asked for")
+        raise AssertionError("no smoke test is configured")
 
 
 def apply(session: Session) -> float:
-    """Seconds of a rollout; everybody must be well at its end."""
+    """Time a rollout, which must leave every site healthy."""
     began = time.monotonic()
     state = begin(session.fleet, session.wanted, force=False)
     with session.connect(executes=True) as connections:
@@ -116,7 +116,7 @@ def apply(session: Session) -> float:
 
 @contextlib.contextmanager
 def behind_delay(address: str, count: int) -> Iterator[None]:
-    """Ports of this machine that lead to an sshd, 80 ms there and back."""
+    """Proxy local ports to an sshd with a round-trip delay of 80 ms."""
     process = multiprocessing.get_context("spawn").Process(target=_proxy, args=(address, count), daemon=True)
     process.start()
     time.sleep(2)
@@ -160,7 +160,7 @@ def _proxy(address: str, count: int) -> None:
 
 
 def ready_host(fleet: Fleet, net: hosts.Net) -> tuple[hosts.Host, dict[str, object]]:
-    """A host with an existing cluster and everything in place; its programs then answer from files."""
+    """Create a fully deployed host with an existing cluster, whose tools then replay recorded output."""
     (host,) = net.add(1)
     for program in ("helm", "kubectl", "ctr"):
         shutil.copy(hosts.HERE / "doubles.py", host.file(f"/usr/local/bin/{program}"))
@@ -194,7 +194,7 @@ def ready_host(fleet: Fleet, net: hosts.Net) -> tuple[hosts.Host, dict[str, obje
 
 
 def many(fleet: Fleet, host: hosts.Host, site: dict[str, object], count: int) -> Session:
-    """So many sites, each a port of the same host."""
+    """Open a session with ``count`` sites, each a port of the same host."""
     key = host.known_hosts_line.split(" ", 1)[1]
     ports = [FIRST_PORT + number for number in range(count)]
     sites = {f"s{port}": {"host": "127.0.0.1", **site, "ssh": {"port": port}} for port in ports}
@@ -202,7 +202,7 @@ def many(fleet: Fleet, host: hosts.Host, site: dict[str, object], count: int) ->
 
 
 def plan_and_noop(quick: bool) -> list[Row]:
-    """``plan_200`` and ``apply_noop_200``: everything is as wanted, 80 ms away."""
+    """Measure ``plan_200`` and ``apply_noop_200`` on up-to-date hosts with 80 ms of latency."""
     count = 20 if quick else 200
     with setting() as (net, folder):
         fleet = Fleet(net, folder / "fleet")
@@ -226,7 +226,7 @@ def plan_and_noop(quick: bool) -> list[Row]:
 
 
 def plain_pyinfra(fleet: Fleet, session: Session) -> tuple[float, int]:
-    """Seconds of ``pyinfra --dry`` with the same deploys for a few of the hosts."""
+    """Time ``pyinfra --dry`` with the same deploys on a few of the hosts."""
     from edge.fleet.inventory import inventory_text, write_ssh_config
 
     few = dict(list(session.wanted.items())[:4])
@@ -242,11 +242,11 @@ def plain_pyinfra(fleet: Fleet, session: Session) -> tuple[float, int]:
 
 
 def refused(quick: bool) -> list[Row]:
-    """``plan_refused``: a plan of hosts of which none takes a connection, with the whole command."""
+    """Time ``fl fleet plan`` when every host refuses the connection."""
     count = 200 if quick else 2_000
     with tempfile.TemporaryDirectory() as path, socket.socket() as closed:
         folder = Path(path)
-        closed.bind(("127.0.0.1", 0))  # and nobody listens
+        closed.bind(("127.0.0.1", 0))  # bound but not listening
         bundle.build(made.bundle_source(folder / "source"), folder / "bundle")
         values = made.fleet_values({f"s{number}": {"host": "127.0.0.1"} for number in range(count)})
         values["defaults"] = {"ssh": {"user": "fleet", "port": closed.getsockname()[1]}}
@@ -258,7 +258,7 @@ def refused(quick: bool) -> list[Row]:
             assert plan.stderr is not None
             for _ in plan.stderr:
                 first_s = first_s or time.monotonic() - began
-            _, status, used = os.wait4(plan.pid, 0)  # of this process and its own, not of other measurements
+            _, status, used = os.wait4(plan.pid, 0)  # usage of this command and its children only
             plan.returncode = os.waitstatus_to_exitcode(status)
         plan_s = time.monotonic() - began
         assert plan.returncode == UnreachableError.exit_status
@@ -271,7 +271,7 @@ def refused(quick: bool) -> list[Row]:
 
 
 def deploy_20(quick: bool) -> list[Row]:
-    """From bare host to release, 20 hosts at once, no image to send but the small ones of the test."""
+    """Time the deployment of 20 bare hosts in parallel, with only the small test images."""
     count = 4 if quick else 20
     with setting() as (net, folder):
         fleet = Fleet(net, folder / "fleet")
@@ -283,7 +283,7 @@ def deploy_20(quick: bool) -> list[Row]:
 
 
 def upload_ratio(quick: bool) -> list[Row]:
-    """A layer of 200 MB: sent, checked at the host, and then sent again, when nothing travels."""
+    """Time the upload and verification of a 200 MB layer, and a repeat that has nothing to upload."""
     size = (20 if quick else 200) * 1_000_000
     with setting() as (net, folder):
         fleet = Fleet(net, folder / "fleet")
@@ -291,7 +291,7 @@ def upload_ratio(quick: bool) -> list[Row]:
         session = fleet.session({host.name: {"host": host.address, **site}}, host.known_hosts_line)
 
         def sending(session: Session) -> float:
-            """Seconds of the one step that sends."""
+            """Time the upload step."""
             at = {}
             with session.connect(executes=True) as connections:
                 steps = connections.each(
@@ -321,7 +321,7 @@ def upload_ratio(quick: bool) -> list[Row]:
         image = next(iter(session.wanted.values())).images[0]
         import_stub(image.reference, image.digest)  # only the transfer is measured
         blob, sent_s = host.file(f"{BLOBS}/{hashlib.sha256(big.read_bytes()).hexdigest()}"), []
-        for _ in scp_s:  # the best of as many tries
+        for _ in scp_s:  # best of as many tries as scp had
             blob.unlink(missing_ok=True)
             sent_s.append(sending(session))
             assert blob.stat().st_size == size
@@ -337,7 +337,7 @@ def upload_ratio(quick: bool) -> list[Row]:
 
 @contextlib.contextmanager
 def setting() -> Iterator[tuple[hosts.Net, Path]]:
-    """A net for hosts; it and all that was made is gone afterwards."""
+    """Yield a network for test hosts and a temporary directory, and remove both afterwards."""
     if reason := hosts.missing():
         raise SystemExit(f"benchmarks.fleet: {reason}")
     with tempfile.TemporaryDirectory() as folder, hosts.Net(Path(folder)) as net:

@@ -1,8 +1,8 @@
-"""What differential privacy costs: clipped sums, noise, a secure round, a simulated run, and accuracy.
+"""Cost of differential privacy: clipped sums, noise, a secure round, a simulated run, and accuracy.
 
 python -m benchmarks.privacy [--quick] [--json] [NAME …]
 
-Baselines are the same work without privacy, measured in turns with it in the same run, in seconds of the processor.
+Baselines are the same work without privacy, interleaved in the same run and measured in CPU time.
 Opacus is measured where it is installed: ``pip install opacus``.
 """
 
@@ -41,13 +41,13 @@ TARGETS = {2.0: 0.88, 4.0: 0.915, 8.0: 0.925}
 
 
 def clipped(quick: bool) -> Iterator[Row]:
-    """Sums of single gradients, 64 records at a time, beside one plain gradient of as many and beside Opacus."""
+    """Time per-example clipping in batches of 64, compared with a plain gradient and with Opacus."""
     digits, labels = Digits().train_data(Site("site-1"))[:1024]
-    pictures = torch.nn.functional.interpolate(digits[:128], 32).repeat(1, 3, 1, 1)
+    images = torch.nn.functional.interpolate(digits[:128], 32).repeat(1, 3, 1, 1)
     yield from _clipped("mlp", Digits(network="mlp"), digits, labels, (6.5, 1.4), quick)
     yield from _clipped("cnn", Digits(), digits, labels, (3.2, 1.0), quick)
     yield from _clipped(
-        "cnn with GroupNorm", Images(classes=tuple("0123456789")), pictures, labels[:128], (1.7, 1.0), quick
+        "cnn with GroupNorm", Images(classes=tuple("0123456789")), images, labels[:128], (1.7, 1.0), quick
     )
 
 
@@ -66,15 +66,15 @@ def _clipped(name: str, task: Task, inputs: Any, targets: Any, most: tuple[float
     if importlib.util.find_spec("opacus"):
         others["Opacus"] = _opacus(task, copy.deepcopy(model), pieces)
         np.testing.assert_allclose(ours() * 0.5 / FULL, others["Opacus"](), atol=2e-3)
-    by_vmap = functools.partial(ours, lambda *given: task.loss(*given))  # as with a loss of one's own
-    ours_s, vmap_s, *others_s = _in_turns(ours, by_vmap, *others.values(), turns=1 if quick else 9)
+    by_vmap = functools.partial(ours, lambda *given: task.loss(*given))  # as with a custom loss
+    ours_s, vmap_s, *others_s = _interleaved(ours, by_vmap, *others.values(), turns=1 if quick else 9)
     for other, other_s, limit in zip(others, others_s, most, strict=False):
         ratio, words = ours_s / other_s, f"{vmap_s / other_s:.2f} through vmap"
         yield Row(f"clipped sums, {name}", ratio, f"× {other}", f"{other_s:.3f} s", words, f"≤ {limit}", ratio <= limit)
 
 
 def _opacus(task: Task, model: Any, pieces: list[tuple[Any, Any]]) -> Callable[[], Any]:
-    """The same sum with the hooks that ``make_private`` sets by default, without noise and step."""
+    """Compute the same sum with the default hooks of ``make_private``, without noise or an optimiser step."""
     wrapped = importlib.import_module("opacus").GradSampleModule(model)
     optimiser = importlib.import_module("opacus.optimizers").DPOptimizer(
         torch.optim.SGD(model.parameters()), noise_multiplier=0, max_grad_norm=0.5, expected_batch_size=64
@@ -93,7 +93,7 @@ def _opacus(task: Task, model: Any, pieces: list[tuple[Any, Any]]) -> Callable[[
 
 
 def drawing(quick: bool) -> Iterator[Row]:
-    """Noise of a vector, beside NumPy's normal numbers, rounded."""
+    """Time sampling discrete Gaussian noise, compared with NumPy's rounded normal samples."""
     count, cost = 10**5 if quick else 10**6, Cost.of(4.0, 1e-5, 63)
     grid = Grid.of(sites=10, elements=count, noise_multiplier=cost.noise_multiplier, beta=cost.beta, noisy_sites=6)
     vector, generator = np.zeros(count), np.random.default_rng(1)
@@ -102,7 +102,7 @@ def drawing(quick: bool) -> Iterator[Row]:
         stream = cipher(os.urandom(32), 0, AES_SUITE, length_bytes=noise.keystream_bytes(count))
         noise.encode(vector, grid, functools.partial(fill, stream))
 
-    ours_s, numpy_s = _in_turns(ours, lambda: np.rint(generator.normal(0, grid.sigma, count)), turns=5)
+    ours_s, numpy_s = _interleaved(ours, lambda: np.rint(generator.normal(0, grid.sigma, count)), turns=5)
     ratio = ours_s / numpy_s
     yield Row("noise", ratio, "× NumPy's normal", f"{1e9 * numpy_s / count:.0f} ns each", "", "≤ 8", ratio <= 8)
 
@@ -110,19 +110,19 @@ def drawing(quick: bool) -> Iterator[Row]:
 def rounds(quick: bool) -> Iterator[Row]:
     """Secure rounds at 10 sites with and without privacy."""
     number = 2 if quick else 5
-    private_s, plain_s = _in_turns(lambda: _run(number, 4.0), lambda: _run(number, None), turns=1 if quick else 2)
+    private_s, plain_s = _interleaved(lambda: _run(number, 4.0), lambda: _run(number, None), turns=1 if quick else 2)
     ratio = private_s / plain_s
     yield Row("secure rounds, 10 sites", ratio, "× without", f"{plain_s / number:.2f} s", "", "≤ 1.3", ratio <= 1.3)
 
 
 def simulated(quick: bool) -> Iterator[Row]:
-    """60 private rounds at 10 sites as one batch each, in a process that has torch."""
-    (took_s,) = _in_turns(lambda: _run(60, 4.0, exact=False), turns=1 if quick else 3)
+    """Time 60 private rounds at 10 sites in the batched simulator, excluding the import of torch."""
+    (took_s,) = _interleaved(lambda: _run(60, 4.0, exact=False), turns=1 if quick else 3)
     yield Row("a simulated run", took_s, "s", "", "", "≤ 5", took_s <= 5)
 
 
 def accuracy(quick: bool) -> Iterator[Row]:
-    """A linear model of digits after 60 rounds at 10 sites, over seeds, on the simulator's short way."""
+    """Measure the mean accuracy of a linear digits model after 60 private rounds in the batched simulator."""
     seeds = range(1, 2 if quick else 6)
     for centred, (epsilon, wanted) in itertools.product((True,) if quick else (True, False), TARGETS.items()):
         began_s = time.process_time()
@@ -157,8 +157,8 @@ def _run(number: int, epsilon: float | None, seed: int = 1, *, exact: bool = Tru
     return state.round(number).evaluated["centre"].metrics["accuracy"]
 
 
-def _in_turns(*works: Callable[[], object], turns: int) -> list[float]:
-    """The least seconds of the processor of each."""
+def _interleaved(*works: Callable[[], object], turns: int) -> list[float]:
+    """Run the functions interleaved, and return the minimum CPU time of each."""
     best = [float("inf")] * len(works)
     for _ in range(1 + turns):
         for place, work in enumerate(works):

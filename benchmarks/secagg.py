@@ -1,9 +1,9 @@
-"""The numbers of secure aggregation: masks, quantisation, a site, the server, the key plane, bytes on the wire.
+"""Benchmarks of secure aggregation: masks, quantisation, site and server time, key exchange, and upload size.
 
 python -m benchmarks.secagg [--quick] [--json] [NAME …]
 
-Baselines are Flower's own SecAgg+ functions, limits what the machine does without the rest of the work; both are
-measured in the same run, in turns, and the best of each counts, so that a busy machine disturbs all alike.
+Baselines are Flower's SecAgg+ functions, and limits are the underlying primitives alone. All are interleaved in the
+same run and the best time of each counts, so that machine load affects all equally.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ NEIGHBOURS = 16
 
 
 def masks(quick: bool) -> list[Row]:
-    """Expanding and adding mask streams, as a share of what cipher and adder do on their own."""
+    """Measure expanding and adding masks, relative to the throughput of the cipher and the addition alone."""
     parameters, turns = 10_000_000, 3 if quick else 10
     rows = []
     vector = np.ones(parameters, np.uint32)
@@ -53,7 +53,7 @@ def masks(quick: bool) -> list[Row]:
                 ceiling = 1 / (1 / expand + 1 / add)
                 alone = f"{ceiling:.2f} GB/s (keystream {expand:.2f}, add {add:.2f})"
             streams = [Stream(bytes([number]) * 32, "vector") for number in range(NEIGHBOURS)]
-            clock = _cpu_s if threads == 1 else _wall_s  # what others do on the machine does not count on one thread
+            clock = _cpu_s if threads == 1 else _wall_s  # CPU time excludes other processes' load
             seconds = clock(lambda: add_streams(vector, streams[:8], streams[8:], threads=threads))  # noqa: B023
             best = max(best, NEIGHBOURS * vector.nbytes / seconds / 1e9)
         share = best / ceiling
@@ -63,7 +63,7 @@ def masks(quick: bool) -> list[Row]:
 
 
 def quantisation(quick: bool) -> list[Row]:
-    """Clip, weight and random rounding of one element, into memory that is used again from round to round."""
+    """Time clipping, weighting and stochastic rounding per element, into a reused buffer."""
     update = _update(10_000_000)
     ours, flower, copy = 1e9, 1e9, 1e9
     out, memory = np.zeros(update.size, np.uint32), np.zeros(update.size + 3, np.uint32)
@@ -77,7 +77,7 @@ def quantisation(quick: bool) -> list[Row]:
 
 
 def site(quick: bool) -> list[Row]:
-    """A site's work on its vector with 16 neighbours, beside that of Flower's client."""
+    """Time quantising and masking an update with 16 neighbours, compared with Flower's client."""
     update = _update(10_000_000)
     seeds = [bytes([number]) * 32 for number in range(NEIGHBOURS + 1)]
     streams = [Stream(seed, "vector") for seed in seeds]
@@ -96,7 +96,7 @@ def site(quick: bool) -> list[Row]:
 
 
 def server(quick: bool) -> list[Row]:
-    """Unmasking the sum of 100 sites on one thread, and, apart from it, taking in their vectors."""
+    """Time unmasking the sum of 100 sites on one thread and, separately, receiving their vectors."""
     count, parameters = 100, 10_000_000
     session = Federation(count, parameters=8)
     session.play("advertise")
@@ -137,12 +137,12 @@ def server(quick: bool) -> list[Row]:
     return [
         Row("server_100_sites_s", ours_s, "s", f"Flower {flower_s:.0f} s for its secrets alone", limit, "≤ 1.5",
             ours_s <= 1.5),
-        Row("server_receive_100_sites_s", receive_s, "s", "-", "SHA-256 and one addition a vector", "none", True),
+        Row("server_receive_100_sites_s", receive_s, "s", "-", "SHA-256 and one addition per vector", "none", True),
     ]  # fmt: skip
 
 
 def key_plane(quick: bool) -> list[Row]:
-    """Everything that one of 100 sites does in a round with a model of 10,000 parameters."""
+    """Measure one of 100 sites' CPU time for a whole round with a model of 10,000 parameters."""
     federation = Federation(30 if quick else 100, parameters=10_000)
     watched, spent_s = federation.names[0], 0.0
     handle = federation.site_handles
@@ -170,7 +170,7 @@ def key_plane(quick: bool) -> list[Row]:
 
 
 def wire(quick: bool) -> list[Row]:
-    """Bytes that a site sends in a round of ten, as a multiple of its update in float32."""
+    """Measure a site's upload in a round with ten sites, relative to its float32 update."""
     parameters = 200_000 if quick else 1_000_000
     rows = []
     for profile, wanted in (("standard", 1.01), ("packed16", 0.51)):
@@ -199,7 +199,7 @@ def _quantise(update: F32, memory: np.ndarray | None = None) -> np.ndarray:
 
 
 def _flower_site(update: F32, seeds: list[bytes]) -> None:
-    """What ``_collect_masked_vectors`` of Flower's client does with the vector, in its order."""
+    """Repeat the vector operations of ``_collect_masked_vectors`` in Flower's client."""
     modulus, target = 2**32, 2**22
     quantised = quantize(parameters_multiply([update], 0.5), 8.0, target)
     quantised = factor_combine(target // 2, quantised)
@@ -212,7 +212,7 @@ def _flower_site(update: F32, seeds: list[bytes]) -> None:
 
 
 def _secret(shares: Shares, dealer: str, digest: bytes) -> bytes:
-    """The dealer's rebuilt secret, against the hash that it published."""
+    """Reconstruct the dealer's secret, and verify it against the published hash."""
 
     class Header:
         self_hash = digest
@@ -238,7 +238,7 @@ def _add() -> None:
 
 
 def _on_threads(threads: int, work: Callable[[], None]) -> float:
-    """GB/s of 1,000 blocks on each of so many threads; of CPU time if it is one."""
+    """Return the GB/s of 1,000 blocks per thread, by CPU time for one thread and by wall time for more."""
     if threads == 1:
         return 1000 * BLOCK_BYTES / _cpu_s(work) / 1e9
     workers = [threading.Thread(target=work) for _ in range(threads)]

@@ -1,1 +1,1 @@
-"""Benchmarks of the control room."""
+"""Benchmarks of the control plane."""

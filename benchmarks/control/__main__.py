@@ -1,4 +1,4 @@
-"""The numbers of the control room: pages, metrics, ingest, live views.
+"""Benchmarks of the control plane: pages, metrics, journal ingestion and live views.
 
 python -m benchmarks.control [--quick] [--json] [NAME …]
 """
@@ -21,7 +21,7 @@ if __name__ == "__main__":
     main(
         str(__doc__),
         [
-            refusals,  # first: the memory of a child counts from that of its parent
+            refusals,  # first: a child's peak memory includes that of its parent
             change_seen_s,
             fleet_page_ms,
             run_page_ms,

@@ -1,4 +1,4 @@
-"""What the control room's hub, metrics and ingest cost. A store filled by ``tests/support/seeds.py``."""
+"""Cost of the control plane's API, event hub, metrics and ingestion, on a store from ``tests/support/seeds.py``."""
 
 from __future__ import annotations
 
@@ -26,30 +26,30 @@ from benchmarks.support.report import Row
 VIEWERS, VIEWERS_CORE = 200, 0.25
 METRICS_MS, EVENTS_S, PAGE_RATIO, SHOW_RATIO = {1000: 50.0, 10_000: 300.0}, 5000.0, 1.5, 1.2
 AHEAD_S = 1000.0
-"""So much younger is what the store says, or sites would fall silent while they are looked at."""
+"""Offset of the store's timestamps into the future, so that sites do not go offline during a measurement."""
 
 
 @contextlib.contextmanager
 def room(sites: int, rounds: int, cohort: int, runs: int = 3) -> Iterator[tuple[Any, Any]]:
-    """A control room over a filled store, and a client of it."""
+    """Yield a control plane with a populated store, and a client for it."""
     from server.views import standing
     from tests.support import rooms, seeds
 
     logging.disable(logging.WARNING)
     with tempfile.TemporaryDirectory() as name, contextlib.redirect_stderr(open(os.devnull, "w")):
-        made = rooms.open_room(Path(name))
+        plane = rooms.open_room(Path(name))
         size = seeds.Size(sites=sites, rounds=rounds, cohort=cohort, runs=runs)
-        seeds.fill(made.store, Path(name) / "home/models", time.time() + AHEAD_S, size)
-        while standing.settle(made.store, time.time()) is not None:  # as the control room does all the time
+        seeds.fill(plane.store, Path(name) / "home/models", time.time() + AHEAD_S, size)
+        while standing.settle(plane.store, time.time()) is not None:  # as the control plane does continuously
             pass
-        yield made, made.client()
+        yield plane, plane.client()
 
 
 def sites_page_ratio(quick: bool) -> Iterable[Row]:
-    """A page of 100 sites out of many, beside the same page out of 1,000; in turns, in seconds of the processor."""
+    """Compare the CPU time for a page of 100 sites in a large fleet and in a fleet of 1,000."""
     many = 10_000 if quick else 100_000
     with room(1000, 20, 100) as (_, few_client), room(many, 20, 100) as (_, client):
-        for query, what in (("limit=100", ""), ("limit=100&state=ready", "_filtered")):
+        for query, suffix in (("limit=100", ""), ("limit=100&state=ready", "_filtered")):
             took: dict[Any, list[float]] = {few_client: [], client: []}
             for _ in range(15 if quick else 40):
                 for one, times in took.items():
@@ -59,7 +59,7 @@ def sites_page_ratio(quick: bool) -> Iterable[Row]:
                     assert answer.status_code == 200, answer.text
             few, value = (statistics.median(times) for times in took.values())
             yield Row(
-                f"sites_page_ratio{what}",
+                f"sites_page_ratio{suffix}",
                 value / few,
                 "times",
                 f"{few:.1f} ms with 1,000 sites",
@@ -70,23 +70,23 @@ def sites_page_ratio(quick: bool) -> Iterable[Row]:
 
 
 def run_show_ratio(quick: bool) -> Iterable[Row]:
-    """``fl run show`` in a home of many runs, beside one of 50: with a control room, and from the journals alone."""
+    """Compare ``fl run show`` with many runs and with 50, through the API and from the journals alone."""
     many = 500 if quick else 5000
     with room(20, 20, 10, 50) as (_, few), room(20, 20, 10, many) as (_, client):
 
-        def asked(one: Any, number: int) -> None:
+        def fetch(one: Any, number: int) -> None:
             for path in ("", "/rounds"):
                 answer = one.get(f"/api/v1/runs/{number}{path}")
                 assert answer.status_code == 200, answer.text
 
-        yield _show_row("", many, lambda: asked(few, 1), lambda: asked(client, 1))
+        yield _show_row("", many, lambda: fetch(few, 1), lambda: fetch(client, 1))
     with tempfile.TemporaryDirectory() as name:
         few_home, home = (_with_journals(Path(name) / str(runs), runs) for runs in (50, many))
         yield _show_row("_journals", many, lambda: _show(few_home), lambda: _show(home))
 
 
 def _with_journals(home: Path, number: int) -> Path:
-    """A home with so many runs of three rounds."""
+    """Create a state directory with ``number`` runs of three rounds."""
     from tests.support import journals
 
     first = journals.journal(home / "runs" / "run-0")
@@ -122,14 +122,14 @@ def _show_row(what: str, many: int, of_few: Callable[[], None], of_many: Callabl
 
 
 def metrics_ms(quick: bool) -> Iterable[Row]:
-    """Scrapes with 1,000 and 10,000 sites: the page, as Prometheus asks for it."""
+    """Time a scrape of ``/metrics`` with 1,000 and 10,000 sites."""
     for sites, most_ms in METRICS_MS.items():
         yield _metrics_ms(quick, sites, most_ms)
 
 
 def _metrics_ms(quick: bool, sites: int, most_ms: float) -> Row:
     with room(sites, 50 if quick else 500, 100) as (_, client):
-        client.get("/metrics")  # what grows with history is summed at the first scrape
+        client.get("/metrics")  # the first scrape sums the history
         took = []
         for _ in range(5 if quick else 20):
             begun = time.perf_counter()
@@ -154,9 +154,9 @@ def _metrics_ms(quick: bool, sites: int, most_ms: float) -> Row:
 
 
 @contextlib.contextmanager
-def _serve(made: Any) -> Iterator[str]:
-    """Serve a control room on a free loopback port; yields its URL."""
-    server = uvicorn.Server(uvicorn.Config(made.app, host="127.0.0.1", port=0, log_level="error", lifespan="off"))
+def _serve(plane: Any) -> Iterator[str]:
+    """Serve a control plane on a free loopback port; yields its URL."""
+    server = uvicorn.Server(uvicorn.Config(plane.app, host="127.0.0.1", port=0, log_level="error", lifespan="off"))
     thread = threading.Thread(target=server.run, daemon=True)
     thread.start()
     while not server.started:
@@ -164,7 +164,7 @@ def _serve(made: Any) -> Iterator[str]:
     try:
         yield f"http://127.0.0.1:{server.servers[0].sockets[0].getsockname()[1]}"
     finally:
-        made.live.close()
+        plane.live.close()
         server.should_exit = True
         thread.join(10)
 
@@ -191,43 +191,43 @@ def event_latency_ms(quick: bool) -> Iterable[Row]:
 
 
 def viewers_cpu(quick: bool) -> Iterable[Row]:
-    """EventHub viewers in another process, 20 changes a second, half of them of the run that they watch."""
+    """Measure CPU usage with live viewers and 20 events per second, half of them for the watched run."""
     from tests.support import rooms
 
     watch_s = 5.0 if quick else 20.0
-    with room(10, 2, 5) as (made, _), _serve(made) as address:
+    with room(10, 2, 5) as (plane, _), _serve(plane) as address:
         url = f"{address}/api/v1/events"
         headers = {"Authorization": f"Bearer {rooms.LOCAL_TOKEN}"}
         names = [run["name"] for run in httpx.get(url[:-6] + "runs", headers=headers).json()["items"]]
         argv = [sys.executable, "-m", "benchmarks.control.viewers", url, rooms.LOCAL_TOKEN, names[0], str(VIEWERS)]
         with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as viewers:
-            while made.live.watching < VIEWERS:
+            while plane.live.watching < VIEWERS:
                 time.sleep(0.05)
             cpu = time.process_time()
             time.sleep(watch_s / 2)
             idle = (time.process_time() - cpu) / (watch_s / 2)
             cpu, begun, number = time.process_time(), time.perf_counter(), 0
             while time.perf_counter() - begun < watch_s:
-                made.live.publish("round", names[number % 2], project="default", round=number, state="closed")
+                plane.live.publish("round", names[number % 2], project="default", round=number, state="closed")
                 number += 1
                 time.sleep(0.05)
             used = (time.process_time() - cpu) / (time.perf_counter() - begun)
             time.sleep(1.0)
-            heard = json.loads(viewers.communicate("stop\n")[0])
-    assert heard == VIEWERS * ((number + 1) // 2), (heard, number)  # nobody missed anything
+            received = json.loads(viewers.communicate("stop\n")[0])
+    assert received == VIEWERS * ((number + 1) // 2), (received, number)  # no viewer missed an event
     yield Row(
         "viewers_cpu",
         used,
         "cores",
         f"{idle:.3f} cores while nothing changes",
-        "1 core, which the hub's loop has",
+        "1 core for the hub's event loop",
         f"≤ {VIEWERS_CORE:g} with {VIEWERS} viewers",
         used <= VIEWERS_CORE,
     )
 
 
 def ingest_events_s(quick: bool) -> Iterable[Row]:
-    """Lines of a journal into the tables, on SQLite, a transaction at most every 2,000 lines."""
+    """Measure journal ingestion into SQLite, in transactions of up to 2,000 lines."""
     from fl.config import load
     from fl.journal import events
     from fl.journal.event_log import Journal, read
@@ -249,9 +249,9 @@ def ingest_events_s(quick: bool) -> Iterable[Row]:
             for number in range(1, rounds + 1):
                 journal.append(events.RoundOpened(round=number, cohort=cohort, model_digest="0", **opened))
                 for site in cohort:
-                    landed = {"digest": "0", "num_examples": 10, "metrics": {"loss": 0.5}, "report": report}
+                    update = {"digest": "0", "num_examples": 10, "metrics": {"loss": 0.5}, "report": report}
                     journal.append(
-                        events.UpdateLanded(round=number, attempt=1, site=site, size_bytes=1000, waited_s=1.0, **landed)
+                        events.UpdateLanded(round=number, attempt=1, site=site, size_bytes=1000, waited_s=1.0, **update)
                     )
                 closed = {"attempt": 1, "because": "all answered", "survivors": cohort, "missing": ()}
                 journal.append(events.RoundClosed(round=number, **closed))
@@ -276,7 +276,7 @@ def ingest_events_s(quick: bool) -> Iterable[Row]:
         "ingest_events_s",
         value,
         "events/s",
-        f"{only_read:,.0f} events/s read from the journal and thrown away",
+        f"{only_read:,.0f} events/s read from the journal and discarded",
         "reading the journal",
         f"≥ {EVENTS_S:,.0f} events/s",
         value >= EVENTS_S,

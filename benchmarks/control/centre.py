@@ -1,4 +1,4 @@
-"""What an operator waits for: a change of state at a real centre, and the refusal of a file that is past a limit."""
+"""Latency that an operator sees: state changes at a real centre, and rejection of files that exceed a limit."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ REFUSED = {
 
 
 def change_seen_s(quick: bool) -> Iterator[Row]:
-    """From a round's line in the journal until a viewer has heard of it and has fetched the run's new state."""
+    """Time from a round's commit in the journal until a viewer has received the event and fetched the run's state."""
     from fl.journal import events
     from fl.journal.event_log import read
     from tests.support.control_room import Room
@@ -53,12 +53,12 @@ def change_seen_s(quick: bool) -> Iterator[Row]:
             room.end()
     assert len(committed) == rounds
     took = [seen_s[number] - it.time.timestamp() for number, it in enumerate(committed, 1)]
-    median = f"{statistics.median(took):.2f} s in the median"
+    median = f"{statistics.median(took):.2f} s median"
     yield Row("change_seen_s", max(took), "s", median, f"the longest of {rounds}", "≤ 1 s", max(took) <= 1)
 
 
 def refusals(quick: bool) -> Iterator[Row]:
-    """The whole command, for the costliest of some fleet files and run files that are past a limit."""
+    """Measure the worst CPU time and memory needed to reject an oversized fleet file or run file."""
     costs = []
     with tempfile.TemporaryDirectory() as folder:
         for name, text in REFUSED.items():
@@ -71,12 +71,14 @@ def refusals(quick: bool) -> Iterator[Row]:
         yield Row(row, value, unit, f"{least[place]:.3g} for fl --help", name, f"≤ {most}", value <= most)
 
 
-def _cost(words: list[str], folder: str, status: int) -> tuple[float, float]:
-    with subprocess.Popen([program("fl"), *words], cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as fl:
+def _cost(arguments: list[str], folder: str, status: int) -> tuple[float, float]:
+    with subprocess.Popen(
+        [program("fl"), *arguments], cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    ) as fl:
         assert fl.stdout is not None
-        said = fl.stdout.read()
+        output = fl.stdout.read()
         _, ended, used = os.wait4(fl.pid, 0)
         fl.returncode = os.waitstatus_to_exitcode(ended)
-    assert fl.returncode == status, said
-    assert not status or b"more than" in said or b"up to" in said, said
+    assert fl.returncode == status, output
+    assert not status or b"more than" in output or b"up to" in output, output
     return used.ru_utime + used.ru_stime, used.ru_maxrss / 1024

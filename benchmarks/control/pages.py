@@ -1,4 +1,4 @@
-"""What the dashboard's pages cost at the server, over a store filled by ``tests/support/seeds.py``."""
+"""Server-side cost of the dashboard's pages, on a store from ``tests/support/seeds.py``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ HTML = {"accept": "text/html"}
 
 
 def fleet_page_ms(quick: bool) -> Iterable[Row]:
-    """The fleet with 1,000 and 10,000 sites: what is wrong, and the first page of the table."""
+    """Time the fleet page with 1,000 and 10,000 sites."""
     for sites, name in ((1000, "fleet_page_ms"), (10_000, "fleet_page_ms_10000")):
         with room(sites, 20 if quick else 200, 100) as (made, client):
             _install(made)
@@ -27,7 +27,7 @@ def fleet_page_ms(quick: bool) -> Iterable[Row]:
 
 
 def run_page_ms(quick: bool) -> Iterable[Row]:
-    """A run of 1,000 rounds of 100 sites: curves over all rounds, the newest 50 in the table, one as a timeline."""
+    """Time the page of a run with 1,000 rounds of 100 sites."""
     with room(200, 100 if quick else 1000, 100) as (made, client):
         _install(made)
         value, size, none = _took(client, "/runs/1", quick)
@@ -49,7 +49,7 @@ def _install(made: Any) -> None:
 
 
 def _took(client: Any, path: str, quick: bool) -> tuple[float, int, str]:
-    """The median of a page, its size, and what a page costs that shows nothing."""
+    """Return a page's median time, its size, and a comparison with an empty page."""
     sizes, times = [], {}
     for asked in (path, "/sites/none"):
         client.get(asked, headers=HTML)
@@ -62,4 +62,4 @@ def _took(client: Any, path: str, quick: bool) -> tuple[float, int, str]:
         times[asked] = statistics.median(took)
         sizes.append(len(answer.content))
     value, none = times.values()
-    return value, sizes[0], f"{value / none:.0f} times a page that shows nothing"
+    return value, sizes[0], f"{value / none:.0f} times an empty page"

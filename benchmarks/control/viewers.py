@@ -1,4 +1,4 @@
-"""Many live viewers in one process: counts the events that all of them heard until a line comes on stdin."""
+"""Runs many live viewers in one process, and counts their events until a line arrives on stdin."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ REQUEST = "GET {path}?run={run} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Beare
 async def main(url: str, token: str, run: str, number: str) -> None:
     """Open the views, count, print the count."""
     host, _, path = url.removeprefix("http://").partition("/")
-    heard = 0
+    received = 0
 
     async def view() -> None:
-        nonlocal heard
+        nonlocal received
         address, _, port = host.partition(":")
         reader, writer = await asyncio.open_connection(address, int(port))
         writer.write(REQUEST.format(path=f"/{path}", run=run, host=host, token=token).encode())
         tail = b""
         while piece := await reader.read(65536):
             text = tail + piece
-            heard += text.count(b"event: round")
+            received += text.count(b"event: round")
             tail = text[-11:] if not text.endswith(b"event: round") else b""
 
     views = [asyncio.create_task(view()) for _ in range(int(number))]
     await asyncio.to_thread(sys.stdin.readline)
     for task in views:
         task.cancel()
-    print(heard)
+    print(received)
 
 
 if __name__ == "__main__":

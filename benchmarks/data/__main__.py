@@ -1,4 +1,4 @@
-"""The numbers of reading a site's data.
+"""Benchmarks of reading a site's tables and images.
 
 python -m benchmarks.data [--quick] [--json] [NAME …]
 """

@@ -1,4 +1,4 @@
-"""Decoding a folder of pictures, beside the loop that anybody would write with Pillow."""
+"""Decoding a folder of images, compared with a plain Pillow loop."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from fl.tasks import Site, create
 CLASSES = ("ill", "well")
 SIZE = 64
 DIFFERENT = 100
-"""The other files are copies: encoding them would take longer than all that is measured."""
+"""Number of distinct images. The other files are copies, because encoding would take longer than the benchmark."""
 
 
 def pictures(quick: bool) -> list[Row]:
-    """5,000 photos of 320 × 240 pixels, half of them JPEG and half PNG, as a site's task reads them."""
+    """Time the ``images`` task on 5,000 photos of 320 × 240 pixels, half JPEG and half PNG."""
     number, turns = (500, 3) if quick else (5000, 3)
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
         _write(root, number)
         ours, plain, decoding = [], [], []
-        for _ in range(turns):  # in turns, so that a busy machine disturbs all alike
+        for _ in range(turns):  # interleaved, so that machine load affects all equally
             ours.append(_cpu_s(lambda: _ours(root)))
             plain.append(_cpu_s(lambda: _plain(root)))
             decoding.append(_cpu_s(lambda: _decoded(root)))
@@ -68,15 +68,15 @@ def _plain(root: Path) -> None:
 
     for label, name in enumerate(CLASSES):
         for path in sorted((root / name).iterdir()):
-            with Image.open(path) as picture:
-                small = picture.convert("RGB").resize((SIZE, SIZE), Image.Resampling.BILINEAR)
+            with Image.open(path) as image:
+                small = image.convert("RGB").resize((SIZE, SIZE), Image.Resampling.BILINEAR)
             _ = torch.from_numpy(np.array(small).transpose(2, 0, 1).copy()).float() / 127.5 - 1, label
 
 
 def _decoded(root: Path) -> None:
     for path in root.rglob("*.*"):
-        with Image.open(path) as picture:
-            picture.load()
+        with Image.open(path) as image:
+            image.load()
 
 
 def _cpu_s(work: Callable[[], None]) -> float:

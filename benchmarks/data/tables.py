@@ -1,4 +1,4 @@
-"""Reading a large table, beside pandas told by hand how the file is written."""
+"""Reading a large table, compared with pandas given the file's format explicitly."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ import numpy, pandas, pyarrow.csv
 from benchmarks.support.memory import resident_bytes
 from fl.data import tables
 path, names = Path(sys.argv[1]), json.loads(sys.argv[2])
-Path("/proc/self/clear_refs").write_text("5")  # the highest so far is what there is now
+Path("/proc/self/clear_refs").write_text("5")  # reset the peak
 before, start, start_cpu = resident_bytes("VmRSS"), time.perf_counter(), time.process_time()
 {work}
 print(time.perf_counter() - start, time.process_time() - start_cpu, resident_bytes("VmHWM") - before)
@@ -46,13 +46,13 @@ columns = {json.dumps(NAMES[1:])}
 
 
 def tables(quick: bool) -> list[Row]:
-    """A million rows of 20 columns, with semicolons and decimal commas, half of them whole numbers."""
+    """Read a million rows of 20 columns, half of them integers, with semicolons and decimal commas."""
     rows, turns = (100_000, 3) if quick else (1_000_000, 15)
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "table.csv"
         _write(path, rows)
         ours, pandas = [], []
-        for _ in range(turns):  # in turns, so that a busy machine disturbs both alike
+        for _ in range(turns):  # interleaved, so that machine load affects both equally
             ours.append(_measure(OURS, path))
             pandas.append(_measure(PANDAS, path))
         check_s = _check_s(path)
@@ -73,7 +73,7 @@ def tables(quick: bool) -> list[Row]:
         Row(
             "read_cpu_ratio",
             our_cpu_s / pandas_cpu_s,
-            "× pandas' work",
+            "× pandas' CPU time",
             f"{pandas_cpu_s:.2f} s of a core",
             f"{copied_s:.2f} s: reading the bytes alone",
             "≤ 1.2",
@@ -83,7 +83,7 @@ def tables(quick: bool) -> list[Row]:
             "read_memory_ratio",
             our_bytes / pandas_bytes,
             "× pandas' memory",
-            f"{pandas_bytes >> 20} MiB at most",
+            f"{pandas_bytes >> 20} MiB peak",
             f"{8 * rows * COLUMNS >> 20} MiB: the numbers alone",
             "≤ 1",
             our_bytes <= pandas_bytes,
@@ -108,14 +108,14 @@ def _write(path: Path, rows: int) -> None:
 
 
 def _measure(work: str, path: Path) -> tuple[float, float, int]:
-    """Seconds, seconds of a core, and bytes at most, in a process of its own."""
+    """Return the wall time, CPU time and peak memory of ``work`` in a new process."""
     command = [sys.executable, "-c", MEASURED.format(work=work), str(path), json.dumps(NAMES)]
     seconds, cpu_seconds, size = subprocess.run(command, check=True, capture_output=True, text=True).stdout.split()
     return float(seconds), float(cpu_seconds), int(size)
 
 
 def _check_s(path: Path) -> float:
-    """What the owner of a site waits."""
+    """Time ``fl task check`` on the table."""
     run_file = path.with_name("run.toml")
     run_file.write_text(RUN_FILE)
     start = time.perf_counter()

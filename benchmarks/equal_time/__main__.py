@@ -1,6 +1,6 @@
-"""What ``round.work = "equal_time"`` gains: simulated hours until the scenario ``slow-hospitals`` has its accuracy.
+"""Gain of ``round.work = "equal_time"``: simulated hours until ``slow-hospitals`` reaches its target accuracy.
 
-``fedcompass`` needs ``pip install appfl``, and is left out without it.
+``fedcompass`` needs ``pip install appfl``, and is skipped without it.
 
     python -m benchmarks.equal_time [--quick] [--json] [NAME …]
 """
@@ -26,7 +26,7 @@ ACCURACY, RATIO = 0.85, 0.6
 
 
 def slow_hospitals(quick: bool) -> Iterator[Row]:
-    """Beside equal epochs: where rounds wait for all who were asked, and where they go on without the slowest."""
+    """Compare with equal epochs, both when rounds wait for every site and when they drop stragglers."""
     seeds = range(1 if quick else 5)
     for name, more in (("equal_time_ratio", 0.0), ("equal_time_ratio_over_selected", 0.5)):
         epochs, equal = (
@@ -38,7 +38,7 @@ def slow_hospitals(quick: bool) -> Iterator[Row]:
 
 
 def fedcompass(quick: bool) -> Iterator[Row]:
-    """Ten of those hospitals beside APPFL's asynchronous FedCompass, which has the best of three bounds for steps."""
+    """Compare with APPFL's asynchronous FedCompass on ten sites, using the best of three ranges of local steps."""
     if importlib.util.find_spec("appfl") is None:
         return
     from benchmarks.equal_time.fedcompass import hours
@@ -69,20 +69,20 @@ def _scenario(seed: int, sites: int, **round_keys: Any) -> Scenario:
 
 
 class _Reached(BaseException):
-    """Ends a simulation, with its seconds."""
+    """Stops a simulation, and carries the simulated seconds."""
 
 
 def _hours(scenario: Scenario) -> float:
-    told = Counter[int]()
+    calls = Counter[int]()
 
-    def look(progress: Progress) -> None:
-        told[progress.round] += 1  # first with the metrics of its training, then with those at the centre
-        if told[progress.round] == 2 and progress.metrics["accuracy"] >= ACCURACY:
+    def on_progress(progress: Progress) -> None:
+        calls[progress.round] += 1  # the first call has training metrics, the second the centre's
+        if calls[progress.round] == 2 and progress.metrics["accuracy"] >= ACCURACY:
             raise _Reached(progress.simulated_s)
 
     with tempfile.TemporaryDirectory() as folder:
         try:
-            simulate(scenario, Path(folder) / "run", progress=look)
+            simulate(scenario, Path(folder) / "run", progress=on_progress)
         except _Reached as reached:
             return float(reached.args[0]) / 3600
     return math.inf

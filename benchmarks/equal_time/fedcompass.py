@@ -28,7 +28,7 @@ LONGEST_S = 86_400.0
 
 
 class Clock:
-    """Stands in for the modules ``time`` and ``threading``, as far as the scheduler uses them."""
+    """Simulated-time replacement for the parts of ``time`` and ``threading`` that the scheduler uses."""
 
     Lock = threading.Lock
 
@@ -51,7 +51,7 @@ class Clock:
 
 
 def hours(scenario: Scenario, accuracy: float, steps: tuple[int, int]) -> float:
-    """Until its model has an accuracy at the centre; a site takes between so many ``steps`` at a time."""
+    """Return the simulated hours until the model reaches ``accuracy``; ``steps`` is the range of local steps."""
     config, clock, seeds = scenario.config, Clock(), itertools.count()
     training, options = config.training, dict(config.task)
     sites, task = world.build(scenario, registry.create(options.pop("name"), options))
@@ -63,9 +63,9 @@ def hours(scenario: Scenario, accuracy: float, steps: tuple[int, int]) -> float:
     aggregator = FedCompassAggregator(None, DictConfig(shared | weights))
     aggregator.global_state = first
 
-    def work(name: str, model: dict[str, Any], told: dict[str, int]) -> None:
+    def work(name: str, model: dict[str, Any], assignment: dict[str, int]) -> None:
         examples = sites.population.examples_of(name)
-        effort = told["local_steps"] / (training.epochs * math.ceil(examples / training.batch_size))
+        effort = assignment["local_steps"] / (training.epochs * math.ceil(examples / training.batch_size))
         done = train(task, _arrays(model), sites.site(name), training, seed=next(seeds), effort=effort)
         samples = round(examples * training.epochs * done.effort)
         cost = sites.equipment.cost(name, samples=samples, down_bytes=size_bytes, up_bytes=size_bytes)

@@ -1,4 +1,4 @@
-"""The numbers of the link: what the way through the gateway costs, and what waiting does.
+"""Benchmarks of the link and the gateway: latency, throughput and idle cost.
 
 python -m benchmarks.link [--quick] [--json] [NAME …]
 """

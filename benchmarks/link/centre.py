@@ -1,4 +1,4 @@
-"""A centre for benchmarks, as ``fl server up`` runs it, and sites that have joined it: keys, certificates, nodes."""
+"""Starts a centre for benchmarks, as ``fl server up`` does, and enrols sites with keys, certificates and nodes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from server.settings.server import EnrolmentConfig, ServerConfig
 
 @dataclasses.dataclass
 class Site:
-    """One that has joined."""
+    """The credentials of an enrolled site."""
 
     site: str
     node_key: ec.EllipticCurvePrivateKey
@@ -41,7 +41,7 @@ class Site:
     node_id: int = 0
 
     def signature(self) -> link.Signature:
-        """What a SuperNode would sign now."""
+        """Sign the current time, as a SuperNode does."""
         timestamp = datetime.datetime.now(datetime.UTC).isoformat()
         signed = self.node_key.sign(timestamp.encode("ascii"), ec.ECDSA(hashes.SHA256()))
         return link.Signature(
@@ -53,7 +53,7 @@ class Site:
 
 @dataclasses.dataclass
 class Running:
-    """A centre whose processes run."""
+    """A running centre."""
 
     home: Home
     address: str
@@ -63,7 +63,7 @@ class Running:
 
     @property
     def superlink(self) -> tuple[str, Path]:
-        """Address and authority of SuperLink's own port."""
+        """Address and CA certificate of SuperLink's own port."""
         return self.home.reach()
 
     def pids(self) -> list[int]:
@@ -73,7 +73,7 @@ class Running:
 
 @contextlib.contextmanager
 def running(path: Path, sites: int) -> Iterator[Running]:
-    """Start a centre with so many sites; everything ends with the block."""
+    """Start a centre with ``sites`` enrolled sites, and stop it when the block exits."""
     home, address = Home(path), f"127.0.0.1:{free_port()}"
     config = ServerConfig(
         addresses=(address,),
@@ -82,20 +82,20 @@ def running(path: Path, sites: int) -> Iterator[Running]:
     )
     init_home(home, config, roster_authority=None)
     centre = Registrar(home)
-    made = [_join(centre, f"site-{number + 1}") for number in range(sites)]
+    enrolled = [_join(centre, f"site-{number + 1}") for number in range(sites)]
     with Group() as group, supervisor.start(group, home, say=lambda line: print(line, file=sys.stderr)) as control:
         for line in centre.apply():
             if os.environ.get("VERBOSE"):
                 print(line, file=sys.stderr)
         nodes = {node.name: node.node_id for node in control.nodes()}
-        for site in made:
+        for site in enrolled:
             site.node_id = nodes[site.site]
-        yield Running(home, address, control, group, made)
+        yield Running(home, address, control, group, enrolled)
     centre.close()
 
 
 def _join(centre: Registrar, name: str) -> Site:
-    """What ``fl site add`` and ``fl site join`` do, without the network."""
+    """Enrol a site as ``fl site add`` and ``fl site join`` do, without the network."""
     token = join_tokens.invite(centre.enrolment, name)
     keys = Keys(
         transport=ec.generate_private_key(ec.SECP256R1()),

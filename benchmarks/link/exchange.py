@@ -1,4 +1,4 @@
-"""How long a large model takes to the sites and their updates back: as files, and through SuperLink."""
+"""Round-trip time of a large model and its updates, as files and through SuperLink."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ GB = 1e9
 
 
 def exchange_ratio(quick: bool) -> list[Row]:
-    """One step of training at two sites with a model of 100 MB (10 MB when quick), both ways by turns in one run.
+    """Time one training step at two sites with a 100 MB model (10 MB when quick), alternating both transfer paths.
 
-    On a busy machine SuperLink's database can be locked for so long that the run ends. ``superlink_share`` is the most
-    that a gateway between ServerApp and SuperLink could save a Flower app, if it cost nothing itself.
+    On a busy machine, SuperLink's database can stay locked long enough to fail the run. ``superlink_share`` is an upper
+    bound on what a gateway between the ServerApp and SuperLink could save a Flower app.
     """
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
         federation = FederationConfig(home=Path(name) / "home", sites=SITES)
@@ -32,8 +32,8 @@ def exchange_ratio(quick: bool) -> list[Row]:
             running.control.start_run(fab.from_directory(APP), config)
             found = _wait(out, running.poll)
 
-    def median(way: str, what: str) -> float:
-        return statistics.median(phase[what] for phase in found[way])
+    def median(transfer: str, key: str) -> float:
+        return statistics.median(phase[key] for phase in found[transfer])
 
     size = f"{found['bytes'] / 1e6:.0f} MB"
     ours, theirs = median("files", "s"), median("messages", "s")
@@ -42,7 +42,7 @@ def exchange_ratio(quick: bool) -> list[Row]:
     share = 100 * median("messages", "superlink_cpu_s") / their_work
     task_mib, allowed_mib = found["task_bytes"] / 2**20, 3 * found["bytes"] / 2**20 + 250
     return [
-        Row("superlink_share", share, "% of the work through SuperLink", "–", "–", "–", True),
+        Row("superlink_share", share, "% of the CPU time through SuperLink", "–", "–", "–", True),
         Row(
             "task_peak_mib", task_mib, "MiB", "–", "–", f"≤ {allowed_mib:.0f} (3 models + 250)", task_mib <= allowed_mib
         ),
@@ -58,7 +58,7 @@ def exchange_ratio(quick: bool) -> list[Row]:
         Row(
             "exchange_cpu_ratio",
             work / their_work,
-            "of the work",
+            "of the CPU time",
             f"{their_work:.1f} s",
             "–",
             "≤ 0.3",

@@ -1,4 +1,4 @@
-"""What the gateway costs: throughput of a model against SuperLink's own, and a thousand idle sites."""
+"""Cost of the gateway: model throughput compared with SuperLink alone, and a thousand idle sites."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ from tests.support.gateway.bare import BareStub
 from tests.support.gateway.player import Player, beating, make_reply
 
 APP = Path(__file__).parents[1] / "apps" / "link"
-AT_ONCE = 2  # objects on their way at the same time, as in Flower
+AT_ONCE = 2  # concurrent object transfers, as in Flower
 LAYERS = 10
 
 
 def gateway_ratio(quick: bool) -> list[Row]:
-    """A model down to a site and an update up: through the gateway, and at SuperLink's own port."""
+    """Compare the throughput of a download and an upload through the gateway and directly at SuperLink."""
     model_mb, rounds = (20, 2) if quick else (100, 5)
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name, running(Path(name) / "home", 2) as centre:
         out = Path(name)
@@ -57,12 +57,12 @@ def gateway_ratio(quick: bool) -> list[Row]:
             rates: dict[str, list[float]] = {"superlink": [], "gateway": []}
             for number in range(rounds):
                 (out / f"go-{number}").touch()
-                mails = {door: player.wait_for_mail() for door, player in players.items()}
-                doors = list(players)
-                random.Random(number).shuffle(doors)  # neither door always gets the warmer machine
-                for door in doors:
-                    seconds = _exchange(players[door], mails[door], model_mb, number)
-                    rates[door].append(2 * model_mb / seconds)
+                messages = {endpoint: player.wait_for_mail() for endpoint, player in players.items()}
+                endpoints = list(players)
+                random.Random(number).shuffle(endpoints)  # so that neither endpoint always runs with warm caches
+                for endpoint in endpoints:
+                    seconds = _exchange(players[endpoint], messages[endpoint], model_mb, number)
+                    rates[endpoint].append(2 * model_mb / seconds)
             (out / "end").touch()
             centre.control.stop(run_id)
             stub.close()
@@ -74,24 +74,24 @@ def gateway_ratio(quick: bool) -> list[Row]:
     return [row]
 
 
-def _exchange(player: Player, mail: Any, model_mb: int, number: int) -> float:
-    """Seconds to pull a model and push an update of the same size."""
-    run_id = mail[0].metadata.run_id
+def _exchange(player: Player, pulled: Any, model_mb: int, number: int) -> float:
+    """Time pulling a model and pushing an update of the same size."""
+    run_id = pulled[0].metadata.run_id
     began = time.monotonic()
     with ThreadPoolExecutor(AT_ONCE) as pool:
-        ids = fleet.object_ids(mail[1])
+        ids = fleet.object_ids(pulled[1])
         contents = dict(zip(ids, pool.map(lambda it: player.object(run_id, it), ids), strict=True))
-    player.confirm(mail)
+    player.confirm(pulled)
     took_s = time.monotonic() - began
     size = sum(map(len, contents.values()))
-    assert size > model_mb * 1e6, f"only {size} bytes came"
+    assert size > model_mb * 1e6, f"received only {size} bytes"
     contents.clear()
-    # Making the update is the app's work, not the link's.
+    # Creating the update is not timed, because it is the app's work.
     values = np.random.default_rng([number, player.node_id % 2**32]).standard_normal(
         (LAYERS, model_mb * 250_000 // LAYERS)
     )
     update = ArrayRecord({f"layer-{i}": Array(row.astype(np.float32)) for i, row in enumerate(values)})
-    reply = make_reply(_original(mail), RecordDict({"arrays": update}))
+    reply = make_reply(_original(pulled), RecordDict({"arrays": update}))
     objects = {key: piece.deflate() for key, piece in get_all_nested_objects(reply).items()}
     began = time.monotonic()
     session, wanted = player.announce(reply)
@@ -101,23 +101,23 @@ def _exchange(player: Player, mail: Any, model_mb: int, number: int) -> float:
     return took_s + time.monotonic() - began
 
 
-def _original(mail: Any) -> Any:
+def _original(pulled: Any) -> Any:
     from flwr.common.serde import message_from_proto
     from flwr.proto import message_pb2, recorddict_pb2
 
     empty = recorddict_pb2.RecordDict()
-    return message_from_proto(message_pb2.Message(metadata=mail[0].metadata, content=empty))
+    return message_from_proto(message_pb2.Message(metadata=pulled[0].metadata, content=empty))
 
 
 def channel(address: str, site: Site) -> grpc.Channel:
-    """A site's connection."""
+    """Open a site's mTLS channel to the gateway."""
     credentials = grpc.ssl_channel_credentials(site.authorities, site.key, site.chain)
     options = [("grpc.ssl_target_name_override", GATEWAY_NAME), ("grpc.max_receive_message_length", 16 * 2**20)]
     return grpc.secure_channel(address, credentials, options)
 
 
 def idle_1000_sites(quick: bool) -> list[Row]:
-    """Gateway and SuperLink while a thousand sites wait for work that does not come."""
+    """Measure the CPU and memory of the gateway and SuperLink with a thousand idle sites."""
     sites, settle_s, watch_s = (100, 10, 15) if quick else (1000, 45, 60)
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name, running(Path(name) / "home", sites) as centre:
         context = get_context("spawn")
@@ -135,7 +135,7 @@ def idle_1000_sites(quick: bool) -> list[Row]:
         for client in clients:
             client.start()
         for event in ready:
-            assert event.wait(300), "the sites did not get in"
+            assert event.wait(300), "the sites did not connect"
         time.sleep(settle_s)
         before, began = [cpu_s(pid) for pid in centre.pids()], time.monotonic()
         time.sleep(watch_s)
@@ -165,7 +165,7 @@ def _pem(site: Site) -> bytes:
 
 
 def _idle(address: str, packed: list[tuple[Any, ...]], pems: list[bytes], ready: Any) -> None:
-    """The links of many sites: each holds a question for mail, sends heartbeats and reports."""
+    """Simulate the links of many sites, each with a long poll, heartbeats and status reports."""
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
     sites = []
@@ -176,8 +176,8 @@ def _idle(address: str, packed: list[tuple[Any, ...]], pems: list[bytes], ready:
 
 
 @contextlib.contextmanager
-def _asked_again() -> Iterator[None]:
-    """Get over a call that was lost with its connection, as ``edge.link.channel`` does; the channel finds a new one."""
+def _ignore_disconnect() -> Iterator[None]:
+    """Ignore a call that failed with its connection, as ``edge.link.channel`` does; the channel reconnects."""
     try:
         yield
     except grpc.aio.AioRpcError as err:
@@ -190,11 +190,11 @@ def _asked_again() -> Iterator[None]:
 
 
 async def _wait(address: str, sites: list[Site], ready: Any) -> None:
-    inside = asyncio.Semaphore(20)
-    entered = 0
+    connecting = asyncio.Semaphore(20)
+    connected = 0
 
-    async def live(site: Site) -> None:
-        nonlocal entered
+    async def run_link(site: Site) -> None:
+        nonlocal connected
         credentials = grpc.ssl_channel_credentials(site.authorities, site.key, site.chain)
         options = [("grpc.ssl_target_name_override", GATEWAY_NAME), ("grpc.use_local_subchannel_pool", 1)]
         async with grpc.aio.secure_channel(address, credentials, options) as opened:
@@ -208,21 +208,21 @@ async def _wait(address: str, sites: list[Site], ready: Any) -> None:
                 answer = await stub.Call(signed, timeout=60)
                 assert answer.status == 200, answer
 
-            is_in = False
-            while not is_in:
-                async with inside:
-                    with _asked_again():
+            is_connected = False
+            while not is_connected:
+                async with connecting:
+                    with _ignore_disconnect():
                         await stub.Hello(link.HelloRequest(clock_s=time.time(), protocol=1))
                         await call("activate-node", activate.SerializeToString())
-                        is_in = True
-            entered += 1
-            if entered == len(sites):
+                        is_connected = True
+            connected += 1
+            if connected == len(sites):
                 ready.set()
 
             async def every(seconds: float, do: Callable[[], Any]) -> None:
                 await asyncio.sleep(random.Random(site.node_id).uniform(0, seconds))
                 while True:
-                    with _asked_again():
+                    with _ignore_disconnect():
                         await do()
                     await asyncio.sleep(seconds)
 
@@ -233,11 +233,11 @@ async def _wait(address: str, sites: list[Site], ready: Any) -> None:
 
     async with asyncio.TaskGroup() as tasks:
         for site in sites:
-            tasks.create_task(live(site))
+            tasks.create_task(run_link(site))
 
 
 def _poll_s(centre: Running) -> float:
-    """Seconds of SuperLink's CPU for one question for mail."""
+    """Return SuperLink's CPU seconds per poll for messages."""
     address, ca = centre.superlink
     stub, site, count = BareStub(address, ca, centre.sites[0].node_id), centre.sites[0], 200
     body = fleet_pb2.PullMessagesRequest(node=node_pb2.Node(node_id=site.node_id)).SerializeToString()

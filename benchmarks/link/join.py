@@ -1,4 +1,4 @@
-"""How long it takes from a join token to a completed round: ``fl site run --token`` at a site that has nothing yet."""
+"""Time from a join token to a completed round, with ``fl site run --token`` at a new site."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ CONFIG = {
 
 
 def join_seconds(quick: bool) -> list[Row]:
-    """From the start of a new site's processes to the first round that it completes, in a run that waits for it.
+    """Time from starting a new site until it completes the first round of a waiting run.
 
-    In it: keys, enrolment, certificate, registration at SuperLink, SuperNode, runner with torch, initial model, one
-    epoch, the reply, the fold. The limit is how long this machine takes to import torch, which no site can do without.
+    This includes key generation, enrolment, node registration, starting the SuperNode and the runner, the initial
+    model, one epoch and aggregation. The lower limit is the time needed to import torch.
     """
     values = sorted(_join() for _ in range(1 if quick else 3))
     value = values[len(values) // 2]
@@ -55,13 +55,13 @@ def _join() -> float:
             started = time.monotonic()
             argv = [program("fl"), "site", "run", "--home", str(folder / "site"), "--token", f"@{folder / 'token'}"]
             centre.group.start("site", argv, env=os.environ, log=folder / "site.log")
-            for record in direct.follow(centre.control, submitted, tick=lambda: _look(centre.group)):
+            for record in direct.follow(centre.control, submitted, tick=lambda: _poll(centre.group)):
                 if isinstance(record.event, RoundCommitted) and record.event.round == 1:
                     return time.monotonic() - started
     raise AssertionError("the run ended without a round")
 
 
-def _look(group: Group) -> None:
+def _poll(group: Group) -> None:
     for line in group.poll():
         print(line, file=sys.stderr)
 

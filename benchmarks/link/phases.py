@@ -1,4 +1,4 @@
-"""How long a phase takes in which nothing is done: a message out to two sites, an answer back from each."""
+"""Latency of an empty phase: one message to two sites, and one reply from each."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SITES = 2
 
 
 def phase_seconds(quick: bool) -> list[Row]:
-    """Phases without work through the link, and with plain Flower on the same machine in the same run."""
+    """Time empty phases through the link, and with plain Flower on the same machine."""
     config = {"phases": 2 if quick else 10, "idle-s": 5.0 if quick else 30.0, "sites": SITES}
     theirs, ours = _plain(config), _ours(config)
     value, plain = statistics.median(ours["phases"]), statistics.median(theirs["phases"])
@@ -61,9 +61,9 @@ def _plain(config: dict[str, Any]) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _flower(home: Path) -> Iterator[tuple[str, dict[str, str]]]:
-    """Flower as its own documentation starts it: a SuperLink and SuperNodes."""
+    """Start a SuperLink and SuperNodes as Flower's documentation does."""
     port, env = free_port(), environment(home=home)
-    del env["FLWR_SUPEREXEC_TASK_POLL_INTERVAL"]  # Flower's own
+    del env["FLWR_SUPEREXEC_TASK_POLL_INTERVAL"]  # use Flower's default
     address = f"127.0.0.1:{port}"
     with Group() as group:
         group.start(
@@ -79,12 +79,12 @@ def _flower(home: Path) -> Iterator[tuple[str, dict[str, str]]]:
         yield address, env
 
 
-def _wait(out: Path, look: Any) -> dict[str, Any]:
+def _wait(out: Path, poll: Any) -> dict[str, Any]:
     end = time.monotonic() + 900
     while not out.exists():
-        look()
+        poll()
         if time.monotonic() > end:
-            raise RuntimeError("the phases did not come to an end")
+            raise RuntimeError("the phases timed out")
         time.sleep(0.2)
     time.sleep(0.2)  # until it is written
     measured: dict[str, Any] = json.loads(out.read_text())

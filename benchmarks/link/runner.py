@@ -1,7 +1,7 @@
-"""How long tasks and rounds take at a site, and what a site that only waits costs: ours, and plain Flower beside it.
+"""Task latency, round latency and idle cost at a site, compared with plain Flower.
 
-Plain Flower is what its documentation starts: ``flower-superlink`` and ``flower-supernode``, which start their own
-executors. Ours is ``fl up``: the centre with its gateway, and at each site link, SuperNode and runner.
+Plain Flower is ``flower-superlink`` and ``flower-supernode`` with their own executors, as in its documentation.
+fedfleet is ``fl up``: the centre with its gateway, and a link, a SuperNode and a runner at each site.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def train(message, context):
 
 
 def round_ratio(quick: bool) -> list[Row]:
-    """A round of digits, training and evaluation, at three sites; the first, in which everything is imported, apart."""
+    """Time rounds of digits at three sites. The first round includes imports and is reported separately."""
     rounds, epochs = (3, 1) if quick else (6, 3)
     theirs = _rounds_of_flower(rounds, epochs)
     ours = _rounds_of_ours(rounds, epochs)
@@ -72,7 +72,7 @@ def round_ratio(quick: bool) -> list[Row]:
             plain / value,
             f"times shorter: {value:.2f} s (first {ours[0]:.1f} s)",
             f"flwr: {plain:.1f} s (first {theirs[0]:.1f} s)",
-            f"{plain / work_s:.0f} ({work_s:.2f} s of work, sites side by side)",
+            f"{plain / work_s:.0f} ({work_s:.2f} s of work, sites in parallel)",
             "≥ 12",
             plain / value >= 12,
         )
@@ -80,7 +80,7 @@ def round_ratio(quick: bool) -> list[Row]:
 
 
 def task_seconds(quick: bool) -> list[Row]:
-    """From a message at the SuperNode to its reply there, with no work between."""
+    """Time an empty task from message to reply at the SuperNode."""
     times = 5 if quick else 20
     ours = _tasks(_runner, times)
     theirs = _tasks(_superexec, 2 if quick else 5)
@@ -91,7 +91,7 @@ def task_seconds(quick: bool) -> list[Row]:
 
 
 def idle_site_mib(quick: bool) -> list[Row]:
-    """Memory of a site's processes (shared pages counted once) and their processor time while nothing happens."""
+    """Measure an idle site's memory (PSS, so shared pages count once) and CPU usage."""
     watch_s = 10.0 if quick else 60.0
     with _group() as (group, home):
         theirs, theirs_cpu = _idle(_supernode(group, home, _superlink(group, home), 0), watch_s)
@@ -133,7 +133,7 @@ def _rounds_of_flower(rounds: int, epochs: int) -> list[float]:
 
 
 def _rounds_of_ours(rounds: int, epochs: int) -> list[float]:
-    """From one round's opening to the next one's, and of the last to the end of the run."""
+    """Return the time from each round's start to the next, or to the end of the run."""
     with _group() as (group, directory):
         home = directory / "home"
         _up(group, home, SITES)
@@ -150,7 +150,7 @@ def _rounds_of_ours(rounds: int, epochs: int) -> list[float]:
 
 
 def _work_s(epochs: int) -> float:
-    """Seconds of training and evaluating at one site, in this process, where everything is imported."""
+    """Time one site's training and evaluation in this process, after imports."""
     from fl.tasks import registry
     from fl.tasks.base import Site
     from fl.tasks.trainer.loop import evaluate, initial_arrays, train
@@ -178,7 +178,7 @@ def _tasks(start: Callable[[Node, Path], list[str]], times: int) -> list[float]:
         took = []
         group.start("executor", start(node, home), env=_env(home), log=home / "executor.log")
         for _ in range(times):
-            time.sleep(0.7)  # so that it comes at any time of the executor's pause
+            time.sleep(0.7)  # so that messages arrive at different points of the polling interval
             began = time.monotonic()
             node.deliver(fab)
             _wait(group, node.has_reply, 120)
@@ -210,19 +210,19 @@ def _fork_s() -> float:
 def _env(home: Path) -> dict[str, str]:
     env = environment(home=home / "flower")
     env["FLWR_HOME"] = str(home)
-    env.pop("FLWR_SUPEREXEC_TASK_POLL_INTERVAL")  # Flower's own
+    env.pop("FLWR_SUPEREXEC_TASK_POLL_INTERVAL")  # use Flower's default
     return env
 
 
 @contextlib.contextmanager
 def _group() -> Iterator[tuple[Group, Path]]:
-    """Processes that end with this one, in whatever way it ends, and a directory for them."""
+    """Yield a process group that cannot outlive this process, and a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name, Group(grace_s=3.0) as group:
         yield group, Path(name)
 
 
 def _superlink(group: Group, home: Path) -> str:
-    """Start plain Flower's centre; where it listens."""
+    """Start a plain SuperLink and return its address."""
     port = free_port()
     argv = [program("flower-superlink"), "--insecure", "--port", str(port)]
     group.start("superlink", argv, env=_env(home), log=home / "superlink.log")
@@ -231,7 +231,7 @@ def _superlink(group: Group, home: Path) -> str:
 
 
 def _supernode(group: Group, home: Path, address: str, part: int) -> int:
-    """Start a site of plain Flower; its process number."""
+    """Start a plain SuperNode and return its process ID."""
     argv = [program("flower-supernode"), "--insecure", "--superlink", address, "--port", str(free_port())]
     argv += ["--node-config", f"partition-id={part} num-partitions={SITES}"]
     child = group.start(f"site-{part}", argv, env=_env(home), log=home / f"site-{part}.log")
@@ -239,14 +239,14 @@ def _supernode(group: Group, home: Path, address: str, part: int) -> int:
 
 
 def _up(group: Group, home: Path, sites: int) -> None:
-    """Start a federation of ours; it is ready for runs on return."""
+    """Start ``fl up`` and wait until it accepts runs."""
     argv = [*FL, "up", "--sites", str(sites), "--home", str(home)]
     group.start("up", argv, env=os.environ, log=home.with_suffix(".log"))
     _wait(group, (home / "federation.json").exists, 240)
 
 
 def _site_process(site: Path) -> int:
-    """Number of the ``fl site run`` of a site."""
+    """Return the process ID of a site's ``fl site run``."""
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(OSError):
             argv = (entry / "cmdline").read_bytes().split(b"\0") if entry.name.isdigit() else []
@@ -256,7 +256,7 @@ def _site_process(site: Path) -> int:
 
 
 def _restart_late(group: Group, site: Path) -> None:
-    """Let the site import torch with its first task only; ``fl up`` starts its supervisor again."""
+    """Restart the site so that it imports torch only for its first task."""
     file = site / "site.toml"
     file.write_text('preload_at = "first-task"\n' + file.read_text())
     for name in ("status.json", "runner.sock"):
@@ -266,17 +266,17 @@ def _restart_late(group: Group, site: Path) -> None:
 
 
 def _idle(pid: int, watch_s: float) -> tuple[float, float]:
-    """MiB of a process and all below it, and per cent of a core over a time."""
-    time.sleep(12.0)  # until it is at rest
+    """Return the memory (MiB) and CPU usage (% of a core) of a process tree."""
+    time.sleep(12.0)  # let start-up finish
     began, used = time.monotonic(), _cpu_s(pid)
     time.sleep(watch_s)
     cpu = 100 * (_cpu_s(pid) - used) / (time.monotonic() - began)
-    return sum(_pss_mib(member) for member in _family(pid)), cpu
+    return sum(_pss_mib(member) for member in _process_tree(pid)), cpu
 
 
-def _family(pid: int) -> list[int]:
+def _process_tree(pid: int) -> list[int]:
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    return [pid, *(member for child in children for member in _family(int(child)))]
+    return [pid, *(member for child in children for member in _process_tree(int(child)))]
 
 
 def _pss_mib(pid: int) -> float:
@@ -286,7 +286,7 @@ def _pss_mib(pid: int) -> float:
 
 def _cpu_s(pid: int) -> float:
     ticks = 0
-    for member in _family(pid):
+    for member in _process_tree(pid):
         ticks += sum(map(int, Path(f"/proc/{member}/stat").read_text().rpartition(") ")[2].split()[11:13]))
     return ticks / os.sysconf("SC_CLK_TCK")
 

@@ -35,7 +35,7 @@ BATCH = 25
 
 
 def superlink_patches(quick: bool) -> Iterator[Row]:
-    """The patched SuperLink beside an unpatched one. Both use TLS, node authentication and a database file."""
+    """Compare a patched and an unpatched SuperLink. Both use TLS, node authentication and a database file."""
     turns = 1 if quick else 4
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name, contextlib.ExitStack() as stack:
         links = plain, patched = [_SuperLink(stack, Path(name) / value, unpatched=value) for value in "10"]

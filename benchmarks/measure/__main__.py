@@ -1,4 +1,4 @@
-"""Statistics of all sites' tables: at real sites beside NVIDIA FLARE, and at 500 simulated ones beside pandas.
+"""Federated statistics: on real sites compared with NVIDIA FLARE, and on 500 simulated sites compared with pandas.
 
 FLARE is measured if FEDFLEET_FLARE_PYTHON names a Python with the packages nvflare and pandas.
 """
@@ -29,11 +29,11 @@ from server.local.shards import ShardsConfig
 from simulations import simulate
 
 ROWS = 40
-"""Rows of a site."""
+"""Rows per site."""
 
 
 def deployed(quick: bool) -> Iterator[Row]:
-    """``fl data describe`` as a whole command, at three sites that run and have answered ``fl data check``."""
+    """Time ``fl data describe`` at three running sites that have already answered ``fl data check``."""
     names = [f"c{number}" for number in range(8)]
     task = {"name": "tabular", "target": names[-1], "columns": names[:-1]}
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
@@ -71,7 +71,7 @@ def _flare(folder: Path) -> str:
     shutil.copy(Path(__file__).with_name("flare_statistics.py"), folder / "tables.py")
     seconds = _timed([python, "-c", "import tables; tables.run()"], folder)
     assert any(folder.glob("flare/**/statistics.json")), "FLARE's job has no result"
-    return f"{seconds:.1f} s with the start of its simulator, in clear"
+    return f"{seconds:.1f} s including simulator start-up, unmasked"
 
 
 def _timed(argv: list[str], folder: Path) -> float:
@@ -82,7 +82,7 @@ def _timed(argv: list[str], folder: Path) -> float:
 
 
 def statistics(quick: bool) -> Iterator[Row]:
-    """Each site has a table of its own; all of them run in this process."""
+    """Time masked statistics over many simulated sites, each with its own table, and check them against pandas."""
     sites, columns = (20, 20) if quick else (500, 100)
     names = [f"c{number}" for number in range(columns)]
     task = {"name": "tabular", "target": "ill", "classes": ["no", "yes"], "columns": names}

@@ -1,4 +1,4 @@
-"""NVIDIA FLARE's statistics job (2.9), for a Python that has it; in a folder with ``data/SITE/table.csv``."""
+"""The statistics job of NVIDIA FLARE 2.9. Run it with FLARE's Python, in a folder with ``data/SITE/table.csv``."""
 
 from pathlib import Path
 
@@ -16,7 +16,7 @@ class Tables(DFStatisticsCore):
 
 
 def run() -> None:
-    """Without quantiles, for which it needs a package that has to be compiled."""
+    """Run the job without quantiles, which need a compiled package."""
     from nvflare.recipe import SimEnv
     from nvflare.recipe.fedstats import FedStatsRecipe
 

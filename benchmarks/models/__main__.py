@@ -1,4 +1,4 @@
-"""The numbers of large models: memory at the centre, the speed of the line, updates of 16 bits, adapters.
+"""Benchmarks of large models: memory at the centre, transfer throughput, 16-bit updates and LoRA adapters.
 
 python -m benchmarks.models [--quick] [--json] [NAME …]
 """

@@ -1,4 +1,4 @@
-"""What updates of 16 bits cost in accuracy."""
+"""Accuracy lost by compressing updates to 16 bits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fl.journal.checkpoint import model_path
 from fl.runfile import RunConfig
 from simulations import simulate
 
-WAYS = {
+ENCODINGS = {
     "bfloat16": {"round": {"encoding": "bfloat16"}},
     "float16": {"round": {"encoding": "float16"}},
     "packed16": {"secagg": {"profile": "packed16", "weight_cap": 300}},
@@ -23,15 +23,17 @@ WAYS = {
 
 
 def halves_accuracy(quick: bool) -> list[Row]:
-    """Digits at five simulated sites, 20 rounds, three seeds; one of the centre's digits is 0.28 points."""
+    """Train digits at five simulated sites for 20 rounds with three seeds. One test digit is 0.28 points."""
     seeds, rounds = ((1,), 2) if quick else ((1, 2, 3), 20)
-    whole, rows = [_run({}, seed, rounds) for seed in seeds], []
-    accuracy = statistics.mean(reached for reached, _ in whole)
-    for name, tables in WAYS.items():
+    float32_runs, rows = [_run({}, seed, rounds) for seed in seeds], []
+    accuracy = statistics.mean(reached for reached, _ in float32_runs)
+    for name, tables in ENCODINGS.items():
         found = [_run(tables, seed, rounds) for seed in seeds]
         lost = accuracy - statistics.mean(reached for reached, _ in found)
-        apart = max(np.linalg.norm(a - b) / np.linalg.norm(b) for (_, a), (_, b) in zip(found, whole, strict=True))
-        unit = f"points; the models differ by {apart:.1e} of their norm"
+        distance = max(
+            np.linalg.norm(a - b) / np.linalg.norm(b) for (_, a), (_, b) in zip(found, float32_runs, strict=True)
+        )
+        unit = f"points; the models differ by {distance:.1e} of their norm"
         rows.append(Row(f"{name}_points_lost", lost, unit, f"float32: {accuracy:.1f} %", "0", "≤ 0.5", lost <= 0.5))
     return rows
 

@@ -1,4 +1,4 @@
-"""LoRA of MiniLM at three unlike sites (``examples/text``), beside the same examples in one place.
+"""LoRA fine-tuning of MiniLM at three non-IID sites (``examples/text``), compared with centralised training.
 
 The model is fetched from Hugging Face once, into its cache.
 """
@@ -31,7 +31,7 @@ class HeadOnly(Text):
 
 
 def adapters(quick: bool) -> list[Row]:
-    """Bytes of an update, and accuracy on sentences that no site has; each training has the same epochs and rates."""
+    """Measure the update size and held-out accuracy; all variants use the same epochs and learning rates."""
     from huggingface_hub import hf_hub_download
 
     (base,) = {Path(hf_hub_download(MODEL, name)).parent for name in FILES}
@@ -39,18 +39,18 @@ def adapters(quick: bool) -> list[Row]:
     rounds = tables["run"]["rounds"] = tables["evaluation"]["centre_every"] = 1 if quick else tables["run"]["rounds"]
     tables["training"] |= {"max_batches": 2} if quick else {}
     with tempfile.TemporaryDirectory() as directory:
-        place = Path(directory)
-        runpy.run_path(str(EXAMPLE / "make_table.py"))["main"](place)
-        tables["task"] |= {"base": str(base)} | {key: str(place / tables["task"][key]) for key in ("path", "centre")}
+        root = Path(directory)
+        runpy.run_path(str(EXAMPLE / "make_table.py"))["main"](root)
+        tables["task"] |= {"base": str(base)} | {key: str(root / tables["task"][key]) for key in ("path", "centre")}
 
         def accuracy(name: str, **other: object) -> float:
-            state = simulate(Scenario.from_dict(tables | {"engine": {"mode": "sequential"}} | other), place / name)
+            state = simulate(Scenario.from_dict(tables | {"engine": {"mode": "sequential"}} | other), root / name)
             return 100 * state.round(rounds).evaluated["centre"].metrics["accuracy"]
 
         federated = accuracy("federated")
         central = accuracy("central", population={"sites": 1}, split={"kind": "iid"}, round={"min_online": 1})
         frozen = accuracy("frozen", task=tables["task"] | {"name": f"{__name__}:HeadOnly"})
-        sent_mib = model_path(place / "federated", rounds).stat().st_size / 2**20  # an update has the model's layout
+        sent_mib = model_path(root / "federated", rounds).stat().st_size / 2**20  # an update has the model's layout
     whole_mib = (base / "model.safetensors").stat().st_size / 2**20
     return [
         Row("lora_bytes", sent_mib, "MiB each way", f"{whole_mib:.1f} MiB: the model", "-", "≤ 0.3", sent_mib <= 0.3),

@@ -1,4 +1,4 @@
-"""Models of gigabytes in a real federation: memory at the centre, the speed of the line, NVIDIA FLARE beside it."""
+"""Gigabyte models in a real federation: memory at the centre, throughput, and a comparison with NVIDIA FLARE."""
 
 from __future__ import annotations
 
@@ -28,31 +28,31 @@ from server.local import FederationConfig, LocalFederation
 
 APP = Path(__file__).parents[1] / "apps" / "sizes"
 FLARE = "FEDFLEET_FLARE_PYTHON"
-"""Names the Python of an environment with ``nvflare``, whose pins are not Flower's."""
+"""Variable with the Python of a separate environment for ``nvflare``, whose pins conflict with Flower's."""
 MB, GB, TINY = 10**6, 10**9, 1000
 LONGEST_S = 1800
 
 
 @dataclasses.dataclass(frozen=True)
 class Measured:
-    """A run that has ended."""
+    """The journal and peak memory of a finished run."""
 
     records: list[Record]
     memory: Watch
 
     def seconds(self, begins: type, ends: type) -> float:
-        """From the last event of one kind to the last of another."""
+        """Return the time from the last event of one type to the last of another."""
         last = {type(record.event): record.clock_s for record in self.records}
         return last[ends] - last[begins]
 
 
 def central_memory(quick: bool) -> list[Row]:
-    """A round at two sites with 100 MB, 1 GB and 5 GB, which needs 45 GB of disk; over one with a model of 1 kB."""
+    """Measure peak memory with models of 100 MB, 1 GB and 5 GB (45 GB of disk), relative to a 1 kB model."""
     rows = []
     with _federation(2) as (running, idle):
         for size in (100 * MB,) if quick else (100 * MB, GB, 5 * GB):
             if shutil.disk_usage(running.home).free < 9 * size:
-                print(f"left out: {size // MB} MB, for which the disk is too small", file=sys.stderr)
+                print(f"skipped: {size // MB} MB, for which the disk is too small", file=sys.stderr)
                 continue
             found = _run(running, size)
             over = {part: found.memory.peak_mib[part] - idle.memory.peak_mib[part] for part in PARTS}
@@ -65,25 +65,25 @@ def central_memory(quick: bool) -> list[Row]:
 
 
 def line_share(quick: bool) -> list[Row]:
-    """A new model to one site and to eight: from the question to the last answer, so hashed and stored at each."""
+    """Measure download throughput to one site and to eight, including hashing and storing, relative to raw TLS."""
     rows, most = [], 2 if quick else 8
     with _federation(most, shares_imports=True) as (running, _):
         for sites, size, target in ((1, 600 * MB, 60), (most, 250 * MB, 80)):
             size //= 10 if quick else 1
             found = _run(running, size, train=1, evaluate=sites)
             rate = sites * size / found.seconds(events.EvaluationOpened, events.EvaluationLanded)
-            line = _tls_bytes_per_s(running.home / f"tls-{sites}", size)
+            tls_rate = _tls_bytes_per_s(running.home / f"tls-{sites}", size)
             stored = _tls_bytes_per_s(running.home / f"stored-{sites}", sites * size, is_stored=True)
-            share, unit, limit = 100 * rate / line, f"%: {rate / MB:.0f} MB/s", f"TLS 1.3: {line / MB:.0f} MB/s"
-            bare = f"that stream, hashed and stored: {100 * stored / line:.0f} %"
+            share, unit, limit = 100 * rate / tls_rate, f"%: {rate / MB:.0f} MB/s", f"TLS 1.3: {tls_rate / MB:.0f} MB/s"
+            bare = f"that stream, hashed and stored: {100 * stored / tls_rate:.0f} %"
             rows.append(Row(f"line_share_{sites}", share, unit, bare, limit, f"≥ {target}", share >= target))
     return rows
 
 
 def flare_ratio(quick: bool) -> list[Row]:
-    """From one model of 1 GB to the next at two sites; FLARE's simulator does without TLS."""
+    """Time a round with a 1 GB model at two sites, compared with FLARE's simulator, which does not use TLS."""
     if not (python := os.environ.get(FLARE)):
-        print(f"left out: flare_ratio needs {FLARE}", file=sys.stderr)
+        print(f"skipped: flare_ratio needs {FLARE}", file=sys.stderr)
         return []
     size, theirs = 10 * MB if quick else GB, Watch()
     with _federation(2) as (running, _):
@@ -105,7 +105,7 @@ def flare_ratio(quick: bool) -> list[Row]:
 
 @contextlib.contextmanager
 def _federation(sites: int, *, shares_imports: bool = False) -> Iterator[tuple[LocalFederation, Measured]]:
-    """A federation whose sites have all answered once, and that run."""
+    """Yield a federation after a warm-up run, and that run's measurements."""
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
         config = FederationConfig(home=Path(name) / "home", sites=sites, shares_imports=shares_imports)
         with LocalFederation(config, say=lambda line: print(line, file=sys.stderr)) as running:
@@ -113,7 +113,7 @@ def _federation(sites: int, *, shares_imports: bool = False) -> Iterator[tuple[L
 
 
 def _run(running: LocalFederation, size_bytes: int, *, train: int | float = 1.0, evaluate: int = 0) -> Measured:
-    """One round, in which so many sites train, and so many evaluate."""
+    """Run one round in which ``train`` sites train and ``evaluate`` sites evaluate."""
     config = RunConfig.from_dict({
         "task": {"name": "sizes", "bytes": size_bytes},
         "run": {"rounds": 1},
@@ -126,43 +126,47 @@ def _run(running: LocalFederation, size_bytes: int, *, train: int | float = 1.0,
     running.control.start_run(fab.from_directory(APP), {"journal": str(directory)})
     while load_state(directory).status not in ("completed", "failed") and time.monotonic() < ends_at:
         running.poll()
-        if not evaluate:  # where the line is measured, looking would take a share of the cores
+        if not evaluate:  # sampling memory would take CPU time from a throughput measurement
             memory.look()
         time.sleep(0.2)
     records = list(read(directory))
     failed = [record.event for record in records if isinstance(record.event, events.ReplyFailed)]
     if failed or load_state(directory).status != "completed":
-        raise RuntimeError(f"the round with {size_bytes} bytes went wrong: {failed or records[-1].event}")
+        raise RuntimeError(f"the round with {size_bytes} bytes failed: {failed or records[-1].event}")
     shutil.rmtree(directory / "rounds")
     return Measured(records, memory)
 
 
 def _tls_bytes_per_s(keys: Path, size_bytes: int, *, is_stored: bool = False) -> float:
-    """One stream on loopback, from memory to memory; or to a file with its SHA-256, which a site cannot do without."""
+    """Measure one TLS stream on loopback, into memory or, as a site must, into a file with its SHA-256."""
     files, piece = certificates.create(keys), bytearray(MB)
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cafile=files.ca)
     server.load_cert_chain(files.certificate, files.key)
     server.minimum_version = ssl.TLSVersion.TLSv1_3
 
     def send(listening: socket.socket) -> None:
-        with server.wrap_socket(listening.accept()[0], server_side=True) as line:
+        with server.wrap_socket(listening.accept()[0], server_side=True) as connection:
             for _ in range(size_bytes // MB):
-                line.sendall(piece)
+                connection.sendall(piece)
 
     with socket.create_server(("127.0.0.1", 0)) as listening, ThreadPoolExecutor(1) as thread:
-        sending, room = thread.submit(send, listening), bytearray(MB)
-        with client.wrap_socket(socket.create_connection(listening.getsockname()), server_hostname="127.0.0.1") as line:
+        sending, buffer = thread.submit(send, listening), bytearray(MB)
+        with client.wrap_socket(
+            socket.create_connection(listening.getsockname()), server_hostname="127.0.0.1"
+        ) as connection:
             began = time.perf_counter()
-            came = _store(line, keys / "file") if is_stored else sum(iter(lambda: line.recv_into(room), 0))
+            received = (
+                _store(connection, keys / "file") if is_stored else sum(iter(lambda: connection.recv_into(buffer), 0))
+            )
         sending.result()
-    return came / (time.perf_counter() - began)
+    return received / (time.perf_counter() - began)
 
 
-def _store(line: socket.socket, path: Path) -> int:
-    """All that comes, each piece written while the next one is read. Returns its bytes."""
+def _store(connection: socket.socket, path: Path) -> int:
+    """Store a stream, writing each chunk while the next is read, and return its size in bytes."""
     with (
         contextlib.closing(GrowingFile(path, "")) as file,
-        line.makefile("rb") as stream,
+        connection.makefile("rb") as stream,
         ThreadPoolExecutor(1) as thread,
     ):
         written = thread.submit(file.write, b"")

@@ -1,4 +1,4 @@
-"""The numbers of rounds: memory of the server, speed of the fold, cost of the journal, length of the demo.
+"""Benchmarks of rounds: server memory, aggregation speed, journal overhead and the demo's duration.
 
 python -m benchmarks.rounds [--quick] [--json] [NAME …]
 """

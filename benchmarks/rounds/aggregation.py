@@ -1,10 +1,10 @@
-"""How fast updates are folded, as a share of what the machine's memory can copy, and in how much memory.
+"""Aggregation speed as a fraction of the machine's memory copy bandwidth, and its peak memory.
 
-Updates are memory-mapped files in the page cache, as they are when a round ends; the folded blocks are looked at and
-not written. A fold of N updates counts N times their bytes; the limit is ``np.copyto`` of as many bytes on as many
-threads. The baseline is what Flower's strategies do with the same updates: mean of records, and median and trimmed
-mean of NumPy on stacked arrays. Fold and copy take turns, and the best of each counts, so that a busy machine
-disturbs both alike.
+Updates are memory-mapped files in the page cache, as at the end of a round; the aggregated blocks are read but not
+written. Aggregating N updates counts as N times their bytes, and the limit is ``np.copyto`` of as many bytes on as
+many threads. The baseline is Flower's aggregation of the same updates: the mean of records, and NumPy's median and
+trimmed mean on stacked arrays. Aggregation and copying are interleaved and the best time of each counts, so that
+machine load affects both equally.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from fl.strategies.fold import usable_threads
 SITES = 8
 TARGETS = {"fedavg": 0.60, "median": 0.10, "trimmed_mean": 0.10}
 FLOWER_ELEMENTS = 2_500_000
-"""Flower's way is timed on a part of the vector: slow, but larger than the processor's cache."""
+"""Flower is slow, so it is timed on this many elements, which still exceed the CPU cache."""
 
 
 def fold_bandwidth_share(quick: bool) -> list[Row]:
-    """Fold bandwidth over copy bandwidth for FedAvg, median and trimmed mean."""
+    """Measure aggregation bandwidth relative to copy bandwidth for FedAvg, median and trimmed mean."""
     size, repetitions = 25_000_000, 3 if quick else 9
     model_P, target_P = np.ones(size, np.float32), np.ones(size, np.float32)
     rows = []
@@ -45,7 +45,7 @@ def fold_bandwidth_share(quick: bool) -> list[Row]:
             copy_s, fold_s = [], []
             for _ in range(repetitions):
                 copy_s.append(_seconds(lambda: _copy(model_P, target_P)))
-                fold_s.append(_seconds(functools.partial(_fold, name, model_P, updates)))
+                fold_s.append(_seconds(functools.partial(_aggregate, name, model_P, updates)))
             copy_rate = 4 * size * SITES / min(copy_s) / 1e9
             share = 4 * size * SITES / min(fold_s) / 1e9 / copy_rate
             flower_share = _flower_rate(name, updates) / copy_rate
@@ -64,7 +64,7 @@ def fold_bandwidth_share(quick: bool) -> list[Row]:
 
 
 def fold_memory_models(quick: bool) -> list[Row]:
-    """Peak memory of a fold, mapped files included, over what was there before, for growing numbers of sites."""
+    """Measure the additional peak memory of aggregation, including mapped files, for growing numbers of sites."""
     size, counts = 25_000_000, (2, 32) if quick else (2, 8, 32, 128)
     peaks: dict[int, float] = {}
     fresh = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), max_tasks_per_child=1)
@@ -79,8 +79,8 @@ def fold_memory_models(quick: bool) -> list[Row]:
         Row(
             "fold_memory_models",
             value,
-            f"models of {4 * size // 10**6} MB, most of {', '.join(map(str, counts))} sites",
-            "one a site, mapped and never given back",
+            f"models of {4 * size // 10**6} MB, maximum over {', '.join(map(str, counts))} sites",
+            "one per site, if mapped and never released",
             "0",
             "≤ 1.5, the largest not with the most sites",
             value <= 1.5 and peaks[max(counts)] <= 1,
@@ -89,18 +89,18 @@ def fold_memory_models(quick: bool) -> list[Row]:
 
 
 def _peak_bytes(name: str, size: int, paths: list[Path], num_sites: int) -> int:
-    """Peak of the resident memory during a fold over what it was just before, in a process of its own."""
+    """Return the increase in peak resident memory during aggregation. Runs in a new process."""
     model_P = np.ones(size, np.float32)
     with _updates(paths, num_sites) as updates:
         idle_bytes = resident_bytes("VmRSS")
-        Path("/proc/self/clear_refs").write_text("5")  # the peak starts from here
-        _fold(name, model_P, updates)
+        Path("/proc/self/clear_refs").write_text("5")  # reset the peak
+        _aggregate(name, model_P, updates)
         return resident_bytes("VmHWM") - idle_bytes
 
 
 @contextlib.contextmanager
 def _files(size: int, count: int) -> Iterator[list[Path]]:
-    """Files of random updates, written a moment ago."""
+    """Yield files of random updates that are still in the page cache."""
     with tempfile.TemporaryDirectory() as folder:
         paths = [Path(folder) / f"{i}.safetensors" for i in range(count)]
         for i, path in enumerate(paths):
@@ -111,7 +111,7 @@ def _files(size: int, count: int) -> Iterator[list[Path]]:
 
 @contextlib.contextmanager
 def _updates(paths: list[Path], num_sites: int) -> Iterator[list[Update]]:
-    """Mapped updates; more sites than files share files, each with a map of its own."""
+    """Yield memory-mapped updates. Sites may share a file, but each has its own mapping."""
     with contextlib.ExitStack() as stack:
         files = [stack.enter_context(ArrayFile(paths[i % len(paths)])) for i in range(num_sites)]
         yield [
@@ -120,7 +120,7 @@ def _updates(paths: list[Path], num_sites: int) -> Iterator[list[Update]]:
         ]
 
 
-def _fold(name: str, model_P: F32, updates: list[Update]) -> None:
+def _aggregate(name: str, model_P: F32, updates: list[Update]) -> None:
     for block in fold(create(name, {}), model_P, updates, {}, round=1):
         assert np.isfinite(block.model[0])
 
@@ -139,18 +139,18 @@ def _copy(source_P: F32, target_P: F32) -> None:
 
 
 def _flower_rate(name: str, updates: list[Update]) -> float:
-    """Gigabytes of updates a second that Flower's own aggregation takes."""
+    """Return the throughput of Flower's aggregation in GB/s."""
     parts = [update.vector_P[:FLOWER_ELEMENTS].copy() for update in updates]
     records = [
         RecordDict({"arrays": ArrayRecord({"w": Array(part)}), "metrics": MetricRecord({"num-examples": 1})})
         for part in parts
     ]
-    ways: dict[str, Callable[[], object]] = {
+    methods: dict[str, Callable[[], object]] = {
         "fedavg": lambda: aggregate_arrayrecords(records, "num-examples"),
         "median": lambda: np.median(np.stack(parts), axis=0),
         "trimmed_mean": lambda: trim_mean(np.stack(parts), 0.2),
     }
-    return len(updates) * parts[0].nbytes / min(_seconds(ways[name]) for _ in range(3)) / 1e9
+    return len(updates) * parts[0].nbytes / min(_seconds(methods[name]) for _ in range(3)) / 1e9
 
 
 def _seconds(work: Callable[[], object]) -> float:

@@ -1,4 +1,4 @@
-"""How long ``make demo`` takes once everything is installed, and how near its model comes to central training."""
+"""Duration of ``make demo`` after installation, and its accuracy compared with centralised training."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from benchmarks.support.report import Row
 
 
 def demo_seconds(quick: bool) -> list[Row]:
-    """The demo as a user runs it; ``--quick`` leaves it out."""
+    """Time the demo as a user runs it. ``--quick`` skips it."""
     if quick:
-        print("left out with --quick: demo_seconds takes too long", file=sys.stderr)
+        print("skipped with --quick: demo_seconds takes too long", file=sys.stderr)
         return []
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as home:
         command = [sys.executable, "-m", "fl.cli", "demo", "--json", "--home", home]
         started = time.monotonic()
         work_s = 0.0
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as demo:
-            # Who ends without being waited for takes its seconds out of the sum, so only what it grows by counts.
+            # A process that exits without being waited for drops out of the sum, so only increases count.
             before_s = 0.0
             while demo.poll() is None:
                 now_s = sum(map(cpu_s, descendants(os.getpid())))

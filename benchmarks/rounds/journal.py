@@ -1,4 +1,4 @@
-"""What the journal costs a round: everything but the fold, as a multiple of writing the same bytes once."""
+"""Journal overhead: a round's time without aggregation, relative to writing the same bytes once."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WRITE_BYTES = 4 << 20
 
 
 class _ReadySites:
-    """Sites whose updates are in memory already, so that nothing but the server's work takes time."""
+    """Fake sites with updates already in memory, so that only the server's work is timed."""
 
     def __init__(self, arrays: dict[str, np.ndarray]) -> None:
         self._arrays = arrays
@@ -47,7 +47,7 @@ class _ReadySites:
 
 
 def journal_overhead(quick: bool) -> list[Row]:
-    """A round of 8 sites and a 100 MB model: round − fold, over the plain write of the same bytes, the best of each."""
+    """Time a round with 8 sites and a 100 MB model, minus aggregation, relative to a plain write."""
     logging.getLogger("fl").setLevel(logging.ERROR)
     model_mb, repeats = (20, 3) if quick else (100, 9)
     layout = Layout(tuple((f"layer-{i}", (model_mb * 250_000 // LAYERS,)) for i in range(LAYERS)))
@@ -57,14 +57,14 @@ def journal_overhead(quick: bool) -> list[Row]:
     for attempt in range(repeats + 1):
         with (
             tempfile.TemporaryDirectory(prefix="fedfleet-bench-", dir=Path.cwd()) as name,
-            _begun(Path(name), layout, arrays) as engine,
+            _initialised_engine(Path(name), layout, arrays) as engine,
         ):
             write_s = _write_once(Path(name), arrays, SITES + 1)
-            overhead_s = _round_without_fold(engine, layout)
-        if attempt:  # the first one waits for the machine to find memory for its page cache
+            overhead_s = _round_without_aggregation(engine, layout)
+        if attempt:  # the first attempt warms up the page cache
             writes.append(write_s)
             overheads.append(overhead_s)
-    # The best of each: a virtual machine that has to ask its host for page cache takes twice as long for either.
+    # Use the best times, because a virtual machine is twice as slow while its host allocates page cache.
     write_s = min(writes)
     ratio = min(overheads) / write_s
     size_mb = (SITES + 1) * model_mb
@@ -97,8 +97,8 @@ def _write_once(home: Path, arrays: dict[str, np.ndarray], files: int) -> float:
 
 
 @contextlib.contextmanager
-def _begun(home: Path, layout: Layout, arrays: dict[str, np.ndarray]) -> Iterator[Engine]:
-    """A run with its initial model, before the first round."""
+def _initialised_engine(home: Path, layout: Layout, arrays: dict[str, np.ndarray]) -> Iterator[Engine]:
+    """Yield an engine that has its initial model and is ready for the first round."""
     write_arrays(home / "model.safetensors", layout, arrays.values())
     config = RunConfig.from_dict(
         {
@@ -114,7 +114,7 @@ def _begun(home: Path, layout: Layout, arrays: dict[str, np.ndarray]) -> Iterato
         yield engine
 
 
-def _round_without_fold(engine: Engine, layout: Layout) -> float:
+def _round_without_aggregation(engine: Engine, layout: Layout) -> float:
     started = time.perf_counter()
     engine._train(1)
     round_s = time.perf_counter() - started

@@ -1,8 +1,8 @@
-"""Peak memory of the server process over its idle: ours and Flower's own loop, on a real SuperLink.
+"""The ServerApp's peak memory above idle, for fedfleet and for Flower's own loop, on a real SuperLink.
 
-The sites are real Fleet connections of Flower's, held by this process and served one after the other, so that 32 of
-them fit on a small machine; they download the model and answer with an update of their own, without training.
-What is measured is the ServerApp process that Flower starts, by itself: its peak resident set, mapped files included.
+The sites are real Fleet API connections that this process serves in turn, so that 32 fit on a small machine. They
+download the model and upload an update without training. The measurement is the peak resident set of the ServerApp
+process alone, including mapped files.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ LAYERS = 10
 
 
 def server_memory_models(quick: bool) -> list[Row]:
-    """Peak over idle in models, for growing numbers of sites."""
+    """Measure peak memory above idle, in model sizes, for growing numbers of sites."""
     model_mb, counts = 100, ((2,) if quick else (2, 8, 32))
     ours = {sites: _measure("ours", sites, model_mb) for sites in counts}
     stock = {sites: _measure("stock", sites, model_mb) for sites in counts if sites <= 8}
@@ -48,7 +48,7 @@ def server_memory_models(quick: bool) -> list[Row]:
         Row(
             "server_memory_models",
             max(ours.values()),
-            f"models of {model_mb} MB, most of {', '.join(map(str, counts))} sites",
+            f"models of {model_mb} MB, maximum over {', '.join(map(str, counts))} sites",
             f"flwr: {baseline} sites",
             "1 (the model itself)",
             "≤ 3, flat",
@@ -56,13 +56,13 @@ def server_memory_models(quick: bool) -> list[Row]:
         )
     ]
     for sites, value in ours.items():
-        theirs = f"flwr: {stock[sites]:.1f}" if sites in stock else "flwr: not run, about 2 models a site"
+        theirs = f"flwr: {stock[sites]:.1f}" if sites in stock else "flwr: not run, about 2 models per site"
         rows.append(Row(f"server_memory_models_{sites}", value, "models", theirs, "1", "≤ 3", value <= 3))
     return rows
 
 
 def _measure(app: str, sites: int, model_mb: int) -> float:
-    """Models of memory that the ServerApp takes over its idle in one round."""
+    """Return the ServerApp's peak memory above idle during one round, in model sizes."""
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
         home = Path(name)
         with _superlink(home) as address, contextlib.ExitStack() as stack:
@@ -139,7 +139,7 @@ def wait_for(address: str) -> None:
 
 
 def _serve(app: str, connections: list[Any], model_mb: int, done: threading.Event) -> None:
-    """Answer each message as a site would that doesn't train."""
+    """Reply to each message without training."""
     while not done.is_set():
         for number, connection in enumerate(connections):
             _, receive, send, _, _, pull_object, push_object, confirm = connection

@@ -1,12 +1,11 @@
-"""The numbers of the simulator: rounds beside Flower's simulation (Ray), pfl-research and bare loops; start; memory.
+"""Benchmarks of the simulator: round time against Flower (Ray), pfl-research and bare loops, start-up and memory.
 
 python -m benchmarks.simulation [--quick] [--json] [NAME …]
 
-Every engine has the same data, model, initial parameters, sites and batch order, and a row counts only if its final
-model is theirs. Each engine is a process of its own, they take turns, and the median round of each counts: Flower's
-take 0.1 s or 0.2, as its polling falls, and the fastest of an engine may be one in hundreds. Flower and pfl-research
-are installed into ``.fedfleet/benchmarks/simulation`` from the package index at the first run; ``--quick`` measures
-them if they are there already.
+Every engine uses the same data, model, initial parameters, sites and batch order, and all final models must agree.
+The engines run in turn, each in its own process. The median round counts, because Flower's rounds take 0.1 or 0.2 s
+depending on its polling, and an engine's fastest round may be an outlier. The first run installs Flower and
+pfl-research into ``.fedfleet/benchmarks/simulation``; ``--quick`` measures them only if they are already there.
 """
 
 from __future__ import annotations
@@ -38,10 +37,10 @@ FOREIGN = ROOT / ".fedfleet" / "benchmarks" / "simulation"
 PACKAGES = ["flwr[simulation]==1.41.*", "pfl==0.6.0"]
 
 ROUNDS = {"w1": (60, 20), "w2": (16, 6), "w3": (4, 3)}
-"""Rounds of a turn, and of a quick one; the first two are left out."""
+"""Rounds per turn, normally and with ``--quick``. The first two are not measured."""
 
 TOLERANCE = 1e-3
-"""How far final models may be apart, as a share of their distance from zero: only the order of sums differs."""
+"""Maximum distance between final models, relative to their L2 norm. Only the order of summation differs."""
 
 TARGETS = {
     ("w1", "flower"): 40.0,
@@ -54,7 +53,7 @@ TARGETS = {
 
 
 def foreign(quick: bool) -> Path | None:
-    """The other engines' Python, made if it isn't there; it borrows torch from this one."""
+    """Return the Python of the other engines' environment, creating it if needed. It shares this one's torch."""
     python = FOREIGN / "bin" / "python"
     ready = FOREIGN / "ready"
     if ready.exists():
@@ -90,7 +89,7 @@ def _engine(engine: str, python: Path, schedule: Path, result: Path, **environme
 
 @functools.cache
 def seconds(name: str, quick: bool) -> dict[str, float]:
-    """The median round of each engine that is there."""
+    """Return the median round time of each available engine."""
     took: dict[str, list[float]] = {}
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as scratch:
         _run([sys.executable, "-m", "benchmarks.simulation.workloads", name, scratch])
@@ -103,7 +102,7 @@ def seconds(name: str, quick: bool) -> dict[str, float]:
 
 
 def _turn(name: str, quick: bool, directory: Path, *, is_first: bool) -> Iterator[tuple[str, list[float]]]:
-    """The seconds of each engine's rounds, one engine after the other; their models are compared."""
+    """Run each engine in turn, check that their models agree, and yield their round times."""
     python, rounds = foreign(quick), ROUNDS[name][quick]
     bare = ["tight", "pool"] if name == "w3" or not quick else ["tight"]
     examples = {DATA: str(directory.parent)}
@@ -114,30 +113,30 @@ def _turn(name: str, quick: bool, directory: Path, *, is_first: bool) -> Iterato
     for engine in ["ours", *bare, *(["flower", "pfl"] if python else [])]:
         result = directory / f"{engine}.pt"
         if engine != "ours":
-            where = python if python and engine in ("flower", "pfl") else Path(sys.executable)
-            _engine(engine, where, directory / "schedule.json", result, **examples)
+            interpreter = python if python and engine in ("flower", "pfl") else Path(sys.executable)
+            _engine(engine, interpreter, directory / "schedule.json", result, **examples)
         found: dict[str, Any] = torch.load(result, weights_only=False)
-        apart = float((found["model"] - ours["model"]).norm() / ours["model"].norm())
-        if not apart < TOLERANCE:
-            raise SystemExit(f"{name}: the model of {engine} is {apart:.2g} from ours")
+        distance = float((found["model"] - ours["model"]).norm() / ours["model"].norm())
+        if not distance < TOLERANCE:
+            raise SystemExit(f"{name}: the model of {engine} differs from fedfleet's by {distance:.2g}")
         yield engine, found["seconds"][min(2, rounds - 1) :]
 
 
 @functools.cache
 def operations_per_s() -> float:
-    """Floating-point operations of large products, on all processors: matrices, or a convolution where that is faster.
+    """Return the machine's FLOP/s on all cores: a large matrix product or a convolution, whichever is faster.
 
-    The two come from different libraries, and one of them may not use the widest registers of a processor.
+    They come from different libraries, and one of them may not use the CPU's widest vector registers.
     """
     size, side, channels = 1024, 64, 128
     one, other = torch.randn(2, size, size)
-    pictures = torch.randn(2, channels, side, side).contiguous(memory_format=torch.channels_last)
+    images = torch.randn(2, channels, side, side).contiguous(memory_format=torch.channels_last)
     weight = torch.randn(channels, channels, 3, 3).contiguous(memory_format=torch.channels_last)
-    kept = torch.get_num_threads()
+    previous_threads = torch.get_num_threads()
     torch.set_num_threads(len(os.sched_getaffinity(0)))
     matrices_s = _fastest_s(lambda: one @ other)
-    convolution_s = _fastest_s(lambda: functional.conv2d(pictures, weight, padding=1))
-    torch.set_num_threads(kept)
+    convolution_s = _fastest_s(lambda: functional.conv2d(images, weight, padding=1))
+    torch.set_num_threads(previous_threads)
     return max(2 * size**3 / matrices_s, 2 * 2 * side**2 * channels**2 * 9 / convolution_s)
 
 
@@ -151,7 +150,7 @@ def _fastest_s(work: Callable[[], object]) -> float:
 
 
 def arithmetic_s(name: str) -> float:
-    """What the products of a round would take at that speed."""
+    """Return the time that a round's FLOPs would take at the machine's peak rate."""
     work, net = WORKLOADS[name], model(name)
     inputs, targets = data(name, 0)
     with FlopCounterMode(display=False) as counter:
@@ -167,30 +166,30 @@ def _rows(name: str, quick: bool) -> Iterator[Row]:
         baseline = limit if other == "limit" else medians.get(other)
         if workload == name and baseline:
             value = baseline / medians["ours"]
-            told = {"flower": "Flower, Ray", "pfl": "pfl-research", "limit": "the best bare loop"}[other]
+            label = {"flower": "Flower, Ray", "pfl": "pfl-research", "limit": "the best bare loop"}[other]
             yield Row(
                 f"{name}_vs_{other}",
                 value,
                 "×",
-                f"{told} {1e3 * baseline:.3g} ms a round, here {1e3 * medians['ours']:.3g}",
-                f"the products alone {1e3 * arithmetic_s(name):.3g} ms, the best bare loop {1e3 * limit:.3g}",
+                f"{label} {1e3 * baseline:.3g} ms per round, here {1e3 * medians['ours']:.3g}",
+                f"the FLOPs alone {1e3 * arithmetic_s(name):.3g} ms, the best bare loop {1e3 * limit:.3g}",
                 f"≥ {target:g}",
                 value >= target,
             )
 
 
 def w1(quick: bool) -> Iterator[Row]:
-    """MLP 64-64-10, 100 sites × 15 examples, 10 a round, batches of 5, 5 epochs."""
+    """MLP 64-64-10, 100 sites × 15 examples, 10 per round, batches of 5, 5 epochs."""
     return _rows("w1", quick)
 
 
 def w2(quick: bool) -> Iterator[Row]:
-    """CNN of 87 k parameters, 28 × 28, 1,000 sites × 50, 50 a round, batches of 10."""
+    """CNN of 87 k parameters, 28 × 28, 1,000 sites × 50, 50 per round, batches of 10."""
     return _rows("w2", quick)
 
 
 def w3(quick: bool) -> Iterator[Row]:
-    """CNN of 1.2 M parameters, 32 × 32 × 3, 100 sites × 500, 10 a round, batches of 50."""
+    """CNN of 1.2 M parameters, 32 × 32 × 3, 100 sites × 500, 10 per round, batches of 50."""
     return _rows("w3", quick)
 
 
@@ -233,7 +232,7 @@ print(json.dumps(min(took)))
 
 
 def empty_client(quick: bool) -> Iterator[Row]:
-    """An unmodified Flower app whose clients do nothing, with a model of 0.1 MB."""
+    """Time an unmodified Flower app whose clients do nothing, with a model of 0.1 MB."""
     rounds = 3 if quick else 10
     started = time.perf_counter()
     done = subprocess.run(
@@ -245,12 +244,12 @@ def empty_client(quick: bool) -> Iterator[Row]:
 
 
 def start(quick: bool) -> Iterator[Row]:
-    """From the command to the opening of the first round of a scenario with digits, the import of torch included."""
+    """Time from the command to the first round of a digits scenario, including the import of torch."""
     from fl.journal import events
     from fl.journal.event_log import read
 
     best, torch_s = math.inf, math.inf
-    # An installed package has its bytecode, as torch has here; this one is to keep its own.
+    # Allow bytecode caching, because an installed package has its bytecode too.
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     for _ in range(2 if quick else 5):
         with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as scratch:
@@ -281,7 +280,7 @@ print(max(resident_bytes("VmHWM") // 1024, resource.getrusage(resource.RUSAGE_CH
 
 
 def peak_mib(tables: dict[str, Any]) -> float:
-    """Peak memory of a simulation, of its largest process."""
+    """Return the peak memory of a simulation's largest process."""
     done = subprocess.run(
         [sys.executable, "-c", PEAK, json.dumps(tables)], cwd=ROOT, capture_output=True, text=True, check=False
     )
@@ -291,7 +290,7 @@ def peak_mib(tables: dict[str, Any]) -> float:
 
 
 def memory_flat(quick: bool) -> Iterator[Row]:
-    """Peak memory with a cohort of 1,000 over that with 10, a model of 1 MB, in the way that the engine chooses."""
+    """Compare peak memory with cohorts of 1,000 and 10, for a 1 MB model and the automatically chosen engine."""
     tables: dict[str, Any] = {
         "task": {"name": "benchmarks.simulation.task:Bench", "parameters": 250_000},
         "run": {"rounds": 1},
@@ -300,7 +299,7 @@ def memory_flat(quick: bool) -> Iterator[Row]:
         "training": {"device": "cpu"},
     }
     large = 200 if quick else 1000
-    native_functions()  # compiled once on a computer, in another process, which would count here
+    native_functions()  # compile now, or the compiler's memory would be measured
     few, many = (peak_mib({**tables, "round": {"cohort": cohort}}) for cohort in (10, large))
     yield Row(
         "memory_flat", many / few, "×", f"cohort 10: {few:.0f} MiB", f"cohort {large}: {many:.0f} MiB", "≤ 1.3",
@@ -309,7 +308,7 @@ def memory_flat(quick: bool) -> Iterator[Row]:
 
 
 def population(quick: bool) -> Iterator[Row]:
-    """Peak memory with a million sites over that with a thousand, cohorts of 100."""
+    """Compare peak memory with a million sites and with a thousand, for cohorts of 100."""
     tables: dict[str, Any] = {
         "task": {"name": "digits", "network": "mlp"},
         "run": {"rounds": 2},

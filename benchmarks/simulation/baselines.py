@@ -1,4 +1,4 @@
-"""Other engines at the simulator's workloads: ``python -m benchmarks.simulation.baselines ENGINE SCHEDULE RESULT``.
+"""Baselines for the simulator's workloads: ``python -m benchmarks.simulation.baselines ENGINE SCHEDULE RESULT``.
 
 ``tight`` is a bare loop in one process, ``pool`` the same in as many processes as there are cores with the model in
 shared memory, ``flower`` is Flower's simulation (Ray), ``pfl`` Apple's pfl-research (under torch.distributed.run).
@@ -51,10 +51,10 @@ def pool(schedule: Schedule) -> tuple[list[float], Tensor]:
     context = processes.get_context("fork")
     todo, done = context.SimpleQueue(), context.SimpleQueue()
     count = len(os.sched_getaffinity(0))
-    crew = [
+    workers = [
         context.Process(target=_pool_worker, args=(schedule.name, current, updates, todo, done)) for _ in range(count)
     ]
-    for worker in crew:
+    for worker in workers:
         worker.start()
     seconds, at = [], time.perf_counter()
     for seed, sites in schedule.rounds:
@@ -64,9 +64,9 @@ def pool(schedule: Schedule) -> tuple[list[float], Tensor]:
             done.get()
         current += updates.mean(0)
         seconds.append(-at + (at := time.perf_counter()))
-    for _ in crew:
+    for _ in workers:
         todo.put(None)
-    for worker in crew:
+    for worker in workers:
         worker.join()
     return seconds, current.clone()
 
@@ -204,5 +204,5 @@ if __name__ == "__main__":
     seconds, vector = globals()[sys.argv[1]](Schedule.read(Path(sys.argv[2])))
     if os.environ.get("RANK", "0") == "0":
         torch.save({"seconds": seconds, "model": vector}, sys.argv[3])
-    if sys.argv[1] == "pfl":  # threads of its process group now and then end the process with SIGABRT at exit
+    if sys.argv[1] == "pfl":  # its process group's threads sometimes abort the process at exit
         os._exit(0)

@@ -24,7 +24,7 @@ from fl.tasks.trainer import parameters
 from simulations import Progress, Scenario, simulate
 
 LONG = 2000
-"""Rounds of the run that is measured; it is left after a few, so that the engine chooses as for a long one."""
+"""Configured rounds. The run is stopped early, but a large number makes the engine optimise for a long run."""
 
 
 class EnoughError(Exception):
@@ -42,7 +42,7 @@ def ours(name: str, rounds: int, directory: Path) -> None:
     at = time.perf_counter()
     seconds: list[float] = []
 
-    def tell(progress: Progress) -> None:
+    def on_progress(progress: Progress) -> None:
         nonlocal at
         seconds.append(-at + (at := time.perf_counter()))
         if progress.round == rounds:
@@ -63,7 +63,7 @@ def ours(name: str, rounds: int, directory: Path) -> None:
         "evaluation": {"sites_every": 0, "centre_every": 0},
     })  # fmt: skip
     with contextlib.suppress(EnoughError):
-        simulate(scenario, directory / "run", progress=tell, search_path=Path.cwd())
+        simulate(scenario, directory / "run", progress=on_progress, search_path=Path.cwd())
     opened = [record.event for record in read(directory / "run") if isinstance(record.event, events.RoundOpened)]
     schedule = Schedule(name, [(it.seed, list(it.cohort)) for it in opened[:rounds]], str(directory / "start.pt"))
     schedule.write(directory / "schedule.json")

@@ -13,7 +13,7 @@ from fl.tasks import Site, Task
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Bench(Task):
-    """A workload by name; ``parameters`` makes a model of that size instead, which hardly computes."""
+    """A named workload or, if ``parameters`` is set, a cheap model of that size."""
 
     workload: str = "w1"
     parameters: int = 0

@@ -22,14 +22,14 @@ from fl import seeding
 
 @dataclasses.dataclass(frozen=True)
 class Workload:
-    """How much of what is trained.
+    """The size of a training workload.
 
     Attributes:
-        sites: In all.
-        cohort: In a round.
-        examples: Of a site.
-        shape: Of an example.
-        rate: Learning rate; so low that rounding errors do not grow from step to step.
+        sites: Number of sites.
+        cohort: Sites per round.
+        examples: Examples per site.
+        shape: Shape of one example.
+        rate: Learning rate, low enough that rounding errors do not grow from step to step.
     """
 
     sites: int
@@ -49,7 +49,7 @@ WORKLOADS = {
 
 
 def model(name: str) -> nn.Module:
-    """MLP 64-64-10, CNN of 87 k and of 1.2 M parameters."""
+    """Build the workload's model: an MLP 64-64-10, or a CNN of 87 k or 1.2 M parameters."""
     if name == "w1":
         return nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     channels, middle, width, hidden = (1, 16, 32 * 7 * 7, 52) if name == "w2" else (3, 32, 64 * 8 * 8, 280)
@@ -68,16 +68,16 @@ def model(name: str) -> nn.Module:
 
 
 DATA = "FEDFLEET_BENCHMARK_DATA"
-"""Environment variable: where ``write_data`` put the examples, so that no engine makes them while its time is taken."""
+"""Environment variable with the directory from ``write_data``, so that generating data is not timed."""
 
 
 def write_data(name: str, directory: Path) -> None:
-    """The examples of all sites as a file."""
+    """Write the examples of all sites to a file."""
     work = WORKLOADS[name]
     inputs = torch.empty(work.sites, work.examples, *work.shape)
     targets = torch.empty(work.sites, work.examples, dtype=torch.int64)
     for site in range(work.sites):
-        inputs[site], targets[site] = made(name, site)
+        inputs[site], targets[site] = generate(name, site)
     torch.save((inputs, targets), directory / f"{name}.pt")
 
 
@@ -90,13 +90,13 @@ def _written(path: Path) -> tuple[Tensor, Tensor]:
 def data(name: str, site: int) -> tuple[Tensor, Tensor]:
     """A site's examples."""
     if DATA not in os.environ:
-        return made(name, site)
+        return generate(name, site)
     inputs, targets = _written(Path(os.environ[DATA]) / f"{name}.pt")
     return inputs[site], targets[site]
 
 
-def made(name: str, site: int) -> tuple[Tensor, Tensor]:
-    """A site's examples: noise around one of ten patterns."""
+def generate(name: str, site: int) -> tuple[Tensor, Tensor]:
+    """Generate a site's examples: noise around one of ten patterns."""
     work = WORKLOADS[name]
     patterns = torch.randn(10, *work.shape, generator=torch.Generator().manual_seed(1))
     own = torch.Generator().manual_seed(1000 + site)
@@ -112,24 +112,24 @@ def order(name: str, seed: int, site: str) -> Tensor:
 
 
 def train(name: str, net: nn.Module, seed: int, site: str) -> None:
-    """What a good client does: a tight loop of plain SGD."""
+    """Train one site with a minimal loop of plain SGD."""
     work = WORKLOADS[name]
     inputs, targets = data(name, int(site.rpartition("-")[2]) - 1)
     optimiser = torch.optim.SGD(net.parameters(), lr=work.rate)
-    for some in order(name, seed, site).split(work.batch):
+    for batch in order(name, seed, site).split(work.batch):
         optimiser.zero_grad()
-        functional.cross_entropy(net(inputs[some]), targets[some]).backward()
+        functional.cross_entropy(net(inputs[batch]), targets[batch]).backward()
         optimiser.step()
 
 
 @dataclasses.dataclass(frozen=True)
 class Schedule:
-    """Who trains when.
+    """The cohorts of a simulated run, for other engines to replay.
 
     Attributes:
-        name: Of the workload.
+        name: Name of the workload.
         rounds: The seed and the sites of each round.
-        start: File of the initial parameters.
+        start: Path of the initial parameters.
     """
 
     name: str
@@ -137,17 +137,17 @@ class Schedule:
     start: str
 
     def write(self, path: Path) -> None:
-        """As a file for the other engines."""
+        """Write the schedule as JSON."""
         path.write_text(json.dumps(dataclasses.asdict(self)))
 
     @classmethod
     def read(cls, path: Path) -> Schedule:
-        """From such a file."""
+        """Read a schedule from JSON."""
         tables: dict[str, Any] = json.loads(path.read_text())
         return cls(tables["name"], [(seed, sites) for seed, sites in tables["rounds"]], tables["start"])
 
     def begin(self) -> nn.Module:
-        """The model with the initial parameters."""
+        """Build the model with the initial parameters."""
         net = model(self.name)
         net.load_state_dict(torch.load(self.start))
         return net

@@ -6,9 +6,9 @@ from pathlib import Path
 
 
 def resident_bytes(key: str) -> int:
-    """What is resident of this process: ``VmRSS`` now, ``VmHWM`` at most so far.
+    """Return this process's resident memory: ``VmRSS`` for the current value, ``VmHWM`` for the peak.
 
-    What getrusage says of a program begins with the memory of the one that started it; this does not.
+    Unlike the peak from getrusage, this does not include the memory of the parent process.
     """
     status = Path("/proc/self/status").read_text()
     return 1024 * int(status.split(f"{key}:")[1].split()[0])

@@ -1,4 +1,4 @@
-"""Memory and processor time of all that a benchmark has started."""
+"""Memory and CPU time of the processes that a benchmark has started."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ CENTRAL = {
     "SuperLink": "flower-superlink",
     "gateway": "server gateway",
     "ServerApp": "flwr-serverapp",
-    "control room": "server.control_room",
+    "control plane": "server.control_room",
 }
 PARTS = CENTRAL | {"link": "edge.link"}
-"""What stands in the command line of each."""
+"""A substring of each process's command line."""
 
 
 def descendants(pid: int) -> Iterator[int]:
-    """The children of a process, and theirs."""
+    """Yield the IDs of a process's descendants."""
     with contextlib.suppress(OSError):
         for path in Path(f"/proc/{pid}/task").glob("*/children"):
             for child in map(int, path.read_text().split()):
@@ -28,13 +28,13 @@ def descendants(pid: int) -> Iterator[int]:
 
 
 class Watch:
-    """The most that was seen at any ``look``."""
+    """Tracks the peak memory of descendant processes, sampled by ``look``."""
 
     def __init__(self) -> None:
         self.peak_mib = Counter[str]()
-        """By part: resident memory with mapped files, as the kernel remembers its peak."""
+        """Peak resident memory per part, including mapped files, as recorded by the kernel."""
         self.all_mib = 0
-        """Of all processes at once, without files; what forks share counts in each."""
+        """Peak anonymous memory of all processes together; pages shared by forks count once per process."""
 
     def look(self) -> None:
         all_mib = 0
@@ -50,7 +50,7 @@ class Watch:
 
 
 def cpu_s(pid: int) -> float:
-    """Seconds of cores that a process has used, with the children that it has waited for; 0 if it is gone."""
+    """Return the CPU seconds of a process and its reaped children, or 0 if it has exited."""
     with contextlib.suppress(OSError):
         ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]
         return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")

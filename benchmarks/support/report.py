@@ -1,4 +1,4 @@
-"""What every benchmark prints: one row a measurement, beside its baseline, its limit and its target."""
+"""The benchmarks' command line and output: one row per measurement, with its baseline, limit and target."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable
 class Row:
     """One measurement.
 
-    ``baseline`` is the same work done by something else, ``limit`` what the machine allows, both measured in the same
-    run; ``target`` is in words; ``met`` says whether ``value`` meets it.
+    ``baseline`` is the same work done by other software and ``limit`` the machine's bound, both measured in the same
+    run. ``target`` is a description, and ``met`` is whether ``value`` meets it.
     """
 
     row: str
@@ -31,7 +31,7 @@ def main(description: str, measurements: Iterable[Callable[[bool], Iterable[Row]
     by_name = {measure.__name__: measure for measure in measurements}
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"which of: {', '.join(by_name)}")
-    parser.add_argument("--quick", action="store_true", help="smaller sizes, within a minute; not for quoting")
+    parser.add_argument("--quick", action="store_true", help="use smaller sizes; do not quote the results")
     parser.add_argument("--json", action="store_true", help="print a list of objects")
     options = parser.parse_args()
     unknown = set(options.names) - set(by_name)
@@ -48,7 +48,7 @@ def main(description: str, measurements: Iterable[Callable[[bool], Iterable[Row]
 
 
 def print_table(rows: list[Row]) -> None:
-    """Rows as a Markdown table."""
+    """Print the rows as a Markdown table."""
     columns = [field.name for field in dataclasses.fields(Row)]
     cells = [columns, *([_cell(getattr(row, column)) for column in columns] for row in rows)]
     widths = [max(len(line[i]) for line in cells) for i in range(len(columns))]

@@ -1,4 +1,4 @@
-"""Digits by Flower's own FedAvg: the same model, data and steps as the run file of the benchmark, with its times."""
+"""Baseline for ``round_ratio``: times rounds of Flower's FedAvg with the run file's model, data and training."""
 
 import itertools
 import json
@@ -48,8 +48,8 @@ def on_train(message: Message, context: Context) -> Message:
 
 @client.evaluate()
 def on_evaluate(message: Message, context: Context) -> Message:
-    measured = task()
-    result = evaluate(measured, model_of(message), measured.evaluation_data(site_of(context)), TrainingConfig())
+    digits = task()
+    result = evaluate(digits, model_of(message), digits.evaluation_data(site_of(context)), TrainingConfig())
     return reply(message, {**result.metrics, "num-examples": result.num_examples})
 
 
@@ -61,9 +61,9 @@ def main(grid: Grid, context: Context) -> None:
     strategy = FedAvg(fraction_train=1.0, fraction_evaluate=1.0, **counts)
     model = ArrayRecord({name: Array(array) for name, array in initial_arrays(task(), 1).items()})
 
-    def note(round: int, arrays: ArrayRecord) -> None:
+    def record_time(round: int, arrays: ArrayRecord) -> None:
         times.append(time.monotonic())
 
-    strategy.start(grid, model, num_rounds=rounds, evaluate_fn=note)
-    passed = [after - before for before, after in itertools.pairwise(times)]
-    Path(str(context.run_config["out"])).write_text(json.dumps(passed))
+    strategy.start(grid, model, num_rounds=rounds, evaluate_fn=record_time)
+    durations_s = [after - before for before, after in itertools.pairwise(times)]
+    Path(str(context.run_config["out"])).write_text(json.dumps(durations_s))

@@ -1,4 +1,4 @@
-"""The train phase of a large model, by turns with files beside messages and with arrays inside them."""
+"""ServerApp for ``exchange_ratio``: times training phases, alternating file transfers and arrays inside messages."""
 
 import contextlib
 import json
@@ -34,26 +34,26 @@ def main(grid: Grid, context: Context) -> None:
         spool(path, reply.arrays, None)
     found = {"bytes": path.stat().st_size, "files": [], "messages": []}
     for number in range(2 * int(config["phases"]) + 1):
-        way = "files" if number % 2 or not number else "messages"
-        with ArrayFile(path) as before:  # another one each time, or sites would have it already
+        transfer = "files" if number % 2 or not number else "messages"
+        with ArrayFile(path) as before:  # a new model each time, to bypass the sites' cache
             path = path.with_name(f"model-{number}.safetensors")
             digests[path] = write_arrays(path, before.layout, [before.vector_P * 0.99])
-        sites._shelf.takers = takers if way == "files" else lambda nodes: ()
+        sites._shelf.takers = takers if transfer == "files" else lambda nodes: ()
         cpu, began = _cpu_s(home), time.monotonic()
         with ArrayFile(path) as model:
             sites.ask(names, Request(phase="train", round=number + 1, attempt=1, seed=number, cohort=len(names)), model)
             for reply in _replies(sites, len(names)):
-                there = out.with_name(f"{reply.site}.safetensors")
+                update_path = out.with_name(f"{reply.site}.safetensors")
                 if isinstance(reply.arrays, FileArrays):
-                    reply.arrays.move_to(there)
+                    reply.arrays.move_to(update_path)
                     found["task_bytes"] = reply.report["peak_memory_bytes"]
                 else:
-                    spool(there, reply.arrays, Layout.of(reply.arrays), algorithm="crc32")
+                    spool(update_path, reply.arrays, Layout.of(reply.arrays), algorithm="crc32")
         took_s, after = time.monotonic() - began, _cpu_s(home)
-        for site in names:  # as a run does when the round is committed
+        for site in names:  # as a run does after committing a round
             out.with_name(f"{site}.safetensors").unlink()
-        if number:  # the first one starts processes
-            found[way].append({"s": took_s, **{name: after[name] - cpu[name] for name in after}})
+        if number:  # the first phase is a warm-up
+            found[transfer].append({"s": took_s, **{name: after[name] - cpu[name] for name in after}})
     out.with_suffix(".part").write_text(json.dumps(found))
     out.with_suffix(".part").rename(out)
 
@@ -67,7 +67,7 @@ def _replies(sites: GridSites, number: int):
 
 
 def _cpu_s(home: str) -> dict[str, float]:
-    """Processor seconds of all processes of a federation so far, of its gateway, and of SuperLink."""
+    """Return the CPU seconds used so far by the whole federation, its gateway and SuperLink."""
     found = {"cpu_s": 0.0, "gateway_cpu_s": 0.0, "superlink_cpu_s": 0.0}
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):

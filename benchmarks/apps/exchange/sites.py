@@ -1,3 +1,3 @@
-"""What the sites run; apart from the ServerApp, whose imports no task of a run file has in its memory."""
+"""The ClientApp, in its own module so that the ServerApp's imports do not count towards a task's memory."""
 
 from fl.flower.client_app import app as app

@@ -1,6 +1,6 @@
 """The exchange of ``../sizes`` in the simulator of NVIDIA FLARE 2.9: ``exchange.py job DIRECTORY BYTES``.
 
-The sites' first answer has the model's size. Each notes when the two models after that came.
+The sites' first reply sets the model's size. Each site records when it receives the next two models.
 """
 
 import sys

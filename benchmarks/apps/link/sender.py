@@ -1,4 +1,4 @@
-"""Sends a model to every node each time a file says so, and leaves the replies where they are."""
+"""Sends a model to every node whenever a trigger file appears, without pulling the replies."""
 
 import time
 from pathlib import Path
@@ -19,7 +19,7 @@ LAYERS = 10
 def main(grid: Grid, context: Context) -> None:
     out, sites = Path(str(context.run_config["out"])), int(context.run_config["sites"])
     size = int(context.run_config["model-mb"]) * 250_000 // LAYERS
-    line = GatewayLine.from_environment(grid.run.run_id)
+    gateway = GatewayLine.from_environment(grid.run.run_id)
     for number in range(int(context.run_config["rounds"])):
         while not (out / f"go-{number}").exists():
             time.sleep(0.1)
@@ -28,6 +28,6 @@ def main(grid: Grid, context: Context) -> None:
         values = np.random.default_rng(number).standard_normal((LAYERS, size), dtype=np.float32)
         model = ArrayRecord({f"layer-{i}": Array(values[i]) for i in range(LAYERS)})
         grid.push_messages([Message(RecordDict({"arrays": model}), node, "query") for node in nodes])
-        line.mail(nodes)
+        gateway.mail(nodes)
     while not (out / "end").exists():
         time.sleep(0.1)

@@ -1,4 +1,4 @@
-"""The project's ServerApp, with its peak memory over its idle."""
+"""fedfleet's ServerApp, instrumented to record its idle and peak memory."""
 
 import json
 from pathlib import Path
@@ -20,7 +20,7 @@ def resident_bytes(key: str) -> int:
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    Path("/proc/self/clear_refs").write_text("5")  # the peak starts from here
+    Path("/proc/self/clear_refs").write_text("5")  # reset the peak
     idle = resident_bytes("VmRSS")
     run(grid, context)
     peak = resident_bytes("VmHWM")

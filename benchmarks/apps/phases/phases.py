@@ -1,4 +1,4 @@
-"""Phases without work: one message out to every node, one answer back. ``how`` is Flower's own loop, or ours."""
+"""Times empty phases: one message to every node and one reply each. ``how`` selects Flower's loop or fedfleet's."""
 
 import json
 import time
@@ -26,7 +26,7 @@ def main(grid: Grid, context: Context) -> None:
     if config["how"] == "ours":
         from fl.flower.mail import GatewayLine
 
-        line = GatewayLine.from_environment(grid.run.run_id)
+        gateway = GatewayLine.from_environment(grid.run.run_id)
 
     def phase(number: int) -> float:
         messages = [Message(RecordDict({"ask": ConfigRecord({"phase": number})}), node, "query") for node in nodes]
@@ -35,13 +35,13 @@ def main(grid: Grid, context: Context) -> None:
             replies = list(grid.send_and_receive(messages, timeout=300))
         else:
             waiting, replies = set(grid.push_messages(messages)), []
-            line.mail(nodes)
+            gateway.mail(nodes)
             while waiting and time.monotonic() - began < 300:
-                came = list(grid.pull_messages(list(waiting)))
-                replies += came
-                waiting -= {reply.metadata.reply_to_message_id for reply in came}
+                received = list(grid.pull_messages(list(waiting)))
+                replies += received
+                waiting -= {reply.metadata.reply_to_message_id for reply in received}
                 if waiting:
-                    line.wait(0.5)
+                    gateway.wait(0.5)
         assert len(replies) == sites
         assert not any(reply.has_error() for reply in replies)
         return time.monotonic() - began

@@ -1,4 +1,4 @@
-"""A site that reads the model and answers with as many numbers, a tensor at a time: no site here could train 5 GB."""
+"""A site that reads the model and returns an update of the same size, tensor by tensor, without training."""
 
 import numpy as np
 from flwr.app import Context, Message
@@ -23,8 +23,8 @@ def handle(message: Message, context: Context) -> Message:
     if job.request.phase == "initialise":
         arrays = LazyArrays(layout, lambda name: np.ones(size, np.float32))
     elif job.request.phase == "train":
-        model, mine = files.model_beside(), np.float32(context.node_config["partition-id"])
-        arrays = LazyArrays(layout, lambda name: model[name] + mine)
+        model, offset = files.model_beside(), np.float32(context.node_config["partition-id"])
+        arrays = LazyArrays(layout, lambda name: model[name] + offset)
     reply = Reply(site="", request=job.request, num_examples=1, metrics={"loss": 0.0}, arrays=arrays)
     digest, kind = files.leave(reply)
     answer = Message(records.encode_reply(reply, kind, brief=True), reply_to=message)

@@ -1,4 +1,4 @@
-"""Flower's own FedAvg, with its peak memory over its idle."""
+"""Flower's FedAvg, instrumented to record its idle and peak memory."""
 
 import json
 from pathlib import Path
@@ -21,7 +21,7 @@ def resident_bytes(key: str) -> int:
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    Path("/proc/self/clear_refs").write_text("5")  # the peak starts from here
+    Path("/proc/self/clear_refs").write_text("5")  # reset the peak
     idle = resident_bytes("VmRSS")
     sites = int(context.run_config["sites"])
     size = int(context.run_config["model-mb"]) * 250_000 // LAYERS
