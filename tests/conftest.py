@@ -9,12 +9,12 @@ from hypothesis import settings
 
 from tests.support import selection
 
-# A loaded machine is slow, not wrong; a failing example prints how to run it again.
+# No deadlines, because a loaded machine is slow. A failing example prints how to reproduce it.
 settings.register_profile("fedfleet", deadline=None, max_examples=40, derandomize=True, print_blob=True)
 settings.register_profile("random", settings.get_profile("fedfleet"), max_examples=100, derandomize=False)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "fedfleet"))
 
-# Begun in the background of a script, this process ignores Ctrl-C, and so would every process that a test starts.
+# A background job of a script ignores SIGINT, and every process that a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -22,7 +22,7 @@ MEMORY, ROOM_BYTES = "/dev/shm", 8 * 1024**3
 
 
 def is_roomy(path):
-    """Whether a file system is there, has room, and runs programs."""
+    """Whether a file system exists, has free space, and allows execution."""
     try:
         found = os.statvfs(path)
     except OSError:
@@ -30,7 +30,7 @@ def is_roomy(path):
     return found.f_bavail * found.f_frsize >= ROOM_BYTES and not found.f_flag & os.ST_NOEXEC
 
 
-# Stores and journals wait for the disk at each step; what a test writes need not outlast a power cut.
+# Stores and journals call fsync at each step, but test files need not survive a power cut.
 if is_roomy(MEMORY):
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", MEMORY)
 
@@ -38,7 +38,7 @@ PROCESS = os.getpid()
 
 
 def end_what_was_started(number, frame):
-    """What Ctrl-C does, so that hosts and servers end with the tests; a fork of this process just ends."""
+    """Act like Ctrl-C, so that hosts and servers stop with the tests. A forked child just exits."""
     if os.getpid() == PROCESS:
         raise KeyboardInterrupt
     signal.signal(number, signal.SIG_DFL)
@@ -85,7 +85,7 @@ def pytest_collection_modifyitems(config, items):
     result = yield
     if turn := os.environ.get("FEDFLEET_TURN"):
         deferred = set()
-        for is_cluster in (False, True):  # cluster tests take so long that whole tests take turns
+        for is_cluster in (False, True):  # cluster tests are so slow that whole tests rotate
             cases = [
                 (item.nodeid, has_marker(item, "variant") and not has_marker(item, "guarantee"))
                 for item in collected

@@ -1,5 +1,5 @@
-"""What people type comes back equal from every language that it is written into: no text ends its quotes, begins a
-line or becomes a number there. Names at MLflow and directories of an export: ``simulations/report``.
+"""User input survives a round trip through every format that it is written to: no string can escape its quotes, start
+a new line or become a number. MLflow names and export directories are tested in ``simulations/report``.
 """
 
 import csv
@@ -54,7 +54,7 @@ FILE = st.text(st.characters(exclude_characters="/\0", exclude_categories=["Cs"]
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    """A fleet's bundle, a chart that answers with its values, and room for files."""
+    """A fleet's bundle, a chart that echoes its values, and a directory for files."""
     found = tmp_path_factory.mktemp("borders")
     made.bundle.build(made.bundle_source(found / "source"), found / "bundle")
     (found / "chart" / "templates").mkdir(parents=True)
@@ -158,7 +158,7 @@ def test_tensorboard_reads_the_names_of_metrics(tmp_path_factory, names):
 
 @pytest.fixture(scope="module")
 def room(tmp_path_factory):
-    """A control room with a run."""
+    """A control plane with a run."""
     found = rooms.open_room(tmp_path_factory.mktemp("room"))
     rooms.fill(found.store, tmp_path_factory.mktemp("models"))
     yield found
@@ -169,7 +169,7 @@ def room(tmp_path_factory):
 @given(TEXT)
 @example("one\nERROR two")
 @example("\x1b[2Jgone")
-def test_whatever_is_said_is_one_line_of_the_log(text):
+def test_any_message_is_one_line_of_the_log(text):
     lines = []
     CombinedLog(lines.append, as_json=True).say(text, level="warning")
     CombinedLog(lines.append, as_json=False).say(text, level="warning")

@@ -1,4 +1,4 @@
-"""What ``make install`` tells uv of pip's settings."""
+"""``make install`` passes pip's index settings to uv."""
 
 import runpy
 from pathlib import Path

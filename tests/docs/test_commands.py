@@ -1,4 +1,4 @@
-"""Commands that the documentation shows, and that the code names, can be typed."""
+"""Every command that the documentation or the code mentions exists and parses."""
 
 import re
 import shlex
@@ -15,7 +15,7 @@ NAMED = re.compile(r"\bfl ([a-z][a-z-]*(?: [a-z][a-z-]*){0,2})([^\"'`\n,;.)]*)")
 
 
 def parse(line):
-    """Have the commands' own parser read a line, which refuses a word too many or too few, or of another type."""
+    """Parse a line with the real CLI parser, which rejects missing, extra and mistyped arguments."""
     words, command, context = shlex.split(line, comments=True)[1:], KNOWN[""], None
     while True:
         context = command.make_context(command.name, words, parent=context)
@@ -26,7 +26,7 @@ def parse(line):
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_every_command_that_a_page_runs_is_understood(page):
+def test_every_command_in_a_code_block_parses(page):
     wrong = []
     for line in pages.typed(page):
         try:
@@ -54,7 +54,7 @@ def test_every_command_that_the_code_names_exists():
     seen, wrong = 0, []
     for path in SOURCES:
         for name, rest in NAMED.findall(path.read_text(encoding="utf-8")):
-            while name and name not in KNOWN:  # the words behind a command are a sentence's
+            while name and name not in KNOWN:  # drop trailing words that belong to the sentence
                 name = name.rpartition(" ")[0]
             if name:
                 seen += 1

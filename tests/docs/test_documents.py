@@ -1,4 +1,4 @@
-"""Links lead somewhere, and every page and example can be found."""
+"""Links resolve, and every page and example is listed in an index."""
 
 import re
 
@@ -8,7 +8,7 @@ from tests.support import pages
 
 
 @pytest.mark.parametrize("page", pages.pages())
-def test_every_link_leads_somewhere(page):
+def test_every_link_resolves(page):
     dead = []
     for target, anchor in pages.links(page):
         path = (pages.ROOT / page).parent / target if target else pages.ROOT / page
@@ -31,11 +31,11 @@ def test_every_example_has_a_page_and_a_row_in_the_readme():
 
 
 @pytest.mark.parametrize("page", pages.pages())
-def test_no_path_of_somebodys_machine_is_in_a_page(page):
+def test_no_page_contains_a_local_path(page):
     assert re.findall(r"/(?:tmp|work|root)/\S*", pages.read(page)) == []
 
 
-def test_every_figure_names_a_benchmark_that_there_is():
+def test_every_performance_figure_names_an_existing_benchmark():
     page, missing = pages.read("docs/reference/performance.md"), []
     for section in page.split("\n## ")[1:]:
         command = pages.ROOT / "benchmarks" / re.search(r"benchmarks.([a-z_]+)", section)[1]

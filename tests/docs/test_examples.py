@@ -21,8 +21,8 @@ REACHED = {
     "rare_class": (3, 0.6),
     "tabular": (3, 0.8),
 }
-"""Accuracy after so many rounds, fewer than the examples ask for, because this is the fast suite; it is that at the
-centre, or at the sites if there is no data there. Chance is 0.1, 0.1, 0.33, 0.61, 0.5 and 0.63."""
+"""Rounds and minimum accuracy for each example, with fewer rounds than its run file to save time. Accuracy is measured
+at the centre, or at the sites if the centre has no data. Chance is 0.1, 0.1, 0.33, 0.61, 0.5 and 0.63."""
 
 
 def test_every_example_is_run():
@@ -47,6 +47,6 @@ def test_an_example_learns(name, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("example", "names"), [("patients", ["patients.csv"]), ("tabular", ["held_out.csv", "tumours.csv"])]
 )
-def test_the_tables_of_an_example_are_what_its_script_writes(tmp_path, example, names):
+def test_example_tables_match_the_output_of_their_script(tmp_path, example, names):
     runpy.run_path(str(EXAMPLES / example / "make_table.py"))["main"](tmp_path)
     assert filecmp.cmpfiles(EXAMPLES / example, tmp_path, names, shallow=False) == (names, [], [])

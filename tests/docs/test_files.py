@@ -1,7 +1,7 @@
-"""TOML and YAML in the documentation is read by the code that reads such a file.
+"""Load each TOML and YAML block of the documentation with the code that reads that kind of file.
 
-A block says after its language which file it is of, as in ```` ```toml server.toml ````; GitHub doesn't show that. One
-with ``[task]`` is a run file or a scenario, and needs no name.
+A block names its file after the language, as in ```` ```toml server.toml ````; GitHub does not display the name. A
+block with ``[task]`` is a run file or a scenario and needs no name.
 """
 
 import json
@@ -72,7 +72,7 @@ READERS = {
     "pyproject.toml": lambda table: None,
     "prometheus.yml": lambda table: None,
 }
-"""What reads each file; those of other programs are only parsed."""
+"""The loader for each file name. Files of other programs are only parsed."""
 
 
 def files():
@@ -85,10 +85,10 @@ def files():
 
 
 @pytest.mark.parametrize(("name", "text"), [*files()])
-def test_each_file_in_the_documentation_is_one(name, text, tmp_path):
+def test_each_documented_configuration_file_loads(name, text, tmp_path):
     if name == "sites.yaml":
         (tmp_path / name).write_text(text)
         assert read_fleet(tmp_path / name)
         return
-    assert name in READERS, f"say after the language which file this is of: {', '.join(READERS)}"
+    assert name in READERS, f"name the file after the block's language: {', '.join(READERS)}"
     READERS[name](yaml.safe_load(text) if name.endswith(("yaml", "yml")) else tomllib.loads(text))

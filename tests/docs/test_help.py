@@ -24,8 +24,8 @@ def test_every_argument_has_a_help(argument):
     assert argument.help
 
 
-def test_the_list_of_commands_imports_nothing_that_only_draws():
+def test_the_command_list_imports_no_heavy_module():
     program = "import sys; from fl import cli; cli.run(['--help']); print(*sys.modules)"
-    said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60).stdout
-    assert "compare it\n           with central training." in said
-    assert not {"typer.rich_utils", "markdown_it", "numpy"} & set(said.split())
+    output = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60).stdout
+    assert "Run a demo of federated versus centralised training." in output
+    assert not {"typer.rich_utils", "markdown_it", "numpy"} & set(output.split())

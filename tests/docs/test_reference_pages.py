@@ -1,4 +1,4 @@
-"""The reference says what the code says."""
+"""The reference pages match the code."""
 
 import dataclasses
 import re
@@ -28,7 +28,7 @@ def test_a_change_of_the_code_makes_a_page_stale(monkeypatch):
 @pytest.mark.variant
 def test_an_event_field_without_a_meaning_is_refused(monkeypatch):
     monkeypatch.delitem(make_reference.FIELDS, "site")
-    with pytest.raises(ValueError, match="what these are: site"):
+    with pytest.raises(ValueError, match=r"describe these in FIELDS of .*: site"):
         make_reference.stale()
 
 
@@ -50,8 +50,8 @@ def test_every_code_of_a_failed_reply_is_documented():
         for folder in ("aggregation", "flower", "journal", "worker", "workflows")
         for path in (pages.ROOT / "fl" / folder).glob("*.py")
     ]
-    said = re.compile(r'(?:UnusableError\(|code=)"(\w+)"')
-    codes = {code for source in sources for code in said.findall(source)} | set(FAILURES.values())
+    code_pattern = re.compile(r'(?:UnusableError\(|code=)"(\w+)"')
+    codes = {code for source in sources for code in code_pattern.findall(source)} | set(FAILURES.values())
     assert "not_finite" in codes
     page = pages.read("docs/reference/journal.md")
     assert [code for code in sorted(codes) if f"`{code}`" not in page] == []

@@ -1,4 +1,4 @@
-"""The documentation's commands work from an installed package, as shown. See ``tests/support/sessions.py``."""
+"""The documentation's commands work as shown, from an installed package. See ``tests/support/sessions.py``."""
 
 import http.server
 import importlib.util
@@ -37,6 +37,7 @@ WATCHED = ["docs/how-to/notifications.md", "docs/how-to/monitor-with-prometheus.
 BUNDLES = ["docs/how-to/air-gap-bundle.md", "docs/tutorials/roll-out-a-fleet.md"]
 CHARTS = ["docs/how-to/install-a-site-on-kubernetes.md", "docs/how-to/install-the-centre-on-kubernetes.md"]
 TEXT = "docs/tutorials/fine-tune-a-language-model.md"
+QUICKSTART = "docs/quickstart.md"
 
 PATIENTS = """\
 Sepsis, ward 7;;;;;;
@@ -52,7 +53,7 @@ patient_id;age;crp;ward;admitted;ventilated;sepsis
 
 @pytest.fixture
 def session(request, tmp_path, tmp_path_factory, monkeypatch):
-    """A directory to type in, with addresses for the centre of the pages; tests that take long install the package."""
+    """A working directory with free ports for the documented centre. Slow tests use the installed package."""
     gateway, control, api = (f"127.0.0.1:{ports.free_port()}" for _ in range(3))
     takes_long = {"slow", "federation"} & {mark.name for mark in request.node.iter_markers()}
     programs = installed(tmp_path_factory.getbasetemp()) if takes_long else None
@@ -74,7 +75,7 @@ def helm(session, monkeypatch):
 
 
 def listen_here(session, more=""):
-    """Have the centre listen where the session's commands look for it."""
+    """Configure the centre to listen on the session's ports."""
     gateway, control = (session.names[f"fl.example.org:{port}"] for port in (8443, 8444))
     file = session.directory / ".fedfleet/server/server.toml"
     tables = f'[gateway]\nlisten = ["{gateway}"]\n[control]\nlisten = "{control}"\n'
@@ -90,9 +91,18 @@ def test_words_are_compared_and_figures_are_not():
     assert compared("…\nkey 12ab-34cd of …\n", "a\nb\nkey 99ff-0000 of berlin\n") == {"12ab-34cd": "99ff-0000"}
 
 
-def test_every_page_with_a_command_is_typed():
-    typed = {*CENTRE, *FEDERATION, *REPORTS, *ALONE, *QUESTIONS, *WATCHED, *BUNDLES, RARE, TABLES, TEXT}
+def test_every_page_with_a_command_is_tested():
+    typed = {*CENTRE, *FEDERATION, *REPORTS, *ALONE, *QUESTIONS, *WATCHED, *BUNDLES, RARE, TABLES, TEXT, QUICKSTART}
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
+
+
+@pytest.mark.variant
+def test_the_quickstart_simulates_a_run_and_writes_its_report(session):
+    (run_file,) = pages.fences(QUICKSTART, "toml")
+    (session.directory / "quickstart.toml").write_text(run_file)
+    session.follow(QUICKSTART)
+    assert (session.directory / "runs/quickstart/report.html").is_file()
+    assert (session.directory / "runs/quickstart/rounds/0003/model.safetensors").is_file()
 
 
 @also_installed
@@ -143,7 +153,7 @@ def test_a_policy_allows_what_the_page_says(session, where):
 
 @pytest.mark.variant
 @also_installed
-def test_runs_are_drawn_as_the_pages_say(session, where):
+def test_reports_are_written_as_the_pages_say(session, where):
     for directory, seed in {"digits": 1, "sweep/one": 1, "sweep/two": 2}.items():
         tables = {"task": {"name": "digits", "network": "mlp"}, "run": {"name": "digits", "rounds": 1, "seed": seed}}
         simulate(RunConfig.from_dict(tables), session.directory / "runs" / directory, sites=3)
@@ -154,7 +164,7 @@ def test_runs_are_drawn_as_the_pages_say(session, where):
 @pytest.mark.federation
 @pytest.mark.timeout(600)
 def test_a_centre_does_what_its_pages_say(session):
-    """A site joins, is given a run, and is revoked; it is not started, as on the page."""
+    """A site joins, a run is submitted, and the site is revoked. As on the page, the site is never started."""
     enrol, run = CENTRE
 
     def start():
@@ -168,7 +178,7 @@ def test_a_centre_does_what_its_pages_say(session):
     session.follow(
         enrol,
         before={"fl site add berlin --out berlin.token": start, "fl site list": work},
-        waiting={"fl site join @berlin.token": "an operator has to approve"},
+        waiting={"fl site join @berlin.token": "waiting for an operator's approval"},
     )
 
 
@@ -200,7 +210,7 @@ def test_strategies_compare_as_the_page_says(session):
 
 @pytest.mark.federation
 @pytest.mark.timeout(900)
-def test_tables_are_learned_from_asked_about_and_their_model_judged_as_the_pages_say(session):
+def test_tabular_training_analytics_and_the_model_registry_work_as_the_pages_say(session):
     write_ward(session)
     session.copy("tabular")
     session.follow(TABLES)
@@ -217,7 +227,7 @@ def test_tables_are_learned_from_asked_about_and_their_model_judged_as_the_pages
 
 @pytest.fixture
 def collector():
-    """An address that traces may be sent to."""
+    """The address of a stub trace collector."""
     with http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler) as server:
         threading.Thread(target=server.serve_forever).start()
         yield f"127.0.0.1:{server.server_port}"
@@ -226,15 +236,15 @@ def collector():
 
 @pytest.mark.federation
 @pytest.mark.timeout(600)
-def test_a_centre_is_watched_signed_in_to_and_joined_as_the_pages_say(postgres, collector, session, monkeypatch):
+def test_monitoring_sign_in_and_enrolment_work_as_the_pages_say(postgres, collector, session, monkeypatch):
     monkeypatch.setenv("FEDFLEET_STORE_URL", postgres.database())
     session.names |= {"127.0.0.1:4318": collector, "authorities.pem": ".fedfleet/server/control/authorities.pem"}
     session.prepare(f"fl server init --address {session.places['fl.example.org:8443']} --roster-key-here")
     listen_here(session, pages.fences(WATCHED[1], "toml")[0].replace("/etc/fedfleet", session.names["/etc/fedfleet"]))
     for page in WATCHED:
         session.follow(page)
-    session.beside[-1].until("the control room is at")
-    session.follow("docs/how-to/authentication.md", without=["fl audit list"])  # the page has that of a centre at rest
+    session.beside[-1].until("the control plane is at")
+    session.follow("docs/how-to/authentication.md", without=["fl audit list"])  # the page shows an idle centre's log
     session.follow(CENTRE[1], without=["fl server up", "fl site", "fl run", "fl server backup", "fl server restore"])
 
     def approve():
@@ -257,7 +267,7 @@ def test_a_centre_is_watched_signed_in_to_and_joined_as_the_pages_say(postgres, 
 
 @pytest.mark.slow
 def test_a_bundle_is_built_as_the_pages_say(session, helm):
-    """Chart and signature are real; what is downloaded for hosts is any file."""
+    """The chart and the signature are real; the downloads for hosts are placeholder files."""
     files = made.bundle_source(session.directory / "files").parent
     shutil.copy(files / "fl-site.tar", files / "k3s-airgap-images-amd64.tar.zst")
     (session.directory / "bundle.yaml").write_text(pages.fences(BUNDLES[0], "yaml")[0])
@@ -268,7 +278,7 @@ def test_a_bundle_is_built_as_the_pages_say(session, helm):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", CHARTS)
-def test_helm_renders_what_a_page_has_it_install(session, helm, page):
+def test_helm_renders_the_documented_install_command(session, helm, page):
     line = " && ".join(command for command, _ in steps(page) if command.startswith(("chart=", "helm upgrade")))
     for shown, here in {"upgrade --install": "template", "64-hexadecimal-digits": "ab" * 32, "…": "ab" * 32}.items():
         line = line.replace(shown, here)

@@ -1,4 +1,4 @@
-"""The tutorial of simulations: its sweep is that of its table, and its Python runs."""
+"""The simulation tutorial: its sweep matches its table, and its Python code runs."""
 
 import re
 import tomllib

@@ -1,4 +1,4 @@
-"""APIs beside a control room, over one home and one PostgreSQL: any answers, and each tells what happens at others."""
+"""API replicas share the control plane's state directory and PostgreSQL, and publish each other's events."""
 
 import contextlib
 import signal
@@ -40,7 +40,7 @@ def room(tmp_path_factory, postgres):
 
 
 class Api:
-    """An API beside a room."""
+    """An API replica process."""
 
     def __init__(self, room, folder, token):
         address = f"127.0.0.1:{ports.free_port()}"
@@ -82,14 +82,14 @@ def apis(room, tmp_path_factory):
 
 
 def change(api, path, body):
-    """Change something at an API, as a program does."""
+    """POST a change to an API replica with a bearer token."""
     trust = ssl.create_default_context(cafile=str(api.ca))
     with httpx.Client(verify=trust, headers={"Authorization": f"Bearer {api.token}"}) as http:
         answer = http.post(f"{api.url}/api/v1{path}", json=body)
         assert answer.status_code == 204, answer.text
 
 
-def test_a_run_is_started_at_one_and_followed_at_another(room, apis):
+def test_a_run_is_started_at_one_replica_and_followed_at_another(room, apis):
     with apis[0].client() as first, apis[1].client() as second:
         name = first.start_run(config=RUN)
         seen = []
@@ -99,12 +99,12 @@ def test_a_run_is_started_at_one_and_followed_at_another(room, apis):
                 break
         assert second.run(name).row.state == "completed"
         assert {"run", "round"} <= set(seen)
-        # SuperLink alone has it, and listens on the room's loopback.
+        # Only SuperLink has the log, and it listens on the control plane's loopback interface.
         assert "round 2" in first.log(name).text
         assert [row.name for row in first.runs()] == [row.name for row in second.runs()]
 
 
-def test_a_site_that_is_revoked_at_one_is_told_by_all_and_let_in_by_nobody(room, apis):
+def test_a_site_revoked_at_one_replica_is_revoked_at_all(room, apis):
     with apis[0].client() as first, apis[1].client() as second, room.client() as main:
         events = second.events()
         next(events)
@@ -113,17 +113,17 @@ def test_a_site_that_is_revoked_at_one_is_told_by_all_and_let_in_by_nobody(room,
         assert {client.site("site-2").row.state for client in (first, second, main)} == {"revoked"}
 
 
-def test_an_api_over_a_file_says_what_it_needs(tmp_path, monkeypatch):
+def test_an_api_replica_requires_postgresql(tmp_path, monkeypatch):
     monkeypatch.delenv(VARIABLE, raising=False)
     centre = make_centre(tmp_path / "home")
     centre.close()
     argv = [program("fl"), "server", "api", "--home", str(centre.home.path), "--beside", "https://127.0.0.1:1"]
     done = subprocess.run(argv, capture_output=True, text=True, check=False)
     assert done.returncode == 2
-    assert "an API beside the control room needs a store in PostgreSQL" in done.stderr
+    assert "an API replica needs a store in PostgreSQL" in done.stderr
 
 
-def test_a_certificate_is_checked_for_the_name_that_is_asked_for(apis):
+def test_the_certificate_is_verified_against_the_requested_name(apis):
     with Client(apis[0].url, apis[0].token, ca=apis[0].ca, name="localhost") as client:
         assert client.me().name == "ada"
     with (

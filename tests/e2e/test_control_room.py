@@ -1,4 +1,4 @@
-"""Runs that never die: the centre's parts are killed, and the run ends with the model that it would have had."""
+"""Fault tolerance: the centre's processes are killed, and the run still produces the same model."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def undisturbed(room: Room, config: dict, folder: Path) -> bytes:
 
 
 def check_tables(room: Room, name: str) -> None:
-    """What the dashboard shows is what the journal says."""
+    """Assert that the store, which the dashboard shows, matches the journal."""
     journal = room.home.runs / name
     state, store = load_state(journal), Store(room.home.store)
     with store.read() as session:
@@ -85,7 +85,7 @@ def check_tables(room: Room, name: str) -> None:
 
 
 def until(room: Room, name: str, what, *, timeout_s: float = 300.0):
-    """Wait for something of a run, through whatever happens to the control room."""
+    """Wait for a condition on a run. Reads the store directly, so that it works while the control plane is down."""
 
     def look():
         store = room.home.open_store()
@@ -100,7 +100,7 @@ def until(room: Room, name: str, what, *, timeout_s: float = 300.0):
 
 @pytest.fixture(scope="module")
 def room(tmp_path_factory):
-    """For the tests that leave it whole; one run at a time."""
+    """A centre shared by the tests that leave it intact. It runs one run at a time."""
     made = Room(tmp_path_factory.mktemp("room"), control={"runs_at_once": 1})
     try:
         yield made
@@ -110,14 +110,14 @@ def room(tmp_path_factory):
 
 @pytest.fixture
 def outside():
-    """Who wants to know what happens."""
+    """A webhook that receives notifications."""
     with Webhook() as server:
         yield server
 
 
-def test_every_part_is_killed_in_turn_and_the_run_ends_as_if_nothing_had_been(tmp_path, outside):
+def test_every_process_is_killed_in_turn_and_the_run_produces_the_same_model(tmp_path, outside):
     room = Room(tmp_path)
-    with room.home.config_file.open("a") as settings:  # the control room reads them when it is started again
+    with room.home.config_file.open("a") as settings:  # the control plane reads them when it restarts
         secret = secret_file(tmp_path, SECRET)
         settings.write(
             f'\n[[notify]]\nabout = ["run.ended"]\nwebhook.url = "{outside.url}"\nwebhook.secret_file = "{secret}"\n'
@@ -143,14 +143,14 @@ def test_every_part_is_killed_in_turn_and_the_run_ends_as_if_nothing_had_been(tm
             assert client.verify_audit().holds
         check_tables(room, name)
         assert model_of(room.home.runs / name, 6) == undisturbed(room, config, tmp_path)
-        room.wait(lambda: outside.heard, "the message that it is complete")
-        (told,) = [json.loads(body)["data"]["summary"] for _, body in outside.heard]
-        assert told == f"run {name} is complete"
+        room.wait(lambda: outside.heard, "the completion notification")
+        (summary,) = [json.loads(body)["data"]["summary"] for _, body in outside.heard]
+        assert summary == f"run {name} is complete"
     finally:
         room.end()
 
 
-def test_a_serverapp_killed_while_sites_hold_masks_goes_on_by_itself_to_the_same_sum(tmp_path):
+def test_a_serverapp_killed_during_secure_aggregation_resumes_with_the_same_sum(tmp_path):
     room = Room(tmp_path, sites=SECURE["round"]["min_online"])
     try:
         with room.client() as client:
@@ -176,13 +176,13 @@ def test_a_serverapp_killed_while_sites_hold_masks_goes_on_by_itself_to_the_same
             np.frombuffer(model, np.float32) for model in (model_of(journal, 3), undisturbed(room, SECURE, tmp_path))
         )
         step = np.abs(ours - np.frombuffer(model_of(journal, 2), np.float32)).max()
-        # The sums are exact; but sites round at random before they mask, so no two runs have the same bits.
+        # The sums are exact, but sites use stochastic rounding before masking, so runs are not bit-identical.
         assert np.abs(ours - theirs).max() < 1e-6 < 1e-3 < step
     finally:
         room.end()
 
 
-def test_the_whole_centre_is_killed_and_the_run_goes_on_when_it_is_back(room, tmp_path):
+def test_a_run_resumes_after_the_whole_centre_is_killed(room, tmp_path):
     with room.client() as client:
         name = client.start_run(config=RUN)
     until(room, name, lambda run: run.rounds_done >= 1)
@@ -194,19 +194,19 @@ def test_the_whole_centre_is_killed_and_the_run_goes_on_when_it_is_back(room, tm
 
 
 @pytest.mark.slow
-def test_an_executor_that_lives_and_does_nothing_is_started_again(room):
+def test_a_hung_executor_is_restarted(room):
     (stuck,) = room.pids("flower-superexec")
     os.kill(stuck, signal.SIGSTOP)
     with room.client() as client:
         name = client.start_run(config={**RUN, "run": {**RUN["run"], "rounds": 1}})
     until(room, name, lambda run: run.state == "completed", timeout_s=150)
-    assert "superlink executor does nothing" in room.log.read_text()
+    assert "superlink executor has not started a pending run" in room.log.read_text()
     assert room.pids("flower-superexec") != [stuck]
 
 
 @pytest.mark.chaos
 @pytest.mark.slow
-def test_parts_are_killed_at_random_during_twenty_rounds(tmp_path):
+def test_processes_are_killed_at_random_during_twenty_rounds(tmp_path):
     chance, room = random.Random(20261126), Room(tmp_path)
     config = {**RUN, "run": {**RUN["run"], "rounds": 20}}
     parts = ["flwr-serverapp", "server.control_room", "flower-superexec", "flower-superlink", "server\0gateway"]
@@ -229,7 +229,7 @@ def test_parts_are_killed_at_random_during_twenty_rounds(tmp_path):
         room.end()
 
 
-def test_runs_wait_for_a_place_pause_stop_and_resume(room, tmp_path):
+def test_runs_queue_pause_stop_and_resume(room, tmp_path):
     with room.client() as client:
         first = client.start_run(config=RUN)
         second = client.start_run(config=RUN, project="other")
@@ -247,7 +247,7 @@ def test_runs_wait_for_a_place_pause_stop_and_resume(room, tmp_path):
     assert model_of(room.home.runs / first, 4) == undisturbed(room, RUN, tmp_path)
 
 
-def test_a_flower_app_goes_through_the_queue_to_its_end(room):
+def test_a_queued_flower_app_completes(room):
     app = Path(__file__).parent / "apps" / "mean"
     argv = [program("fl"), "run", "start", "--app", str(app), "-c", "rounds=2", "--project", "xray", "--json"]
     done = subprocess.run([*argv, "--home", str(room.home.path)], capture_output=True, text=True, timeout=200)

@@ -1,6 +1,6 @@
-"""Promise 2 on real Flower processes: the server is killed in a round, the run is resumed, the model is the same.
+"""Crash recovery on real Flower processes: the server is killed in a round, and the resumed run gives the same model.
 
-And promise 4 beside it: the same run file, simulated in one process on the sites' own data, ends with the same bits.
+The reference is an in-process simulation of the same run file on the sites' data, which must be bit-identical.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ quorum = 1.0
 sites_every = 1
 """
 EXPECTED = re.compile(r"net::|status of 503")
-"""What the browser itself says of requests while the control room or its store is away."""
+"""Browser errors that are expected while the control plane or its store is unavailable."""
 
 SECONDS = 1000.0
 """Playwright counts in milliseconds."""
@@ -64,7 +64,7 @@ def store(room):
 
 @pytest.fixture(scope="module")
 def runs(room):
-    """Two runs that are over, with other settings, so that each test passes alone."""
+    """Two completed runs with different settings, so that each test also passes on its own."""
     with room.client() as client:
         names = [
             client.start_run(config=tomllib.loads(FILE.format(name=f"short-{rounds}", rounds=rounds)))
@@ -94,7 +94,7 @@ def sign_in(page: Page, token: str) -> None:
 
 @pytest.fixture(scope="module")
 def cookies(chromium: Browser, room, token):
-    """A browser's memory of somebody who has signed in."""
+    """The browser storage state of a signed-in user."""
     context = chromium.new_context(ignore_https_errors=True, base_url=room.client().url)
     sign_in(context.new_page(), token)
     kept = context.storage_state()
@@ -104,7 +104,7 @@ def cookies(chromium: Browser, room, token):
 
 @pytest.fixture
 def page(chromium: Browser, room, cookies):
-    """A page of somebody who has signed in; a script's error, or something that the policy refused, fails the test."""
+    """A signed-in page. A script error or a Content Security Policy violation fails the test."""
     context = chromium.new_context(ignore_https_errors=True, base_url=room.client().url, storage_state=cookies)
     shown = context.new_page()
     watched = Watched(shown)
@@ -114,7 +114,7 @@ def page(chromium: Browser, room, cookies):
 
 
 def start(page: Page, name: str, rounds: int) -> str:
-    """Start a run by its form; returns its name."""
+    """Start a run through the form and return its name."""
     page.goto("/runs/new")
     page.get_by_label("Run file").fill(FILE.format(name=name, rounds=rounds))
     page.get_by_role("button", name="Check and start").click()
@@ -123,7 +123,7 @@ def start(page: Page, name: str, rounds: int) -> str:
 
 
 def confirm(page: Page, verb: str) -> None:
-    """Press a button, and the one that asks again."""
+    """Click an action and confirm it."""
     page.locator("summary", has_text=verb).first.click()
     page.get_by_role("button", name=f"Yes, {verb.lower()}").first.click()
 
@@ -132,7 +132,7 @@ def wait_for_state(page: Page, state: str) -> None:
     page.locator("h1 .state", has_text=state).wait_for(timeout=240 * SECONDS)
 
 
-def test_a_round_arrives_while_somebody_looks_and_the_run_is_stopped(page, room):
+def test_the_run_page_updates_live_and_stops_the_run(page, room):
     name = start(page, "watched", 500)
     page.evaluate("window.stays = true")
     wait_for_state(page, "running")
@@ -154,16 +154,16 @@ def test_a_round_arrives_while_somebody_looks_and_the_run_is_stopped(page, room)
     assert page.get_by_text(f"fl run resume {name}").count() == 1
 
 
-def test_a_model_is_promoted_and_the_audit_says_who(page, runs):
+def test_a_promotion_is_audited_with_its_user(page, runs):
     page.goto(f"/models?run={runs[0]}")
     confirm(page, "Promote")
     page.get_by_text("production is model").wait_for()
     page.goto("/audit?verify=1")
-    page.get_by_text("The chain holds over").wait_for()
+    page.get_by_text(re.compile(r"Verified [\d,]+ rows")).wait_for()
     row = page.locator("tbody tr", has_text="production").first
     assert "ada" in row.inner_text()
     page.goto(f"/compare?run={runs[0]}&run={runs[1]}")
-    page.get_by_text("Settings in which they differ").wait_for()
+    page.get_by_text("Configuration differences").wait_for()
     with page.expect_download() as download:
         page.goto("/models")
         page.get_by_role("link", name="Download").first.click()
@@ -206,7 +206,7 @@ def test_the_keyboard_reaches_everything(page, runs):
 
 
 def site_link(page: Page):
-    """A site in the table; what is wrong with it may name it above, too."""
+    """Locate the site's link in the table, because the list of problems above it may also name the site."""
     return page.get_by_role("region", name="Table of sites").get_by_role("link", name="site-1")
 
 
@@ -226,7 +226,7 @@ def test_pages_work_without_scripts(chromium, room, token):
     context.close()
 
 
-def test_a_session_that_is_over_leads_to_signing_in_and_back(chromium, room, store):
+def test_an_expired_session_redirects_to_sign_in_and_back(chromium, room, store):
     context = chromium.new_context(ignore_https_errors=True, base_url=room.client().url)
     page, token = context.new_page(), token_of(store, "vera", "viewer")
 
@@ -244,16 +244,16 @@ def test_a_session_that_is_over_leads_to_signing_in_and_back(chromium, room, sto
     assert page.url.endswith("/?text=site")
     page.goto("/runs")
     end_session()
-    page.get_by_label("Access token").wait_for(timeout=45 * SECONDS)  # a page that is looked at finds out by itself
+    page.get_by_label("Access token").wait_for(timeout=45 * SECONDS)  # an open page detects the expiry
     assert "/sign-in?to=" in page.url
     context.close()
 
 
-def test_a_run_of_another_project_looks_like_none(chromium, room, runs, store):
+def test_a_run_of_another_project_is_not_found(chromium, room, runs, store):
     context = chromium.new_context(ignore_https_errors=True, base_url=room.client().url)
     page = context.new_page()
     sign_in(page, token_of(store, "paul", "operator", ("hearts",)))
-    page.get_by_text("No run yet").wait_for()
+    page.get_by_text("No runs yet").wait_for()
     answers = {}
     for name in (runs[0], "other"):
         answer = page.goto(f"/runs/{name}")
@@ -265,13 +265,13 @@ def test_a_run_of_another_project_looks_like_none(chromium, room, runs, store):
     context.close()
 
 
-def test_a_store_that_is_away_is_said_and_comes_back(page, postgres):
+def test_a_store_outage_is_shown_until_it_ends(page, postgres):
     page.goto("/")
     site_link(page).wait_for()
     postgres.stop()
     try:
-        page.get_by_text("The store does not answer").wait_for(timeout=60 * SECONDS)
-        assert site_link(page).is_visible()  # what was known stays
+        page.get_by_text("Service unavailable").wait_for(timeout=60 * SECONDS)
+        assert site_link(page).is_visible()  # the last known content remains
         assert page.context.new_page().goto("/runs").status == 503
     finally:
         postgres.start()
@@ -280,8 +280,8 @@ def test_a_store_that_is_away_is_said_and_comes_back(page, postgres):
     page.get_by_role("link", name="watched").first.wait_for()
 
 
-def test_a_control_room_that_dies_is_said_and_comes_back(page, room):
+def test_a_control_plane_crash_is_shown_until_it_restarts(page, room):
     page.goto("/runs")
     assert room.kill_part("server.control_room")
-    page.get_by_text("trying again").wait_for(timeout=20 * SECONDS)
+    page.get_by_text(re.compile("reconnecting|Retrying")).wait_for(timeout=20 * SECONDS)
     page.locator("#pulse").wait_for(state="hidden", timeout=60 * SECONDS)

@@ -1,4 +1,4 @@
-"""Nothing of a record leaves a site: what a real centre has after runs at sites whose data does not fit."""
+"""No record's content leaves a site: search a real centre's files after runs that fail on malformed data."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def flower_app(directory: Path) -> Path:
     return directory
 
 
-def test_a_record_that_does_not_fit_stays_at_its_site(running: Up, tmp_path: Path) -> None:
+def test_a_malformed_record_does_not_leave_its_site(running: Up, tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN_TASK)
     files = {"tabular": TABULAR, "secure": TABULAR + "[secagg]\n", "own": OWN}
     for name, text in files.items():

@@ -1,4 +1,4 @@
-"""A deployed model is judged on examples that it was not trained on, and its file is complete."""
+"""A deployed model is evaluated on examples that it was not trained on, and its file is complete."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""Federations of real processes on this computer: what runs, and what is left behind when something is killed."""
+"""Local federations of real processes: runs work, and nothing is left behind when a process is killed."""
 
 import json
 import os
@@ -21,7 +21,7 @@ MEAN_APP = Path(__file__).parent / "apps" / "mean"
 
 
 def secrets_of(home):
-    """Private keys, secrets and half-written files that lie in a home."""
+    """List the private keys, secrets and partial files in a state directory."""
     kinds = ("*.key", "*.secret", "*.part", "federation.json")
     return [str(path) for kind in kinds for path in home.rglob(kind)]
 
@@ -68,7 +68,7 @@ def test_a_config_key_that_the_app_does_not_have_is_refused(running):
     assert "Traceback" not in done.stderr
 
 
-def test_a_directory_that_is_no_app_is_refused(running, tmp_path):
+def test_a_directory_that_is_not_an_app_is_refused(running, tmp_path):
     done = fl("run", "start", "--app", tmp_path, home=running.home)
     assert done.returncode == 2
     assert "it has no pyproject.toml" in done.stderr
@@ -138,7 +138,7 @@ class Signs(Task):
 """
 
 
-def test_a_task_and_a_strategy_beside_the_run_file_go_with_the_run(running, tmp_path):
+def test_a_custom_task_and_strategy_are_bundled_with_the_run(running, tmp_path):
     (tmp_path / "signs.py").write_text(OWN_TASK)
     shutil.copy(ROOT / "examples/own_strategy/strategies.py", tmp_path)
     (tmp_path / "run.toml").write_text(
@@ -151,7 +151,7 @@ def test_a_task_and_a_strategy_beside_the_run_file_go_with_the_run(running, tmp_
     assert {path.name for path in kept.glob("*.py")} == {"signs.py", "strategies.py"}
 
 
-def test_a_home_in_use_is_refused_and_its_holder_named(running):
+def test_a_locked_state_directory_is_refused_and_its_holder_named(running):
     done = fl("up", home=running.home)
     assert done.returncode == 1
     assert f"is held by process {running.process.pid}" in done.stderr
@@ -168,10 +168,10 @@ def test_a_port_in_use_is_refused_before_anything_starts(tmp_path):
     assert not processes_of(tmp_path / "home")
 
 
-def test_without_a_federation_the_way_to_start_one_is_named(tmp_path):
+def test_without_a_federation_the_hint_shows_how_to_start_one(tmp_path):
     done = fl("run", "start", "--app", MEAN_APP, home=tmp_path)
     assert done.returncode == 4
-    assert f"no federation runs in {tmp_path}" in done.stderr
+    assert f"no federation is running in {tmp_path}" in done.stderr
     assert f"fl up --home {tmp_path}" in done.stderr
 
 
@@ -180,7 +180,7 @@ def test_without_a_federation_the_way_to_start_one_is_named(tmp_path):
     [signal.SIGKILL, signal.SIGINT, pytest.param(signal.SIGHUP, marks=pytest.mark.variant)],
     ids=lambda how: how.name,
 )
-def test_nothing_is_left_however_it_ends_and_the_home_can_be_used_again(up, how):
+def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):
     federation = up("--sites", "1", "--task", "digits")
     run = subprocess.Popen(
         [FL, "run", "start", "--app", str(MEAN_APP), "--detach", "--home", str(federation.home)],
@@ -192,7 +192,7 @@ def test_nothing_is_left_however_it_ends_and_the_home_can_be_used_again(up, how)
     assert secrets_of(federation.home)
     status = federation.end(how)
     assert status == (-signal.SIGKILL if how == signal.SIGKILL else 0)
-    # A polite end is over when fl ends; a killed one is cleared away by the watchdogs soon after.
+    # A graceful shutdown finishes before fl exits. After SIGKILL, the watchdogs clean up shortly afterwards.
     if how == signal.SIGKILL:
         wait_until(lambda: not processes_of(federation.home), timeout_s=30)
     assert processes_of(federation.home) == {}
@@ -202,7 +202,7 @@ def test_nothing_is_left_however_it_ends_and_the_home_can_be_used_again(up, how)
     assert [run["status"] for run in listed] == ["stopped"]
 
 
-def test_an_end_during_the_start_leaves_nothing(tmp_path):
+def test_an_interrupt_during_startup_leaves_nothing(tmp_path):
     home = tmp_path / "home"
     process = subprocess.Popen([FL, "up", "--home", str(home)], stderr=subprocess.DEVNULL)
     wait_until(lambda: any("flower-superlink" in line for line in processes_of(home).values()))
@@ -212,7 +212,7 @@ def test_an_end_during_the_start_leaves_nothing(tmp_path):
     assert secrets_of(home) == []
 
 
-def test_a_superlink_that_is_killed_is_started_again_and_the_run_completes(up):
+def test_a_killed_superlink_is_restarted_and_the_run_completes(up):
     federation = up("--sites", "2")
     argv = [FL, "run", "start", "--app", str(MEAN_APP), "-c", "rounds=2 pause-s=4", "--home", str(federation.home)]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as run:
@@ -224,16 +224,16 @@ def test_a_superlink_that_is_killed_is_started_again_and_the_run_completes(up):
         output = run.communicate(timeout=300)[0]
     assert run.returncode == 0, output
     assert "the mean is [1.5, 1.5, 1.5]" in output
-    assert "superlink was ended by SIGKILL, starting it again" in federation.log.read_text()
+    assert "superlink was killed by SIGKILL, restarting" in federation.log.read_text()
 
 
-def test_a_site_that_is_killed_is_started_again(up):
+def test_a_killed_site_is_restarted(up):
     federation = up("--sites", "1")
     before = {pid for pid, line in processes_of(federation.home).items() if "site run" in line}
     assert len(before) == 1
     os.kill(before.copy().pop(), signal.SIGKILL)
-    wait_until(lambda: "site-1 was started again" in federation.log.read_text())
-    # Its own watchdog has ended the processes of its former life.
+    wait_until(lambda: "site-1 was restarted" in federation.log.read_text())
+    # The killed site's watchdog has terminated its old child processes.
     wait_until(lambda: sum("flower-supernode" in line for line in processes_of(federation.home).values()) == 1)
 
 
@@ -261,7 +261,7 @@ def test_it_works_without_any_network(tmp_path):
     assert "the mean is [1.5, 1.5, 1.5]" in done.stdout
 
 
-def test_the_demo_learns_across_sites_and_draws_its_report(tmp_path):
+def test_the_demo_learns_across_sites_and_writes_its_report(tmp_path):
     home = tmp_path / "home"
     done = fl("demo", "--rounds", 2, "--json", home=home)
     assert done.returncode == 0, done.stderr

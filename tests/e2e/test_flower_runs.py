@@ -1,6 +1,6 @@
-"""What a run of a Flower app leaves behind, and how it ends when sites, or the centre, cannot do their work.
+"""The files that a Flower app's run writes, and how the run ends when sites or the centre fail.
 
-The federation was started by somebody whose home cannot be written, and whose proxy doesn't answer.
+The federation is started with an unwritable ``HOME`` and an unreachable proxy.
 """
 
 import contextlib
@@ -36,7 +36,7 @@ def running(tmp_path_factory):
 
 @pytest.fixture
 def full_disk(tmp_path):
-    """Has a directory lie on a full file system for a while."""
+    """Temporarily put a directory on a full file system."""
     folder = tmp_path / "full"
     folder.mkdir()
     argv = ["mount", "-t", "tmpfs", "-o", "size=64k", "none", str(folder)]
@@ -59,7 +59,7 @@ def full_disk(tmp_path):
 
 
 def changed(tmp_path, file, old, new, name="app"):
-    """The app, with something else in one of its files."""
+    """Copy the app and replace a string in one of its files."""
     app = shutil.copytree(MEAN_APP, tmp_path / name)
     text = (app / "mean_app" / file).read_text()
     assert old in text
@@ -67,7 +67,7 @@ def changed(tmp_path, file, old, new, name="app"):
     return app
 
 
-def test_what_runs_write_lies_in_a_directory_of_each(running, tmp_path):
+def test_each_run_writes_to_its_own_directory(running, tmp_path):
     app = changed(
         tmp_path, "server.py", '    print("the mean', '    open("mean.txt", "x").write("1.5")\n    print("the mean'
     )
@@ -115,7 +115,7 @@ def test_a_site_at_which_the_app_cannot_be_imported_is_named(running, tmp_path):
     done = fl("run", "start", app, home=running.home)
     assert done.returncode == 0, done.stderr
     assert "the mean is [1.0, 1.0, 1.0]" in done.stdout
-    line = "site-2 failed each time it was asked: ModuleNotFoundError, no_such_package is not installed"
+    line = "site-2 failed on every request: ModuleNotFoundError, no_such_package is not installed"
     assert line in done.stdout + done.stderr
 
 
@@ -128,16 +128,16 @@ def test_apps_of_one_name_and_version_do_not_mix(running, tmp_path):
         assert f"the mean is [{mean}, " in fl("run", "start", app, home=running.home).stdout
 
 
-def test_a_site_without_room_for_the_apps_files_says_so_and_nothing_of_its_paths(running, tmp_path, full_disk):
+def test_a_full_disk_at_a_site_is_reported_without_its_paths(running, tmp_path, full_disk):
     app = changed(tmp_path, "client.py", "import time", "import time  # another app than before")
     with full_disk(running.home / "sites/site-1/runner/apps"):
         done = fl("run", "start", app, home=running.home)
-    said = done.stdout + done.stderr
-    assert "site-1 failed each time it was asked: the site's disk does not take the app's files: No space left" in said
-    assert "sites/site-1" not in said
+    output = done.stdout + done.stderr
+    assert "site-1 failed on every request: cannot write the app's files to the site's disk: No space left" in output
+    assert "sites/site-1" not in output
 
 
-def test_a_centre_without_room_for_the_apps_files_says_so_and_keeps_no_half(running, tmp_path, full_disk):
+def test_a_full_disk_at_the_centre_is_reported_and_leaves_no_partial_app(running, tmp_path, full_disk):
     app = changed(tmp_path, "server.py", "import numpy", "# another app than before\nimport numpy")
     apps = running.home / "server/superlink/flower/apps"
     with full_disk(apps):
@@ -148,7 +148,7 @@ def test_a_centre_without_room_for_the_apps_files_says_so_and_keeps_no_half(runn
     assert "the mean is [1.5" in fl("run", "start", app, home=running.home).stdout
 
 
-def test_an_app_of_flowers_deprecated_api_runs_at_sites_and_the_simulator_says_why_not(running):
+def test_an_app_with_flowers_deprecated_api_runs_at_sites_and_the_simulator_rejects_it(running):
     assert "the mean is [1.5, 1.5, 1.5]" in fl("run", "start", LEGACY_APP, home=running.home).stdout
     done = subprocess.run([FL, "sim", "run", LEGACY_APP, "--sites", "2"], capture_output=True, text=True)
     assert done.returncode == 2

@@ -1,4 +1,4 @@
-"""Centre and sites with Flower one minor version apart, either way round."""
+"""The centre and the sites run Flower versions that are one minor version apart, in both directions."""
 
 import subprocess
 import sys
@@ -45,7 +45,7 @@ def test_a_run_across_two_versions_ends_with_the_model_of_its_simulation(tmp_pat
     try:
         with room.client() as client:
             name = client.start_run(config=RUN)
-            # On a busy machine Flower's task tokens run out before a ServerApp is there; it is then started again.
+            # On a busy machine, Flower's task tokens expire before the ServerApp starts, and it is then restarted.
             room.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run", timeout_s=900)
             assert client.run(name).row.state == "completed", client.run(name)
     finally:

@@ -1,4 +1,4 @@
-"""fedfleet as somebody has it who installed the package: no repository, and a folder with files of their own."""
+"""The installed package works without the repository, in a directory that contains the user's own files."""
 
 import os
 import shutil
@@ -13,7 +13,7 @@ from tests.support.sessions import Beside
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(400)]
 
 THEIRS = ("server.py", "edge.py", "random.py", "statistics.py", "fl.py", "simulations/__init__.py")
-"""Files in the folder in which everything starts; none of them is for us."""
+"""User files in the working directory whose names collide with modules. fedfleet must import none of them."""
 
 PROGRAM = """\
 from pathlib import Path
@@ -41,7 +41,7 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_charts_and_examples_come_along(install, folder):
+def test_the_package_includes_the_charts_and_examples(install, folder):
     for chart in run(install / "fl", "chart", "path").splitlines():
         assert Path(chart).is_relative_to(install.parent)
         for name in ("Chart.yaml", "values.schema.json", "templates/NOTES.txt", "presets/values-k3s.yaml"):
@@ -55,8 +55,8 @@ def test_charts_and_examples_come_along(install, folder):
         assert theirs >= set(map(Path, tracked))
 
 
-def test_files_of_a_users_folder_are_not_taken_for_ours(install, folder):
-    """A federation, a run and a task, all started where ``server.py`` and others lie."""
+def test_user_files_do_not_shadow_modules(install, folder):
+    """Start a federation, a run and a task in a directory that contains ``server.py`` and similar files."""
     env = {**os.environ, "PATH": f"{install}{os.pathsep}{os.environ['PATH']}"}
     run(install / "fl", "example", "copy", "own_task")
     shutil.copy(folder / "statistics.py", folder / "examples/own_task")
@@ -73,7 +73,7 @@ def test_files_of_a_users_folder_are_not_taken_for_ours(install, folder):
 
 
 def test_a_program_finds_everything_under_fl(install, folder):
-    for name in ("fl.py", "random.py", "statistics.py"):  # Python itself looks beside a program first
+    for name in ("fl.py", "random.py", "statistics.py"):  # Python searches the script's directory first
         (folder / name).unlink()
     (folder / "program.py").write_text(PROGRAM)
     assert run(install / "python", "program.py") == "completed Client\n"

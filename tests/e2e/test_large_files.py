@@ -1,6 +1,6 @@
-"""Each process is killed in the middle of a file, and the run ends with the model of a simulation, to the bit.
+"""Each process is killed during a file transfer, and the final model is bit-identical to the simulation's.
 
-The model has 20 MB and updates 16 bits; FEDFLEET_MODEL_MB=200 takes a larger one.
+The model is 20 MB and updates use 16 bits. Set FEDFLEET_MODEL_MB=200 for a larger model.
 """
 
 import contextlib
@@ -52,13 +52,13 @@ def test_each_process_is_killed_in_the_middle_of_a_file(tmp_path):
         return {}
 
     def kill(words, way, number):
-        """Once a file of that round has grown; what is there of a file never shrinks."""
+        """Kill a process once a file of that round has grown. A partial file must never shrink."""
         wait_until(lambda: (journal / "events.jsonl").exists() and number in load_state(journal).rounds, 240)
         before = sizes(way)
 
         def has_grown():
             grown = [size - before.get(path, 0) for path, size in sizes(way).items()]
-            assert min(grown, default=0) >= 0, "a file was begun anew"
+            assert min(grown, default=0) >= 0, "a transfer restarted from the beginning"
             return max(grown, default=0) > SIZE / 12
 
         wait_until(has_grown, 240, tick_s=0.02)

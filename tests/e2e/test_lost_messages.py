@@ -1,6 +1,6 @@
-"""Promise 2 where Flower loses messages: SuperLink dies between what it writes down and what it says.
+"""Fault tolerance where Flower loses messages: SuperLink is killed after a database write and before its response.
 
-The run ends as if nothing had happened: every site is in every round, and the model is that of the undisturbed run.
+The run is unaffected: every site takes part in every round, and the model equals that of an uninterrupted run.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(600)]
 
 ROUNDS = 10
-# Fewer than the deaths within a minute after which a supervisor gives up.
+# Fewer than the crashes per minute after which the supervisor gives up.
 DEATHS = ["runtime.push_object", "fleet.pull_messages", "claim_replies", "runtime.pull_messages"]
 RUN_FILE = f"""
 [run]
@@ -43,7 +43,7 @@ sites_every = 0
 """
 
 
-def test_no_site_is_missing_in_a_run_whose_superlink_dies_at_its_worst_instants(tmp_path, monkeypatch):
+def test_no_update_is_lost_when_superlink_is_killed_before_it_responds(tmp_path, monkeypatch):
     wish = tmp_path / "wish"
     for name, value in killed_superlink.environment(wish).items():
         monkeypatch.setenv(name, value)
@@ -69,7 +69,7 @@ def test_no_site_is_missing_in_a_run_whose_superlink_dies_at_its_worst_instants(
     failed = [entry for entry in happened(journal) if isinstance(entry, events.ReplyFailed)]
     assert failed == []
     assert sum(isinstance(entry, events.UpdateLanded) for entry in happened(journal)) == 2 * ROUNDS
-    assert federation.log.read_text().count("superlink was ended by SIGKILL") == len(DEATHS)
+    assert federation.log.read_text().count("superlink was killed by SIGKILL") == len(DEATHS)
 
     config = RunConfig.from_file(tmp_path / "run.toml")
     data = tmp_path / "data"

@@ -1,4 +1,4 @@
-"""Questions about the data of real sites: in clear, and as one sum of which the centre sees nothing else."""
+"""Federated analytics and model evaluation on real sites, with and without secure aggregation."""
 
 import hashlib
 import json
@@ -25,7 +25,7 @@ def running(tmp_path_factory):
     federation.end()
 
 
-def test_each_site_says_whether_it_is_ready(running):
+def test_each_site_reports_whether_it_is_ready(running):
     done = fl("data", "check", RUN, "--json", home=running.home)
     assert done.returncode == 0, done.stderr
     ready = json.loads(done.stdout)["ready"]
@@ -34,7 +34,7 @@ def test_each_site_says_whether_it_is_ready(running):
 
 
 @pytest.mark.parametrize("how", [[], ["--secagg"]])
-def test_all_sites_together_are_described_as_the_whole_table_is(running, how, tmp_path):
+def test_federated_statistics_match_the_pooled_table(running, how, tmp_path):
     done = fl("data", "describe", RUN, "--json", "--html", tmp_path / "data.html", *how, home=running.home)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
@@ -48,7 +48,7 @@ def test_all_sites_together_are_described_as_the_whole_table_is(running, how, tm
 
 @pytest.fixture(scope="module")
 def trained(running, tmp_path_factory):
-    """The model of two rounds, as it is listed."""
+    """The registry entry of a model trained for two rounds."""
     tmp_path = tmp_path_factory.mktemp("run")
     (tmp_path / "run.toml").write_text(
         RUN.read_text()
@@ -60,7 +60,7 @@ def trained(running, tmp_path_factory):
     return json.loads(fl("model", "list", "--json", home=running.home).stdout)[0]
 
 
-def test_a_model_carries_the_scale_of_all_sites_and_its_simulation_has_its_bits(running, trained, tmp_path):
+def test_a_model_stores_the_global_standardisation_and_matches_its_simulation(running, trained, tmp_path):
     assert fl("model", "download", trained["number"], tmp_path / "model", home=running.home).returncode == 0
     with safe_open(tmp_path / "model", "np") as file:
         scale = json.loads(file.metadata()["fedfleet.task"])["scale"]
@@ -73,8 +73,8 @@ def test_a_checkpoint_is_evaluated_as_its_run_did(running, trained):
     done = fl("model", "evaluate", f"{trained['run']}@1", "--beside", trained["number"], "--json", home=running.home)
     assert done.returncode == 0, done.stderr
     rounds = load_state(running.home / "runs" / trained["run"]).rounds
-    for number, said in enumerate(json.loads(done.stdout)["models"], 1):
-        assert said["metrics"] == pytest.approx(rounds[number].evaluated["sites"].metrics)
+    for number, result in enumerate(json.loads(done.stdout)["models"], 1):
+        assert result["metrics"] == pytest.approx(rounds[number].evaluated["sites"].metrics)
     assert "has no model of round 3" in fl("model", "evaluate", f"{trained['run']}@3", home=running.home).stderr
 
 
@@ -91,7 +91,7 @@ def test_owners_vote_and_the_audit_has_the_receipt(running, trained, tmp_path):
     assert "site-2 no" in " ".join(fl("model", "vote", trained["number"], home=running.home).stdout.split())
 
 
-def test_a_model_is_judged_at_the_sites_and_a_gate_keeps_a_name_where_it_was(running, trained, tmp_path):
+def test_a_model_is_evaluated_at_the_sites_and_a_failed_gate_blocks_promotion(running, trained, tmp_path):
     model = trained["number"]
     clear, masked = (
         json.loads(fl("model", "evaluate", model, "--json", *how, home=running.home).stdout)

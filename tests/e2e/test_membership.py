@@ -1,4 +1,4 @@
-"""The registry and a real SuperLink: who joins is registered there, who leaves is not; Flower takes a key only once."""
+"""A real SuperLink's node list follows the site registry. Flower accepts each public key only once."""
 
 import contextlib
 
@@ -56,7 +56,7 @@ def test_flowers_list_of_nodes_follows_the_registry(centre):
         unregister_unknown(centre.registry, control)
     assert list(nodes(centre).values()) == [found["paris"]]
 
-    # Flower keeps a key that was given up: this is why a site that was revoked or renamed makes new ones.
+    # Flower remembers unregistered keys, so a revoked or renamed site must generate new ones.
     with centre.home.connect() as control, pytest.raises(InputError, match="public key"):
         control.register_node(berlin.keys.public.node, name="berlin")
 

@@ -1,4 +1,4 @@
-"""A centre's home is restored elsewhere, moved, and found after a crash: runs go on, and all that it knew is there."""
+"""A centre's state directory is restored from a backup and moved after a crash. Runs resume and no state is lost."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ TRIAL = {
 
 
 def crash(room: Room) -> None:
-    """End all of a centre's processes at one moment, those that look after the others too, as a power cut does."""
+    """Kill all of the centre's processes at once, including the supervisors, as a power cut would."""
     for pid in room.pids():
         os.kill(pid, signal.SIGSTOP)
     for pid in room.pids():
@@ -43,8 +43,8 @@ def crash(room: Room) -> None:
     room.up.wait()
 
 
-def said(*words: str, home: Home) -> str:
-    """What a command prints that succeeds."""
+def output_of(*words: str, home: Home) -> str:
+    """Run a command that must succeed and return its output."""
     done = fl(*words, home=home.path)
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -52,7 +52,7 @@ def said(*words: str, home: Home) -> str:
 
 @pytest.mark.variant
 @pytest.mark.parametrize("store", ["sqlite", "postgresql"])
-def test_a_centre_goes_on_where_it_was_restored_and_where_it_was_moved(tmp_path, monkeypatch, request, store):
+def test_a_centre_resumes_after_a_restore_and_after_a_move(tmp_path, monkeypatch, request, store):
     databases = request.getfixturevalue("postgres") if store == "postgresql" else None
     if databases:
         monkeypatch.setenv(VARIABLE, databases.database())
@@ -70,15 +70,15 @@ def test_a_centre_goes_on_where_it_was_restored_and_where_it_was_moved(tmp_path,
             later = {"name": "later", "rounds": 1, "initial_model": f"models/{made.number}.safetensors"}
             later = client.start_run(config={**TRIAL, "run": later}, priority=-1)
         until(room, trial, lambda run: run.rounds_done >= 1)
-        said("server", "backup", str(tmp_path / "centre.backup"), home=first)
+        output_of("server", "backup", str(tmp_path / "centre.backup"), home=first)
         crash(room)
-        assert "interrupted" in said("run", "list", home=first)
-        assert "ada" in said("user", "list", home=first)
-        said("audit", "verify", home=first)
+        assert "interrupted" in output_of("run", "list", home=first)
+        assert "ada" in output_of("user", "list", home=first)
+        output_of("audit", "verify", home=first)
 
         if databases:
             monkeypatch.setenv(VARIABLE, databases.database())
-        said("server", "restore", str(tmp_path / "centre.backup"), home=restored)
+        output_of("server", "restore", str(tmp_path / "centre.backup"), home=restored)
         shutil.copytree(first.runs, restored.runs)
         shutil.move(first.path, tmp_path / "gone")
         room.home = restored
@@ -91,11 +91,11 @@ def test_a_centre_goes_on_where_it_was_restored_and_where_it_was_moved(tmp_path,
         room.start()
         for name in (trial, later):
             until(room, name, lambda run: run.state == "completed", timeout_s=600)
-        said("model", "download", "production", str(tmp_path / "production"), home=moved)
+        output_of("model", "download", "production", str(tmp_path / "production"), home=moved)
         assert file_digest(tmp_path / "production") == made.digest
         assert load_state(moved.runs / later).initialised.digest == made.digest
-        assert "ada" in said("user", "list", home=moved)
-        said("audit", "verify", home=moved)
+        assert "ada" in output_of("user", "list", home=moved)
+        output_of("audit", "verify", home=moved)
         round_ = moved.runs / hidden / "rounds" / "0001"
         receipts = [round_ / "receipt.json", *tmp_path.glob("site-*/secagg/receipts/*.json")]
         assert len(receipts) == 4

@@ -1,4 +1,4 @@
-"""A centre and sites whose owners allow no work yet: the run waits, also through the centre's death."""
+"""A run waits for the sites' training windows, also across a crash of the server."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def hours_from(moment: datetime.datetime) -> str:
 
 
 def signal_sites(folder: Path, number: int) -> None:
-    """Stop the sites' processes, or let them go on."""
+    """Send a signal to the sites' processes, to suspend or resume them."""
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
             with contextlib.suppress(OSError):
@@ -38,12 +38,12 @@ def signal_sites(folder: Path, number: int) -> None:
                     os.kill(int(entry.name), number)
 
 
-def test_a_run_waits_for_its_sites_hours_and_for_the_same_ones_after_its_server_was_killed(tmp_path: Path) -> None:
+def test_a_run_waits_for_the_same_training_windows_after_its_server_is_killed(tmp_path: Path) -> None:
     room = Room(tmp_path, sites=3)
     try:
         with room.client() as client:
             room.wait(lambda: client.fleet().levels.get("good", 0) == 3, "the sites")
-            signal_sites(tmp_path, signal.SIGSTOP)  # nobody knows how long the run takes to begin
+            signal_sites(tmp_path, signal.SIGSTOP)  # the run's startup time is unpredictable
             journal = room.home.runs / client.start_run(config=RUN)
         room.wait(lambda: load_state(journal).sessions, "the run's server")
         opens = datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=100)

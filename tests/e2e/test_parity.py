@@ -1,4 +1,4 @@
-"""Promise 4 on real Flower processes: what was deployed is what ``fl sim parity`` simulates, to the bit."""
+"""Parity on real Flower processes: ``fl sim parity`` reproduces a deployed run bit for bit."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.up import FL, Up, fl
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600)]
 
-# The round closes when two of three have answered: who is in it is decided by the machine's load, not by the seed.
+# The round closes when two of three sites have replied, so the machine's load decides the survivors, not the seed.
 RUN_FILE = """
 [run]
 name = "parity"
@@ -39,7 +39,7 @@ sites_every = 2
 """
 
 
-def test_a_deployed_run_whose_survivors_chance_decided_is_simulated_to_the_bit(tmp_path: Path) -> None:
+def test_a_deployed_run_with_random_survivors_is_simulated_bit_for_bit(tmp_path: Path) -> None:
     home = tmp_path / "home"
     (tmp_path / "run.toml").write_text(RUN_FILE)
     federation = Up(home, "--sites", "3", "--task", "digits", "--split", "dirichlet", "--alpha", "1.0")
@@ -93,7 +93,7 @@ sites_every = 0
 """
 
 
-def test_a_head_on_a_frozen_base_is_simulated_to_the_bit_and_the_same_under_masks_of_16_bits(tmp_path: Path) -> None:
+def test_a_head_on_a_frozen_base_matches_its_simulation_and_16_bit_secure_aggregation(tmp_path: Path) -> None:
     home, journals = tmp_path / "home", []
     (tmp_path / "head.py").write_text(HEAD)
     federation = Up(home, "--sites", "3", "--task", "digits")

@@ -1,4 +1,4 @@
-"""A run with differential privacy at real sites: they pay, and the centre's tables say what was told."""
+"""Differential privacy on real sites: they spend privacy budget, and the centre's store records ε."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def get(room, path):
     return httpx.get(facts["url"] + path, headers=headers, verify=verify, trust_env=False).raise_for_status().text
 
 
-def test_real_sites_pay_for_what_a_run_learns_of_their_records(room, tmp_path, capsys):
+def test_training_and_queries_spend_privacy_budget_at_real_sites(room, tmp_path, capsys):
     for mode in ("distributed", "local"):
         config = {
             "run": {"name": mode, "rounds": 2},
@@ -51,11 +51,11 @@ def test_real_sites_pay_for_what_a_run_learns_of_their_records(room, tmp_path, c
             name = client.start_run(config=config)
             room.wait(lambda name=name: re.search(f'metric="epsilon".*{name}', get(room, "/metrics")), "ε in /metrics")
             room.wait(lambda name=name, client=client: client.run(name).row.state == "completed", mode)
-        told = load_state(room.home.runs / name).rounds[2].committed.metrics["epsilon"]
-        assert 0 < told < 4
+        epsilon = load_state(room.home.runs / name).rounds[2].committed.metrics["epsilon"]
+        assert 0 < epsilon < 4
         with Store(room.home.store).read() as session:
             shown = session.scalars(select(Metric.value).where(Metric.name == "epsilon")).all()
-        assert told in shown
+        assert epsilon in shown
         assert "ε" in get(room, f"/runs/{name}")
         with room.client() as client:
             run_client.show(client, name, as_json=False)
@@ -63,15 +63,15 @@ def test_real_sites_pay_for_what_a_run_learns_of_their_records(room, tmp_path, c
             assert found["models"][0]["margins"]["loss"] > 0
             asked = RunConfig.from_dict({**config, "measure": {"question": "statistics"}})
             data_client.describe(client, tmp_path / "run.toml", asked, as_json=False)
-        said = capsys.readouterr()
-        assert "ε ≤ 4 at δ = 1e-5 for each record" in said.out
-        assert "the sites have paid ε ≤ 1 " in said.err
+        captured = capsys.readouterr()
+        assert "ε ≤ 4 at δ = 1e-5 for each record" in captured.out
+        assert "the sites have spent ε ≤ 1 " in captured.err
     for path in room.folder.glob("site-*/**/" + FILE):
         assert [run.answers for run in Ledger(path).read().runs.values()][-6:] == [2, 1, 1] * 2
     assert len(list(room.folder.glob("site-*/**/" + FILE))) == 4
 
 
-def test_a_flower_app_with_the_mod_pays_at_real_sites(room, tmp_path):
+def test_a_flower_app_with_the_privacy_mod_spends_budget_at_real_sites(room, tmp_path):
     app = shutil.copytree(Path(__file__).parents[2] / "examples" / "secagg_app", tmp_path / "app")
     client, server = app / "secagg_app" / "client.py", app / "secagg_app" / "server.py"
     client.write_text(

@@ -1,4 +1,4 @@
-"""The report's page in a real browser: nothing is loaded, nothing fails, keys, pointer and phone work."""
+"""The HTML report in a real browser: no requests or errors, and keyboard, pointer and narrow screens work."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def tip(page: Page) -> str:
     return page.locator("#tip").inner_text()
 
 
-def test_the_page_loads_nothing_and_fails_nowhere(file: Path, chromium: Browser) -> None:
+def test_the_page_makes_no_requests_and_logs_no_errors(file: Path, chromium: Browser) -> None:
     page = chromium.new_page()
     watched = Watched(page)
     page.goto(file.as_uri())
@@ -48,20 +48,20 @@ def test_the_page_loads_nothing_and_fails_nowhere(file: Path, chromium: Browser)
 
 def test_the_key_facts_can_be_seen(page: Page) -> None:
     text = " ".join(page.locator("body").inner_text().split())
-    for words in ("test completed", "4 of 4", "site-3", "no answer by the deadline of 20 s", "What needs attention"):
+    for words in ("test completed", "4 of 4", "site-3", "no reply by the deadline of 20 s", "Problems and notes"):
         assert words in text
     drawn = page.evaluate("[...document.querySelectorAll('.chart .line')].map((line) => line.getTotalLength())")
     assert len(drawn) == 4
     assert min(drawn) > 100
 
 
-def test_what_a_site_says_does_not_run(page: Page) -> None:
+def test_markup_in_a_sites_error_is_escaped(page: Page) -> None:
     assert page.evaluate("window.attacked") is None
     assert ATTACK in page.locator("body").inner_text()
 
 
-def test_the_script_of_a_stranger_would_be_refused(file: Path, chromium: Browser, tmp_path: Path) -> None:
-    """Should escaping ever fail, the content security policy is the second wall."""
+def test_an_injected_script_is_blocked(file: Path, chromium: Browser, tmp_path: Path) -> None:
+    """If escaping ever fails, the Content Security Policy is the second line of defence."""
     broken = tmp_path / "broken.html"
     broken.write_text(file.read_text().replace("<footer>", f"<footer>{ATTACK}", 1))
     page = chromium.new_page()

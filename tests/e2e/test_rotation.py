@@ -1,4 +1,4 @@
-"""Certificates that live for less than a minute, and an authority that is replaced, under a run that goes on."""
+"""A run continues while short-lived certificates are renewed and the CA is rotated."""
 
 import os
 import types
@@ -23,12 +23,12 @@ pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(600)
 LIFE_S = 42.0
 
 
-def authority_of(chain: Path) -> str:
-    """Who signed the first certificate of a chain."""
+def issuer_of(chain: Path) -> str:
+    """Return the issuer of the first certificate in a chain."""
     return x509.load_pem_x509_certificate(chain.read_bytes()).issuer.rfc4514_string()
 
 
-def test_no_message_is_dropped_while_certificates_are_renewed_and_the_authority_rotates(tmp_path):
+def test_no_message_is_dropped_while_certificates_are_renewed_and_the_ca_rotates(tmp_path):
     home, address = Home(tmp_path / "server"), f"127.0.0.1:{ports.free_port()}"
     config = ServerConfig(
         addresses=(address,),
@@ -48,15 +48,15 @@ def test_no_message_is_dropped_while_certificates_are_renewed_and_the_authority_
         def renewed() -> int:
             return (site / "link.log").read_text().count("the certificate was renewed")
 
-        first = authority_of(home.gateway / "server.crt")
-        assert authority_of(site / "certificates" / "chain.pem") == first
+        first = issuer_of(home.gateway / "server.crt")
+        assert issuer_of(site / "certificates" / "chain.pem") == first
         registry.ca.rotate(overlap_days=config.enrolment.certificate_days)
         registry.refresh()  # as ``fl server rotate-ca`` does
-        wait(centre, lambda: authority_of(home.gateway / "server.crt") != first, LIFE_S + 30)
+        wait(centre, lambda: issuer_of(home.gateway / "server.crt") != first, LIFE_S + 30)
         assert renewed() >= 1
-        second, before = authority_of(home.gateway / "server.crt"), renewed()
+        second, before = issuer_of(home.gateway / "server.crt"), renewed()
         wait(centre, lambda: renewed() >= before + 2, 3 * LIFE_S)
-        assert authority_of(site / "certificates" / "chain.pem") == second
+        assert issuer_of(site / "certificates" / "chain.pem") == second
         run.until(len(run.rounds) + 3)
         rounds, log = run.rounds, (site / "link.log").read_text()
     registry.close()

@@ -47,7 +47,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Up]:
 
 
 def kill(site: str, home: Path) -> None:
-    """End a site's processes as a power cut does; ``fl up`` starts the site again."""
+    """Kill a site abruptly, as a power cut would. ``fl up`` then restarts it."""
     (number,) = [pid for pid, line in processes_of(home).items() if f" site run --home {home}/sites/{site} " in line]
     os.kill(number, signal.SIGKILL)
 
@@ -59,7 +59,7 @@ def verified(receipt: Path, roster: Path, *arguments: str) -> str:
     return " ".join(done.stdout.split())
 
 
-def test_a_run_with_secure_aggregation_outlives_a_site_and_its_receipts_hold(running: Up, tmp_path: Path) -> None:
+def test_a_run_with_secure_aggregation_survives_a_dropout_and_its_receipts_verify(running: Up, tmp_path: Path) -> None:
     home = running.home
     (tmp_path / "run.toml").write_text(RUN_FILE)
     started = json.loads(fl("run", "start", tmp_path / "run.toml", "--detach", "--json", home=home).stdout)
@@ -85,19 +85,19 @@ def test_a_run_with_secure_aggregation_outlives_a_site_and_its_receipts_hold(run
     assert not kinds & {events.UpdateLanded, events.EvaluationLanded}
     assert not list(journal.rglob("update-site*"))
 
-    # The roster lies beside the receipt; the authority's key is the one that a site has pinned.
+    # The roster is stored next to the receipt. The roster signing key is the one that the site has pinned.
     site, receipt = home / "sites" / "site-2" / "secagg", journal / "rounds" / "0002" / "receipt.json"
     roster, authority = receipt.with_name("roster.json"), ("--authority", str(site / "authority.pub"))
     words = verified(receipt, roster, *authority)
     assert "Proved: 4 of them signed" not in words
     assert "that the sum covers exactly these 3 sites: site-1, site-2, site-3" in words
     assert "Not proved: that the updates were honest" in words
-    kept = sorted((site / "receipts").glob("*-round-[1-9]*"))  # what was asked after them is round 0
+    kept = sorted((site / "receipts").glob("*-round-[1-9]*"))  # later queries have round 0
     assert len(kept) == 3
     assert "The receipt of site site-2 is about round 2" in verified(kept[1], roster, *authority)
 
 
-def test_a_server_killed_while_sites_reveal_goes_on_and_they_reveal_once_a_round(running: Up, tmp_path: Path) -> None:
+def test_a_server_killed_during_unmasking_resumes_and_sites_unmask_once_a_round(running: Up, tmp_path: Path) -> None:
     home = running.home
     wait_until(lambda: all_online(home), timeout_s=180, tick_s=2)
     (tmp_path / "run.toml").write_text(RUN_FILE.replace("rounds = 3", "rounds = 1").replace("hidden", "killed"))
@@ -137,7 +137,7 @@ def test_any_flower_app_has_secure_aggregation_with_a_line_at_each_end(running: 
 
 
 def all_online(home: Path) -> bool:
-    """Whether the SuperLink sees all four sites; one that was killed is let in again after a minute."""
+    """Whether SuperLink sees all four sites. A killed site can reconnect after a minute."""
     from server.processes import discovery
 
     with discovery.connect(home) as control:

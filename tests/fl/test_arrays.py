@@ -144,7 +144,7 @@ def test_vector_arrays_are_views_and_vector_of_copies_them():
 @pytest.mark.variant
 @given(pieces=st.lists(st.integers(0, 700_000), max_size=8), seed=st.integers(0, 99))
 @settings(max_examples=25, deadline=None)
-def test_any_way_to_cut_the_vector_makes_the_same_file(tmp_path_factory, pieces, seed):
+def test_any_chunking_of_the_vector_writes_the_same_file(tmp_path_factory, pieces, seed):
     path = tmp_path_factory.mktemp("cut") / "m"
     size = sum(pieces)
     vector_P = np.random.default_rng(seed).standard_normal(size, dtype=np.float32)
@@ -153,7 +153,7 @@ def test_any_way_to_cut_the_vector_makes_the_same_file(tmp_path_factory, pieces,
         for piece in pieces:
             block[:piece] = vector_P[start : start + piece]
             writer.write(block[:piece])
-            block.fill(np.nan)  # the block is the caller's again
+            block.fill(np.nan)  # the caller may reuse the block
             start += piece
         digest = writer.finish()
     assert digest == hashlib.sha256(path.read_bytes()).hexdigest()
@@ -172,7 +172,7 @@ def test_bytes_and_other_floats_are_written_as_float32(tmp_path):
         assert file.vector_P.tolist() == [1, 2, 3, 4, 5, 7]
 
 
-def test_nothing_is_visible_before_the_file_is_whole(tmp_path):
+def test_nothing_is_visible_before_the_file_is_complete(tmp_path):
     (tmp_path / "m.part").write_bytes(b"left by a crash, and longer than what comes" * 100)
     with ArrayWriter(tmp_path / "m", LAYOUT) as writer:
         writer.write(np.zeros(17, np.float32))
@@ -182,7 +182,7 @@ def test_nothing_is_visible_before_the_file_is_whole(tmp_path):
     assert ArrayFile(tmp_path / "m").layout == LAYOUT
 
 
-def test_a_file_is_replaced_as_a_whole(tmp_path):
+def test_a_file_is_replaced_atomically(tmp_path):
     write_arrays(tmp_path / "m", LAYOUT, [np.zeros(17)])
     with ArrayFile(tmp_path / "m") as before:
         write_arrays(tmp_path / "m", LAYOUT, [np.ones(17)])
@@ -210,7 +210,7 @@ def test_too_little_and_too_much_are_refused(tmp_path, size):
 
 
 def test_a_full_disk_is_reported_and_leaves_nothing(tmp_path):
-    (tmp_path / "m.part").symlink_to("/dev/full")  # where the kernel says that there is no room
+    (tmp_path / "m.part").symlink_to("/dev/full")  # writes fail with ENOSPC
     with pytest.raises(StorageError, match=r"cannot write .*m: No space left on device, \d+ MiB left") as info:
         write_arrays(tmp_path / "m", LAYOUT, [np.zeros(17)])
     assert "fl run resume" in info.value.hint
@@ -230,7 +230,7 @@ def test_a_disk_that_fills_up_mid_write_is_reported_and_leaves_nothing(tmp_path)
     assert hasher_threads() == []
 
 
-def test_a_folder_that_is_not_there_is_a_storage_error(tmp_path):
+def test_a_missing_directory_is_a_storage_error(tmp_path):
     with pytest.raises(StorageError, match="No such file"):
         ArrayWriter(tmp_path / "no" / "m", LAYOUT)
 
@@ -287,7 +287,7 @@ ENTRY = {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]}
         (header({"w": ENTRY | {"data_offsets": "08"}}, b"\0" * 8), "not a complete safetensors file"),
     ],
 )
-def test_a_file_that_is_not_whole_is_refused_with_its_name(tmp_path, content, words):
+def test_an_incomplete_file_is_refused_with_its_name(tmp_path, content, words):
     path = tmp_path / "m.safetensors"
     path.write_bytes(content)
     with pytest.raises(JournalError, match=words) as info:

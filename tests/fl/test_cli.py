@@ -30,7 +30,7 @@ def test_every_error_class_has_a_status_and_a_line_of_its_tree() -> None:
     [
         (["version"], 0, "fedfleet"),
         (["--help"], 0, "Federated learning"),
-        ([], 2, "Commands"),
+        ([], 2, "Getting started:"),
         (["nonsense"], 2, "fl: error: no such command 'nonsense'"),
         (["run", "strat"], 2, "fl: hint: did you mean 'start'?"),
         (["version", "--jsno"], 2, "did you mean '--json'?"),
@@ -56,7 +56,7 @@ def test_an_error_is_one_json_document_where_json_was_asked_for(capfd: pytest.Ca
 
 
 @pytest.mark.variant
-def test_verbose_adds_the_traceback_wherever_it_stands(capfd: pytest.CaptureFixture[str]) -> None:
+def test_verbose_adds_the_traceback_in_any_position(capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["report", "/nonexistent", "--verbose"]) == 2
     assert "Traceback" in capfd.readouterr().err
 
@@ -97,7 +97,7 @@ def test_a_package_that_is_absent_has_no_commands_and_breaks_none(
     assert cli.run(["site"]) == 2
 
 
-def test_a_package_that_is_broken_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_broken_package_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     broken = ModuleNotFoundError("no module named numpy", name="numpy")
     use(monkeypatch, EntryPoint("up", "server.up", broken))
     with pytest.raises(ModuleNotFoundError):
@@ -142,7 +142,7 @@ sys.exit(status or " ".join({"fastapi", "flwr", "sqlalchemy", "torch"} & sys.mod
 
 
 @pytest.mark.variant
-def test_listing_runs_waits_for_no_package_that_takes_longer_to_import(tmp_path: Path) -> None:
+def test_listing_runs_imports_no_slow_package(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", LISTING], cwd=tmp_path, capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stderr
 
@@ -156,7 +156,7 @@ sys.exit(status or " ".join(name for name in sys.modules if name.split(".")[0] i
 
 
 @pytest.mark.variant
-def test_the_help_of_fl_imports_no_command_and_says_what_they_say(tmp_path: Path) -> None:
+def test_the_help_of_fl_imports_no_command_and_matches_their_summaries(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", HELP], cwd=tmp_path, capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stderr
     assert "fleet" in done.stdout
@@ -180,7 +180,7 @@ sys.exit(fl.cli.run(["task", "list"]))
 
 
 @pytest.mark.variant
-def test_programs_that_look_behind_the_help_find_each_commands_options() -> None:
+def test_introspection_finds_each_commands_options() -> None:
     def options(command: click.Command) -> dict[str, object]:
         return {"": sorted(it.opts for it in command.params)} | {
             name: options(below) for name, below in (getattr(command, "commands", None) or {}).items()

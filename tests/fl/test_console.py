@@ -47,23 +47,25 @@ def test_a_file_gets_no_spaces_at_the_end_of_a_line(capsys: pytest.CaptureFixtur
     assert capsys.readouterr().out == "site    state\nberlin  ready\nrome    waits for approval\n"
 
 
-def test_a_log_hears_that_something_goes_on(
+def test_progress_is_logged_without_a_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(console, "SILENCE_S", 0.05)
     monkeypatch.setattr(console, "err", console.Console(stderr=True, highlight=False))
-    heard = ""
-    with console.busy("still starting"):
-        while "so far" not in heard:
-            heard += capsys.readouterr().err
-    assert heard.startswith("still starting, 0.")
+    logged = ""
+    with console.busy("starting"):
+        while "\n" not in logged:
+            logged += capsys.readouterr().err
+    assert logged.startswith("starting (0.")
 
 
-def test_what_goes_on_may_change_its_words(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_progress_description_can_change(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(console, "SILENCE_S", 0.05)
     monkeypatch.setattr(console, "err", console.Console(stderr=True, highlight=False))
-    heard = ""
-    with console.busy("connecting") as tell:
-        tell("3 of 7 hosts")
-        while "3 of 7 hosts, 0." not in heard:
-            heard += capsys.readouterr().err
+    logged = ""
+    with console.busy("connecting") as update:
+        update("3 of 7 hosts")
+        while "3 of 7 hosts (0." not in logged:
+            logged += capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""What of an error at a site its centre is told, and how."""
+"""Redaction of a site's errors before they are sent to the centre."""
 
 import pytest
 
@@ -16,12 +16,12 @@ from fl.errors import ConfigError, TaskError
         ValueError("a\nERROR b"),
     ],
 )
-def test_a_text_of_several_lines_makes_one_line_of_a_log(error):
+def test_a_multiline_message_becomes_one_log_line(error):
     for text in (disclosure.public(error), disclosure.private(error)):
         assert len(text.splitlines()) == 1
 
 
-def test_the_centre_learns_of_a_foreign_error_its_class_and_a_code_only():
+def test_a_third_party_error_is_redacted_to_its_class_and_a_code():
     error = ValueError("Ida, 1947-01-02")
-    assert disclosure.public(error) == f"ValueError: the site's log says more, under {disclosure.code_of(error)}"
+    assert disclosure.public(error) == f"ValueError: see the site's log, error code {disclosure.code_of(error)}"
     assert disclosure.private(error) == "ValueError: Ida, 1947-01-02"

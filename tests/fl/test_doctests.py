@@ -1,4 +1,4 @@
-"""Every example in a docstring is what the code does."""
+"""Run the doctests of every module."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import server
 import simulations
 
 PROGRAMS = ("__main__", "server.store.migrations.env", "edge.fleet.worker")
-"""What runs when it is imported: alembic's steps ask for their context, and the worker has gevent patch the process."""
+"""Modules with import side effects: Alembic migrations need their context, and the worker applies gevent's patches."""
 
 MODULES = [
     name
@@ -27,7 +27,7 @@ MODULES = [
 
 
 def has_examples(name: str) -> bool:
-    """Whether a module has any: to look through the others takes longer than to run these."""
+    """Whether a module has doctests. Searching the other modules takes longer than running these."""
     spec = importlib.util.find_spec(name)
     assert spec is not None
     assert spec.origin is not None
@@ -40,6 +40,6 @@ def test_every_module_can_be_imported() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in MODULES if has_examples(name)])
-def test_the_examples_of_a_module_hold(name: str) -> None:
+def test_the_doctests_of_a_module_pass(name: str) -> None:
     result = doctest.testmod(importlib.import_module(name), optionflags=doctest.NORMALIZE_WHITESPACE)
     assert result.failed == 0

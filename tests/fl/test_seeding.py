@@ -50,6 +50,6 @@ def test_types_and_boundaries_of_purpose_parts_change_the_seed():
     assert len({derive(1, "a", 1), derive(1, "a", "1"), derive(1, "a1"), derive(1, "a", ""), derive(1, 1, "a")}) == 5
 
 
-def test_generators_of_one_purpose_draw_alike_and_of_two_do_not():
+def test_generators_match_for_the_same_purpose_and_differ_otherwise():
     assert generator(1, "split").random(4).tolist() == generator(1, "split").random(4).tolist()
     assert generator(1, "split").random(4).tolist() != generator(1, "noise").random(4).tolist()

@@ -1,9 +1,9 @@
-"""Another version of Flower beside the installed one, and all that rests on its private parts tried with it.
+"""Install another Flower version and run the tests of the code that depends on Flower's private API against it.
 
 ``python -m tests.support.flower_versions 1.43.0`` (``make flower VERSION=1.43.0``) runs the contract tests on that
-version, and a round between it and the installed one, with either at the centre; ``--quick`` leaves that out, and no
-version means the other one that ``pyproject.toml`` allows. An environment holds what the version
-changes, a few packages, and takes everything else from the installed one; it is made once.
+version, then a mixed-version run with each version at the centre in turn; ``--quick`` skips the mixed run. The default
+version is the other one that ``pyproject.toml`` allows. Each version's virtual environment is created once. It contains
+only the packages that differ and takes the rest from the current environment.
 """
 
 import fcntl
@@ -64,7 +64,7 @@ def _make(folder, wanted):
 
 
 def main(wanted, *, quick=False):
-    """Try a version; the status is that of the first tests that fail."""
+    """Test a Flower version, and exit with the status of the first failing test run."""
     try:
         chosen = python(wanted)
     except OSError as err:
@@ -80,7 +80,7 @@ def main(wanted, *, quick=False):
         )
         if done.returncode:
             sys.exit(done.returncode)
-    print(f"flwr {wanted} keeps to what fedfleet uses of it")
+    print(f"flwr {wanted} is compatible with fedfleet")
 
 
 if __name__ == "__main__":

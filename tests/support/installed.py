@@ -19,7 +19,7 @@ def run(*argv, **options):
 
 @functools.cache
 def installed(folder):
-    """The programs of an environment with the package, made of the source archive; dependencies are this one's."""
+    """Build a wheel from the sdist, install it with this environment's dependencies, and return its bin directory."""
     place = folder / "install"
     files = run("git", "ls-files", "-co", "--exclude-standard", "--", ":!tests", cwd=ROOT).splitlines()
     for name in files:

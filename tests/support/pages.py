@@ -1,4 +1,4 @@
-"""The pages of the documentation, and what stands in them."""
+"""List the documentation pages and extract their code blocks, links and commands, for ``tests/docs``."""
 
 import re
 import shlex
@@ -30,7 +30,7 @@ def read(page):
 
 
 def blocks(page):
-    """The fenced blocks of a page: language, the file that it is of, text."""
+    """Return a page's fenced blocks as (language, file name, text)."""
     return FENCE.findall(read(page))
 
 
@@ -52,24 +52,24 @@ def links(page):
 
 
 def anchors(page):
-    """What GitHub makes of a page's headings."""
+    """Yield the anchors that GitHub generates for a page's headings."""
     for heading in re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE):
         yield re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
 def typed(page):
-    """The lines in the fenced blocks of a page that run fl; in a block with a prompt, those behind it."""
+    """Yield the fl commands in a page's fenced blocks. In a block with prompts, only the lines with a prompt count."""
     for text in fences(page, "", "sh", "console"):
         yield from (PROMPT if PROMPT.search(text) else COMMAND).findall(text.replace("\\\n", " "))
 
 
 def mentioned(page):
-    """The commands that stand in the sentences of a page."""
+    """Return the fl commands in a page's inline code."""
     return INLINE.findall(prose(page))
 
 
 def commands():
-    """Every command of this install by its words: ``run start``."""
+    """Return every installed command, keyed by its path, such as ``run start``."""
     return dict(_walk(typer.main.get_command(build()), ()))
 
 
@@ -80,7 +80,7 @@ def _walk(command, words):
 
 
 def faults(line, known):
-    """What in a line that runs fl does not exist: its command, or one of its options."""
+    """Return the unknown command or the unknown options of an fl command line."""
     words = shlex.split(line.replace("…", ""), comments=True)[1:]
     command, path = known[""], []
     while words and isinstance(command, click.Group) and words[0] in command.commands:

@@ -1,4 +1,4 @@
-"""A controller before a SuperLink that is played: no process, and a clock of its own."""
+"""A run controller with a fake SuperLink and a fake clock, for scheduler tests without processes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RUN_FILE = '[task]\nname = "digits"\n[run]\nname = "trial"\nrounds = 2\n'
 
 
 class PlayedSuperLink:
-    """Takes runs, and does with them what a test says."""
+    """A fake SuperLink that accepts runs and lets the test change their state."""
 
     def __init__(self):
         self.known: dict[int, FlowerRun] = {}
@@ -62,7 +62,7 @@ class PlayedSuperLink:
 
 
 class ServerApp:
-    """What a run's ServerApp writes; holds the journal until it is dead."""
+    """A fake ServerApp that writes journal events and holds the journal's lock until it dies."""
 
     def __init__(self, journal):
         self.journal = Journal(journal)
@@ -96,7 +96,7 @@ class Play:
         self.new_controller()
 
     def new_controller(self, **options):
-        """The one before was killed."""
+        """Replace the controller, as after a crash."""
         self.controller = Controller(
             self.store,
             self.centre.home,

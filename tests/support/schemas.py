@@ -1,4 +1,4 @@
-"""Dumps of the store as each release left it, with a row in every table: what a migration has to bring up to date.
+"""Dumps of each release's store, with a row in every table, as input for the migration tests.
 
 A new step needs two new files beside the others, written once, when it is new:
 
@@ -34,12 +34,12 @@ NOT_THE_STORE = re.compile(r"--|SET |SELECT pg_catalog\.set_config|\\(un)?restri
 
 
 def file_of(step: str, kind: str) -> Path:
-    """The dump of a step; ``kind`` is ``sqlite`` or ``postgresql``."""
+    """Return the dump of a schema revision; ``kind`` is ``sqlite`` or ``postgresql``."""
     return FOLDER / f"{step}.{kind}.sql"
 
 
 def load(step: str, place: Place) -> None:
-    """Make a store as that step left it, in an empty place."""
+    """Restore a revision's dump into an empty database."""
     if isinstance(place, SqliteFile):
         with contextlib.closing(sqlite3.connect(place.path)) as connection:
             connection.executescript(file_of(step, "sqlite").read_text())
@@ -61,7 +61,7 @@ def contents(engine: sa.Engine) -> dict[str, list[dict[str, Any]]]:
 
 
 def shape(engine: sa.Engine) -> dict[str, Any]:
-    """Every table's columns, keys and indexes, as the database tells them."""
+    """Return every table's columns, keys and indexes, as the database reports them."""
     look = sa.inspect(engine)
     return {
         table: {
@@ -78,12 +78,12 @@ def shape(engine: sa.Engine) -> dict[str, Any]:
 
 
 def _index(one: Any) -> str:
-    """An index in words, with the condition of one that is not of all rows."""
+    """Describe an index, including the condition of a partial index."""
     return str({**one, "dialect_options": {key: str(value) for key, value in one.get("dialect_options", {}).items()}})
 
 
 def migrate(step: str, place: Place) -> sa.Engine:
-    """Make a store of a step by the steps up to it, in an empty place."""
+    """Migrate an empty database up to a revision."""
     engine, config = place.engine(), Config()
     config.set_main_option("script_location", str(MIGRATIONS))
     with engine.execution_options(**options(place, writes=True)).begin() as connection:
@@ -112,7 +112,7 @@ def _write(step: str, place: Place, kind: str) -> None:
 
 
 def _value(column: sa.Column[Any]) -> Any:
-    """Something that fits: the same for every column of a type, so that references hold."""
+    """Return a valid value, the same for every column of a type, so that foreign keys match."""
     kind = column.type.python_type
     if column.foreign_keys:
         (other,) = column.foreign_keys
@@ -139,7 +139,7 @@ def _client(name: str, place: Postgres, *argv: str) -> str:
 
 
 def main() -> None:
-    """Write the dumps of the steps that are named."""
+    """Write the dumps of the named revisions."""
     server = PostgresServer()
     try:
         for step in sys.argv[1:]:

@@ -1,4 +1,4 @@
-"""Fills a store as a centre in use would have it: sites in every condition, runs with rounds, replies and metrics.
+"""Fill a store like that of a busy centre: sites in every state, and runs with rounds, replies and metrics.
 
 Everything is drawn from a seed, so two fills of the same size are equal. Used by tests of pages and by benchmarks.
 """
@@ -44,7 +44,7 @@ ROUND_S = 95.0
 
 @dataclasses.dataclass(frozen=True)
 class Size:
-    """How much there is."""
+    """The amount of data to generate."""
 
     sites: int = 24
     rounds: int = 20
@@ -177,7 +177,7 @@ def _add_sites(session, draw, ids, now_s):
 
 
 def _add_run(session, draw, number, ids, now_s, size):
-    """The first runs for a while; the others are over, or wait."""
+    """The first run is active; the others are finished or queued."""
     is_first = number == 1
     state = "running" if is_first else ("completed", "failed", "queued")[number % 3]
     done = {"running": size.rounds - 1, "completed": min(size.rounds, 20), "failed": min(size.rounds, 7)}.get(state, 0)

@@ -1,8 +1,8 @@
-"""Sessions of the documentation: what stands behind a prompt is typed again, and prints what the page shows.
+"""Run the terminal sessions in the documentation and compare their output with the page, for ``tests/docs``.
 
-Words have to be the same. Numbers, times and digests may differ, but an accuracy is about the page's. Where a later
-command of the page has a name or a digest that was printed before, today's is typed. A line ``…`` on the page stands
-for any lines, at the end of a line for the rest of it. A command in a block without prompts has to succeed.
+Words must match. Numbers, times and digests may differ, but an accuracy must be close to the page's. If a later command
+uses a name or digest that was printed earlier, the actual value is substituted. A ``…`` line on the page matches any
+lines, and a trailing ``…`` matches the rest of its line. A command in a block without prompts only has to succeed.
 """
 
 import contextlib
@@ -25,21 +25,21 @@ NAMES = {
     "process": r'(?<="pid":)\d+',
     "digest": r"(?<!_s: )\b(?=[0-9a-f]*[0-9])[0-9a-f]{8,}\b",
 }
-"""What a later command may repeat."""
+"""Patterns of generated values that a later command may use."""
 
 FIGURES = {"time": r"\d{4}-\d\d-\d\d[T ][\d:.]+(?:Z|\+00:00)?|\b\d\d:\d\d:\d\d\b", "number": r"\d+(?:\.\d+)?"}
 
 VARIES = re.compile("|".join(f"(?P<{name}>{pattern})" for name, pattern in (NAMES | FIGURES).items()))
 ACCURACY = re.compile(r"(?<=accuracy )\d\.\d+")
 NEAR = 0.05
-"""How far an accuracy may be from the page's: another processor rounds otherwise, and training amplifies it."""
+"""Tolerance for an accuracy, because processors round differently and training amplifies the difference."""
 
 READER = "/home/ada/fedfleet"
-"""Where the reader of the documentation types."""
+"""The working directory shown in the documentation."""
 
 
 PROGRAM = re.compile(r"(fl|hf|python|pip|helm|kubectl|echo|head|useradd|cp|mkdir|curl|sudo) |\w+=")
-"""How a block of commands without prompts begins; other blocks are what something prints."""
+"""Matches the start of a block of commands without prompts. Other blocks are output."""
 
 SERVING = {
     "fl up": "ready at",
@@ -47,14 +47,14 @@ SERVING = {
     "fl server api": "the API is at",
     "fl site run": "are up",
 }
-"""Commands that run until Ctrl-C, each with what it says when it is ready."""
+"""Commands that run until Ctrl-C, each with the text that it prints when ready."""
 
 ELSEWHERE = {
     "a cluster": ("kubectl ", "chart=", "helm upgrade ", "fl site check-cluster ", "fl site enrol "),
     "a host of one's own": ("useradd ", "install -d ", "echo 'ssh-", "echo 'fleet ", "fl fleet trust "),
     "a registry": ("pip install ", "skopeo "),
 }
-"""How commands begin that no session types, by what they need."""
+"""Prefixes of the commands that are never run, grouped by what they would need."""
 
 
 def is_for_here(command):
@@ -62,7 +62,7 @@ def is_for_here(command):
 
 
 def steps(page):
-    """The commands of a page, each with what it prints; with ``None`` where a guide does not show that."""
+    """Yield each command of a page with its expected output, or with ``None`` if the page shows no output."""
     for text in pages.fences(page, "", "sh", "console"):
         if text.startswith("$ "):
             for step in re.split(r"^\$ ", text, flags=re.MULTILINE)[1:]:
@@ -73,9 +73,9 @@ def steps(page):
 
 
 def compared(shown, printed):
-    """What stands in ``printed`` for each name on the page, or ``None`` if it is another text.
+    """Map each generated value in ``shown`` to its value in ``printed``, or return ``None`` if the texts differ.
 
-    What is the same twice on the page, such as the digest of two models, has to be the same twice today.
+    A value that appears twice on the page, such as the digest of two equal models, must also repeat in ``printed``.
     """
     expression, names, accuracies = "", [], {}
     for line in map(_spaced, shown.splitlines()):
@@ -99,12 +99,12 @@ def compared(shown, printed):
 
 
 def _spaced(line):
-    """A line without colours, and with one space between its words: columns are as wide as their cells."""
+    """Strip colours and collapse whitespace, because column widths depend on the values."""
     return " ".join(re.sub(r"\x1b\[\d*m", "", line).split())
 
 
 class Beside:
-    """A command that runs beside the others, and what it printed so far."""
+    """A background command and its log."""
 
     def __init__(self, command, log):
         self.log = log
@@ -112,7 +112,7 @@ class Beside:
             self.process = subprocess.Popen(["env", *shlex.split(command, comments=True)], stdout=out, stderr=out)
 
     def until(self, text, timeout_s=240):
-        """Wait until it printed a text, or ended."""
+        """Wait until the command prints ``text``. Fail if it exits or times out first."""
         deadline = time.monotonic() + timeout_s
         while text not in self.log.read_text() and self.process.poll() is None and time.monotonic() < deadline:
             time.sleep(0.1)
@@ -126,13 +126,13 @@ class Beside:
 
 
 class Session:
-    """A directory in which commands are typed, and what runs beside them until ``end``.
+    """A directory in which commands run, with background commands that run until ``end``.
 
     Args:
-        directory: Where.
-        monkeypatch: Pytest's.
-        places: Addresses that the documentation names, each with what stands for it here.
-        programs: Those of an installed package; without, this repository's.
+        directory: The working directory.
+        monkeypatch: The pytest fixture.
+        places: Maps each address in the documentation to the local address that replaces it.
+        programs: The bin directory of an installed package; by default, that of the current environment.
     """
 
     def __init__(self, directory, monkeypatch, places=None, programs=None):
@@ -151,14 +151,14 @@ class Session:
             monkeypatch.delenv(name)
 
     def follow(self, page, *, before=None, without=(), waiting=None):
-        """Type what a page shows, and fail at the first command that prints something else.
+        """Run a page's commands, and fail at the first one whose output differs.
 
         Args:
-            page: Its path from the root.
-            before: What is done before a command, by the command.
-            without: How commands begin that are not typed.
-            waiting: Commands that end when something was done elsewhere, each with what it says before it waits. All
-                that they print is looked at last.
+            page: The page's path from the repository root.
+            before: Maps a command to a function to call before it.
+            without: Prefixes of the commands to skip.
+            waiting: Maps each command that blocks on a later step to the text that it prints before blocking. Its
+                full output is compared at the end.
         """
         later = []
         for command, shown in steps(page):
@@ -187,26 +187,26 @@ class Session:
         for name, today in {READER: str(self.directory), **self.places}.items():
             printed = printed.replace(today, name)
         found = compared(shown, printed)
-        assert found is not None, f"{page} shows something else than what is printed today:\n$ {command}\n{printed}"
+        assert found is not None, f"{page} differs from the actual output:\n$ {command}\n{printed}"
         self.names |= found
 
     def type(self, command):
-        """Run a line and return what it prints; a clone's plain ``fl`` in this process, which spares its imports.
+        """Run a command line and return its output. In a clone, a plain ``fl`` runs in-process to save import time.
 
-        What a Flower app prints goes through Flower's log, which writes to where the process began.
+        Flower apps run in a subprocess, because Flower's logger writes to the process's original streams.
         """
         words = shlex.split(command, comments=True)
         if not self.programs and words[0] == "fl" and not {"&", "|", ">", "<"} & set(words) and "_app" not in command:
-            with contextlib.redirect_stdout(io.StringIO()) as said, contextlib.redirect_stderr(said):
+            with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(output):
                 self.status = cli.run(words[1:])
-            return said.getvalue()
+            return output.getvalue()
         shell = ["bash", "-c", command]
         done = subprocess.run(shell, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900)
         self.status = done.returncode
         return done.stdout
 
     def prepare(self, *commands):
-        """Run lines that a page takes for granted; what the last one prints."""
+        """Run commands that a page assumes have been run, and return the last one's output."""
         for command in commands:
             printed = self.type(command)
             assert self.status == 0, f"$ {command}\n{printed}"
@@ -216,18 +216,18 @@ class Session:
         self.prepare(*(f"fl example copy {name}" for name in examples))
 
     def python(self, code):
-        """Run a program; what it prints."""
+        """Run Python code as a script and return its output."""
         (self.directory / "program.py").write_text(code)
         return self.prepare("python program.py")
 
     def start(self, command, until=""):
-        """Run a line beside the others, and go on when it printed a text."""
+        """Start a background command and wait until it prints ``until``."""
         running = Beside(command, self.directory / f"beside-{len(self.beside)}.log")
         self.beside.append(running)
         running.until(until)
         return running
 
     def end(self):
-        """End what runs beside, the last one first."""
+        """Stop the background commands in reverse order."""
         for running in reversed(self.beside):
             running.end()

@@ -1,4 +1,4 @@
-"""Waiting for what happens in another process or thread."""
+"""Poll for a condition that another process or thread makes true."""
 
 import time
 
@@ -6,7 +6,7 @@ import time
 def wait_until(condition, timeout_s=100, otherwise="it did not happen", tick_s=0.02):
     """Wait for something to become true.
 
-    Looking takes a quarter of the time at most: the processor is for what is waited for.
+    Polling uses at most a quarter of the time, which leaves the CPU to the work being waited for.
     """
     deadline = time.monotonic() + timeout_s
     while True:

@@ -53,18 +53,18 @@ class Outer:
         ({"nmae": "x"}, "unknown key t.nmae", "did you mean t.name?"),
         ({"name": "x", "zebra": 1}, "unknown key t.zebra", "known: t.colour"),
         ({}, "t.name is missing", "What it is called. More of it"),
-        ({"name": 3}, "t.name is 3, must be a text", None),
-        ({"name": "x", "share": "half"}, "t.share is 'half', must be a whole number or a number", None),
+        ({"name": 3}, "t.name is 3, must be a string", None),
+        ({"name": "x", "share": "half"}, "t.share is 'half', must be an integer or a number", None),
         ({"name": "x", "share": True}, "t.share is True", None),
-        ({"name": "x", "colour": "gren"}, "t.colour is 'gren', which is none of its values", "did you mean green?"),
+        ({"name": "x", "colour": "gren"}, "t.colour is 'gren', which is not an allowed value", "did you mean green?"),
         ({"name": "x", "names": "one"}, "t.names is 'one', must be a list", None),
-        ({"name": "x", "names": ["one", 2]}, "t.names[1] is 2, must be a text", None),
+        ({"name": "x", "names": ["one", 2]}, "t.names[1] is 2, must be a string", None),
         ({"name": "x", "on": 1}, "t.on is 1, must be true or false", None),
         ({"name": "x", "inner": 1}, "t.inner is 1, must be a table", None),
         ({"name": "x", "inner": {"dept": 2}}, "unknown key t.inner.dept", "did you mean t.inner.depth?"),
     ],
 )
-def test_what_cannot_be_used_is_refused_with_its_key_and_the_right_one(
+def test_an_invalid_value_is_refused_with_its_key_and_a_hint(
     values: dict[str, Any], message: str, hint: str | None
 ) -> None:
     with pytest.raises(ConfigError) as caught:
@@ -73,7 +73,7 @@ def test_what_cannot_be_used_is_refused_with_its_key_and_the_right_one(
     assert (hint or "") in (caught.value.hint or "")
 
 
-def test_a_whole_number_stays_a_count_and_a_decimal_a_share() -> None:
+def test_an_integer_stays_a_count_and_a_float_a_fraction() -> None:
     assert load(Outer, {"name": "x", "share": 1}).share == 1
     assert isinstance(load(Outer, {"name": "x", "share": 1}).share, int)
     assert isinstance(load(Outer, {"name": "x", "share": 1.0}).share, float)
@@ -92,12 +92,12 @@ def test_a_whole_number_stays_a_count_and_a_decimal_a_share() -> None:
         },
     )
 )
-def test_a_config_written_down_and_read_back_is_the_same(values: dict[str, Any]) -> None:
+def test_a_config_survives_a_round_trip(values: dict[str, Any]) -> None:
     config = load(Outer, values)
     assert load(Outer, to_dict(config)) == config
 
 
-def test_the_run_file_written_down_and_read_back_is_the_same() -> None:
+def test_a_run_file_survives_a_round_trip() -> None:
     config = RunConfig.from_dict({"task": {"name": "digits"}, "secagg": {}, "round": {"cohort": 3}})
     assert RunConfig.from_dict(config.to_dict()) == config
 
@@ -133,7 +133,7 @@ def test_a_run_file_with_a_value_out_of_range_is_refused(tables: dict[str, Any],
     ("content", "message"),
     [(b"[run\n", "is not TOML"), (b"\xff", "cannot read")],
 )
-def test_a_file_that_is_no_toml_is_refused_with_its_path(tmp_path: Path, content: bytes, message: str) -> None:
+def test_invalid_toml_is_refused_with_its_path(tmp_path: Path, content: bytes, message: str) -> None:
     path = tmp_path / "run.toml"
     path.write_bytes(content)
     with pytest.raises(ConfigError, match=message) as caught:
@@ -142,7 +142,7 @@ def test_a_file_that_is_no_toml_is_refused_with_its_path(tmp_path: Path, content
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
-def test_numbers_that_are_none_are_refused(value: float) -> None:
+def test_non_finite_numbers_are_refused(value: float) -> None:
     with pytest.raises(ConfigError, match="must be a finite number"):
         check_range("x", value, at_least=0)
 

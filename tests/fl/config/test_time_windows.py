@@ -34,11 +34,11 @@ def at(text, zone="UTC"):
         ("mon 09:00-10:00 Europe/Berlin", "2026-01-05T09:30", True),
     ],
 )
-def test_a_window_is_open_by_the_clock_on_the_wall_of_its_zone(text, when, is_open):
+def test_a_window_follows_the_wall_clock_of_its_zone(text, when, is_open):
     assert time_windows.parse(text).is_open(at(when, "Europe/Berlin")) is is_open
 
 
-def test_the_clock_of_the_zone_counts_not_that_of_the_machine():
+def test_the_windows_time_zone_applies_not_the_machines():
     window = time_windows.parse("Sat 01:00-05:00 Europe/Berlin")
     assert window.is_open(at("2026-01-03T00:30"))  # 01:30 in Berlin, winter
     assert not window.is_open(at("2026-07-04T03:30"))  # 05:30 in Berlin, summer
@@ -46,7 +46,7 @@ def test_the_clock_of_the_zone_counts_not_that_of_the_machine():
     assert time_windows.parse("Sat 01:00-05:00", "America/New_York").is_open(at("2026-01-03T09:30"))
 
 
-def test_days_on_which_the_clock_is_moved():
+def test_daylight_saving_transitions():
     window = time_windows.parse("Sun 02:00-03:00 Europe/Berlin")
     spring = at("2026-03-29T00:00")
     minutes = [spring + datetime.timedelta(minutes=m) for m in range(24 * 60)]
@@ -59,21 +59,21 @@ def test_days_on_which_the_clock_is_moved():
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("Sat", "'Sat' is no window"),
-        ("", "'' is no window"),
-        ("Sat 1-5", "is no window"),
-        ("Sat 01:00-05:00 Europe/Berlin please", "is no window"),
-        ("Sat 01:00-25:00", "there is no 25:00 o'clock"),
-        ("Sat 01:60-02:00", "there is no 01:60 o'clock"),
+        ("Sat", "'Sat' is not a time window"),
+        ("", "'' is not a time window"),
+        ("Sat 1-5", "is not a time window"),
+        ("Sat 01:00-05:00 Europe/Berlin please", "is not a time window"),
+        ("Sat 01:00-25:00", "25:00 is not a valid time"),
+        ("Sat 01:60-02:00", "01:60 is not a valid time"),
         ("Sat 05:00-05:00", "starts when it ends"),
         ("Sat 24:00-05:00", "starts at 24:00"),
-        ("Sam 01:00-05:00", "'Sam' is no day"),
-        ("Mon-Wed-Fri 01:00-05:00", "more than two ends"),
-        ("Sat 01:00-05:00 Europe/Berln", "no time zone 'Europe/Berln'"),
-        ("Sat 01:00-05:00 ../../etc/passwd", "no time zone"),
+        ("Sam 01:00-05:00", "'Sam' is not a weekday"),
+        ("Mon-Wed-Fri 01:00-05:00", "is not a range of two days"),
+        ("Sat 01:00-05:00 Europe/Berln", "unknown time zone 'Europe/Berln'"),
+        ("Sat 01:00-05:00 ../../etc/passwd", "unknown time zone"),
     ],
 )
-def test_what_is_no_window_is_refused_with_the_part_at_fault(text, complaint):
+def test_an_invalid_window_is_refused_with_the_invalid_part(text, complaint):
     with pytest.raises(ConfigError) as caught:
         time_windows.parse(text)
     assert complaint in caught.value.message
@@ -83,7 +83,7 @@ def test_no_windows_are_always_open():
     assert time_windows.is_open([], at("2026-01-03T00:30"))
 
 
-def test_the_next_opening_is_told():
+def test_the_next_opening_is_computed():
     both = [time_windows.parse("Sat 01:00-05:00 Europe/Berlin"), time_windows.parse("Wed 12:00-13:00 UTC")]
     assert time_windows.opens_next(both, at("2026-01-05T00:00")) == "Wed 2026-01-07 12:00 UTC"
     assert time_windows.opens_next(both, at("2026-01-07T14:00")) == "Sat 2026-01-10 01:00 Europe/Berlin"
@@ -103,7 +103,7 @@ def test_the_next_opening_is_told():
         ("Sun 02:10-02:50", "2026-10-25T01:55", "2026-11-01T01:10"),
     ],
 )
-def test_on_the_nights_on_which_the_clock_is_moved_the_next_start_is_when_it_opens(text, asked, opens):
+def test_the_next_start_is_correct_across_daylight_saving_transitions(text, asked, opens):
     window, now = time_windows.parse(text, "Europe/Berlin"), at(asked)
     start = window.next_start(now)
     assert start.timestamp() == at(opens).timestamp()

@@ -1,4 +1,4 @@
-"""Settings as people, Windows and word processors save them."""
+"""Configuration files as editors, Windows and word processors save them."""
 
 import codecs
 import itertools
@@ -51,7 +51,7 @@ def refusal(read, path, content):
 
 
 @pytest.mark.parametrize("sample", SAMPLES)
-def test_a_file_says_the_same_however_an_editor_saves_it(tmp_path, sample):
+def test_a_file_parses_the_same_however_an_editor_saves_it(tmp_path, sample):
     source, read = SAMPLES[sample]
     text = source if isinstance(source, str) else source.read_text()
     path = tmp_path / "file.toml"
@@ -64,11 +64,11 @@ def test_a_file_says_the_same_however_an_editor_saves_it(tmp_path, sample):
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        ("# ü\n# Köln".encode("latin-1"), "byte 0xfc in line 1 is no UTF-8; save it as UTF-8"),
-        ("a".encode("utf-16-le"), "UTF-16 without its mark; save it as UTF-8"),
-        (codecs.BOM_UTF16_LE + b"a", "UTF-16 and damaged"),
-        (bytes(100), "nothing but zeros"),
-        (b"#" * (MOST_BYTES + 1), "more than 4 MiB"),
+        ("# ü\n# Köln".encode("latin-1"), "byte 0xfc in line 1 is not UTF-8; save it as UTF-8"),
+        ("a".encode("utf-16-le"), "UTF-16 without a byte order mark; save it as UTF-8"),
+        (codecs.BOM_UTF16_LE + b"a", "not valid UTF-16"),
+        (bytes(100), "only zero bytes"),
+        (b"#" * (MOST_BYTES + 1), "exceeds 4 MiB"),
     ],
 )
 def test_another_encoding_is_named(tmp_path, read, content, words):
@@ -78,12 +78,12 @@ def test_another_encoding_is_named(tmp_path, read, content, words):
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("[" + ".".join("a" * 100_000) + "]", "line 1: more than 50 tables or lists within each other"),
+        ("[" + ".".join("a" * 100_000) + "]", "line 1: more than 50 nested tables or lists"),
         ("x = 1\na = " + "[" * 500 + "]" * 500, "line 2: more than 50"),
         ("a = " + "{b = " * 500, "more than 50"),
-        ("a = " + "9" * 5000, "line 1: a word of 5000 letters without quotes"),
-        ("a = “b”", 'is not TOML: Invalid value (at line 1, column 5); “ is not the sign that counts here: type "'),
-        ("a\u00a0= 1", "the invisible U+00A0 is not the sign that counts here: type a space"),
+        ("a = " + "9" * 5000, "line 1: an unquoted word of 5000 characters"),
+        ("a = “b”", 'is not TOML: Invalid value (at line 1, column 5); “ is a look-alike character: replace it with "'),
+        ("a\u00a0= 1", "the invisible U+00A0 is a look-alike character: replace it with a space"),
         ("```toml\na = 1\n```\n", "remove the lines that begin with ```"),
     ],
 )
@@ -91,7 +91,7 @@ def test_toml_past_a_limit_is_refused_before_it_is_parsed(tmp_path, text, words)
     assert words in refusal(read_toml, tmp_path / "run.toml", text)
 
 
-def test_what_stands_in_texts_and_comments_does_not_count_as_depth(tmp_path):
+def test_brackets_in_strings_and_comments_do_not_count_as_depth(tmp_path):
     text = "# [[[[{{{{" + "." * 99 + f'\na = "{"[" * 99}"\nb = \'{"." * 99}\'\nc = """\n"{"{" * 99}\\""""\n'
     text += "d = " + "[" * MOST_DEPTH + "]" * MOST_DEPTH
     assert set(read_toml(written(tmp_path / "run.toml", text))) == {"a", "b", "c", "d"}
@@ -105,22 +105,22 @@ MULTIPLIED = "a: &a [x, x, x, x, x, x, x, x, x, x]\n" + "".join(
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (MULTIPLIED, "more than 1000000 values, with what its aliases repeat"),
+        (MULTIPLIED, "more than 1000000 values after expanding aliases"),
         (MULTIPLIED.replace("[*", "{<<: [*").replace("]\n", "]}\n").replace("[x", "{x: [x", 1), "more than 1000000"),
-        ("a: " + "[" * 500 + "]" * 500, "more than 50 tables or lists within each other"),
+        ("a: " + "[" * 500 + "]" * 500, "more than 50 nested tables or lists"),
         ("- " * 500 + "a", "more than 50"),
-        ("a: &a [*a]", "a value that holds itself"),
+        ("a: &a [*a]", "a value that contains itself"),
         ("a: " + "9" * 5000, "a number of 5000 digits"),
         ("? [a]\n: b", "a key is a table or a list"),
-        ("a: “b”", "“ at an end of a text would be part of it"),
-        ("a: b\u200b", "the invisible U+200B at an end of a text"),
+        ("a: “b”", "“ at the start or end would become part of the string"),
+        ("a: b\u200b", "the invisible U+200B at the start or end"),
         ("when: 2024-01-31", 'which YAML reads as a date; quote it: "2024-01-31"'),
         ("a:\n\tb: 1", "is not YAML: found character '\\t'"),
-        ("a:\u00a01\nb: 2", "the invisible U+00A0 is not the sign that counts here: type a space"),
+        ("a:\u00a01\nb: 2", "the invisible U+00A0 is a look-alike character: replace it with a space"),
         ("a: 1\n```\n", "remove the lines that begin with ```"),
     ],
 )
-def test_yaml_past_a_limit_or_with_two_readings_is_refused(tmp_path, text, words):
+def test_yaml_past_a_limit_or_ambiguous_is_refused(tmp_path, text, words):
     assert words in refusal(read_yaml, tmp_path / "fleet.yaml", text)
 
 
@@ -133,7 +133,7 @@ sites: [{id: oslo, host: 127.0.0.1, labels: {plant: 7, gpu: true, 12: on a key},
 """
 
 
-def test_a_value_that_yaml_reads_otherwise_counts_as_a_number_and_not_as_a_text(tmp_path):
+def test_an_ambiguous_yaml_scalar_is_valid_as_a_number_but_not_as_a_string(tmp_path):
     def fleet(old="", new=""):
         return Fleet.from_dict(read_yaml(written(tmp_path / "fleet.yaml", FLEET.replace(old, new, 1))))
 
@@ -162,14 +162,14 @@ def test_a_wave_that_selects_no_site_is_named(tmp_path, caplog):
     assert "the wave pilot selects no site: none has ring=canary" in caplog.text
 
 
-def test_texts_that_other_readers_take_for_numbers_are_written_with_quotes():
+def test_strings_that_look_like_numbers_are_written_with_quotes():
     assert dump_yaml({"tag": "1e5", "plant": "008", "axis": "y", "name": "x"}) == (
         "axis: 'y'\nname: x\nplant: '008'\ntag: '1e5'\n"
     )
 
 
-def test_there_is_one_reader_of_each():
-    """Others than these read what programs write, or one value of an option."""
+def test_each_format_has_one_reader():
+    """Any other parser call reads generated files or a single option value."""
     files = subprocess.run(["git", "ls-files", "*.py"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     readers = {
         name

@@ -22,7 +22,7 @@ def test_crc_32_is_that_of_the_standard() -> None:
 
 
 @given(st.binary(max_size=3000), st.integers(0, 3000))
-def test_a_digest_does_not_depend_on_how_the_bytes_are_cut(data: bytes, cut: int) -> None:
+def test_a_digest_does_not_depend_on_chunk_boundaries(data: bytes, cut: int) -> None:
     digest = Crc32()
     digest.update(data[:cut])
     digest.update(data[cut:])
@@ -31,7 +31,7 @@ def test_a_digest_does_not_depend_on_how_the_bytes_are_cut(data: bytes, cut: int
 
 @pytest.mark.parametrize("algorithm", ["sha256", "crc32"])
 @pytest.mark.parametrize("size", [0, 3, 700_000])
-def test_what_a_writer_says_is_what_the_file_has(tmp_path: Path, algorithm: str, size: int) -> None:
+def test_the_writers_digest_matches_the_file(tmp_path: Path, algorithm: str, size: int) -> None:
     layout = Layout((("w", (size,)),))
     path = tmp_path / "m"
     digest = write_arrays(path, layout, [np.arange(size, dtype=np.float32)], algorithm=algorithm)  # type: ignore[arg-type]
@@ -54,6 +54,6 @@ def test_a_flipped_bit_is_found_wherever_it_is(tmp_path: Path, algorithm: str) -
         assert not is_intact(path, digest)
 
 
-def test_a_missing_file_is_said_to_be(tmp_path: Path) -> None:
+def test_a_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(JournalError, match="cannot read"):
         is_intact(tmp_path / "m", "crc32:00000000")

@@ -88,7 +88,7 @@ def test_a_write_that_fails_leaves_the_old_file_and_no_part(tmp_path):
     assert os.listdir(tmp_path) == ["state"]
 
 
-def test_a_dated_directory_has_the_beginning_of_a_long_name_and_is_always_a_new_one(tmp_path):
+def test_a_dated_directory_truncates_a_long_name_and_is_always_new(tmp_path):
     names = []
     for name in ("digits", "digits", "ä" * 128):
         directory = dated(tmp_path, name)

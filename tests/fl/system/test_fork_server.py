@@ -1,4 +1,4 @@
-"""A program that is forked behaves as one that was started."""
+"""A program forked from the fork server behaves like one that was started normally."""
 
 import signal
 import subprocess
@@ -29,7 +29,7 @@ def answer(code, directory):
 @pytest.mark.parametrize(
     ("is_served", "how", "status"), [(True, signal.SIGTERM, 7), (True, signal.SIGKILL, -9), (False, signal.SIGTERM, 7)]
 )
-def test_it_has_its_own_surroundings_and_ends_with_its_stand_in(tmp_path, monkeypatch, is_served, how, status):
+def test_a_fork_has_its_own_environment_and_exits_with_its_proxy(tmp_path, monkeypatch, is_served, how, status):
     (tmp_path / "program.py").write_text(PROGRAM)
     with tempfile.TemporaryDirectory() as directory:
         monkeypatch.setenv(fork_server.VARIABLE, f"{directory}/socket")
@@ -45,7 +45,7 @@ def test_it_has_its_own_surroundings_and_ends_with_its_stand_in(tmp_path, monkey
             with subprocess.Popen(argv, cwd=tmp_path, process_group=0, **pipes) as program:
                 assert program.stdout.readline() == f"{is_served} one later {tmp_path} {program.pid}\n"
                 program.send_signal(how)
-                assert program.stdout.read() == ""  # nobody is left who could write
+                assert program.stdout.read() == ""  # all writers have exited
             assert program.returncode == status
         finally:
             server.kill()
@@ -53,7 +53,7 @@ def test_it_has_its_own_surroundings_and_ends_with_its_stand_in(tmp_path, monkey
 
 
 @pytest.mark.variant
-def test_forks_have_their_own_name_and_random_numbers_in_a_deep_home_after_a_crash(tmp_path, monkeypatch):
+def test_forks_have_their_own_name_and_random_numbers_in_a_long_path_after_a_crash(tmp_path, monkeypatch):
     path = tmp_path / ("deep" * 40) / "forks.sock"
     path.parent.mkdir()
     path.touch()

@@ -11,7 +11,7 @@ def test_chosen_ports_are_free():
     assert ports.is_free(ports.free_port())
 
 
-def test_a_port_in_use_is_refused_with_a_way_out():
+def test_a_port_in_use_is_refused_with_a_hint():
     with contextlib.closing(socket.socket()) as server:
         server.bind(("127.0.0.1", 0))
         server.listen()

@@ -12,9 +12,9 @@ from fl.system import processes, watchdog
 from fl.system.files import Lock
 from tests.support.waiting import wait_until
 
-# Waits far longer than any test, and says that it runs.
+# Prints a line, then sleeps far longer than any test.
 SLEEPER = "import time; print('runs', flush=True); time.sleep(600)"
-# Starts a process of its own and hides from polite requests, as does the process that it starts.
+# Starts a child process; both ignore the request to terminate.
 STUBBORN = """
 import signal, subprocess, sys, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -112,41 +112,43 @@ def test_a_group_whose_watchdog_was_killed_is_still_ended(tmp_path, start, group
     assert not (tmp_path / "child.log").exists()
 
 
-def test_a_child_without_restart_that_dies_is_an_error_with_its_last_words(tmp_path, start, group):
+def test_a_child_without_restart_that_dies_is_an_error_with_its_last_output(tmp_path, start, group):
     child = start("server", "import sys; print('port taken'); sys.exit(3)")
     child.process.wait()
-    with pytest.raises(ProcessError, match="server ended with status 3: port taken") as caught:
+    with pytest.raises(ProcessError, match="server exited with status 3: port taken") as caught:
         group.poll()
     assert caught.value.hint == f"read {tmp_path / 'server.log'}"
 
 
-def test_a_killed_child_is_started_again(start, group):
+def test_a_killed_child_is_restarted(start, group):
     child = start("server", SLEEPER, restart=processes.Restart(first_delay_s=0.01))
     child.process.kill()
     child.process.wait()
-    assert group.poll() == ["server was ended by SIGKILL, starting it again in 0.01 s"]
+    assert group.poll() == ["server was killed by SIGKILL, restarting in 0.01 s"]
     assert not child.is_running
     time.sleep(0.02)
-    assert group.poll() == ["server was started again"]
+    assert group.poll() == ["server was restarted"]
     assert child.is_running
     assert child.lives == 2
 
 
-def test_a_child_that_keeps_dying_is_given_up(start, group):
+def test_restarts_stop_when_a_child_keeps_crashing(start, group):
     policy = processes.Restart(first_delay_s=0.01, longest_delay_s=0.02, most_deaths=3, within_s=600)
     start("server", "print('no luck')", restart=policy)
     said = []
-    with pytest.raises(ProcessError, match=r"server died 3 times within 600 s, last it ended with status 0: .*no luck"):
+    with pytest.raises(
+        ProcessError, match=r"server crashed 3 times within 600 s, and last exited with status 0: .*no luck"
+    ):
         group.wait(lambda: False, what="nothing", timeout_s=30, say=said.append, tick_s=0.01)
 
 
-def test_an_expected_death_is_explained_once_and_not_counted(start, group):
+def test_an_expected_exit_is_explained_once_and_not_counted(start, group):
     policy = processes.Restart(most_deaths=1, expected={"Exit Code: 305": "waits"}, expected_delay_s=0.01)
     child = start("node", "print('Exit Code: 305')", restart=policy)
     said = []
-    group.wait(lambda: child.lives > 2, what="three lives", timeout_s=30, say=said.append, tick_s=0.01)
+    group.wait(lambda: child.lives > 2, what="two restarts", timeout_s=30, say=said.append, tick_s=0.01)
     assert not child.deaths
-    assert said == ["node: waits"]  # said once, whatever the number of lives
+    assert said == ["node: waits"]  # reported once, however many restarts there are
 
 
 def test_waiting_longer_than_allowed_is_an_error(start, group):
@@ -197,12 +199,12 @@ def test_the_environment_keeps_flower_quiet_offline_and_findable(tmp_path, monke
 
 def test_programs_of_this_install_are_found():
     assert Path(processes.program("flower-superlink")).parent == Path(sys.executable).parent
-    with pytest.raises(ProcessError, match="no program flower-rose"):
+    with pytest.raises(ProcessError, match="program flower-rose was not found"):
         processes.program("flower-rose")
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_what_runs_in_the_background_of_a_script_can_be_ended(number):
+def test_a_background_job_of_a_script_can_be_stopped(number):
     before = signal.signal(signal.SIGINT, signal.SIG_IGN), signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with processes.ending_politely():

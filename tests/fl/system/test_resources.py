@@ -1,4 +1,4 @@
-"""Examples and charts that come with fedfleet; an installed package is tried in ``tests/e2e/test_installed.py``."""
+"""The bundled examples and charts. ``tests/e2e/test_installed.py`` tests them in an installed package."""
 
 import sys
 
@@ -8,28 +8,28 @@ from fl import cli
 from fl.system import package_loader
 
 
-def test_an_example_is_copied_where_the_documentation_has_it(tmp_path, monkeypatch, capsys):
+def test_an_example_is_copied_to_the_documented_path(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert cli.run(["example", "copy", "digits"]) == 0
     assert capsys.readouterr().out == "examples/digits\n"
     (tmp_path / "examples/digits/run.toml").write_text("mine")
     assert cli.run(["example", "copy", "digits"]) == 2
-    assert "examples/digits is there already" in capsys.readouterr().err
+    assert "examples/digits already exists" in capsys.readouterr().err
     assert (tmp_path / "examples/digits/run.toml").read_text() == "mine"
     assert cli.run(["example", "copy", "digits", "other"]) == 0
     assert cli.run(["example", "copy", "digit"]) == 2
-    assert "there is no example digit" in capsys.readouterr().err
+    assert "unknown example digit" in capsys.readouterr().err
 
 
 def test_a_chart_is_found_by_its_name(capsys):
     assert cli.run(["chart", "path", "fl-site"]) == 0
     assert capsys.readouterr().out.endswith("/fl-site\n")
     assert cli.run(["chart", "path", "fl-sites"]) == 2
-    assert "there are fl-server and fl-site" in capsys.readouterr().err
+    assert "use fl-server or fl-site" in capsys.readouterr().err
 
 
-def test_a_module_of_the_program_is_not_taken_for_a_package_of_ours(tmp_path, monkeypatch):
-    """``import simulations`` of a program's own comes first: it is told, and keeps its module."""
+def test_a_user_module_is_not_mistaken_for_a_fedfleet_package(tmp_path, monkeypatch):
+    """If the program imported its own ``simulations`` first, loading fails and the program keeps its module."""
     (tmp_path / "simulations.py").write_text("")
     monkeypatch.syspath_prepend(tmp_path)
     for name in [name for name in sys.modules if name.partition(".")[0] == "simulations"]:

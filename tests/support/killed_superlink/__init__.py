@@ -1,7 +1,7 @@
-"""Kill a real SuperLink at a chosen instant: right after it has written something, and before anybody hears of it.
+"""Kill a real SuperLink at a chosen point: after a database write and before the response is sent.
 
-``sitecustomize.py`` beside this file is loaded by Python itself into the SuperLink whose ``PYTHONPATH`` names this
-folder. It changes nothing but the instant of death: what is in the database then is what SuperLink wrote.
+Python loads the adjacent ``sitecustomize.py`` into a SuperLink whose ``PYTHONPATH`` includes this directory. It only
+controls when the process dies, so the database contains exactly what SuperLink wrote.
 """
 
 from pathlib import Path
@@ -11,16 +11,16 @@ VARIABLE = "FEDFLEET_TEST_DEATH"
 
 
 def environment(wish: Path) -> dict[str, str]:
-    """What SuperLink's environment needs; ``wish`` is the file that says when to die."""
+    """Return SuperLink's environment variables. ``wish`` is the trigger file that names the kill point."""
     return {"PYTHONPATH": f"{HERE}:{HERE.parents[2]}", VARIABLE: str(wish)}
 
 
 def die_after(wish: Path, step: str, call: int = 1) -> None:
-    """Have the SuperLink die after the coming ``call``-th time that a step comes to something.
+    """Kill SuperLink after the ``call``-th next call of a step that has an effect.
 
     Args:
-        wish: The file that the SuperLink looks at.
-        step: ``fleet.pull_messages``, say: see ``STEPS`` in ``sitecustomize.py``.
+        wish: The trigger file that SuperLink reads.
+        step: For example ``fleet.pull_messages``; see ``STEPS`` in ``sitecustomize.py``.
         call: From 1.
     """
     part = wish.with_suffix(".part")

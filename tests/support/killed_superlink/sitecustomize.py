@@ -1,4 +1,4 @@
-"""Loaded into SuperLink by Python: it dies by SIGKILL right after it has done some work, before it can say so."""
+"""Loaded into SuperLink by Python. Sends it SIGKILL after a chosen step and before it can respond."""
 
 import functools
 import importlib.util
@@ -17,8 +17,8 @@ STEPS = {
 }
 
 
-def came_to_something(answer):
-    """Whether a call did more than say that there is nothing."""
+def had_effect(answer):
+    """Whether a call had an effect, as opposed to an empty poll."""
     for field in ("messages_list", "stored", "object_available"):
         if hasattr(answer, field):
             return bool(getattr(answer, field))
@@ -29,14 +29,14 @@ def watched(function, step):
     @functools.wraps(function)
     def call(*args, **kwargs):
         answer = function(*args, **kwargs)
-        if came_to_something(answer):
-            die_if_wished(step)
+        if had_effect(answer):
+            die_if_triggered(step)
         return answer
 
     return call
 
 
-def die_if_wished(step):
+def die_if_triggered(step):
     wish = Path(WISH)
     try:
         wanted, left = wish.read_text().split()

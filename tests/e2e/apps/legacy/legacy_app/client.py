@@ -1,4 +1,4 @@
-"""Each site knows its number plus one, and answers with it."""
+"""Each site returns its partition ID plus one."""
 
 import numpy as np
 from flwr.client import ClientApp, NumPyClient

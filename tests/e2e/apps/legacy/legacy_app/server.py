@@ -1,4 +1,4 @@
-"""FedAvg over what the sites know, printed after each round."""
+"""FedAvg over the sites' values, printed after each round."""
 
 import numpy as np
 from flwr.common import Context, ndarrays_to_parameters, parameters_to_ndarrays

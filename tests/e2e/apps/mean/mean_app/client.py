@@ -1,4 +1,4 @@
-"""Each site knows its number plus one, and says so."""
+"""Each site returns its partition ID plus one."""
 
 import time
 
@@ -11,7 +11,7 @@ app = ClientApp()
 
 @app.train()
 def train(message: Message, context: Context) -> Message:
-    """Answer with an array of this site's number, weighted as one example."""
+    """Reply with an array of this site's number, weighted as one example."""
     time.sleep(float(message.content["config"]["pause-s"]))
     own = np.full(3, float(context.node_config["partition-id"]) + 1.0)
     content = RecordDict({"arrays": ArrayRecord([own]), "metrics": MetricRecord({"num-examples": 1})})

@@ -1,4 +1,4 @@
-"""FedAvg over what the sites know."""
+"""FedAvg over the sites' values."""
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context
@@ -10,7 +10,7 @@ app = ServerApp()
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Run the rounds that the run config asks for, and print what came out."""
+    """Run the rounds that the run config asks for, and print the result."""
     strategy = FedAvg(fraction_evaluate=0.0, min_train_nodes=2, min_available_nodes=2)
     result = strategy.start(
         grid=grid,
