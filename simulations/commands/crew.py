@@ -42,12 +42,12 @@ class Run:
     Attributes:
         scenario: The scenario to simulate.
         directory: The journal directory. An existing journal is resumed.
-        beside: The directory that is searched for a custom task's module.
+        search_path: The directory that is searched for a custom task's module.
     """
 
     scenario: Scenario
     directory: Path
-    beside: Path
+    search_path: Path
 
     @property
     def log(self) -> Path:
@@ -170,8 +170,8 @@ def _execute_run(run: Run, pipe: Connection) -> Outcome | Failed:
             pipe.send(progress)
 
     try:
-        with sources.begun(run.scenario, run.directory, beside=run.beside):
-            state = simulate(run.scenario, run.directory, progress=report, search_path=run.beside)
+        with sources.begun(run.scenario, run.directory, search_path=run.search_path):
+            state = simulate(run.scenario, run.directory, progress=report, search_path=run.search_path)
         return Outcome.of(run.directory, state, run.scenario)
     except FLError as err:
         return Failed(err.message, err.hint)

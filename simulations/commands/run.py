@@ -118,7 +118,7 @@ def run(
     repeats = source.journal if directory != source.journal and not changes and source.is_complete else None
     exact = exact or (source.is_deployed and not changes)
     sources.warn_about_scaling([scenario])
-    outcome = execute(scenario, directory, beside=source.directory, exact=exact, quiet=as_json)
+    outcome = execute(scenario, directory, search_path=source.directory, exact=exact, quiet=as_json)
     _report_outcome(outcome, repeats, as_json=as_json)
 
 
@@ -134,13 +134,15 @@ def list_scenarios(as_json: AsJson = False) -> None:
     console.print_table(["scenario", "demonstrates", "expected"], rows, prose=True)
 
 
-def execute(scenario: Scenario, directory: Path, *, beside: Path, exact: bool = False, quiet: bool = False) -> Outcome:
+def execute(
+    scenario: Scenario, directory: Path, *, search_path: Path, exact: bool = False, quiet: bool = False
+) -> Outcome:
     """Run or resume a scenario, and display its progress.
 
     Args:
         scenario: The scenario to simulate.
         directory: The journal directory.
-        beside: The directory that is searched for a custom task's module, which is copied into the journal.
+        search_path: The directory that is searched for a custom task's module, which is copied into the journal.
         exact: As for ``simulate``.
         quiet: Print nothing.
 
@@ -157,12 +159,12 @@ def execute(scenario: Scenario, directory: Path, *, beside: Path, exact: bool = 
 
     try:
         with (
-            sources.begun(scenario, directory, beside=beside),
+            sources.begun(scenario, directory, search_path=search_path),
             # Under differential privacy the warnings stay at the sites, so only their log has them.
             contextlib.nullcontext() if scenario.config.privacy else without_site_warnings(),
             showing(scenario.config.run.name, quiet=quiet) as progress,
         ):
-            state = simulate(scenario, directory, progress=progress, search_path=beside, exact=exact)
+            state = simulate(scenario, directory, progress=progress, search_path=search_path, exact=exact)
     except (KeyboardInterrupt, FLError):
         if not quiet and (directory / EVENTS).exists():
             if not (state := load_state(directory)).committed_rounds:  # so no progress output has shown them

@@ -176,7 +176,7 @@ def destination(source: Source, scenario: Scenario, out: Path | None, *, resume:
 
 
 @contextlib.contextmanager
-def begun(scenario: Scenario, directory: Path, *, beside: Path) -> Iterator[None]:
+def begun(scenario: Scenario, directory: Path, *, search_path: Path) -> Iterator[None]:
     """Create the run's journal if it does not exist, and copy custom task and strategy modules into it.
 
     A new journal is deleted if the scenario proves invalid before the run starts, because it could not be resumed.
@@ -188,8 +188,8 @@ def begun(scenario: Scenario, directory: Path, *, beside: Path) -> Iterator[None
     is_new = not (directory / EVENTS).exists()
     if is_new:
         name = scenario.config.task["name"]
-        modules = plugins.module_files(name, beside) if ":" in name else {}
-        modules |= plugins.files_beside(scenario.config.strategy["name"], beside)
+        modules = plugins.module_files(name, search_path) if ":" in name else {}
+        modules |= plugins.files_beside(scenario.config.strategy["name"], search_path)
         Journal.create(directory, scenario.run_config().to_dict()).close()
         plugins.keep(modules, directory / plugins.KEPT)
     try:

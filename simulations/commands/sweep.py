@@ -134,7 +134,7 @@ def _complete(variants: Sequence[Variant], directory: Path) -> dict[str, Outcome
     return found
 
 
-def _run(variant: Variant, directory: Path, beside: Path) -> Run:
+def _run(variant: Variant, directory: Path, search_path: Path) -> Run:
     """Return the run for a variant. A run that has already started keeps its original scenario."""
     from fl.journal.event_log import EVENTS
     from simulations.commands.crew import Run
@@ -142,7 +142,7 @@ def _run(variant: Variant, directory: Path, beside: Path) -> Run:
 
     place = directory / variant.name
     scenario = Scenario.from_journal(place) if (place / EVENTS).exists() else variant.scenario
-    return Run(scenario, place, beside)
+    return Run(scenario, place, search_path)
 
 
 def _execute_with_progress(runs: Mapping[str, Run], jobs: int, *, quiet: bool) -> dict[str, Outcome | Failed]:

@@ -83,7 +83,7 @@ class _Tracker:
 
 
 class _Bar(_Tracker):
-    """A bar for all runs, and a line above it for each that ended."""
+    """A bar for all runs, and a line above it for each finished run."""
 
     def __init__(self, rounds: Mapping[str, int], drawn: Bars) -> None:
         super().__init__(rounds)

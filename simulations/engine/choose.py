@@ -161,7 +161,7 @@ class _Trial:
 
     @functools.cached_property
     def _comparison(self) -> Comparison:
-        """Made on first use, because it asks the GPU for its precision, after which no worker can be forked."""
+        """Created lazily, because querying the GPU's precision prevents forking workers afterwards."""
         return Comparison(self._executors, self._jobs, self._model)
 
     def choose(self) -> Choice:
@@ -219,7 +219,7 @@ class _Trial:
 
     def _time_sequential(self) -> tuple[float, float]:
         """Return the sequential wall and CPU seconds per site, after one warm-up call."""
-        sequential, number = self._executors.alone, 1
+        sequential, number = self._executors.sequential, 1
         self._measure(sequential, self._jobs[:1])
         started = time.process_time()
         seconds = self._measure(sequential, self._jobs[:1])
@@ -283,7 +283,7 @@ class _Trial:
         if (
             not program.can_compile
             or wanted is False
-            or (wanted is None and seconds * self._remaining < program.pays_s)
+            or (wanted is None and seconds * self._remaining < program.break_even_s)
         ):
             return plan, seconds
         started = time.perf_counter()

@@ -78,7 +78,7 @@ class StateCheck:
             StatefulError: If that changes the state.
         """
         if self.has_user_code:
-            list(self._executors.alone.execute(_shortened([job], self._executors), model))
+            list(self._executors.sequential.execute(_shortened([job], self._executors), model))
             self.check()
             self._snapshots.append(self._executors.snapshot())  # includes what training has put into caches
 
@@ -115,7 +115,7 @@ class Comparison:
     def expected(self) -> dict[str, _Result]:
         """Sequential results of the first sites that can train."""
         if self._expected is None:
-            self._expected = _results(self._executors.alone.execute(self._jobs, self._model))
+            self._expected = _results(self._executors.sequential.execute(self._jobs, self._model))
         return self._expected
 
     def check(self, executor: Executor, number: int) -> None:

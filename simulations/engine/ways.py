@@ -74,7 +74,7 @@ class Ways:
 
     def __init__(self, task: Task, training: TrainingConfig, sequential: Executor, layout: Layout) -> None:
         self.task, self.training, self._layout = task, training, layout
-        self.alone, self.threads = sequential, 1
+        self.sequential, self.threads = sequential, 1
         self._vectorised: dict[tuple[int, bool], Vectorised] = {}
         self._programs: dict[bool, Program] = {}
 
@@ -85,23 +85,23 @@ class Ways:
             TaskError: If the task cannot be vectorised, with the reason.
         """
         if plan == Plan():
-            return self.alone
+            return self.sequential
         state = self.snapshot(copies_bytes=KEPT_COPIES_BYTES if plan.workers == 1 else 0)
 
         def make() -> Executor:
             if plan.workers > 1:
                 self.threads = 1  # the other workers use the remaining cores
-            inner = self.vectorised(plan.width, plan.is_compiled) if plan.side_by_side else self.alone
+            inner = self.vectorised(plan.width, plan.is_compiled) if plan.side_by_side else self.sequential
             return Watched(inner, state, plan.width, restores=plan.workers == 1) if state.has_user_code else inner
 
         if plan.workers == 1:
-            return Fallback(make(), self.alone) if state.has_user_code else make()
+            return Fallback(make(), self.sequential) if state.has_user_code else make()
         name = "sequential"
         if plan.side_by_side:
             is_cpu = self.device.type == "cpu"
             name = self.vectorised(plan.width, plan.is_compiled).name if is_cpu else f"{plan.width} sites at once"
-        pool = Pool(make, plan.workers, self._layout, self.alone, group=plan.width, name=name)
-        return Fallback(pool, self.alone, state) if state.has_user_code else pool
+        pool = Pool(make, plan.workers, self._layout, self.sequential, group=plan.width, name=name)
+        return Fallback(pool, self.sequential, state) if state.has_user_code else pool
 
     def snapshot(self, *, copies_bytes: int = TRIAL_COPIES_BYTES) -> Snapshot:
         """The task's Python-side state, with torch's global hooks."""
@@ -133,7 +133,7 @@ class Ways:
                 if is_compiled and program.can_compile:
                     program.compile()
                 self._programs[is_compiled] = program
-            made = Vectorised(self.task, self.training, program, self.alone, width=width)
+            made = Vectorised(self.task, self.training, program, self.sequential, width=width)
             self._vectorised[width, is_compiled] = made
         made.threads = self.threads
         return made

@@ -28,7 +28,7 @@ MOST_RUNS = 500
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Sortable:
-    """A table, and the numbers behind its cells, by which the page sorts it; ``None`` for a text."""
+    """A table with a numeric sort key for each cell; ``None`` for text cells."""
 
     table: Table
     numbers: tuple[tuple[float | None, ...], ...]

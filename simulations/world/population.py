@@ -222,10 +222,10 @@ class _Sampler:
         if self._alpha is None:
             return np.sort(random.choice(self._total, number, replace=False, shuffle=False))
         shares = np.nan_to_num(random.dirichlet(self._alpha * self._sizes / self._sizes.mean()))
-        if shares.sum() == 0:  # a tiny alpha underflows: one label has it all
+        if shares.sum() == 0:  # a tiny alpha underflows: give all weight to one label
             shares[random.integers(len(shares))] = 1
         counts = np.minimum(random.multinomial(number, shares / shares.sum()), self._sizes)
-        while (missing := number - counts.sum()) > 0:  # a label has too few: the others make up for it
+        while (missing := number - counts.sum()) > 0:  # a label has too few examples: fill up from the others
             room = self._sizes - counts
             counts = np.minimum(counts + random.multinomial(missing, room / room.sum()), self._sizes)
         drawn = [

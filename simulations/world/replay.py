@@ -165,7 +165,7 @@ class Replay:
         return {}
 
     def site(self, name: str) -> Site:
-        """A site, as its node describes it to an app."""
+        """Return a site with the partition that its deployed node had."""
         place, count = self._names.index(name), len(self._names)
         return Site(name, self._data.get(name), partition_id=place, num_partitions=count, split=self.split)
 

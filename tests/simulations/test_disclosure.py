@@ -32,7 +32,7 @@ def two_tables(data, content):
         (data / f"{name}{MARKER}.csv").write_text(HEAD + content)
 
 
-def picture(data, folder):
+def write_image(data, folder):
     (data / folder).mkdir()
     for number in range(1, 9):  # so that both the training set and the evaluation set have one
         (data / folder / f"{MARKER}-{number}.png").write_text(MARKER * number)
@@ -56,10 +56,10 @@ IMAGES = {"name": "images", "classes": ["ill", "well"], "size": 8}
 CASES = {
     **{name: (TABULAR, tabular, content) for name, content in TABLES.items()},
     "two tables": (TABULAR, two_tables, GOOD),
-    "a picture that is none": (IMAGES, picture, "ill"),
-    "a picture of nobody": ({**IMAGES, "group": "[0-9]{9}"}, picture, "ill"),
-    "a DICOM file without a picture": (IMAGES, dicom, "ill"),
-    "a folder of no class": (IMAGES, picture, MARKER),
+    "an invalid image": (IMAGES, write_image, "ill"),
+    "an image without a group": ({**IMAGES, "group": "[0-9]{9}"}, write_image, "ill"),
+    "a DICOM file without an image": (IMAGES, dicom, "ill"),
+    "a folder of no class": (IMAGES, write_image, MARKER),
     "digits that are none": ({"name": "digits", "network": "mlp"}, digits, None),
     **{f"own task: {how}": ({"name": "own:Own", "how": how}, record, None) for how in ("own", "public", "key", "odd")},
 }

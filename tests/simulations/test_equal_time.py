@@ -126,5 +126,5 @@ def test_a_resumed_secure_run_requests_the_same_work(tmp_path: Path) -> None:
 def test_features_incompatible_with_equal_time_are_rejected(tmp_path: Path) -> None:
     run = {key: value for key, value in RUN.items() if key not in ("population", "devices")}
     simulate(RunConfig.from_dict({**run, "round": {"work": "equal_time"}}), tmp_path / "run")
-    with pytest.raises(ConfigError, match="how much each site trained hung on its time"):
+    with pytest.raises(ConfigError, match="amount of training depended on its speed"):
         prove(tmp_path / "run", tmp_path / "again")

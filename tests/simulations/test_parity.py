@@ -133,7 +133,9 @@ def test_different_data_is_detected_in_the_first_round(tmp_path):
     simulate(RunConfig.from_dict(RUN), tmp_path / "run", sites=3)
     found = prove(tmp_path / "run", tmp_path / "again", sites=5)
     assert found.parts_at == 1
-    with pytest.raises(ParityError, match=r"part in round 1: site-1 trained on \d+ examples, and here on \d+"):
+    with pytest.raises(
+        ParityError, match=r"diverge in round 1: site-1 trained on \d+ examples, but on \d+ in the simulation"
+    ):
         found.check()
     run = {**RUN, "round": {"cohort": 3}}
     deploy(tmp_path / "split", run, sites=3, split={"kind": "quantity", "alpha": 0.5})
@@ -146,7 +148,7 @@ def test_different_data_is_detected_in_the_first_round(tmp_path):
 def test_an_update_modified_in_transit_is_named(tmp_path):
     run = {**RUN, "round": {"cohort": 3}}
     deploy(tmp_path / "run", run, sites=3, hostile=[{"kind": "sign_flip", "share": 0.4}])
-    with pytest.raises(ParityError, match=r"part in round 1: the update of site-. differs; it was made on cpu"):
+    with pytest.raises(ParityError, match=r"diverge in round 1: the update of site-. differs; it was computed on cpu"):
         prove(tmp_path / "run", tmp_path / "again").check()
 
 
@@ -187,7 +189,7 @@ def test_runs_that_cannot_be_verified_are_rejected(tmp_path):
     with pytest.raises(ConfigError, match=r"the run has \[secagg\]"):
         prove(tmp_path / "secure", tmp_path / "again")
     simulate(RunConfig.from_dict(RUN), tmp_path / "run", sites=4)
-    with pytest.raises(ConfigError, match=r"the run asked site-3, which is none of 2 sites"):
+    with pytest.raises(ConfigError, match=r"the run selected site-3, which is not one of the 2 sites"):
         prove(tmp_path / "run", tmp_path / "again", sites=2)
 
 
@@ -195,15 +197,15 @@ def test_runs_that_cannot_be_verified_are_rejected(tmp_path):
 def test_the_command_shows_each_round_and_sets_the_exit_status(tmp_path, capsys):
     simulate(RunConfig.from_dict(RUN), tmp_path / "run")
     assert cli.run(["sim", "parity", str(tmp_path / "run")]) == 0
-    told = capsys.readouterr()
-    assert told.out.count("yes") == 5
-    assert "the global model is the same after each of 4 rounds, to the bit" in told.err
+    reported = capsys.readouterr()
+    assert reported.out.count("yes") == 5
+    assert "the global model is bit-identical after each of 4 rounds" in reported.err
     assert cli.run(["sim", "parity", str(tmp_path / "run"), "--json", "--out", str(tmp_path / "kept")]) == 0
     facts = json.loads(capsys.readouterr().out)
     assert facts["is_same"] is True
     assert len(facts["rounds"]) == 5
     assert (tmp_path / "kept" / "events.jsonl").exists()
     assert cli.run(["sim", "parity", str(tmp_path / "run"), "--sites", "5"]) == 1
-    assert "the models part in round 1" in capsys.readouterr().err
+    assert "the models diverge in round 1" in capsys.readouterr().err
     assert cli.run(["sim", "parity", str(tmp_path / "run"), "--sites", "5", "--json"]) == 1
     assert json.loads(capsys.readouterr().out)["parts_at"] == 1

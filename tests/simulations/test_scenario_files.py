@@ -51,7 +51,7 @@ def with_tables(**tables: Any) -> dict[str, Any]:
         ({"devices": {"name": "phone"}}, "must be a list of tables", "[[devices]]"),
         ({"population": 3}, "population is 3, must be a table", None),
         ({"scenario": {"expect": {"accuracy": 0.9}}}, "scenario.expect.accuracy is 0.9", "at_least = 0.9"),
-        ({"scenario": {"expect": {"accuracy": {}}}}, "scenario.expect.accuracy expects nothing", "at_least"),
+        ({"scenario": {"expect": {"accuracy": {}}}}, "scenario.expect.accuracy has no bound", "at_least"),
         ({"scenario": {"expect": {"loss": {"at_mots": 1}}}}, "unknown key scenario.expect.loss.at_mots", "at_most?"),
     ],
 )
@@ -65,9 +65,13 @@ def test_a_misspelt_key_is_reported_with_a_suggestion(tables: dict[str, Any], me
 @pytest.mark.parametrize(
     ("tables", "message", "hint"),
     [
-        ({"round": {"cohort": 20}}, "round.cohort is 20, and there are 10 sites", "population.sites = 20"),
-        ({"round": {"min_online": 11}}, "round.min_online is 11, and there are 10 sites", "round.min_online = 10"),
-        ({"evaluation": {"cohort": 99}}, "evaluation.cohort is 99, and there are 10 sites", "population.sites = 99"),
+        ({"round": {"cohort": 20}}, "round.cohort is 20, but there are only 10 sites", "population.sites = 20"),
+        ({"round": {"min_online": 11}}, "round.min_online is 11, but there are only 10 sites", "round.min_online = 10"),
+        (
+            {"evaluation": {"cohort": 99}},
+            "evaluation.cohort is 99, but there are only 10 sites",
+            "population.sites = 99",
+        ),
         ({"sweep": {"round.cohort": [5, 20]}}, "sweep: round.cohort is 20", "population.sites = 20"),
     ],
 )
@@ -80,7 +84,7 @@ def test_a_cohort_cannot_exceed_the_population(tables: dict[str, Any], message: 
 def test_a_cohort_cannot_exceed_the_fleet(tmp_path: Path) -> None:
     (tmp_path / "fleet.yaml").write_text("sites: [{id: ulm}, {id: bonn}, {id: kiel}]")
     tables = with_tables(round={"cohort": 4}, population={"fleet": str(tmp_path / "fleet.yaml")})
-    with pytest.raises(ConfigError, match=r"round\.cohort is 4, and there are 3 sites"):
+    with pytest.raises(ConfigError, match=r"round\.cohort is 4, but there are only 3 sites"):
         simulate(Scenario.from_dict(tables), tmp_path / "run")
 
 
@@ -107,7 +111,7 @@ def test_relative_paths_are_resolved_against_the_file(tmp_path: Path) -> None:
         ("broken.toml", "[task\n", "is not TOML"),
         ("none.json", None, "no such file"),
         ("broken.json", "{", "cannot read"),
-        ("list.json", "[]", "holds no tables"),
+        ("list.json", "[]", "does not contain a JSON object"),
         ("task.toml", '[task]\nname = "digitz"\n', "unknown task digitz"),
         ("option.toml", '[task]\nname = "digits"\nhiden = 3\n', "unknown key task.hiden"),
         ("strategy.toml", '[task]\nname = "digits"\n[strategy]\nname = "fedavgg"\n', "fedavgg"),
@@ -169,8 +173,8 @@ def test_dotted_keys_change_tables_options_and_entries_of_lists() -> None:
         ({"trainig.epochs": 1}, "unknown key trainig"),
         ({"devices.2.share": 1.0}, "unknown key devices.2"),
         ({"devices.box.share": 1.0}, "unknown key devices.box"),
-        ({"run.rounds.x": 1}, "unknown key run.rounds.x: run.rounds is 3, no table"),
-        ({"run.rounds": "many"}, "run.rounds is 'many', must be a whole number"),
+        ({"run.rounds.x": 1}, "unknown key run.rounds.x: run.rounds is 3, not a table"),
+        ({"run.rounds": "many"}, "run.rounds is 'many', must be an integer"),
     ],
 )
 def test_an_invalid_override_is_rejected(settings: dict[str, Any], message: str) -> None:

@@ -148,13 +148,13 @@ def test_a_different_scenario_cannot_resume_a_journal(tmp_path: Path) -> None:
 
 
 def test_progress_is_reported_after_each_round(tmp_path: Path) -> None:
-    told: list[Progress] = []
-    simulate(Scenario.from_dict({**SCENARIO, **WORLD}), tmp_path / "run", progress=told.append)
-    assert sorted({progress.round for progress in told}) == [1, 2, 3, 4]
-    assert told[-1].rounds == ROUNDS
-    assert told[-1].left_s == 0
-    assert told[-1].simulated_s
-    assert "accuracy" in told[-1].metrics
+    reported: list[Progress] = []
+    simulate(Scenario.from_dict({**SCENARIO, **WORLD}), tmp_path / "run", progress=reported.append)
+    assert sorted({progress.round for progress in reported}) == [1, 2, 3, 4]
+    assert reported[-1].rounds == ROUNDS
+    assert reported[-1].left_s == 0
+    assert reported[-1].simulated_s
+    assert "accuracy" in reported[-1].metrics
 
 
 def test_directories_of_old_rounds_are_used_again_and_none_is_left_empty(tmp_path: Path) -> None:

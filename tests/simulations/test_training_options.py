@@ -88,10 +88,10 @@ def of_everybody(directory: Path, made: Scenario, data: Path, number: int) -> di
         parts = [task.evaluation_data(Site(site, data / site)).tensors for site in SITES]
         scores = torch.cat([model(inputs) for inputs, _ in parts]).numpy()
     targets = torch.cat([there for _, there in parts]).numpy()
-    said, odds = scores.argmax(1), scores[:, 1] - scores[:, 0]
+    output, odds = scores.argmax(1), scores[:, 1] - scores[:, 0]
     return {
-        "balanced_accuracy": expected.balanced_accuracy_score(targets, said),
-        "f1": expected.f1_score(targets, said, average="macro"),
+        "balanced_accuracy": expected.balanced_accuracy_score(targets, output),
+        "f1": expected.f1_score(targets, output, average="macro"),
         "auroc": expected.roc_auc_score(targets, odds),
         "auprc": expected.average_precision_score(targets, odds),
     }

@@ -32,7 +32,7 @@ class Functional:
     is_channels_last = False
     draws = False
     can_compile = True
-    pays_s = 180.0
+    break_even_s = 180.0
     fits_any_width = False
     network: Network | None = None
     descends: frozenset[str] = frozenset()

@@ -45,7 +45,7 @@ class Program(Protocol):
         is_channels_last: Whether images must be channels-last in memory.
         draws: Whether the model uses random numbers during training.
         can_compile: Whether there is anything to compile.
-        pays_s: The minimum run time that justifies compiling.
+        break_even_s: The minimum run time that justifies compiling.
         fits_any_width: Whether the compiled code accepts any number of copies.
         network: The native network that runs all steps in one call, if the model is supported and on a CPU.
         descends: The parameters whose plain SGD step it can fuse; see ``Parameters.descending``.
@@ -56,7 +56,7 @@ class Program(Protocol):
     is_channels_last: bool
     draws: bool
     can_compile: bool
-    pays_s: float
+    break_even_s: float
     fits_any_width: bool
     network: Network | None
     descends: frozenset[str]
@@ -102,7 +102,7 @@ class Kernels:
             layer for layer in self._layers if isinstance(layer, pictures.MaxPool2x2 | FirstConvolution)
         ]
         self.can_compile = (bool(self._compilable) and self.is_channels_last) or network is not None
-        self.network, self.pays_s = network, LOOPS_S if network is None else NATIVE_S
+        self.network, self.break_even_s = network, LOOPS_S if network is None else NATIVE_S
         descending = [layer for layer in self._layers if isinstance(layer, DESCENDING)]
         self.descends = frozenset(name for layer in descending for name in layer.names)
         self._minus_one = torch.full((1, 1, 1), -1.0, device=device)
@@ -208,7 +208,7 @@ def program_for(task: Task, training: TrainingConfig, device: torch.device) -> t
 
 
 def _unsupported_layer(module: nn.Module) -> str | None:
-    """Why there is no kernel for a module."""
+    """Return why a module has no kernel, or ``None`` if it has one."""
     kind = type(module)
     if kind is nn.Conv2d:
         if module.padding_mode != "zeros" or isinstance(module.padding, str):

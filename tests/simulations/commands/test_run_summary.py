@@ -43,7 +43,7 @@ def test_the_result_names_untrained_sites_data_warnings_and_the_cause_of_an_unde
     assert fl("report", "a")[0] == fl("sim", "report", "a")[0] == 0
     for name in ("report.html", "simulation.html"):
         text = Page((tmp_path / "a" / name).read_text()).text
-        assert "1 site never took part in a model: west" in text
+        assert "1 site never contributed to the model: west" in text
         assert "warning from north, south" in text
         assert NO_POSITIVE in text
         assert "diverged" not in text

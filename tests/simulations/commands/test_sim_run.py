@@ -60,7 +60,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "small.toml"
 
 
-def said(capfd: pytest.CaptureFixture[str]) -> str:
+def output(capfd: pytest.CaptureFixture[str]) -> str:
     """Return all captured output on one line."""
     captured = capfd.readouterr()
     return " ".join((captured.out + captured.err).split())
@@ -73,18 +73,18 @@ def said(capfd: pytest.CaptureFixture[str]) -> str:
         (["nowhere.toml"], "no such file: nowhere.toml"),
         (["small.toml", "--set", "population.site=3"], "unknown key population.site"),
         (["small.toml", "--set", "epochs"], "cannot read 'epochs' as key=value"),
-        (["small.toml", "--set", "round.cohort=5"], "round.cohort is 5, and there are 4 sites"),
-        (["small.toml", "--set", "population.sites=9999"], "1438 examples do not suffice for 9999 sites"),
-        (["small.toml", "--set", "split.minimum=900"], "1438 examples do not suffice for 4 sites with at least 900"),
+        (["small.toml", "--set", "round.cohort=5"], "round.cohort is 5, but there are only 4 sites"),
+        (["small.toml", "--set", "population.sites=9999"], "1438 examples are too few for 9999 sites"),
+        (["small.toml", "--set", "split.minimum=900"], "1438 examples are too few for 4 sites with at least 900"),
         (
             ["small.toml", "--set", "population.sites=1430", "--set", 'split={kind="label", labels_per_site=1}'],
-            "would have 0 examples, at least 1 needed fl: hint: take fewer sites, more labels_per_site",
+            "would have 0 examples, at least 1 needed fl: hint: use fewer sites, more labels_per_site",
         ),
         (
             ["small.toml", "--set", "population.sites=100", "--set", 'split={kind="label", minimum=14}'],
-            "would have 13 examples, at least 14 needed fl: hint: split.minimum = 13 lets this pass",
+            "would have 13 examples, at least 14 needed fl: hint: split.minimum = 13 allows this",
         ),
-        (["small.toml", "--out", "."], "is not empty, and no journal"),
+        (["small.toml", "--out", "."], "is neither empty nor a journal"),
         (["nothing"], "nothing is neither a journal nor a Flower app: it has no events.jsonl"),
         (["small.toml", "--seed", "-1"], "-1 is not in the range"),
     ],
@@ -94,32 +94,32 @@ def test_invalid_input_is_rejected_with_a_hint(
 ) -> None:
     Path("nothing").mkdir()
     assert cli.run(["sim", "run", *arguments]) == 2
-    told = said(capfd)
-    assert words in told
-    assert "fl: hint: " in told or "no such file" in told or "range" in told
-    assert "Traceback" not in told
-    assert "goes on" not in told
+    reported = output(capfd)
+    assert words in reported
+    assert "fl: hint: " in reported or "no such file" in reported or "range" in reported
+    assert "Traceback" not in reported
+    assert "to resume" not in reported
     assert not list(file.parent.glob("runs/*"))
 
 
 @pytest.mark.variant
 def test_a_run_prints_its_results_and_expectations(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["sim", "run", "small.toml", "--out", "first"]) == 0
-    told = said(capfd)
-    assert "as expected: accuracy at least 0.2" in told
-    assert "round 2 of 2" in told
-    assert "journal first" in told
+    reported = output(capfd)
+    assert "as expected: accuracy at least 0.2" in reported
+    assert "round 2 of 2" in reported
+    assert "journal first" in reported
 
 
 @pytest.mark.variant
 def test_a_missed_expectation_sets_the_exit_status(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
     miss = ["sim", "run", "small.toml", "--set", "scenario.expect.accuracy.at_least=0.999"]
     assert cli.run([*miss, "--out", "first"]) == 1
-    assert "fl: error: small: accuracy at least 0.999 expected, reached 0." in said(capfd)
+    assert "fl: error: small: accuracy at least 0.999 expected, reached 0." in output(capfd)
     assert cli.run([*miss, "--out", "second", "--json"]) == 1
-    told = json.loads(capfd.readouterr().out)
-    assert [expected["met"] for expected in told["expected"]] == [False, True]
-    assert told["figures"]["rounds"] == 2
+    reported = json.loads(capfd.readouterr().out)
+    assert [expected["met"] for expected in reported["expected"]] == [False, True]
+    assert reported["figures"]["rounds"] == 2
 
 
 @pytest.mark.variant
@@ -127,11 +127,11 @@ def test_a_completed_run_is_repeated_and_is_bit_identical(file: Path, capfd: pyt
     assert cli.run(["sim", "run", "small.toml", "--out", "first", "--set", "training.epochs=2", "--seed", "9"]) == 0
     capfd.readouterr()
     assert cli.run(["sim", "run", "first", "--out", "second"]) == 0
-    assert "the model is that of first, to the bit" in said(capfd)
+    assert "the model is bit-identical to that of first" in output(capfd)
     assert model_path(Path("first"), 2).read_bytes() == model_path(Path("second"), 2).read_bytes()
     assert Scenario.from_journal(Path("second")).config.run.seed == 9
     assert cli.run(["sim", "run", "small.toml", "--out", "first"]) == 2
-    assert "the run of first is complete" in said(capfd)
+    assert "the run of first is complete" in output(capfd)
 
 
 def test_a_different_scenario_cannot_resume_an_unfinished_run(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
@@ -141,9 +141,9 @@ def test_a_different_scenario_cannot_resume_an_unfinished_run(file: Path, capfd:
     with pytest.raises(InterruptedError):
         simulate(Scenario.from_file(file), Path("begun"), progress=stop)
     assert cli.run(["sim", "run", "small.toml", "--out", "begun", "--set", "training.epochs=3"]) == 2
-    told = said(capfd)
-    assert "the run of begun was begun with another" in told
-    assert "fl sim run begun goes on with it as it was begun" in told
+    reported = output(capfd)
+    assert "the run in begun was started with a different" in reported
+    assert "to resume it with its original settings: fl sim run begun" in reported
 
 
 @pytest.mark.variant
@@ -161,9 +161,9 @@ def test_list_shows_every_built_in_scenario_with_its_description(capfd: pytest.C
     lines = capfd.readouterr().out.splitlines()[1:]
     assert [line.split()[0] for line in lines] == list(shipped())
     assert cli.run(["sim", "list", "--json"]) == 0
-    told = json.loads(capfd.readouterr().out)
-    assert [entry["name"] for entry in told] == list(shipped())
-    assert all(entry["teaches"] and entry["expect"] for entry in told)
+    reported = json.loads(capfd.readouterr().out)
+    assert [entry["name"] for entry in reported] == list(shipped())
+    assert all(entry["teaches"] and entry["expect"] for entry in reported)
 
 
 def stop_early(file: Path, directory: str, rounds: int = 60, after: int = 3) -> str:
@@ -178,25 +178,25 @@ def stop_early(file: Path, directory: str, rounds: int = 60, after: int = 3) -> 
             assert time.monotonic() < end_s, "no round was committed"
             time.sleep(0.02)
         os.killpg(process.pid, signal.SIGINT)
-        told = process.communicate(timeout=60)[1]
+        reported = process.communicate(timeout=60)[1]
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-    assert process.returncode == cli.INTERRUPTED, told
-    return told
+    assert process.returncode == cli.INTERRUPTED, reported
+    return reported
 
 
 @pytest.mark.slow
 def test_a_run_interrupted_by_ctrl_c_resumes_to_the_same_model(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    told = stop_early(file, "stopped")
-    assert "fl sim run stopped goes on where it stands" in told
-    assert "Traceback" not in told
+    reported = stop_early(file, "stopped")
+    assert "to resume: fl sim run stopped" in reported
+    assert "Traceback" not in reported
     before = load_state(Path("stopped"))
     assert 3 <= before.committed_rounds < 60
     assert [record.seq for record in read(Path("stopped"))] == list(range(len(read(Path("stopped")))))
     assert cli.run(["sim", "run", "stopped"]) == 0
-    assert "journal stopped" in said(capfd)
+    assert "journal stopped" in output(capfd)
     assert load_state(Path("stopped")).status == "completed"
     simulate(Scenario.from_journal(Path("stopped")), Path("whole"))
     assert model_path(Path("stopped"), 60).read_bytes() == model_path(Path("whole"), 60).read_bytes()
@@ -211,7 +211,7 @@ def test_the_journal_of_a_deployed_run_is_simulated_on_as_many_sites(
     for name, sites in (("deployed", 11), ("more", 12)):
         simulate(config, file.parent / name, sites=sites)
     assert cli.run(["sim", "run", "deployed", "--out", "again"]) == 0
-    assert "the model is that of deployed, to the bit" in capsys.readouterr().err
+    assert "the model is bit-identical to that of deployed" in capsys.readouterr().err
     assert cli.run(["sim", "run", "more", "--out", "once-more", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["same_model"] is True
     created = Journal.create(file.parent / "new", config.to_dict())

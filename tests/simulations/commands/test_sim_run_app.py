@@ -31,10 +31,10 @@ def test_the_run_config_is_overridden_as_with_flwr_run(tmp_path, capsys):
 
 def test_json_output_excludes_the_apps_own_output(capsys):
     assert cli.run(["sim", "run", MEAN, "--sites", "4", "--json"]) == 0
-    told = capsys.readouterr()
-    facts = json.loads(told.out)
+    reported = capsys.readouterr()
+    facts = json.loads(reported.out)
     assert (facts["sites"], facts["answered"], facts["errors"]) == (4, 4, {})
-    assert "the mean is [2.5, 2.5, 2.5]" in told.err
+    assert "the mean is [2.5, 2.5, 2.5]" in reported.err
 
 
 @pytest.mark.slow
@@ -62,25 +62,25 @@ def test_failing_sites_are_reported_and_the_run_continues(tmp_path, capsys):
         client.read_text().replace("    own = ", '    assert context.node_config["partition-id"]\n    own = ')
     )
     assert cli.run(["sim", "run", str(app), "--sites", "4", "--set", "rounds=2"]) == 0
-    told = capsys.readouterr()
-    assert "8 answered, 2 of them with an error" in told.out
-    assert "partition 0 answered 2 times with an error: AssertionError" in told.err
+    reported = capsys.readouterr()
+    assert "8 answered, 2 of them with an error" in reported.out
+    assert "partition 0 returned 2 error replies: AssertionError" in reported.err
     client.write_text(client.read_text().replace('assert context.node_config["partition-id"]', "assert 0"))
     (app / "mean_app" / "server.py").write_text(
         (app / "mean_app" / "server.py").read_text().replace("result.arrays.to_numpy_ndarrays()[0].tolist()", "0")
     )
     assert cli.run(["sim", "run", str(app), "--sites", "2"]) == 1
-    assert "fl: error: every site failed, each time" in capsys.readouterr().err
+    assert "fl: error: every message to the sites failed" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("options", "message", "hint"),
     [
         (["--set", "ruonds=2"], "unknown key of the app's run config ruonds", "did you mean rounds?"),
-        (["--set", "rounds={a=1}"], "rounds is {'a': 1}, must be a number, a text, true or false", ""),
-        (["--out", "somewhere"], "--out is for scenarios, and", "leave out --out"),
-        (["--mode", "pool"], "--mode is for scenarios", "leave out --mode"),
-        (["--fresh"], "--fresh is for scenarios", "leave out --fresh"),
+        (["--set", "rounds={a=1}"], "rounds is {'a': 1}, must be a number, a string, true or false", ""),
+        (["--out", "somewhere"], "--out is for scenarios, and", "remove --out"),
+        (["--mode", "pool"], "--mode is for scenarios", "remove --mode"),
+        (["--fresh"], "--fresh is for scenarios", "remove --fresh"),
     ],
 )
 def test_options_that_do_not_apply_to_apps_are_rejected_in_one_line(options, message, hint, capsys):

@@ -126,8 +126,8 @@ def test_seeds_that_cannot_be_read_are_refused(text: str) -> None:
         (["small.toml", "--seeds", "1,1"], "sweep.seeds has 1 twice"),
         (["small.toml", "--set", "sweep.seeds=[]"], "sweep.seeds is empty"),
         (["alone.toml"], "alone.toml has nothing to sweep"),
-        (["small.toml", "--out", "other"], "other/epochs-1_seed-1 is not empty, and no journal"),
-        (["small.toml", "--out", "alone.toml"], "alone.toml is no directory"),
+        (["small.toml", "--out", "other"], "other/epochs-1_seed-1 is neither empty nor a journal"),
+        (["small.toml", "--out", "alone.toml"], "alone.toml is not a directory"),
         (["small.toml", "--jobs", "0"], "0 is not in the range"),
     ],
 )
@@ -154,7 +154,7 @@ def test_a_sweep_runs_every_variant_with_every_seed_and_compares_them(
     assert len(set(models.values())) == 4
     assert [line.split()[:3] for line in captured.out.splitlines()[1:]] == [["epochs", "1", "2"], ["epochs", "2", "2"]]
     assert all(f"{name}: " in captured.err for name in names)
-    assert "fl sim compare swept and fl sim report swept tell more" in captured.err
+    assert "for details: fl sim compare swept, or fl sim report swept" in captured.err
     assert not list(Path("swept").glob("*.log"))
 
     # The models equal those of sequential runs in this process.
@@ -168,16 +168,16 @@ def test_a_sweep_runs_every_variant_with_every_seed_and_compares_them(
     assert cli.run(["sim", "sweep", "small.toml", "--out", "swept", "--json"]) == 0
     captured = capfd.readouterr()
     assert captured.err == ""
-    told = json.loads(captured.out)
-    assert [run["name"] for run in told["runs"]] == names
-    assert [run["settings"] for run in told["runs"]] == [{"training.epochs": epochs} for epochs in (1, 1, 2, 2)]
-    assert {run["name"]: run["model_digest"] for run in told["runs"]} == models
-    assert [bool(run["expected"]) for run in told["runs"]] == [True, True, False, False]
+    reported = json.loads(captured.out)
+    assert [run["name"] for run in reported["runs"]] == names
+    assert [run["settings"] for run in reported["runs"]] == [{"training.epochs": epochs} for epochs in (1, 1, 2, 2)]
+    assert {run["name"]: run["model_digest"] for run in reported["runs"]} == models
+    assert [bool(run["expected"]) for run in reported["runs"]] == [True, True, False, False]
     assert Path("swept/epochs-1_seed-1/events.jsonl").read_bytes() == before
 
     # A different sweep cannot use the same directory.
     assert cli.run(["sim", "sweep", "small.toml", "--out", "swept", "--set", "run.rounds=3"]) == 2
-    assert "swept/epochs-1_seed-1 was begun with another run" in " ".join(capfd.readouterr().err.split())
+    assert "swept/epochs-1_seed-1 was started with a different [run] table" in " ".join(capfd.readouterr().err.split())
 
 
 @pytest.mark.slow
@@ -191,13 +191,13 @@ def test_a_failed_or_crashed_run_is_reported_and_the_others_continue(
     Path("fragile.toml").write_text(f'{tables}\n[sweep]\n"task.how" = ["dies", "fails", "well"]\n')
     assert cli.run(["sim", "sweep", "fragile.toml", "--out", "swept", "--jobs", "1"]) == 1
     captured = capfd.readouterr()
-    said = " ".join(captured.err.split())
-    assert "how-dies: failed: its process was killed by SIGKILL" in said
-    assert "how-fails: failed: round 1: " in said
-    assert "RuntimeError: the site's log says more" in said
-    assert "how-well: accuracy " in said
-    assert "fl: error: 2 of 3 runs failed: how-dies, how-fails" in said
-    assert "fl: hint: fl sim sweep fragile.toml --out swept tries again" in said
+    output = " ".join(captured.err.split())
+    assert "how-dies: failed: its process was killed by SIGKILL" in output
+    assert "how-fails: failed: round 1: " in output
+    assert "RuntimeError: see the site's log" in output
+    assert "how-well: accuracy " in output
+    assert "fl: error: 2 of 3 runs failed: how-dies, how-fails" in output
+    assert "fl: hint: fl sim sweep fragile.toml --out swept tries again" in output
     assert "well" in captured.out
     assert load_state(Path("swept/how-well")).status == "completed"
     assert "no data today" in Path("swept/how-fails.log").read_text()
@@ -211,11 +211,11 @@ def test_invalid_runs_leave_no_journal_and_missed_expectations_are_reported(
     large = ["--set", "sweep.population.sites=[4, 2000]", "--seeds", "1"]
     assert cli.run(["sim", "sweep", "small.toml", "--out", "swept", "--jobs", "1", *large]) == 1
     captured = capfd.readouterr()
-    said = " ".join(captured.err.split())
-    assert "epochs-1_sites-2000_seed-1: failed: 1438 examples do not suffice for 2000 sites" in said
-    assert "missed: epochs-1_sites-4_seed-1: accuracy at least 0.999 expected, reached 0." in said
-    assert said.count("missed: ") == 1  # two epochs are not what the scenario says
-    assert "2 of 4 runs failed" in said
+    output = " ".join(captured.err.split())
+    assert "epochs-1_sites-2000_seed-1: failed: 1438 examples are too few for 2000 sites" in output
+    assert "missed: epochs-1_sites-4_seed-1: accuracy at least 0.999 expected, reached 0." in output
+    assert output.count("missed: ") == 1  # two epochs are not what the scenario says
+    assert "2 of 4 runs failed" in output
     assert sorted(digests(Path("swept"))) == ["epochs-1_sites-4_seed-1", "epochs-2_sites-4_seed-1"]
     assert len(list(Path("swept").iterdir())) == 2
     assert "epochs 2" in captured.out
@@ -239,7 +239,7 @@ def test_invalid_runs_leave_no_journal_and_missed_expectations_are_reported(
         )
         == 1
     )
-    assert "fl: error: 1 figure is not as the scenario expects" in capfd.readouterr().err
+    assert "fl: error: 1 expectation is not met" in capfd.readouterr().err
 
 
 @contextlib.contextmanager
@@ -283,10 +283,10 @@ def test_ctrl_c_stops_all_processes_and_the_sweep_resumes_to_the_same_models(
     with sweeping(*long, "--out", "swept", "--jobs", "2", cwd=file.parent) as process:
         wait_until(lambda: committed(Path("swept")) >= 3)
         (os.killpg if to_all else os.kill)(process.pid, signal.SIGINT)
-        _, said = process.communicate(timeout=60)
-        assert process.returncode == cli.INTERRUPTED, said
-        assert "Traceback" not in said
-        assert "fl sim sweep small.toml --out swept --seeds 1 --set run.rounds=30 goes on where it stands" in said
+        _, output = process.communicate(timeout=60)
+        assert process.returncode == cli.INTERRUPTED, output
+        assert "Traceback" not in output
+        assert "to resume: fl sim sweep small.toml --out swept --seeds 1 --set run.rounds=30" in output
         wait_until(lambda: not members(process.pid), timeout_s=10)
     rounds = committed(Path("swept"))
     assert 3 <= rounds < 60

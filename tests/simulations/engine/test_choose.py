@@ -64,12 +64,12 @@ def chosen(
 
 
 def test_a_tiny_model_is_vectorised(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("simulations.engine.choose.UNIT_S", 1.0)  # that little work however slow the computer is
+    monkeypatch.setattr("simulations.engine.choose.UNIT_S", 1.0)  # too little work for a pool, even on a slow machine
     with caplog.at_level(logging.INFO):
         _, choice = chosen(EngineConfig(workers=1, compile=False))
     assert choice.plan == Plan(side_by_side=True, width=WIDEST)
     assert choice.seconds["vectorised, 64 sites at once (batched kernels)"] < choice.seconds["sequential"]
-    assert "engine: vectorised, 64 sites at once (batched kernels): the fastest of the trial (ms a site:" in caplog.text
+    assert "engine: vectorised, 64 sites at once (batched kernels): fastest in the trial (ms per site:" in caplog.text
 
 
 def test_a_short_run_skips_the_trial() -> None:
@@ -83,7 +83,7 @@ def test_a_short_run_skips_the_trial() -> None:
 def test_exact_never_vectorises() -> None:
     _, choice = chosen(EngineConfig(workers=2), exact=True)
     assert choice.plan == Plan(workers=2)
-    with pytest.raises(ConfigError, match=r"engine.mode is vectorised, whose last digits"):
+    with pytest.raises(ConfigError, match=r"engine.mode is vectorised, which is not bit-identical"):
         chosen(EngineConfig(mode="vectorised"), exact=True)
 
 
@@ -110,7 +110,7 @@ def test_the_configured_mode_is_used(config: EngineConfig, plan: Plan) -> None:
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (normalised, r"1 \(BatchNorm1d\) keeps statistics of the batches"),
+        (normalised, r"1 \(BatchNorm1d\) keeps running batch statistics"),
         (ByValue, "data-dependent control flow"),
     ],
     ids=["batch norm", "control flow"],
@@ -131,7 +131,7 @@ def test_every_plan_gives_the_same_updates() -> None:
     task = MadeUp(make=mlp, sizes=(8, 3, 9, 8, 5))
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
     ways = Ways(task, TRAINING, alone(task, TRAINING), model.layout)
-    theirs = kept(ways.alone.execute(jobs, model))
+    theirs = kept(ways.sequential.execute(jobs, model))
     for plan, tolerance in (
         (Plan(), 0),
         (Plan(workers=2), 0),

@@ -104,7 +104,7 @@ def test_a_disturbed_run_with_workers_ends_with_the_model_of_an_undisturbed_one(
             os.killpg(process.pid, signal.SIGINT)
         else:
             os.kill(workers[0], signal.SIGKILL)
-        told = process.communicate(timeout=100)[1]
+        reported = process.communicate(timeout=100)[1]
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
@@ -116,8 +116,8 @@ def test_a_disturbed_run_with_workers_ends_with_the_model_of_an_undisturbed_one(
         assert [record.seq for record in read(directory)] == list(range(len(read(directory))))
         simulate(Scenario.from_journal(directory), directory)
     else:
-        assert process.returncode == 0, told
-        assert "died (SIGKILL): what it did is done again" in told
+        assert process.returncode == 0, reported
+        assert "died (SIGKILL); repeating its jobs" in reported
     simulate(scenario(ROUNDS, mode="sequential"), tmp_path / "whole")
     assert np.array_equal(model_of(directory, ROUNDS), model_of(tmp_path / "whole", ROUNDS))
 

@@ -154,7 +154,7 @@ FEATURES = {
         class Case(Base):
             def optimiser(self, parameters, training): return Adam(parameters, training)
         """,
-        "an optimiser of its own",
+        "a custom optimiser",
     ),
     "unused parameter": Feature(
         MODULE.format("self.spare = nn.Linear(6, 3)", "return self.layer(x)"), "spare.weight gets no gradient"
@@ -170,7 +170,9 @@ FEATURES = {
     "rare random event": Feature(
         "def scale(model): return 1 + (random.random() < 0.02)\nCase = Scaled", "generator of Python"
     ),
-    "random augmentation": Feature("def shift(site): return torch.randn(6)", "train_data draws other random numbers"),
+    "random augmentation": Feature(
+        "def shift(site): return torch.randn(6)", "train_data draws different random numbers"
+    ),
     "custom dataset": Feature(
         "class Case(Base):\n def train_data(self, site): return Subset(super().train_data(site), range(5))", "a Subset"
     ),
@@ -239,7 +241,7 @@ def train(module: Any, config: EngineConfig, *, before_round: Callable[[int], An
     """Federated averaging for some rounds: the model, all metrics, and the choice."""
     task = module.Case()
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
-    ways = Ways(task, TRAINING, made_up.alone(task, TRAINING), model.layout)
+    ways = Ways(task, TRAINING, made_up.sequential(task, TRAINING), model.layout)
     executor, choice = choose(config, ways, jobs, model, left=10**9, exact=False)
     metrics: list[float] = []
     try:
@@ -332,7 +334,7 @@ def test_randomness_that_the_comparison_does_not_reach_is_trained_sequentially(
     found = train(load(code), engine("vectorised", width=1))
     assert found[2].plan.side_by_side
     assert_same(found, train(load(code), engine("sequential")))
-    assert "cannot be trained side by side" in caplog.text
+    assert "cannot vectorise" in caplog.text
 
 
 @pytest.mark.variant

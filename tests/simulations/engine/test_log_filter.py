@@ -39,7 +39,7 @@ def test_an_error_at_many_sites_is_logged_once_and_journalled_each_time(
     assert state.rounds[3].closed
     assert state.rounds[3].closed.survivors == ("site-1", "site-4")
     assert caplog.text.count("Traceback (most recent call last)") == 1
-    assert caplog.text.count("left out: ValueError") == 1
+    assert caplog.text.count("excluded: ValueError") == 1
     failed = [record.event for record in read(tmp_path / "run") if isinstance(record.event, events.ReplyFailed)]
     assert sorted((event.round, event.site) for event in failed) == [
         (number, site) for number in (1, 2, 3) for site in ("site-2", "site-3")

@@ -92,7 +92,7 @@ def test_a_killed_workers_jobs_are_repeated_with_the_same_result(
     closing.append(pool := pool_of(task, 2, group=2))
     mine = kept(pool.execute(jobs, model))
     assert same(mine, kept(alone(plain, TRAINING).execute(jobs, model)))
-    assert "died (SIGKILL): what it did is done again" in caplog.text
+    assert "died (SIGKILL); repeating its jobs" in caplog.text
 
 
 @pytest.mark.variant

@@ -73,9 +73,9 @@ def test_whole_sites_take_turns_drop_out_and_learn_with_a_trusted_centre(tmp_pat
 @pytest.mark.parametrize(
     ("tables", "words"),
     [
-        ({"strategy": {"name": "median"}}, "strategy median works on single updates"),
+        ({"strategy": {"name": "median"}}, "strategy median needs individual updates"),
         ({"journal": {"keep_updates": True}}, "the updates have no noise"),
-        ({"secagg": {}}, "the server is trusted"),
+        ({"secagg": {}}, "central mode trusts the server"),
     ],
 )
 def test_features_that_would_bypass_central_noise_are_rejected(tmp_path, tables, words):
@@ -85,7 +85,7 @@ def test_features_that_would_bypass_central_noise_are_rejected(tmp_path, tables,
 
 
 def test_settings_that_every_site_would_refuse_are_rejected_before_the_run(tmp_path):
-    with pytest.raises(TaskError, match="does not say whose each example is"):
+    with pytest.raises(TaskError, match="does not identify the patient of each example"):
         simulate(config(privacy={"epsilon": 4, "protects": "patient"}), tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
@@ -139,9 +139,9 @@ def test_the_commands_try_and_audit_a_run_file(tmp_path, capsys):
     low, high = json.loads(capsys.readouterr().out)["between"]
     assert 1 < low < 4 < high
     fl(["privacy", "plan", str(file), "--sites", "5", "--examples", "50", "--try", "--json"])
-    said = json.loads(capsys.readouterr().out)
-    assert said["tried"]["with_noise"]["loss"] != said["tried"]["without_noise"]["loss"]
-    assert "expect to lose" in said["warnings"][0]
+    output = json.loads(capsys.readouterr().out)
+    assert output["tried"]["with_noise"]["loss"] != output["tried"]["without_noise"]["loss"]
+    assert "expect to lose" in output["warnings"][0]
 
 
 @pytest.mark.variant

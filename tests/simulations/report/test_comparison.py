@@ -137,7 +137,7 @@ def test_an_unmeasured_metric_and_an_out_of_range_target_are_rejected(sweep: Pat
     assert raised.value.hint == "one of: accuracy, loss"
     with pytest.raises(ConfigError, match="accuracy cannot reach 90") as raised:
         compare(sweep, target=90)
-    assert raised.value.hint == "a share: 0.9 for 90 %"
+    assert raised.value.hint == "use a fraction: 0.9 for 90 %"
     assert compare(sweep, metric="loss", target=90).target == 90
 
 
@@ -163,8 +163,12 @@ def test_csv_rows_have_a_mean_and_a_standard_deviation_per_statistic(comparison:
 def test_as_json_every_number_is_finite(comparison: Comparison, trial: Trial) -> None:
     for one in (comparison, compared(curve(trial, [math.nan])), compared(curve(trial, []))):
         json.dumps(as_dict(one), allow_nan=False)
-    told = as_dict(comparison)["variants"][1]
-    assert (told["variant"], told["seeds"], told["statuses"]) == ("fedavg", [1, 2], ["completed", "completed"])
+    reported = as_dict(comparison)["variants"][1]
+    assert (reported["variant"], reported["seeds"], reported["statuses"]) == (
+        "fedavg",
+        [1, 2],
+        ["completed", "completed"],
+    )
 
 
 @pytest.mark.parametrize(

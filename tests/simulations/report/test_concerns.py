@@ -21,7 +21,7 @@ def trial(run: Path) -> Trial:
     return read_trial(run)
 
 
-def told(*trials: Trial, unread: tuple[Unread, ...] = ()) -> list[tuple[str, str]]:
+def reported(*trials: Trial, unread: tuple[Unread, ...] = ()) -> list[tuple[str, str]]:
     return [(concern.level, concern.what) for concern in concerns(compare(Found(trials, unread)))]
 
 
@@ -33,12 +33,12 @@ def with_run(trial: Trial, **changed: object) -> Trial:
 
 
 def test_a_healthy_sweep_has_no_problems(sweep: Path) -> None:
-    assert told(*find(sweep).trials) == []
+    assert reported(*find(sweep).trials) == []
 
 
 def test_a_run_that_cannot_be_read_is_named(trial: Trial) -> None:
-    (first, *_) = told(trial, unread=(Unread(Path("sweep/broken"), "it is damaged"),))
-    assert first == ("error", "broken is left out: its journal cannot be read")
+    (first, *_) = reported(trial, unread=(Unread(Path("sweep/broken"), "it is damaged"),))
+    assert first == ("error", "broken is excluded: its journal cannot be read")
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_a_run_that_cannot_be_read_is_named(trial: Trial) -> None:
     ],
 )
 def test_an_unfinished_run_reports_its_status(trial: Trial, status: str, level: str, what: str) -> None:
-    assert told(with_run(trial, status=status)) == [(level, f"strategy-fedavg_seed-1 {what}")]
+    assert reported(with_run(trial, status=status)) == [(level, f"strategy-fedavg_seed-1 {what}")]
 
 
 def test_an_unfinished_run_comes_with_its_resume_command(trial: Trial) -> None:
@@ -67,14 +67,14 @@ def test_a_run_that_diverged_is_an_error_and_one_whose_loss_rose_a_warning(trial
         ]
         return dataclasses.replace(trial, points=tuple(points), at_sites={1: {"site-1": {"loss": 1.0}}})
 
-    assert told(with_losses(2.0, math.nan)) == [("error", "strategy-fedavg_seed-1 diverged in round 2")]
-    assert told(with_losses(2.0, 1.0, 3.0)) == [
+    assert reported(with_losses(2.0, math.nan)) == [("error", "strategy-fedavg_seed-1 diverged in round 2")]
+    assert reported(with_losses(2.0, 1.0, 3.0)) == [
         ("warning", "strategy-fedavg_seed-1 learned nothing: its loss rose from 2 to 3")
     ]
-    assert told(with_losses(2.0, 1.0, 1.5)) == []
+    assert reported(with_losses(2.0, 1.0, 1.5)) == []
     attacked = dataclasses.replace(with_losses(2.0, 3.0), hostile={"site-2": "sign_flip"})
     for one, words in (
-        (attacked, "withstands hostile sites"),
+        (attacked, "Byzantine-robust strategy"),
         (dataclasses.replace(attacked, hostile={}), "learning_rate"),
     ):
         (concern,) = concerns(compare(Found((one,), ())))
@@ -83,32 +83,32 @@ def test_a_run_that_diverged_is_an_error_and_one_whose_loss_rose_a_warning(trial
 
 def test_a_missed_expectation_is_an_error(trial: Trial) -> None:
     missed = dataclasses.replace(trial, expected=(Expected("accuracy", Interval(at_least=0.9), 0.5),))
-    assert told(missed) == [
+    assert reported(missed) == [
         ("error", "strategy-fedavg_seed-1: accuracy at least 0.9 expected, reached 0.5"),
     ]
-    assert told(dataclasses.replace(trial, expected=(Expected("accuracy", Interval(at_least=0.4), 0.5),))) == []
+    assert reported(dataclasses.replace(trial, expected=(Expected("accuracy", Interval(at_least=0.4), 0.5),))) == []
 
 
 def test_runs_of_unequal_length_are_reported(trial: Trial) -> None:
     longer = with_run(dataclasses.replace(trial, directory=Path("longer")), rounds_planned=9, seed=7)
-    assert ("warning", "the runs have unequal numbers of rounds: 4, 9") in told(trial, longer)
+    assert ("warning", "the runs have unequal numbers of rounds: 4, 9") in reported(trial, longer)
 
 
 def test_a_duplicate_seed_is_reported(trial: Trial) -> None:
-    assert told(trial, dataclasses.replace(trial, directory=Path("again"), points=trial.points[:1])) == [
-        ("note", "1 run left out: again")
+    assert reported(trial, dataclasses.replace(trial, directory=Path("again"), points=trial.points[:1])) == [
+        ("note", "1 run excluded: again")
     ]
 
 
 def test_missing_or_incomparable_evaluations_are_reported(trial: Trial, untimed: Path) -> None:
     plain = read_trial(untimed)
-    assert told(plain) == [
-        ("warning", "accuracy is that of the training: models of the run were not evaluated"),
-        ("note", "fairness is not known of the run"),
+    assert reported(plain) == [
+        ("warning", "accuracy is a training metric: no evaluation in the run"),
+        ("note", "fairness is unknown for the run"),
     ]
-    both = told(trial, plain)
-    assert ("warning", "accuracy is that of the training: models of untimed were not evaluated") in both
-    assert ("note", "fairness is not known of untimed") in both
+    both = reported(trial, plain)
+    assert ("warning", "accuracy is a training metric: no evaluation in untimed") in both
+    assert ("note", "fairness is unknown for untimed") in both
     elsewhere = dataclasses.replace(
         plain,
         points=tuple(dataclasses.replace(point, metrics={"sites": {"accuracy": 0.1}}) for point in plain.points),
@@ -117,8 +117,8 @@ def test_missing_or_incomparable_evaluations_are_reported(trial: Trial, untimed:
         trial,
         points=tuple(dataclasses.replace(point, metrics={"centre": {"accuracy": 0.1}}) for point in trial.points),
     )
-    assert ("warning", "accuracy cannot be compared") in told(centre, elsewhere)
+    assert ("warning", "accuracy cannot be compared") in reported(centre, elsewhere)
 
 
 def test_nothing_measured_yet_is_a_note(trial: Trial) -> None:
-    assert ("note", "nothing was measured yet") in told(dataclasses.replace(trial, points=()))
+    assert ("note", "nothing has been measured yet") in reported(dataclasses.replace(trial, points=()))

@@ -81,7 +81,7 @@ def test_a_diverged_loss_is_truncated_with_a_note(trial: Trial) -> None:
         ("good", [2.0, 1.0, 0.5]),
         ("bad", [2.0, 9.0, None]),
     ]
-    assert panel.chart().note == "above 10 nothing is drawn: bad, lost"
+    assert panel.chart().note == "values above 10 are not plotted: bad, lost"
     (panel, *_) = panels([("v0", good)], "centre", "loss")
     assert panel.chart().note == ""
 

@@ -44,7 +44,7 @@ def test_unreadable_runs_in_a_sweep_are_reported_and_skipped(broken: Path) -> No
     assert {run.directory.name: run.why for run in found.unread} == {
         "strategy-fedavg_seed-1": f"{broken / 'strategy-fedavg_seed-1' / 'events.jsonl'} line 6 is damaged: "
         "its checksum does not match",
-        "strategy-fedavg_seed-2": f"{broken / 'strategy-fedavg_seed-2'} has no run in it yet: its journal is empty",
+        "strategy-fedavg_seed-2": f"{broken / 'strategy-fedavg_seed-2'} contains no run yet: its journal is empty",
         "strategy-none_seed-1": "it has no journal: the run failed before its first round",
     }
 

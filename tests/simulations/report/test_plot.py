@@ -33,7 +33,7 @@ def test_an_svg_has_the_names_of_the_variants_and_is_the_same_every_time(sweep: 
     content = (written / "plot.svg").read_bytes()
     assert draw(compare(sweep), "svg") == content
     ET.fromstring(content)
-    for words in ("fedadam (mean of 2 seeds)", "accuracy by simulated time", "paler: worst tenth of sites"):
+    for words in ("fedadam (mean of 2 seeds)", "accuracy by simulated time", "lighter: worst decile of sites"):
         assert words in content.decode()
 
 
@@ -66,12 +66,12 @@ def test_the_file_extension_selects_the_format(written: Path) -> None:
     beginnings = {"svg": b"<?xml", "png": b"\x89PNG", "html": b"<!doctype html>"}
     for ending, beginning in beginnings.items():
         assert (written / f"plot.{ending}").read_bytes().startswith(beginning)
-    with pytest.raises(ConfigError, match=r"cannot draw .*plot\.gif") as raised:
+    with pytest.raises(ConfigError, match=r"cannot plot to .*plot\.gif") as raised:
         check(written / "plot.gif")
-    assert raised.value.hint == "let it end with one of: .svg, .png, .html"
+    assert raised.value.hint == "use one of: .svg, .png, .html"
 
 
 def test_runs_that_measured_nothing_cannot_be_drawn(run: Path) -> None:
     begun = dataclasses.replace(read_trial(run), points=())
-    with pytest.raises(ConfigError, match="nothing was measured"):
+    with pytest.raises(ConfigError, match="no comparable metric"):
         draw(compare_found(Found((begun,), ())), "svg")

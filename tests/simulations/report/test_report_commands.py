@@ -35,7 +35,7 @@ def test_compare_prints_one_row_per_variant(sweep: Path, capsys: pytest.CaptureF
     assert header.split("  ")[0] == "variant"
     for words in (
         "accuracy",
-        "worst tenth",
+        "worst decile",
         "rounds to reach",
         "traffic to reach",
         "simulated time to reach",
@@ -43,19 +43,19 @@ def test_compare_prints_one_row_per_variant(sweep: Path, capsys: pytest.CaptureF
     ):
         assert words in header
     assert [row.split()[0] for row in rows] == ["fedadam", "fedavg"]
-    assert "to reach: accuracy 20.0 %" in err
+    assert "target: accuracy 20.0 %" in err
 
 
 def test_compare_prints_json_and_csv_and_nothing_else_on_stdout(
     sweep: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert fl(["sim", "compare", str(sweep), "--json"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert [variant["variant"] for variant in told["variants"]] == ["fedadam", "fedavg"]
+    reported = json.loads(capsys.readouterr().out)
+    assert [variant["variant"] for variant in reported["variants"]] == ["fedadam", "fedavg"]
     assert fl(["sim", "compare", str(sweep), "--csv"]) == 0
     header, *rows = csv.reader(io.StringIO(capsys.readouterr().out))
     accuracy = [float(row[header.index("accuracy")]) for row in rows]
-    assert accuracy == pytest.approx([variant["final"]["accuracy"]["mean"] for variant in told["variants"]])
+    assert accuracy == pytest.approx([variant["final"]["accuracy"]["mean"] for variant in reported["variants"]])
     assert fl(["sim", "compare", str(sweep), "--csv", "--json"]) == 2
 
 
@@ -67,7 +67,7 @@ def test_compare_writes_a_plot(sweep: Path, tmp_path: Path, capsys: pytest.Captu
     assert fl(["sim", "compare", str(sweep), "--plot", str(tmp_path / "plot.gif")]) == 2
     out, err = capsys.readouterr()
     assert out == ""
-    assert "cannot draw" in err
+    assert "cannot plot to" in err
 
 
 def test_damaged_or_unfinished_runs_are_reported_and_the_rest_compared(
@@ -76,7 +76,7 @@ def test_damaged_or_unfinished_runs_are_reported_and_the_rest_compared(
     assert fl(["sim", "compare", str(damaged)]) == 0
     out, err = capsys.readouterr()
     assert [row.split()[0] for row in out.splitlines()[1:]] == ["fedadam", "fedavg"]
-    assert "error: strategy-fedavg_seed-1 is left out: its journal cannot be read" in err
+    assert "error: strategy-fedavg_seed-1 is excluded: its journal cannot be read" in err
     assert "warning: strategy-fedavg_seed-2 is interrupted" in err
 
 
@@ -107,7 +107,7 @@ def test_report_prints_where_its_page_and_exports_are(
 ) -> None:
     assert fl(["sim", "report", str(damaged), "--export", str(tmp_path / "all.csv")]) == 0
     assert capsys.readouterr().out.splitlines() == [str(damaged / "simulation.html"), str(tmp_path / "all.csv")]
-    assert "strategy-fedavg_seed-1 is left out" in (damaged / "simulation.html").read_text()
+    assert "strategy-fedavg_seed-1 is excluded" in (damaged / "simulation.html").read_text()
     (tmp_path / "pages").mkdir()
     assert fl(["sim", "report", str(damaged), "--out", str(tmp_path / "pages"), "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == {"page": str(tmp_path / "pages" / "simulation.html"), "exports": []}

@@ -34,14 +34,14 @@ def test_the_page_has_the_figures_of_the_variants(sweep: Path, html: str) -> Non
         "strategies completed",
         "runs 4",
         "2 variants, 2 seeds",
-        "worst tenth of sites",
+        "worst decile of sites",
         "accuracy by simulated time",
         "accuracy by traffic",
         "accuracy 30.0 %",
-        "fedadam: accuracy from site to site",
+        "fedadam: accuracy across sites",
         "strategy.server_learning_rate",
         "fl report",
-        "Kinds of devices",
+        "Device types",
     ):
         assert words in page.text
 
@@ -81,9 +81,9 @@ def test_a_single_run_has_no_table_of_variants(run: Path) -> None:
 
 def test_a_run_without_evaluation_and_time_has_a_page(untimed: Path) -> None:
     text = Page(render(compare(untimed), title="plain")).text
-    assert "No model was evaluated at single sites" in text
+    assert "No model was evaluated at individual sites" in text
     assert "by simulated time" not in text
-    assert "energy" not in text.split("Configuration")[1].split("What a value costs")[0]
+    assert "energy" not in text.split("Configuration")[1].split("Cost to reach a target")[0]
 
 
 def test_a_run_that_has_just_begun_has_a_page(run: Path) -> None:
@@ -93,7 +93,7 @@ def test_a_run_that_has_just_begun_has_a_page(run: Path) -> None:
     comparison = compare_found(Found((begun,), ()))
     assert status(comparison) == "running"
     text = Page(render(comparison, title="begun")).text
-    assert "Nothing was measured yet" in text
+    assert "Nothing has been measured yet" in text
     assert "0 of 4" in text
 
 
@@ -118,8 +118,8 @@ def test_text_from_run_files_and_journals_is_escaped(run: Path) -> None:
 def test_only_the_most_severe_of_many_problems_are_shown_with_a_note(run: Path) -> None:
     unread = tuple(Unread(Path(f"run-{number}"), "it is damaged") for number in range(1000))
     page = Page(render(compare_found(Found((read_trial(run),), unread)), title="many"))
-    assert sum("is left out" in text for text in page.texts) == MOST_CONCERNS
-    assert f"The {MOST_CONCERNS} gravest of 1 000 are here." in page.text  # Page makes all white space alike
+    assert sum("is excluded" in text for text in page.texts) == MOST_CONCERNS
+    assert f"Showing the {MOST_CONCERNS} most severe of 1 000." in page.text  # Page makes all white space alike
 
 
 @pytest.mark.variant

@@ -160,7 +160,7 @@ def test_a_preset_fills_in_what_a_table_leaves_out() -> None:
         ({"name": "a", "watts": -1}, "devices.watts is -1.0"),
         ({"name": "a", "utc_offset_h": 15}, "devices.utc_offset_h is 15.0, must be at most 14"),
         ({"name": "a", "availability": "nigths"}, "unknown availability nigths"),
-        ({"name": "a", "availability": [1.0] * 23}, "has 23 numbers, must be 24, one an hour"),
+        ({"name": "a", "availability": [1.0] * 23}, "has 23 numbers, must be 24, one per hour"),
         ({"name": "a", "availability": [1.5] * 24}, "devices.availability is 1.5"),
         ({"name": "a", "speed": 1.0}, "unknown key devices.speed"),
         ({}, "devices.name is missing"),

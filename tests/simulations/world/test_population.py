@@ -95,10 +95,10 @@ def test_a_task_that_cannot_be_partitioned_gets_only_partition_ids() -> None:
 @pytest.mark.parametrize(
     ("split", "config", "message", "hint"),
     [
-        (None, {"sites": 301}, "300 examples do not suffice for 301 sites: site-301 would have none", "examples = 3,"),
-        (SplitConfig(), {"sites": 301}, "300 examples do not suffice for 301 sites with at least 1", "examples = 3,"),
-        (SplitConfig(minimum=50), {"sites": 9}, "300 examples do not suffice for 9 sites with at least 50", "examples"),
-        (SplitConfig(kind="iid", minimum=43), {"sites": 7}, "suffice", "population.examples"),
+        (None, {"sites": 301}, "300 examples are too few for 301 sites: site-301 would have none", "examples = 3,"),
+        (SplitConfig(), {"sites": 301}, "300 examples are too few for 301 sites with at least 1", "examples = 3,"),
+        (SplitConfig(minimum=50), {"sites": 9}, "300 examples are too few for 9 sites with at least 50", "examples"),
+        (SplitConfig(kind="iid", minimum=43), {"sites": 7}, "too few", "population.examples"),
     ],
 )
 def test_more_sites_than_examples_are_rejected_with_a_hint(
@@ -114,7 +114,7 @@ def test_a_split_that_leaves_a_site_too_few_examples_names_it_and_suggests_a_min
     split = SplitConfig(kind="label", labels_per_site=1, minimum=5)
     with pytest.raises(ConfigError, match=r"site-\d would have 2 examples, at least 5 needed") as caught:
         population(split, labels=rare, sites=4)
-    assert "split.minimum = 2 lets this pass" in str(caught.value.hint)
+    assert "split.minimum = 2 allows this" in str(caught.value.hint)
     people = population(dataclasses.replace(split, minimum=2), labels=rare, sites=4)
     assert min(people.examples_of(name) for name in people.names) == 2
 
@@ -176,12 +176,12 @@ def test_sampling_follows_the_label_frequencies() -> None:
 @pytest.mark.parametrize(
     ("labels", "config", "message"),
     [
-        (LABELS, {"examples": 301}, "population.examples is 301, and the common data has 300 examples"),
-        (LABELS / 2, {"examples": 5, "label_alpha": 1.0}, "label_alpha needs labels, and these are decimal numbers"),
-        (LABELS, {"label_alpha": 1.0}, "population.label_alpha is for sites that draw their examples"),
-        (LABELS, {"examples": 5, "data": "x"}, "exclude each other"),
+        (LABELS, {"examples": 301}, "population.examples is 301, but the dataset has only 300 examples"),
+        (LABELS / 2, {"examples": 5, "label_alpha": 1.0}, "label_alpha needs class labels, but the targets are floats"),
+        (LABELS, {"label_alpha": 1.0}, "population.label_alpha requires population.examples"),
+        (LABELS, {"examples": 5, "data": "x"}, "are mutually exclusive"),
         (LABELS, {"sites": 0}, "population.sites is 0, must be at least 1"),
-        (LABELS[:0], {"examples": 5}, "has no common data"),
+        (LABELS[:0], {"examples": 5}, "has no dataset to partition"),
     ],
 )
 def test_invalid_sampling_settings_are_rejected(labels: Any, config: dict[str, Any], message: str) -> None:
@@ -225,7 +225,7 @@ def test_a_fleet_file_sets_site_names_and_sample_sizes(tmp_path: Path) -> None:
     assert [people.examples_of(name) for name in people.names] == [4, 7]
     assert len(examples_of(people, "ulm")) == 7
     assert people.entries["bonn"]["device"] == "jetson"
-    with pytest.raises(ValueError, match="kiel is none of the 2 sites"):
+    with pytest.raises(ValueError, match="kiel is not one of the 2 sites"):
         people.site("kiel")
 
 
@@ -239,10 +239,10 @@ def test_a_fleet_can_use_a_partition(tmp_path: Path) -> None:
     ("text", "message"),
     [
         ("sites: []", "has no sites"),
-        ("- ulm", "holds no table of keys"),
-        ("sites: [{id: ulm}, {id: ulm}]", "ulm is there twice"),
+        ("- ulm", "does not contain a mapping"),
+        ("sites: [{id: ulm}, {id: ulm}]", "ulm is listed twice"),
         ("sites: [{id: ulm}, {name: bonn}]", "site 2 has no id"),
-        ("sites: [{id: ulm, examples: 0}]", "ulm has examples 0, must be a whole number from 1"),
+        ("sites: [{id: ulm, examples: 0}]", "ulm has examples 0, must be a positive integer"),
         ("sites: [{id: ulm, examples: true}]", "ulm has examples True"),
         ("sites: [", "is not YAML"),
         ("sites: [{id: 007}]", "id is 007, which YAML reads as 7"),

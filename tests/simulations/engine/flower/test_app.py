@@ -169,7 +169,7 @@ def test_a_client_that_raises_is_an_error_reply_and_a_traceback_that_is_shown_on
     )
     result = simulate_app(app, sites=5, workers=workers)
     assert result.state["codes"]["codes"] == [-1, 2, -1, 2, -1] * 2
-    assert result.state["codes"]["reason"].startswith("ValueError: the site's log says more")
+    assert result.state["codes"]["reason"].startswith("ValueError: see the site's log")
     assert result.state["sizes"]["sizes"] == [1, 0, 1, 0, 1], "an error leaves a node's context as it was"
     assert sorted(result.errors) == [1, 3]
     assert result.answered == 15
@@ -200,7 +200,7 @@ def test_an_invalid_return_value_becomes_an_error_reply(make_app):
     )
     result = simulate_app(app, sites=1)
     assert "returned NoneType, not a Message" in result.state["train"]["reason"]
-    assert "is no reply" in result.state["evaluate"]["reason"]
+    assert "is not a reply" in result.state["evaluate"]["reason"]
     assert "SystemExit" in result.state["query"]["reason"]
     assert "ValueError" in result.state["train.unheard_of"]["reason"]
 

@@ -101,7 +101,7 @@ def test_a_message_that_kills_every_worker_is_an_error_reply(make_app):
         """,
     )
     result = simulate_app(app, sites=4, workers=2)
-    assert result.errors == {1: ["3 worker processes ended in the middle of this message"]}
+    assert result.errors == {1: ["3 worker processes crashed while handling this message"]}
 
 
 @pytest.mark.variant

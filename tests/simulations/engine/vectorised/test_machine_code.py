@@ -36,7 +36,7 @@ def test_cached_kernels_are_called_without_numba() -> None:
 
 def test_a_truncated_cache_file_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "cache" / "native.o"
-    machine_code._keep(path, b"code of a function")
+    machine_code._write_cache(path, b"code of a function")
     assert machine_code._read(path) == b"code of a function"
     path.write_bytes(path.read_bytes()[:-1])
     assert machine_code._read(path) is None
@@ -47,13 +47,13 @@ def test_a_truncated_cache_file_is_ignored(tmp_path: Path) -> None:
 def test_an_unwritable_cache_is_skipped(tmp_path: Path) -> None:
     (tmp_path / "cache").write_text("no directory")
     for path in (tmp_path / "cache" / "native.o", None):
-        machine_code._keep(path, b"code")
+        machine_code._write_cache(path, b"code")
         assert machine_code._read(path) is None
 
 
 @pytest.mark.parametrize("wrong", [np.zeros(4), np.zeros(8, np.int64)[::2]], ids=["numbers", "gaps"])
 def test_a_kernel_rejects_arrays_of_the_wrong_type(wrong: Any) -> None:
-    with pytest.raises(TypeError, match="takes int64, one after the other"):
+    with pytest.raises(TypeError, match="takes a contiguous int64 array"):
         machine_code.functions()["draw"](np.array([1, 1, 4]), wrong, wrong, wrong)
 
 

@@ -87,7 +87,7 @@ def stepless(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: Any) -> None:
         raise AssertionError("trained step by step")
 
-    monkeypatch.setattr(Vectorised, "_step_by_step", fail)
+    monkeypatch.setattr(Vectorised, "_train_with_torch", fail)
 
 
 TRAININGS = {
@@ -214,7 +214,7 @@ def test_permutations_match_torch(size: int) -> None:
     network = _compiled()
     seeds = [0, 5, 1 << 32, (1 << 62) + 11]
     assert (network.draw(seeds, 3, size) == drawn_by_torch(seeds, 3, size)).all()
-    assert network._draws_as_torch
+    assert network._matches_torch
 
 
 def test_torch_shuffles_if_the_native_permutations_differ(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -223,7 +223,7 @@ def test_torch_shuffles_if_the_native_permutations_differ(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(networks, "drawn_by_torch", backwards)
     network = _compiled()
-    assert not network._draws_as_torch
+    assert not network._matches_torch
     assert (network.draw([7], 2, 9) == backwards([7], 2, 9)).all()
 
 

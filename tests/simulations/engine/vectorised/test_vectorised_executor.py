@@ -96,7 +96,7 @@ def test_python_control_flow_falls_back_to_sequential_and_logs_the_reason(
         kept(executor.execute(jobs, model))
     assert distance(mine, kept(alone(task, TRAINING).execute(jobs, model))) == 0
     assert executor.problem
-    (line,) = [record.getMessage() for record in caplog.records if "side by side" in record.getMessage()]
+    (line,) = [record.getMessage() for record in caplog.records if "cannot vectorise" in record.getMessage()]
     assert "data-dependent control flow" in line
 
 
@@ -197,7 +197,7 @@ def test_out_of_memory_reduces_the_width_and_loses_no_site(caplog: pytest.LogCap
         mine = kept(executor.execute(jobs, model))
     assert (Small.refused, executor.width) == (1, 2)
     assert distance(mine, kept(made_up.side_by_side(task, TRAINING, width=2).execute(jobs, model))) == 0
-    assert "out of memory on the GPU: from now on 2 sites side by side" in caplog.text
+    assert "out of memory on the GPU; reducing the width to 2 sites" in caplog.text
     kept(executor.execute(jobs, model))
     assert Small.refused == 1  # it stays with what worked
 

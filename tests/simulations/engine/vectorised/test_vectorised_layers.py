@@ -152,7 +152,7 @@ def test_a_layer_releases_its_activations_after_each_step(name: str) -> None:
     kept(executor.execute(made_up.jobs_of(task), made_up.start_of(task)))
     program: Any = executor.program
     for layer in program._layers[program._first :]:
-        for part in (layer, *getattr(layer, "_apart", ())):
+        for part in (layer, *getattr(layer, "_separate", ())):
             assert not [name for name, value in vars(part).items() if isinstance(value, torch.Tensor)]
 
 
@@ -266,7 +266,7 @@ def test_a_compiled_model_matches_sequential_training() -> None:
     assert distance(mine, kept(alone(task, TRAINING).execute(jobs, model))) < TOLERANCE
 
 
-BATCH_NORM = "1 (BatchNorm1d) keeps statistics of the batches that it has seen"
+BATCH_NORM = "1 (BatchNorm1d) keeps running batch statistics"
 
 
 @pytest.mark.parametrize(
