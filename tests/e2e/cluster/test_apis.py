@@ -132,7 +132,7 @@ def test_api_pods_scale_survive_replacement_and_see_each_others_changes(wide):
     assert asked > 3
     # The API pods keep serving while the centre's pod is down.
     wide.kube.patch("Deployment", "fl-server", {"spec": {"replicas": 0}}, NAMESPACE, version="apps/v1")
-    wide.kube.wait(lambda: not wide.kube.pods(NAMESPACE, SERVER), "the end of the centre's pod", 90, [NAMESPACE])
+    wide.kube.wait(lambda: not wide.kube.pods(NAMESPACE, SERVER), "removal of the centre's pod", 90, [NAMESPACE])
     with connect() as client:
         assert [site.id for site in client.fleet().sites.items] == ["oslo"]
     wide.kube.patch("Deployment", "fl-server", {"spec": {"replicas": 1}}, NAMESPACE, version="apps/v1")

@@ -111,7 +111,7 @@ def test_a_helm_that_is_killed_in_the_middle_is_recovered(fleet):
     rollout = fleet.start("apply", "fleet.yaml")
     found = fleet.kube.wait(lambda: helm_of("oslo") or rollout.poll() is not None, "Helm at work at the canary", 120)
     assert found is not True, (fleet.folder / "fleet.log").read_text()
-    fleet.kube.wait(lambda: history("oslo")[-1][0] == "pending-upgrade", "a release on its way", 60)
+    fleet.kube.wait(lambda: history("oslo")[-1][0] == "pending-upgrade", "a release in progress", 60)
     for pid in found:
         os.kill(pid, signal.SIGKILL)
     assert rollout.wait(300) == 1, (fleet.folder / "fleet.log").read_text()
@@ -126,7 +126,7 @@ def test_an_upgrade_of_all_sites_during_a_run_loses_no_round(fleet, centre):
     fleet.write(podAnnotations={"example.org/release": "3"})
     rollout, said = fleet.start("apply", "fleet.yaml"), fleet.folder / "fleet.log"
     fleet.kube.wait(lambda: "wave others" in said.read_text() or rollout.poll() is not None, "the canary", 300)
-    assert run.poll() is None, "the run was over before the canary was upgraded"
+    assert run.poll() is None, "the run finished before the canary was upgraded"
     assert rollout.wait(300) == 0, said.read_text() + fleet.worker_log()
     finished(fleet, centre, run, 8)
     assert [history(name)[-1][0] for name in NAMES] == ["deployed"] * 3

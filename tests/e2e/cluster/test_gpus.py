@@ -92,7 +92,7 @@ def test_the_runner_sees_gpus_with_the_permission_from_its_chart(cluster, tmp_pa
                "subjects": [{"kind": "ServiceAccount", "name": "clinic", "namespace": NAMESPACE}]}  # fmt: skip
     cluster.apply(text_of(role, binding))
     try:
-        assert cluster.wait(found, "the right to list nodes") == {"nvidia.com/gpu": 1}
+        assert cluster.wait(found, "permission to list nodes") == {"nvidia.com/gpu": 1}
     finally:
         for kind in ("ClusterRoleBinding", "ClusterRole"):
             cluster.delete(kind, name, version="rbac.authorization.k8s.io/v1")

@@ -102,7 +102,7 @@ def rights(kube, tmp_path_factory):
     for namespace in (TASKS, SYSTEM):
         kube.delete("Namespace", namespace)
     for namespace in (TASKS, SYSTEM):
-        kube.wait(lambda namespace=namespace: kube.get("Namespace", namespace) is None, f"end of {namespace}", 120)
+        kube.wait(lambda namespace=namespace: kube.get("Namespace", namespace) is None, f"removal of {namespace}", 120)
 
 
 @pytest.fixture
@@ -133,11 +133,11 @@ def make_site(kube, rights, task_image, tmp_path, monkeypatch):
         for site in made:
             site.close()
         made.clear()
-        kube.wait(lambda: not kube.list("Pod", TASKS), "the end of all task pods", 90, [TASKS])
+        kube.wait(lambda: not kube.list("Pod", TASKS), "removal of all task pods", 90, [TASKS])
         # The garbage collector deletes them after it notices that their owner is gone.
         kube.wait(
             lambda: not [one for one in kube.list("Secret", TASKS) if one["type"] == "Opaque"],
-            "the end of their Secrets",
+            "removal of their Secrets",
             90,
         )
     except BaseException:
@@ -166,7 +166,7 @@ def test_a_task_runs_in_a_pod_and_the_next_of_its_app_in_the_same(make_site, kub
     # Another app has a pod of its own, and the former one's is gone.
     third = answer_of(site.ask(app_of(ECHO + "\n# another")))
     assert third["host"] != first["host"]
-    kube.wait(lambda: kube.get("Pod", first["host"], TASKS) is None, "the end of the former app's pod", 60, [TASKS])
+    kube.wait(lambda: kube.get("Pod", first["host"], TASKS) is None, "removal of the former app's pod", 60, [TASKS])
 
 
 @pytest.mark.variant
@@ -174,7 +174,7 @@ def test_an_idle_pod_exits(make_site, kube):
     site = make_site(idle_s=1)
     site.deliver(app_of(ECHO))
     assert answer_of(site.node.take(180))
-    kube.wait(lambda: not kube.list("Pod", TASKS), "the end of the idle pod", 60, [TASKS])
+    kube.wait(lambda: not kube.list("Pod", TASKS), "removal of the idle pod", 60, [TASKS])
 
 
 def test_a_task_whose_pod_is_deleted_is_retried(make_site, kube):
@@ -221,7 +221,7 @@ def test_an_unschedulable_pod_fails_the_task_with_a_reason(make_site):
 def test_a_gpu_that_another_holds_is_waited_for(make_site, kube):
     """The GPU is faked as a node resource, as a device plugin would report it."""
     kube.core.patch_node_status("n1", {"status": {"capacity": {"nvidia.com/gpu": "1"}}})
-    kube.wait(lambda: kube.get("Node", "n1")["status"]["allocatable"].get("nvidia.com/gpu"), "the made-up GPU", 60)
+    kube.wait(lambda: kube.get("Node", "n1")["status"]["allocatable"].get("nvidia.com/gpu"), "the fake GPU", 60)
     asked = {"requests": {"cpu": "100m"}, "limits": {"memory": "1Gi", "nvidia.com/gpu": "1"}, "idle_s": 0}
     first = make_site(**asked)
     second = make_site(**asked, port=9444, id="second")
@@ -292,7 +292,7 @@ def test_a_killed_runner_replies_after_its_restart_and_leaves_no_pod(make_site, 
     site.process.wait()
     site.start()
     assert "runner was restarted while it was handling this message" in reason_of(site.node.take(120))
-    kube.wait(lambda: kube.get("Pod", pod, TASKS) is None, "the end of the leftover pod", 60, [TASKS])
+    kube.wait(lambda: kube.get("Pod", pod, TASKS) is None, "removal of the leftover pod", 60, [TASKS])
     assert answer_of(site.ask(app_of(ECHO)))
 
 
@@ -304,10 +304,10 @@ def test_a_pod_without_its_runner_ends_by_itself(make_site, kube):
     pod = task_pod(kube)["metadata"]["name"]
     site.process.kill()
     site.process.wait()
-    kube.wait(lambda: kube.get("Pod", pod, TASKS)["status"]["phase"] == "Succeeded", "the pod's own end", 150, [TASKS])
+    kube.wait(lambda: kube.get("Pod", pod, TASKS)["status"]["phase"] == "Succeeded", "the pod to exit", 150, [TASKS])
     # The Pod object remains; the restarted runner deletes it.
     site.start()
-    kube.wait(lambda: kube.get("Pod", pod, TASKS) is None, "the end of what is left", 60, [TASKS])
+    kube.wait(lambda: kube.get("Pod", pod, TASKS) is None, "removal of the leftovers", 60, [TASKS])
 
 
 @pytest.mark.variant
@@ -319,8 +319,8 @@ def test_pods_and_their_secrets_are_deleted_with_their_owner(make_site, kube):
     site.process.kill()
     site.process.wait()
     kube.delete("ServiceAccount", "fl-task", TASKS)
-    kube.wait(lambda: kube.get("Pod", host, TASKS) is None, "the end of the pod", 90, [TASKS])
-    kube.wait(lambda: kube.get("Secret", host, TASKS) is None, "the end of its Secret", 90, [TASKS])
+    kube.wait(lambda: kube.get("Pod", host, TASKS) is None, "removal of the pod", 90, [TASKS])
+    kube.wait(lambda: kube.get("Secret", host, TASKS) is None, "removal of its Secret", 90, [TASKS])
     kube.apply(RIGHTS)
     kube.wait(lambda: kube.get("ServiceAccount", "fl-task", TASKS), "the account again")
 

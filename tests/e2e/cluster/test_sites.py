@@ -91,7 +91,7 @@ def test_a_helm_that_was_killed_is_rolled_back(fleet):
         said = helm("status", "site", "-n", "fl-system-turin", "-o", "json", check=False)
         return json.loads(said)["info"]["status"] if said.startswith("{") else ""
 
-    fleet.kube.wait(lambda: state() == "pending-upgrade" or upgrade.poll() is not None, "an upgrade on its way", 60)
+    fleet.kube.wait(lambda: state() == "pending-upgrade" or upgrade.poll() is not None, "an upgrade in progress", 60)
     upgrade.kill()
     upgrade.wait()
     assert state() == "pending-upgrade"
@@ -105,9 +105,9 @@ def test_a_helm_that_was_killed_is_rolled_back(fleet):
 
 def test_nothing_is_left_after_uninstall_but_the_identity(fleet):
     helm("uninstall", "site", "-n", "fl-system-lyon")
-    fleet.kube.wait(lambda: not fleet.kube.list("Pod", "fl-system-lyon"), "the end of the site's pod", 120)
+    fleet.kube.wait(lambda: not fleet.kube.list("Pod", "fl-system-lyon"), "removal of the site's pod", 120)
     fleet.kube.wait(
         lambda: not (fleet.kube.get("Namespace", "fl-tasks-lyon") and fleet.kube.list("Pod", "fl-tasks-lyon")),
-        "the end of its task pods", 120,
+        "removal of its task pods", 120,
     )  # fmt: skip
     assert fleet.kube.get("Secret", "fl-site-identity", "fl-system-lyon")["data"]["node.key"]
