@@ -241,7 +241,7 @@ def train(module: Any, config: EngineConfig, *, before_round: Callable[[int], An
     """Federated averaging for some rounds: the model, all metrics, and the choice."""
     task = module.Case()
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
-    ways = Ways(task, TRAINING, made_up.sequential(task, TRAINING), model.layout)
+    ways = Ways(task, TRAINING, made_up.alone(task, TRAINING), model.layout)
     executor, choice = choose(config, ways, jobs, model, left=10**9, exact=False)
     metrics: list[float] = []
     try:
