@@ -49,10 +49,10 @@ class Collecting(Protocol):
         ...
 
 
-def train_operation(opened: events.RoundOpened, overrides: Mapping[str, Any], folding: Folding) -> Train:
+def train_operation(opened: events.RoundOpened, overrides: Mapping[str, Any], strategy: Folding) -> Train:
     """Build the operation of an attempt, with the run file's overrides for its round and those of the strategy."""
     proximal = {"proximal_mu": MU} if opened.work or opened.effort else {}
-    return Train(overrides={**overrides, **proximal, **folding.site_options()}, work=opened.work, effort=opened.effort)
+    return Train(overrides={**overrides, **proximal, **strategy.site_options()}, work=opened.work, effort=opened.effort)
 
 
 class PlainCollecting:
@@ -61,11 +61,11 @@ class PlainCollecting:
     def __init__(
         self,
         exchange: Exchange,
-        folding: Folding,
+        strategy: Folding,
         options: Callable[[int], Mapping[str, Any]] = lambda number: {},
         privacy: Mapping[str, Any] | None = None,
     ) -> None:
-        self.exchange, self.folding, self.journal = exchange, folding, exchange.journal
+        self.exchange, self.folding, self.journal = exchange, strategy, exchange.journal
         self._options, self._privacy = options, privacy
         if exchange.config.count_late:
             exchange.take_late = self._store_late

@@ -56,13 +56,13 @@ MOST_NAMES = 256
 """Maximum number of metrics that a site of 0.1.0 accepts."""
 
 
-def check_folding(folding: Folding, name: str) -> None:
+def check_folding(strategy: Folding, name: str) -> None:
     """Refuse a strategy that needs more than the mean of the updates.
 
     Raises:
         ConfigError: With the strategy's name.
     """
-    if folding.needs != "mean":
+    if strategy.needs != "mean":
         raise ConfigError(
             f"strategy {name} needs each site's update, which secure aggregation hides",
             hint="use fedavg, fedprox, fedavgm, fedadam, fedyogi or fedadagrad, or remove [secagg]",
@@ -73,16 +73,16 @@ class SecureCollecting:
     """Collects the masked sum of a round, for a strategy that only needs the mean update."""
 
     def __init__(
-        self, exchange: Exchange, folding: Folding, config: RunConfig, credentials: Credentials | None
+        self, exchange: Exchange, strategy: Folding, config: RunConfig, credentials: Credentials | None
     ) -> None:
         assert config.secagg
-        check_folding(folding, config.strategy["name"])
+        check_folding(strategy, config.strategy["name"])
         if credentials is None:
             raise ConfigError(
                 "the run file has [secagg], but this server has no roster and no aggregator key",
                 hint="create a roster with fl roster init",
             )
-        self.exchange, self.folding, self.config, self.section = exchange, folding, config, config.secagg
+        self.exchange, self.folding, self.config, self.section = exchange, strategy, config, config.secagg
         self.masking, self.journal = SecureAggregator(credentials), exchange.journal
         self.terms = private.terms_of(config)
         exchange.minimum = max(exchange.minimum, MIN_SITES)

@@ -39,11 +39,11 @@ class Mode:
         self.exchange, self.config, self.credentials = exchange, config, credentials
         self.journal, self.terms = exchange.journal, private.terms_of(config)
 
-    def collector(self, folding: Folding) -> Collecting:
+    def collector(self, strategy: Folding) -> Collecting:
         """Create the collector of each round's updates."""
         privacy = private.run_option(self.terms, self.journal.state)
         options = partial(site_options, self.config, self.journal.state)
-        return PlainCollecting(self.exchange, folding, options, privacy)
+        return PlainCollecting(self.exchange, strategy, options, privacy)
 
     def split(self, wanted: str) -> str:
         """Return the train/evaluation split method that sites use when this one is requested."""
@@ -77,10 +77,10 @@ class SecureMode(Mode):
 
     evaluates_separately, evaluates_last_model = False, True
 
-    def collector(self, folding: Folding) -> Collecting:  # noqa: D102
+    def collector(self, strategy: Folding) -> Collecting:  # noqa: D102
         from fl.aggregation.secure import SecureCollecting  # imports cryptography
 
-        return SecureCollecting(self.exchange, folding, self.config, self.credentials)
+        return SecureCollecting(self.exchange, strategy, self.config, self.credentials)
 
     def await_cohort(self, number: int, deadline_s: float, left_out: LeftOut) -> None:  # noqa: D102
         self.exchange.await_together(number, deadline_s, left_out)

@@ -68,7 +68,7 @@ class Engine:
         journal: The journal of a new run, or of a run to resume.
         config: The run's configuration.
         sites: The transport to the sites.
-        folding: The strategy.
+        strategy: The strategy.
         evaluate_centre: The centralised evaluation; needed if ``evaluation.centre_every`` is set.
         credentials: The server's secure aggregation credentials; needed if the run file has ``[secagg]``.
 
@@ -81,17 +81,17 @@ class Engine:
         journal: Journal,
         config: RunConfig,
         sites: Sites,
-        folding: Folding,
+        strategy: Folding,
         *,
         evaluate_centre: CentreEvaluation | None = None,
         credentials: Credentials | None = None,
     ) -> None:
-        self.journal, self.config, self.folding = journal, config, folding
+        self.journal, self.config, self.folding = journal, config, strategy
         self.evaluate_centre = evaluate_centre
-        self.exchange = Exchange(journal, sites, config.round, minimum=folding.minimum_updates())
+        self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
         self.mode = mode_for(self.exchange, config, credentials)
         self.credentials, self.terms = self.mode.credentials, self.mode.terms
-        self.collect = self.mode.collector(folding)
+        self.collect = self.mode.collector(strategy)
         self._kept_best: int | None = None
 
     @property

@@ -1,6 +1,6 @@
-"""Writes privacy-costs.json: what an independent accountant says answers with Gaussian noise cost.
+"""Writes privacy-costs.json: the privacy cost of Gaussian mechanisms according to an independent accountant.
 
-It wants an older attrs than the project, so it has an environment of its own::
+dp-accounting needs an older attrs than the project, so run it in a separate environment::
 
     python -m venv /tmp/accountant && /tmp/accountant/bin/pip install dp-accounting==0.6.0
     /tmp/accountant/bin/python tests/vectors/make_privacy_costs.py
@@ -16,7 +16,7 @@ from dp_accounting.rdp import RdpAccountant
 
 NOISE, ANSWERS, DELTAS = (2.0, 5.0, 9.0, 20.0, 60.0), (1, 10, 60, 300), (1e-3, 1e-5, 1e-8)
 ORDERS = [1 + 1.02**power for power in range(-250, 480)]
-"""Of Rényi's divergence; closer together than the accountant's own, whose gaps cost up to a hundredth."""
+"""The Rényi orders; denser than the accountant's defaults, whose gaps add up to 0.01."""
 
 
 def epsilon(accountant, noise, answers, delta):

@@ -68,7 +68,7 @@ def test_a_model_of_coin_flips_stays_at_chance_when_the_data_changes(tmp_path, t
 
 
 @pytest.mark.variant
-def test_a_warm_start_inherits_the_method_and_says_that_position_is_not_stable(tmp_path):
+def test_a_warm_start_inherits_the_method_and_warns_that_position_is_not_stable(tmp_path):
     data = write(tmp_path / "data")
     old = run(tmp_path / "old", data, evaluation={"split": "position"})
     assert data_checks.HEADER not in ArrayFile(model(tmp_path / "old")).metadata  # like a file of an earlier release

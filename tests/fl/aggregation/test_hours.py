@@ -1,4 +1,4 @@
-"""Sites whose owners allow work at some hours only: nobody has failed, and the run waits for them."""
+"""Training windows: a site outside its window has not failed, and the run waits for it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Refuses = Callable[[Request], Failure | None]
 
 
 def allows(time: SimulatedTime, start: float, end: float, *, clock_s: float = 0.0) -> Refuses:
-    """An owner who allows work from one hour of the day to another, by a clock that may be wrong."""
+    """A daily training window, evaluated on a site clock that may be wrong."""
 
     def refuse(request: Request) -> Failure | None:
         now_s = time.clock.wall() + clock_s
@@ -65,7 +65,7 @@ def sites_with_hours(time: SimulatedTime, *hours: tuple[float, float] | None) ->
 
 
 def when(directory: Path, kind: type[events.Event]) -> list[str]:
-    """The hours at which something happened."""
+    """The hours of the day at which events happened."""
     return [f"{record.time:%H:%M}" for record in read(directory) if isinstance(record.event, kind)]
 
 
@@ -79,7 +79,7 @@ def test_a_run_that_begins_at_noon_waits_for_the_night_and_ends_with_the_same_mo
     assert final_model(tmp_path / "run").tobytes() == final_model(tmp_path / "any hour").tobytes()
 
 
-def test_hours_that_end_between_two_rounds_use_up_no_attempt(tmp_path: Path) -> None:
+def test_a_window_that_ends_between_two_rounds_uses_no_attempt(tmp_path: Path) -> None:
     time = at_noon()
     time.wall_offset_s -= 6 * HOUR_S + 12  # 5:59:48, and a round takes two seconds
     config = run_config(rounds=12, round={"attempts": 1, "deadline_min_s": 1.0}, evaluation={"sites_every": 3})
@@ -92,26 +92,26 @@ def test_hours_that_end_between_two_rounds_use_up_no_attempt(tmp_path: Path) -> 
     )
 
 
-def test_sites_of_the_day_go_on_without_those_of_the_night(tmp_path: Path) -> None:
+def test_daytime_sites_continue_without_the_night_sites(tmp_path: Path) -> None:
     simulator = sites_with_hours(at_noon(), NIGHT, None, None, None)
     state = run(tmp_path / "run", simulator)
     assert state.rounds[1].closed.survivors == ("site-2", "site-3", "site-4")
     assert state.waits["site-1"].until_s == NOON_S + 10 * HOUR_S
-    assert len(simulator.sites["site-1"].asked) == 1, "it is left alone until its hours begin"
+    assert len(simulator.sites["site-1"].asked) == 1, "it is not asked until its window opens"
 
 
 @pytest.mark.parametrize("wait_s", [HOUR_S, 12 * HOUR_S])
-def test_a_wait_beyond_its_bound_ends_the_run_and_says_when_work_is_allowed(tmp_path: Path, wait_s: float) -> None:
+def test_a_wait_beyond_its_limit_ends_the_run_and_reports_the_next_window(tmp_path: Path, wait_s: float) -> None:
     config, simulator = run_config(round={"wait_s": wait_s}), sites_with_hours(at_noon(), NIGHT, NIGHT)
     if wait_s > 10 * HOUR_S:
         assert run(tmp_path / "run", simulator, config).status == "completed"
         return
-    with pytest.raises(TooFewSitesError, match=r"no work before 2026-01-05 22:00 UTC") as caught:
+    with pytest.raises(TooFewSitesError, match=r"outside the training window until 2026-01-05 22:00 UTC") as caught:
         run(tmp_path / "run", simulator, config)
     assert "round.wait_s" in caught.value.hint
 
 
-def test_who_waits_is_in_the_journal_before_the_run_waits_and_a_restarted_server_asks_nobody_early(
+def test_waits_are_journaled_first_and_a_restarted_server_sends_no_early_request(
     tmp_path: Path,
 ) -> None:
     class Killed(BaseException):
@@ -137,7 +137,7 @@ def test_who_waits_is_in_the_journal_before_the_run_waits_and_a_restarted_server
     assert len(happened(tmp_path / "run", events.SiteWaits)) == 1
 
 
-def test_an_owner_who_changes_the_hours_is_asked_again_and_heard(tmp_path: Path) -> None:
+def test_a_site_whose_window_changes_is_asked_again(tmp_path: Path) -> None:
     time = at_noon()
     simulator = sites_with_hours(time, NIGHT, NIGHT)
     for site in simulator.sites.values():
@@ -147,7 +147,7 @@ def test_an_owner_who_changes_the_hours_is_asked_again_and_heard(tmp_path: Path)
 
 
 @pytest.mark.parametrize("clock_s", [-300.0, 300.0])
-def test_a_site_with_a_wrong_clock_is_asked_now_and_then_until_it_says_yes(tmp_path: Path, clock_s: float) -> None:
+def test_a_site_with_a_wrong_clock_is_retried_until_it_accepts(tmp_path: Path, clock_s: float) -> None:
     time = at_noon()
     simulator = SiteSimulator(federation(2), time)
     for site in simulator.sites.values():
@@ -158,7 +158,7 @@ def test_a_site_with_a_wrong_clock_is_asked_now_and_then_until_it_says_yes(tmp_p
 
 @pytest.mark.variant
 @pytest.mark.parametrize("until_s", [0.0, 1e300, math.inf])
-def test_a_site_that_says_not_now_for_ever_ends_no_run_and_holds_none_up(tmp_path: Path, until_s: float) -> None:
+def test_a_site_that_always_postpones_neither_ends_nor_delays_the_run(tmp_path: Path, until_s: float) -> None:
     never = SimulatedSite(fail=lambda request: Failure(code="refused", reason="not now", until_s=until_s))
     state = run(tmp_path / "run", SiteSimulator(federation(site_2=never), at_noon()), run_config(rounds=2))
     assert state.status == "completed"
@@ -170,7 +170,7 @@ def test_a_site_that_says_not_now_for_ever_ends_no_run_and_holds_none_up(tmp_pat
 def a_day_of(
     directory: Path, time: SimulatedTime, rounds: int, **round_: object
 ) -> tuple[SiteSimulator, dict[str, int]]:
-    """Rounds of six sites that allow any hour and four that allow nights, and in how many of them each site was."""
+    """Rounds with six always available sites and four night sites, and each site's number of rounds."""
     simulator = sites_with_hours(time, *[None] * 6, *[NIGHT] * 4)
     state = run(directory, simulator, run_config(rounds, round=round_))
     survivors = [site for entry in state.rounds.values() if entry.closed for site in entry.closed.survivors]
@@ -178,7 +178,7 @@ def a_day_of(
 
 
 @pytest.mark.variant
-def test_a_round_that_stays_open_for_a_day_has_the_sites_of_the_night_too(tmp_path: Path) -> None:
+def test_a_round_that_stays_open_for_a_day_includes_the_night_sites(tmp_path: Path) -> None:
     _, short = a_day_of(tmp_path / "short", at_noon(), 3)
     assert [short[f"site-{i}"] for i in range(1, 11)] == [3] * 6 + [0] * 4
     simulator, long = a_day_of(tmp_path / "long", at_noon(), 3, open_for_s=86_400.0)
@@ -191,7 +191,7 @@ def test_a_round_that_stays_open_for_a_day_has_the_sites_of_the_night_too(tmp_pa
 
 @pytest.mark.variant
 @pytest.mark.parametrize(("begins", "heard"), [(23.5, ["12:00", "22:00", "23:30"]), (13.0, ["12:00", "22:00"])])
-def test_an_owner_who_puts_the_hours_off_during_a_round_is_asked_again_while_it_is_open(
+def test_a_site_whose_window_is_postponed_during_a_round_is_asked_again_while_it_is_open(
     tmp_path: Path, begins: float, heard: list[str]
 ) -> None:
     """At 15:00 the owner of site-3 moves the hours: to later in the same round, or to after its end."""
@@ -212,7 +212,7 @@ def test_an_owner_who_puts_the_hours_off_during_a_round_is_asked_again_while_it_
 
 
 class Hearing(SiteSimulator):
-    """Sites that tell their owners' hours by themselves; a site in ``mute`` is believed to allow any."""
+    """Sites that report their training windows; a site in ``mute`` is assumed to be always available."""
 
     mute: frozenset[str] = frozenset()
 
@@ -227,7 +227,7 @@ def opened_at_three(time: SimulatedTime) -> Refuses:
 
 
 @pytest.mark.parametrize(("round_", "night_sites"), [({}, 3), ({"open_for_s": 86_400.0}, 1)])
-def test_a_run_that_waits_for_an_owner_goes_on_soon_after_that_owner_allows_work(
+def test_a_waiting_run_continues_soon_after_a_window_is_opened(
     tmp_path: Path, round_: dict[str, float], night_sites: int
 ) -> None:
     time, sites = at_noon(), federation(3)
@@ -240,7 +240,7 @@ def test_a_run_that_waits_for_an_owner_goes_on_soon_after_that_owner_allows_work
     assert not happened(tmp_path / "run", events.ReplyFailed)
 
 
-def test_a_site_that_refuses_although_its_hours_have_begun_is_asked_once_more_and_then_left_alone(
+def test_a_site_that_refuses_within_its_window_is_retried_only_once(
     tmp_path: Path,
 ) -> None:
     time, sites = at_noon(), federation(3)
@@ -253,12 +253,12 @@ def test_a_site_that_refuses_although_its_hours_have_begun_is_asked_once_more_an
     assert len([request for request in sites["site-3"].asked if request.phase == "train"]) == 3
 
 
-def test_hours_that_begin_after_a_long_round_are_left_to_the_next(tmp_path: Path) -> None:
+def test_a_window_that_opens_after_a_long_round_counts_for_the_next(tmp_path: Path) -> None:
     _, counts = a_day_of(tmp_path / "run", at_noon(), 1, open_for_s=5 * HOUR_S)
     assert counts["site-7"] == 0
 
 
-def test_a_quiet_site_does_not_keep_a_long_round_from_asking_the_others_in_time(tmp_path: Path) -> None:
+def test_an_unresponsive_site_does_not_delay_the_requests_of_a_long_round(tmp_path: Path) -> None:
     time = at_noon()
     simulator = sites_with_hours(time, None, None, (12.5, 14.0), (13.0, 14.0))
     simulator.sites["site-2"].silent = True
@@ -291,7 +291,7 @@ def test_a_long_round_that_is_resumed_asks_each_site_at_the_same_moment(tmp_path
     assert final_model(tmp_path / "run", 1).tobytes() == final_model(tmp_path / "whole", 1).tobytes()
 
 
-def test_secure_rounds_cannot_stay_open_for_sites_apart() -> None:
+def test_secure_rounds_cannot_stay_open_for_disjoint_windows() -> None:
     with pytest.raises(ConfigError, match=r"round\.open_for_s lets sites train hours apart"):
         run_config(round={"open_for_s": 86_400.0}, secagg={})
 
@@ -299,7 +299,7 @@ def test_secure_rounds_cannot_stay_open_for_sites_apart() -> None:
 @pytest.mark.variant
 def test_killed_at_any_durable_step_of_a_day_the_run_ends_with_the_same_model(tmp_path: Path) -> None:
     def serve(directory: Path) -> None:
-        """Each process of the server takes the run up half an hour after the last one died."""
+        """Each server process resumes the run half an hour after the previous one crashed."""
         time = at_noon()
         if (directory / EVENTS).exists() and (last := load_state(directory).updated):
             time.wall_offset_s += last.timestamp() + HOUR_S / 2 - NOON_S
@@ -338,13 +338,13 @@ def hours(*spans: tuple[float, float]) -> Spans:
         ({"a": (), "b": ()}, 2, 1, None),
     ],
 )
-def test_the_first_hour_that_enough_owners_allow_at_once(known, needed: int, least_h: float, first_h) -> None:
+def test_the_first_overlap_of_enough_training_windows(known, needed: int, least_h: float, first_h) -> None:
     found = first_together(known, ["a", "b", "c"], needed, least_s=least_h * HOUR_S, now_s=NOON_S)
     assert found == (None if first_h is None else NOON_S + first_h * HOUR_S)
 
 
 class SecureWithHours(SecureSimulator):
-    """Sites with keys, whose owners' hours are known ahead."""
+    """Sites with keys, whose training windows are known in advance."""
 
     known: dict[str, Spans]
 
@@ -369,7 +369,7 @@ def secure_with_hours(directory: Path, known: dict[str, Spans]) -> tuple[Credent
     return credentials, simulator
 
 
-def test_a_secure_round_begins_when_its_sites_have_long_enough_in_common(tmp_path: Path) -> None:
+def test_a_secure_round_starts_when_its_sites_windows_overlap_for_long_enough(tmp_path: Path) -> None:
     known = {
         "site-1": hours((0, 0.5), (10, 18)),
         "site-2": hours((0, 24)),
@@ -385,8 +385,8 @@ def test_a_secure_round_begins_when_its_sites_have_long_enough_in_common(tmp_pat
     assert {event.site for event in happened(tmp_path / "run", events.SiteWaits)} == {"site-1", "site-4"}
 
 
-def test_a_secure_run_without_an_hour_in_common_ends_and_says_so(tmp_path: Path) -> None:
+def test_a_secure_run_without_overlapping_windows_fails_with_the_reason(tmp_path: Path) -> None:
     known = {"site-1": hours((0, 6)), "site-2": hours((6, 12)), "site-3": hours((12, 18))}
     credentials, simulator = secure_with_hours(tmp_path / "keys", known)
-    with pytest.raises(TooFewSitesError, match="no 3 owners allow work for 60 min at once in the next days"):
+    with pytest.raises(TooFewSitesError, match="no 3 sites share a training window of 60 min in the next days"):
         run_securely(tmp_path / "run", simulator, secure_config(1), credentials)

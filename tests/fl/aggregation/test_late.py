@@ -1,4 +1,4 @@
-"""Updates that come after their round was closed, and count in the next one."""
+"""Stragglers: updates that arrive after their round has closed, and count in the next one."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_an_update_that_is_late_counts_in_the_next_round_with_less_weight(tmp_pa
     state = run(tmp_path / "run", sites, config)
     assert late(tmp_path / "run")[0] == (2, "site-3", 1, round(30 / math.sqrt(2)))
     assert state.rounds[2].closed.survivors == ("site-1", "site-2", "site-3")
-    # The mean of the round, with what site-3 learned from the model before.
+    # The round's mean, including site-3's update of the previous model.
     models = [final_model(tmp_path / "run", number) for number in range(3)]
     with ArrayFile(model_path(tmp_path / "run", 0)) as file:
         layout = file.layout
@@ -47,20 +47,20 @@ def test_an_update_that_is_late_counts_in_the_next_round_with_less_weight(tmp_pa
     np.testing.assert_allclose(models[2], expected, rtol=1e-6, atol=1e-7)
 
 
-def test_the_later_it_is_the_less_it_weighs_and_after_the_last_round_it_counts_no_more(tmp_path: Path) -> None:
+def test_staler_updates_weigh_less_and_are_ignored_after_the_last_round(tmp_path: Path) -> None:
     run(tmp_path / "run", with_a_slow_site(25.0), run_config(4, round=COUNTED))
     assert late(tmp_path / "run")[0] == (3, "site-3", 1, round(30 / math.sqrt(3)))
     run(tmp_path / "short", with_a_slow_site(25.0), run_config(2, round=COUNTED))
     assert late(tmp_path / "short") == []
 
 
-def test_without_the_key_it_is_recorded_and_not_used(tmp_path: Path) -> None:
+def test_without_count_late_a_late_update_is_recorded_but_not_used(tmp_path: Path) -> None:
     run(tmp_path / "run", with_a_slow_site(11.0), run_config(3, round={**COUNTED, "count_late": False}))
     assert happened(tmp_path / "run", events.ReplyLate)
     assert late(tmp_path / "run") == []
 
 
-def test_one_that_comes_while_the_model_is_evaluated_waits_for_the_next_round(tmp_path: Path) -> None:
+def test_an_update_that_arrives_during_evaluation_counts_in_the_next_round(tmp_path: Path) -> None:
     sites = with_a_slow_site(10.4)
     run(tmp_path / "run", sites, run_config(2, round=COUNTED, evaluation={"sites_every": 1, "cohort": 3}))
     assert late(tmp_path / "run")[0][:3] == (2, "site-3", 1)
@@ -74,5 +74,5 @@ def test_a_late_update_that_cannot_be_used_changes_nothing(tmp_path: Path) -> No
 
 
 def test_secure_aggregation_has_no_late_updates() -> None:
-    with pytest.raises(ConfigError, match=r"round\.count_late looks at single updates"):
+    with pytest.raises(ConfigError, match=r"round\.count_late needs individual updates"):
         run_config(round={"count_late": True}, secagg={})

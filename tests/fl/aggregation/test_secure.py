@@ -1,4 +1,4 @@
-"""Rounds with secure aggregation: the engine, real keys and messages, and sites that train in a little numpy."""
+"""Rounds with secure aggregation: the engine, real keys and messages, and sites with a small NumPy model."""
 
 from __future__ import annotations
 
@@ -45,17 +45,17 @@ from tests.support.rounds.secure_simulator import (
 from tests.support.rounds.simulator import SiteSimulator, federation, honest_update
 
 FLOAT32 = 1e-6
-"""What float32 itself rounds a model of this size by."""
+"""The float32 rounding error of a model of this magnitude."""
 
 
 def bound(count: int, num_examples: int, *, profile: str = "standard") -> float:
-    """How far the mean of so many sites' updates may be off; see ``fl.secagg.quantise.decode_mean``."""
+    """The quantisation error bound of the mean of this many sites; see ``fl.secagg.quantise.decode_mean``."""
     q_max = profile_named(profile).q_max(count)
     return count * CLIP / (q_max * num_examples / WEIGHT_CAP) + FLOAT32
 
 
 def plain_model(directory: Path, sites: SecureSimulator, survivors: Sequence[str]) -> np.ndarray:
-    """The first round's model as averaging in clear makes it of these sites' updates, in float64."""
+    """The first round's model by unmasked averaging of these sites' updates, in float64."""
     with ArrayFile(model_path(directory, 0)) as file:
         layout, before = file.layout, file.vector_P.astype(np.float64)
     (request,) = {site.trained[-1].seed: site.trained[-1] for site in sites.sites.values() if site.trained}.values()
@@ -66,7 +66,7 @@ def plain_model(directory: Path, sites: SecureSimulator, survivors: Sequence[str
 
 
 def reasons(directory: Path) -> dict[str, tuple[str, str]]:
-    """Why sites were left out, by site: code and reason."""
+    """The code and reason of each excluded site."""
     found = [record.event for record in read(directory) if isinstance(record.event, events.ReplyFailed)]
     return {event.site: (event.code, event.reason) for event in found}
 
@@ -107,7 +107,7 @@ def test_without_a_weight_cap_every_site_weighs_the_same(tmp_path: Path) -> None
 
 @pytest.mark.variant
 @pytest.mark.parametrize("name", ["fedavgm", "fedadam", "fedprox"])
-def test_a_strategy_that_needs_the_mean_alone_steps_with_it(tmp_path: Path, name: str) -> None:
+def test_a_strategy_that_only_needs_the_mean_works(tmp_path: Path, name: str) -> None:
     credentials, sites = secure_simulator(tmp_path / "keys", secure_sites(3))
     config = secure_config(3, strategy={"name": name})
     assert run_securely(tmp_path / "run", sites, config, credentials).status == "completed"
@@ -117,15 +117,15 @@ def test_a_strategy_that_needs_the_mean_alone_steps_with_it(tmp_path: Path, name
 
 
 @pytest.mark.parametrize("name", ["median", "krum", "flwr.serverapp.strategy:FedAvg"])
-def test_a_strategy_that_looks_at_single_updates_is_refused(tmp_path: Path, name: str) -> None:
+def test_a_strategy_that_needs_individual_updates_is_refused(tmp_path: Path, name: str) -> None:
     credentials, sites = secure_simulator(tmp_path / "keys", secure_sites(3))
-    with pytest.raises(ConfigError, match=f"strategy {name} looks at each site's update"):
+    with pytest.raises(ConfigError, match=f"strategy {name} needs each site's update"):
         run_securely(tmp_path / "run", sites, secure_config(strategy={"name": name}), credentials)
 
 
 def test_a_server_without_a_roster_refuses_the_run(tmp_path: Path) -> None:
     _, sites = secure_simulator(tmp_path / "keys", secure_sites(3))
-    with pytest.raises(ConfigError, match="neither roster nor key"):
+    with pytest.raises(ConfigError, match="no roster and no aggregator key"):
         run_securely(tmp_path / "run", sites, secure_config())
 
 
@@ -133,7 +133,7 @@ def test_a_server_without_a_roster_refuses_the_run(tmp_path: Path) -> None:
 
 
 class Watched(SecureSimulator):
-    """Looks at the server's disk whenever the server asks somebody."""
+    """Inspects the server's disk whenever the server sends a request."""
 
     directory: Path
     found: set[str]
@@ -144,7 +144,7 @@ class Watched(SecureSimulator):
 
 
 @pytest.mark.variant
-def test_nothing_of_one_site_is_on_the_servers_disk_or_in_a_message(tmp_path: Path) -> None:
+def test_no_individual_result_is_on_the_servers_disk_or_in_a_message(tmp_path: Path) -> None:
     credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(4))
     sites = Watched(simulator.sites, simulator.secure)
     sites.directory, sites.found = tmp_path / "run", set()
@@ -166,7 +166,7 @@ def test_nothing_of_one_site_is_on_the_servers_disk_or_in_a_message(tmp_path: Pa
         assert (reply.vector is not None) == (reply.request.stage == "mask")
 
 
-def test_a_masked_update_is_unlike_the_update(tmp_path: Path) -> None:
+def test_a_masked_update_differs_from_the_update(tmp_path: Path) -> None:
     """Without masks the same update would be sent in each attempt, apart from its random rounding."""
     behaviour = SecureSimulatedSite(silent_at={(0, 1, "agree")})
     sites = secure_sites(3, site_3=behaviour)
@@ -191,12 +191,12 @@ def test_the_metrics_of_the_sum_are_those_of_all_sites_together(tmp_path: Path) 
     assert evaluated.metrics == {"loss": pytest.approx(2 * landed.metrics["loss"], rel=1e-5)}
 
 
-# ---- sites that fall silent ----
+# ---- dropouts ----
 
 
 @pytest.mark.variant
 @pytest.mark.parametrize("stage", STAGES)
-def test_a_site_that_falls_silent_leaves_an_exact_sum_over_the_survivors(tmp_path: Path, stage: str) -> None:
+def test_a_dropout_leaves_an_exact_sum_over_the_survivors(tmp_path: Path, stage: str) -> None:
     silent = SecureSimulatedSite(num_examples=20, silent_at={(0, 0, stage)})
     sites = secure_sites(5, site_2=silent)
     credentials, simulator = secure_simulator(tmp_path / "keys", sites)
@@ -211,7 +211,7 @@ def test_a_site_that_falls_silent_leaves_an_exact_sum_over_the_survivors(tmp_pat
     assert error < bound(5, sum(sites[name].num_examples for name in survivors))
 
 
-def test_of_ten_sites_three_fall_silent_at_different_stages_and_the_sum_is_exact(tmp_path: Path) -> None:
+def test_three_of_ten_sites_drop_out_at_different_stages_and_the_sum_is_exact(tmp_path: Path) -> None:
     silent = {
         f"site_{i}": SecureSimulatedSite(num_examples=10 * i, silent_at={(0, 0, stage)})
         for i, stage in ((2, "share"), (5, "mask"), (9, "agree"))
@@ -238,7 +238,7 @@ def test_of_ten_sites_three_fall_silent_at_different_stages_and_the_sum_is_exact
 
 @pytest.mark.variant
 @pytest.mark.parametrize("stage", ["share", "mask", "agree"])
-def test_too_many_silent_sites_end_the_attempt_and_the_next_one_has_fresh_keys(tmp_path: Path, stage: str) -> None:
+def test_too_many_dropouts_end_the_attempt_and_the_next_one_has_fresh_keys(tmp_path: Path, stage: str) -> None:
     sites = secure_sites(5)
     for name in ("site-2", "site-4"):
         sites[name].silent_at = {(0, 1, stage)}
@@ -255,23 +255,23 @@ def test_too_many_silent_sites_end_the_attempt_and_the_next_one_has_fresh_keys(t
     assert np.abs(model_after(tmp_path / "run", 1) - expected).max() < bound(5, 150)
 
 
-def test_an_attempt_that_is_given_up_is_forgotten_by_its_sites(tmp_path: Path) -> None:
+def test_sites_erase_an_abandoned_attempt(tmp_path: Path) -> None:
     sites = secure_sites(4)
     for name in ("site-1", "site-2"):
         sites[name].silent_at = {(0, 0, "agree")}
     credentials, simulator = secure_simulator(tmp_path / "keys", sites)
     with pytest.raises(TooFewSitesError, match=r"round 1: 0 of 3 needed sites answered in 1 attempts"):
         run_securely(tmp_path / "run", simulator, secure_config(1, round={"attempts": 1, "quorum": 3}), credentials)
-    assert simulator.secure["site-3"].memory, "it holds its keys until it is told"
+    assert simulator.secure["site-3"].memory, "it holds its keys until it receives forget"
     while list(simulator.replies(60)):
         pass
     assert all(not site.memory for site in simulator.secure.values())
     abandoned = [record.event for record in read(tmp_path / "run") if isinstance(record.event, events.RoundAbandoned)]
-    assert abandoned[0].because == "2 sites agreed to the survivors, 3 are needed"
+    assert abandoned[0].because == "2 sites agreed to the survivors, but 3 are needed"
 
 
-def test_sites_that_revealed_shares_in_vain_go_on_in_a_later_round_of_theirs(tmp_path: Path) -> None:
-    """Three sites are all needed to unmask, and one is silent then: nobody reveals for that round again."""
+def test_sites_that_revealed_shares_in_a_failed_attempt_continue_with_a_later_round_number(tmp_path: Path) -> None:
+    """All three sites are needed to unmask, and one drops out then: no site reveals shares for that round again."""
     sites = secure_sites(3, site_2=SecureSimulatedSite(num_examples=20, silent_at={(1, 1, "unmask")}))
     credentials, simulator = secure_simulator(tmp_path / "keys", sites)
     config = secure_config(2, journal=KEEP)
@@ -300,7 +300,7 @@ def test_a_quorum_that_is_missed_ends_the_attempt_before_anything_is_revealed(tm
     ]
 
 
-def test_a_quorum_that_lingers_does_not_wait_for_the_slowest(tmp_path: Path) -> None:
+def test_after_the_quorum_and_linger_s_stragglers_are_not_waited_for(tmp_path: Path) -> None:
     sites = secure_sites(4, site_4=SecureSimulatedSite(num_examples=40, silent_at={(0, 0, "mask")}))
     credentials, simulator = secure_simulator(tmp_path / "keys", sites)
     config = secure_config(1, round={"linger_s": 5.0, "deadline_s": 900.0})
@@ -319,14 +319,14 @@ def test_an_automatic_deadline_follows_how_long_the_masked_updates_took(tmp_path
     assert [entry.opened[0].deadline_s for entry in state.rounds.values()] == [600.0, 150.0]
 
 
-# ---- sites that refuse, or cannot ----
+# ---- sites that refuse or fail ----
 
 
 def policy(simulator: SecureSimulator, name: str, line: str) -> None:
     (simulator.secure[name].directory / "policy.toml").write_text(f"[secagg]\n{line}\n")
 
 
-def test_a_refusal_is_recorded_with_its_reason_and_the_round_goes_on(tmp_path: Path) -> None:
+def test_a_refusal_is_recorded_with_its_reason_and_the_round_continues(tmp_path: Path) -> None:
     credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(4))
     policy(simulator, "site-2", "max_clip = 0.5")
     state = run_securely(tmp_path / "run", simulator, secure_config(1), credentials)
@@ -350,7 +350,7 @@ def test_a_site_that_refused_is_not_invited_again_in_the_same_round(tmp_path: Pa
 
 
 @pytest.mark.parametrize("phase", ["train", "evaluate"])
-def test_a_site_that_requires_secure_aggregation_does_nothing_in_clear(tmp_path: Path, phase: Phase) -> None:
+def test_a_site_that_requires_secure_aggregation_refuses_unmasked_requests(tmp_path: Path, phase: Phase) -> None:
     _, simulator = secure_simulator(tmp_path / "keys", secure_sites(3))
     policy(simulator, "site-1", "required = true")
     task = registry.create("digits", {"network": "mlp"})
@@ -359,14 +359,17 @@ def test_a_site_that_requires_secure_aggregation_does_nothing_in_clear(tmp_path:
     assert reply.failure
     assert reply.failure.code == "refused"
     reason, _, hint = reply.failure.reason.partition("; ")
-    assert reason == f"the site's policy has secagg.required = True, the server proposes to {phase} in clear"
+    assert (
+        reason
+        == f"the site's policy has secagg.required = True, the server proposes to {phase} without secure aggregation"
+    )
     assert hint.startswith("change the run's [secagg] table")
 
 
-@pytest.mark.parametrize(("cohort", "said"), [(4, "asks 4 sites"), (0, "does not say how many sites it asks")])
-def test_a_site_does_not_train_in_clear_with_fewer_others_than_its_owner_wants(
-    tmp_path: Path, cohort: int, said: str
-) -> None:
+@pytest.mark.parametrize(
+    ("cohort", "said"), [(4, "the cohort has 4 sites"), (0, "the server does not report the cohort size")]
+)
+def test_a_site_refuses_unmasked_training_below_its_minimum_cohort(tmp_path: Path, cohort: int, said: str) -> None:
     _, simulator = secure_simulator(tmp_path / "keys", secure_sites(3))
     policy(simulator, "site-1", "min_cohort = 5")
     task = registry.create("digits", {"network": "mlp"})
@@ -374,10 +377,12 @@ def test_a_site_does_not_train_in_clear_with_fewer_others_than_its_owner_wants(
     reply = worker.answer(Request(phase="train", round=1, attempt=1, seed=1, cohort=cohort), {})
     assert reply.failure
     assert reply.failure.code == "refused"
-    assert reply.failure.reason.startswith(f"the site's policy has secagg.min_cohort = 5, the server {said}; ask more")
+    assert reply.failure.reason.startswith(
+        f"the site's policy has secagg.min_cohort = 5, but {said}; raise round.cohort"
+    )
     enough = worker.answer(Request(phase="train", round=1, attempt=1, seed=1, cohort=5), {})
     assert enough.failure
-    assert enough.failure.code != "refused"  # it goes on, to the model that we did not bring
+    assert enough.failure.code != "refused"  # it passes the policy, and fails on the missing model
 
 
 @pytest.mark.slow
@@ -395,25 +400,25 @@ def test_a_site_that_makes_a_sparse_session_impossible_is_not_in_the_next_one(tm
     assert len(state.rounds[1].sum.survivors) == 19
 
 
-def test_when_too_few_sites_are_willing_the_error_says_what_one_of_them_objects_to(tmp_path: Path) -> None:
+def test_when_too_few_sites_accept_the_error_includes_one_refusal(tmp_path: Path) -> None:
     credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(3))
     policy(simulator, "site-3", "privacy_required = true")
     words = "2 sites online, 3 needed, after 300 s; without site-3: .*secagg.privacy_required = True"
     with pytest.raises(TooFewSitesError, match=words):
         run_securely(tmp_path / "run", simulator, secure_config(1), credentials)
-    # Its owner thinks again, and the run is resumed: the site is asked once more.
+    # The owner changes the policy, and the run is resumed: the site is asked again.
     policy(simulator, "site-3", "privacy_required = false")
     assert run_securely(tmp_path / "run", simulator, secure_config(1), credentials).status == "completed"
 
 
-def test_a_site_that_the_roster_lacks_is_left_out_and_named(tmp_path: Path) -> None:
+def test_a_site_missing_from_the_roster_is_excluded_and_named(tmp_path: Path) -> None:
     credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(4))
     simulator.sites["new"] = SecureSimulatedSite()
     state = run_securely(tmp_path / "run", simulator, secure_config(1, round={"quorum": 1.0}), credentials)
     assert state.rounds[1].opened[0].cohort == ("site-1", "site-2", "site-3", "site-4")
     assert reasons(tmp_path / "run")["new"] == (
         "not_on_roster",
-        "the roster does not have this site: fl roster add, then fl roster sign",
+        "the site is not in the roster; run fl roster add, then fl roster sign",
     )
     assert not [request for request in simulator.sites["new"].asked if request.phase == "secagg"]
 
@@ -460,15 +465,15 @@ def test_two_sites_are_too_few(tmp_path: Path) -> None:
         run_securely(tmp_path / "run", simulator, secure_config(1), credentials)
 
 
-def test_more_sites_than_the_ring_has_room_for_are_refused_before_anybody_trains(tmp_path: Path) -> None:
+def test_too_many_sites_for_the_ring_are_refused_before_training(tmp_path: Path) -> None:
     sites = secure_sites(129)
     for site in list(sites.values())[1:]:
         site.num_examples, site.delay_s = 10, 1.0
     credentials, simulator = secure_simulator(tmp_path / "keys", sites)
     config = secure_config(1, {"profile": "packed16"})
-    with pytest.raises(RunError, match="129 sites, the profile packed16 has room for 128") as raised:
+    with pytest.raises(RunError, match="129 sites, but the profile packed16 supports at most 128") as raised:
         run_securely(tmp_path / "run", simulator, config, credentials)
-    assert "invite fewer sites" in (raised.value.hint or "")
+    assert "lower round.cohort" in (raised.value.hint or "")
     assert not any(site.trained for site in sites.values())
     for site in list(sites.values())[4:]:
         site.online = False
@@ -477,7 +482,7 @@ def test_more_sites_than_the_ring_has_room_for_are_refused_before_anybody_trains
 
 @pytest.mark.variant
 @pytest.mark.parametrize("number", [np.nan, np.inf])
-def test_a_site_whose_update_is_not_finite_refuses_to_send_it_and_the_sum_goes_on(
+def test_a_site_whose_update_is_not_finite_refuses_to_send_it_and_the_sum_continues(
     tmp_path: Path, number: float
 ) -> None:
     def spoilt(site, request, model):
@@ -487,13 +492,13 @@ def test_a_site_whose_update_is_not_finite_refuses_to_send_it_and_the_sum_goes_o
     credentials, simulator = secure_simulator(tmp_path / "keys", sites)
     state = run_securely(tmp_path / "run", simulator, secure_config(1, journal=KEEP), credentials)
     assert len(state.rounds[1].opened) == 1
-    assert reasons(tmp_path / "run")["site-2"] == ("refused", "the update holds NaN or infinity")
+    assert reasons(tmp_path / "run")["site-2"] == ("refused", "the update contains NaN or infinity")
     survivors = sorted(set(sites) - {"site-2"})
     expected = plain_model(tmp_path / "run", simulator, survivors)
     assert np.abs(model_after(tmp_path / "run", 1) - expected).max() < bound(5, 130)
 
 
-def test_two_sites_with_spoilt_updates_cost_an_attempt_and_are_left_out_of_the_next(tmp_path: Path) -> None:
+def test_two_sites_with_invalid_updates_cost_an_attempt_and_are_excluded_from_the_next(tmp_path: Path) -> None:
     spoilt = {
         f"site_{i}": SecureSimulatedSite(
             update=lambda *_: {"weight": np.full((3, 5), np.nan, "f4"), "bias": np.zeros(5, "f4")}
@@ -507,7 +512,7 @@ def test_two_sites_with_spoilt_updates_cost_an_attempt_and_are_left_out_of_the_n
     assert state.status == "completed"
 
 
-def test_a_site_whose_training_fails_is_left_out_with_its_reason(tmp_path: Path) -> None:
+def test_a_site_whose_training_fails_is_excluded_with_its_reason(tmp_path: Path) -> None:
     def broken(site, request, model):
         raise ConfigError("column age is missing")
 
@@ -521,11 +526,11 @@ def test_a_site_whose_training_fails_is_left_out_with_its_reason(tmp_path: Path)
 
 @pytest.mark.variant
 @pytest.mark.parametrize("stage", STAGES[1:])
-def test_a_site_that_is_restarted_is_out_of_that_session_alone(tmp_path: Path, stage: str) -> None:
+def test_a_restarted_site_is_only_excluded_from_that_session(tmp_path: Path, stage: str) -> None:
     sites = secure_sites(5, site_2=SecureSimulatedSite(forgets_at={(1, 0, stage)}))
     credentials, simulator = secure_simulator(tmp_path / "keys", sites)
     state = run_securely(tmp_path / "run", simulator, secure_config(2), credentials)
-    assert reasons(tmp_path / "run") == {"site-2": ("session_lost", "this site was restarted since the round began")}
+    assert reasons(tmp_path / "run") == {"site-2": ("session_lost", "the site has restarted since the round began")}
     assert state.rounds[2].closed
     assert state.rounds[2].closed.survivors == ("site-1", "site-2", "site-3", "site-4", "site-5")
 
@@ -534,7 +539,7 @@ def test_a_site_that_is_restarted_is_out_of_that_session_alone(tmp_path: Path, s
 
 
 def interrupted(tmp_path: Path, stage: str, config: RunConfig):
-    """A server that was killed in a stage of round 2; its sites live on, the reply that it was given is lost."""
+    """A server that was killed in a stage of round 2; its sites keep running, and the reply in flight is lost."""
     credentials, plain = secure_simulator(tmp_path / "keys", secure_sites(4))
     simulator = Fragile(plain.sites, plain.secure)
     simulator.stage = stage
@@ -546,7 +551,7 @@ def interrupted(tmp_path: Path, stage: str, config: RunConfig):
 
 @pytest.mark.variant
 @pytest.mark.parametrize("stage", STAGES)
-def test_a_resumed_round_begins_a_new_attempt_until_the_sum_is_masked_and_goes_on_afterwards(
+def test_a_resumed_round_restarts_its_attempt_before_the_masked_sum_and_continues_it_afterwards(
     tmp_path: Path, stage: str
 ) -> None:
     config = secure_config(2, journal=KEEP)
@@ -564,8 +569,8 @@ def test_a_resumed_round_begins_a_new_attempt_until_the_sum_is_masked_and_goes_o
 
 @pytest.mark.variant
 @pytest.mark.parametrize("stage", ["agree", "unmask"])
-def test_a_stored_session_that_no_longer_fits_is_given_up(tmp_path: Path, stage: str) -> None:
-    """The operator gave the server another key meanwhile; sites that have revealed go on with a later round."""
+def test_a_stored_session_that_no_longer_matches_is_abandoned(tmp_path: Path, stage: str) -> None:
+    """The operator has replaced the server's key; sites that revealed shares continue with a later round number."""
     config = secure_config(2, journal=KEEP)
     credentials, again = interrupted(tmp_path, stage, config)
     other, _ = secure_simulator(tmp_path / "others", secure_sites(4))
@@ -576,7 +581,7 @@ def test_a_stored_session_that_no_longer_fits_is_given_up(tmp_path: Path, stage:
     assert state.spent == (stage == "unmask")
 
 
-def test_a_torn_message_in_the_store_is_asked_for_again(tmp_path: Path) -> None:
+def test_an_incomplete_message_in_the_store_is_requested_again(tmp_path: Path) -> None:
     config = secure_config(2, journal=KEEP)
     credentials, again = interrupted(tmp_path, "unmask", config)
     (stored,) = (tmp_path / "run").rglob("*.events")
@@ -586,7 +591,7 @@ def test_a_torn_message_in_the_store_is_asked_for_again(tmp_path: Path) -> None:
     assert not [reply for reply in again.replies_seen if reply.request.stage != "unmask"]
 
 
-def test_a_sum_that_is_damaged_on_disk_is_made_again_from_the_stored_session(tmp_path: Path) -> None:
+def test_a_sum_that_is_damaged_on_disk_is_recomputed_from_the_stored_session(tmp_path: Path) -> None:
     config = secure_config(1)
     credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(3))
 
@@ -610,7 +615,7 @@ def test_a_sum_that_is_damaged_on_disk_is_made_again_from_the_stored_session(tmp
 # ---- receipts ----
 
 
-def test_the_receipts_of_server_and_sites_tell_the_same(tmp_path: Path) -> None:
+def test_the_receipts_of_server_and_sites_agree(tmp_path: Path) -> None:
     credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(4))
     run_securely(tmp_path / "run", simulator, secure_config(1), credentials)
     roster = parse_roster(credentials.roster)
@@ -649,7 +654,9 @@ def accuracy(directory: Path, secagg: dict[str, object] | None = None) -> float:
 @pytest.mark.parametrize(
     ("section", "points"), [({}, 0.2), ({"profile": "packed16", "weight_cap": 300}, 0.5)], ids=["standard", "packed16"]
 )
-def test_digits_are_learned_as_well_as_in_clear(tmp_path: Path, digits_in_clear: float, section, points: float) -> None:
+def test_digits_reach_the_same_accuracy_as_without_masking(
+    tmp_path: Path, digits_in_clear: float, section, points: float
+) -> None:
     reached = accuracy(tmp_path, section)
     assert digits_in_clear > 0.9
     assert 100 * abs(reached - digits_in_clear) < points
@@ -657,7 +664,7 @@ def test_digits_are_learned_as_well_as_in_clear(tmp_path: Path, digits_in_clear:
 
 @pytest.mark.variant
 def test_a_whole_run_in_one_process_is_resumed_with_new_keys(tmp_path: Path) -> None:
-    """``simulate`` makes keys for each life of the server; a run that lost its last line is gone on with."""
+    """``simulate`` generates keys on each start of the server; a run that lost its last event is resumed."""
     config = RunConfig.from_dict({**DIGITS, "run": {"rounds": 1}, "evaluation": {"sites_every": 0}, "secagg": {}})
     simulate(config, tmp_path / "whole", sites=3)
     shutil.copytree(tmp_path / "whole", tmp_path / "run")

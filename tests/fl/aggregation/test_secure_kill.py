@@ -1,7 +1,7 @@
-"""Promise 2 with secure aggregation: kill the server at any instant; the run ends, and no site reveals twice.
+"""Fault tolerance with secure aggregation: after a server crash at any point the run ends, and no site reveals twice.
 
-The server is a forked child that kills itself with SIGKILL at the n-th durable step. Its sites live in the parent, as
-they do on other machines: what they have answered they have answered, and a reply on its way to a dead server is lost.
+The server is a forked child that kills itself with SIGKILL at the n-th durable step. The sites run in the parent, so
+they keep their state as they would on other machines, and a reply in flight to the crashed server is lost.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ CONFIG = secure_config(2, evaluation={"sites_every": 1}, journal={"keep_models":
 
 
 class RemoteSites:
-    """The port to sites in another process, behind a pipe; time is theirs."""
+    """A transport over a pipe to sites in another process, which also provides the clock."""
 
     def __init__(self, pipe: Connection) -> None:
         self.pipe, self.time = pipe, SimulatedTime()
@@ -66,14 +66,14 @@ class RemoteSites:
 
 
 class _Model:
-    """As much of an ``ArrayFile`` as the simulator needs of one."""
+    """The part of ``ArrayFile`` that the simulator needs."""
 
     def __init__(self, arrays: dict[str, np.ndarray]) -> None:
         self.arrays = lambda: arrays
 
 
 def attend(pipe: Connection, sites: SecureSimulator) -> None:
-    """Be the sites of a server until it is gone."""
+    """Answer a server's requests until it exits."""
     while True:
         try:
             name, sites.time.now_s, arguments = pipe.recv()
@@ -89,7 +89,7 @@ def attend(pipe: Connection, sites: SecureSimulator) -> None:
 
 
 def life(directory: Path, sites: SecureSimulator, credentials: Credentials, *, step: int = 0) -> int:
-    """One life of a server, killed before its n-th durable step if one is given; returns its exit code."""
+    """Run one server process, killed before its n-th durable step if one is given; return its exit code."""
     ours, its = multiprocessing.Pipe()
 
     def serve() -> None:
@@ -107,7 +107,7 @@ def life(directory: Path, sites: SecureSimulator, credentials: Credentials, *, s
 
 
 def check_reveals(sites: SecureSimulator) -> None:
-    """Each site revealed shares of one session a round, however often the same bytes were sent."""
+    """Each site revealed shares of one session per round, however often the same bytes were sent."""
     revealed = defaultdict(set)
     for reply in sites.replies_seen:
         if reply.request.stage == "unmask" and kind_of(reply.payload) == Reveal.KIND:
@@ -118,7 +118,7 @@ def check_reveals(sites: SecureSimulator) -> None:
 
 
 def killed_and_resumed(tmp_path: Path, step: int) -> bool:
-    """A run that is killed at a step and taken up again by a server that the sites remember."""
+    """A run that is killed at a step and resumed, while the sites keep their state."""
     where = f"killed before step {step}"
     directory = tmp_path / str(step) / "run"
     credentials, sites = secure_simulator(tmp_path / str(step) / "keys", secure_sites(3))
@@ -127,7 +127,7 @@ def killed_and_resumed(tmp_path: Path, step: int) -> bool:
         return False
     assert status == -signal.SIGKILL, f"{where}, the server ended by itself"
     if not (directory / EVENTS).exists():
-        shutil.rmtree(directory, ignore_errors=True)  # nothing was begun yet: the submitter begins again
+        shutil.rmtree(directory, ignore_errors=True)  # the run was not created yet, so it is submitted again
     going_on = {path.name for path in directory.rglob("secagg-*.events")} if directory.exists() else set()
     again = SecureSimulator(sites.sites, sites.secure, sites.time)
     again.replies_seen = sites.replies_seen
@@ -138,7 +138,7 @@ def killed_and_resumed(tmp_path: Path, step: int) -> bool:
     assert sum(attempts) <= CONFIG.run.rounds + 1, where
     if going_on:
         assert attempts in ([1, 1], [2, 1], [1, 2]), where
-        assert sum(attempts) == CONFIG.run.rounds, f"{where}, an attempt whose sum was masked was begun anew"
+        assert sum(attempts) == CONFIG.run.rounds, f"{where}, an attempt whose sum was masked was restarted"
     assert state.spent == 0, where
     check_reveals(again)
     assert not list(directory.rglob("*.part")), where
@@ -167,7 +167,7 @@ def test_killed_at_every_durable_step_the_run_ends_and_no_site_reveals_twice(tmp
 
 @pytest.mark.parametrize("stage", ["agree", "unmask"])
 def test_from_the_masked_sum_on_the_model_is_determined(tmp_path: Path, stage: str) -> None:
-    """Two servers that take up copies of one journal end with the same model to the bit."""
+    """Two servers that resume copies of one journal end with bit-identical models."""
     credentials, plain = secure_simulator(tmp_path / "keys", secure_sites(4))
     fragile = Fragile(plain.sites, plain.secure)
     fragile.stage = stage
@@ -189,8 +189,8 @@ def test_from_the_masked_sum_on_the_model_is_determined(tmp_path: Path, stage: s
 
 @pytest.mark.variant
 @pytest.mark.parametrize("stage", ["agree", "unmask"])
-def test_sites_that_forgot_everything_with_the_server_take_part_in_a_new_attempt(tmp_path: Path, stage: str) -> None:
-    """As Flower does: what a site keeps in memory belongs to a run, and a resumed one is another run of Flower's."""
+def test_sites_that_lost_their_sessions_in_the_crash_take_part_in_a_new_attempt(tmp_path: Path, stage: str) -> None:
+    """As in Flower: a site's memory belongs to a Flower run, and resuming starts a new Flower run."""
     credentials, plain = secure_simulator(tmp_path / "keys", secure_sites(4))
     fragile = Fragile(plain.sites, plain.secure)
     fragile.stage, fragile.answers = stage, 2

@@ -1,4 +1,4 @@
-"""ρ and ε against accountants that are not ours, and against brute force on the noise as it is drawn."""
+"""ρ and ε, checked against independent accountants and against brute force on the actual noise distribution."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_two_runs_of_epsilon_4_make_6_not_8():
     assert epsilon_of(2 * rho_of(4.0, 1e-5), 1e-5) == pytest.approx(5.96, abs=0.01)
 
 
-def test_all_answers_of_a_run_together_cost_what_was_promised():
+def test_all_answers_of_a_run_together_cost_its_budget():
     cost = Cost.of(4.0, 1e-5, answers=63)
     assert epsilon_of(63 * cost.each, (1 - 0.001) * 1e-5) <= 4.0
     assert cost.each == pytest.approx(1 / (2 * cost.noise_multiplier**2))
@@ -52,7 +52,7 @@ def test_all_answers_of_a_run_together_cost_what_was_promised():
 
 
 def sum_of_shares(sigma, sites):
-    """Probabilities of the sum of so many discrete Gaussians, and its values."""
+    """The probabilities and values of the sum of this many discrete Gaussians."""
     reach = math.ceil(12 * sigma)
     one = np.exp(-(np.arange(-reach, reach + 1.0) ** 2) / (2 * sigma**2))
     one, total = one / one.sum(), np.ones(1)
@@ -66,7 +66,7 @@ def exact_epsilon(noise, moved, delta, answers=1, step=2e-4):
     here, there = noise[moved:], noise[: noise.size - moved]
     seen = (here > 1e-30) & (there > 1e-30)
     never = 1 - here[seen].sum()
-    loss = np.ceil(np.log(here[seen] / there[seen]) / step).astype(int)  # upwards: never too small
+    loss = np.ceil(np.log(here[seen] / there[seen]) / step).astype(int)  # round up, so that ε is never too small
     low = loss.min()
     one = np.bincount(loss - low, here[seen])
     total, power, square, lows = np.ones(1), answers, one, 0
@@ -91,13 +91,13 @@ def exact_epsilon(noise, moved, delta, answers=1, step=2e-4):
 
 @pytest.mark.variant
 @pytest.mark.parametrize(("sigma", "sites"), [(1.0, 1), (1.0, 10), (3.0, 4), (8.0, 1), (20.0, 6)])
-def test_one_answer_tells_no_more_than_the_formula_says(sigma, sites):
+def test_the_exact_epsilon_of_one_answer_is_within_the_formula(sigma, sites):
     for moved in (1, 3):
         promised = epsilon_of(moved**2 / (2 * sites * sigma**2), 1e-5)
         assert exact_epsilon(sum_of_shares(sigma, sites), moved, 1e-5) <= promised
 
 
-def test_sixty_answers_tell_no_more_than_the_formula_says_and_nearly_as_much():
+def test_the_formula_bounds_the_exact_epsilon_of_sixty_answers_tightly():
     sigma = 9 / math.sqrt(6)
     exact = exact_epsilon(sum_of_shares(sigma, 6), 1, 1e-5, answers=60, step=1e-3)
     assert 0.9 * epsilon_of(60 / (2 * 81), 1e-5) <= exact <= epsilon_of(60 / (2 * 81), 1e-5)

@@ -1,4 +1,4 @@
-"""A site's book: paid before anything leaves, never twice for the same answer, never beyond the owner's budget."""
+"""The privacy ledger: charged before anything is sent, once per answer, and never beyond the owner's budget."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def path(tmp_path):
     return tmp_path / "privacy.jsonl"
 
 
-def test_payments_add_up_over_rounds_and_runs(path):
+def test_charges_add_up_over_rounds_and_runs(path):
     for run in ("one", "two"):
         for number in range(1, 5):
             Ledger(path).pay(payment(number, run))
@@ -45,56 +45,56 @@ def test_payments_add_up_over_rounds_and_runs(path):
     assert path.stat().st_mode & 0o077 == 0
 
 
-def test_a_run_that_would_not_fit_whole_is_refused_before_its_first_answer(path):
+def test_a_run_that_exceeds_the_budget_is_refused_before_its_first_answer(path):
     ledger = Ledger(path, epsilon=5.0)
     for number in range(1, 5):
         ledger.pay(payment(number))
     for ask in (ledger.check, ledger.pay):
         with pytest.raises(
-            BudgetSpentError, match=r"privacy.epsilon = 5 and 4.00 are spent; this run would make it 5.96"
+            BudgetSpentError, match=r"privacy.epsilon = 5, of which 4.00 is spent; this run would raise that to 5.96"
         ):
             ask(payment(1, "another"))
     assert list(ledger.read().runs) == ["digits"]
 
 
-def test_a_budget_that_others_used_meanwhile_ends_a_run_half_way(path):
+def test_a_budget_that_other_runs_have_spent_ends_a_run_half_way(path):
     Ledger(path, epsilon=5.0).pay(payment(1, "slow"))
     for number in range(1, 5):
         Ledger(path).pay(payment(number, "other"))  # for a while the owner sets no limit
-    with pytest.raises(BudgetSpentError, match="another answer would make it"):
+    with pytest.raises(BudgetSpentError, match="another answer would raise that to"):
         Ledger(path, epsilon=4.5).pay(payment(2, "slow"))
 
 
 def test_a_run_gets_no_more_answers_than_its_terms_allow(path):
     for attempt in range(1, 5):
         Ledger(path).pay(payment(1, attempt=attempt))
-    with pytest.raises(RefusedError, match="had the 4 answers"):
+    with pytest.raises(RefusedError, match="has used all 4 answers"):
         Ledger(path).pay(payment(2))
 
 
 def test_a_run_keeps_its_terms(path):
     Ledger(path).pay(payment(1))
-    with pytest.raises(RefusedError, match="other terms"):
+    with pytest.raises(RefusedError, match=r"settings of run .* have changed"):
         Ledger(path).pay(payment(2, terms="bb"))
 
 
-def test_the_same_question_gets_the_same_bytes_and_is_paid_once(path):
+def test_a_repeated_request_gets_the_same_bytes_and_is_charged_once(path):
     ledger = Ledger(path)
     assert ledger.answer_before(payment(1)) is None
     assert ledger.pay(payment(1), b"noised\n\0") == b"noised\n\0"
     assert ledger.answer_before(payment(1)) == b"noised\n\0"
-    assert ledger.pay(payment(1), b"noised anew") == b"noised\n\0"
+    assert ledger.pay(payment(1), b"noised again") == b"noised\n\0"
     assert ledger.read().runs["digits"].answers == 1
     assert ledger.pay(payment(2), b"next") == b"next"
     assert ledger.answer_before(payment(1)) is None
 
 
-def test_an_answer_that_was_changed_on_disk_is_not_given_again(path, tmp_path):
+def test_an_answer_that_was_changed_on_disk_is_not_resent(path, tmp_path):
     Ledger(path).pay(payment(1), b"noised")
     (kept,) = (tmp_path / "privacy-answers").iterdir()
     kept.write_bytes(kept.read_bytes() + b"!")
     assert Ledger(path).answer_before(payment(1)) is None
-    assert Ledger(path).pay(payment(1), b"anew") == b"anew"
+    assert Ledger(path).pay(payment(1), b"again") == b"again"
     assert Ledger(path).read().runs["digits"].answers == 2
 
 
@@ -122,7 +122,7 @@ def cheapen(path):
 
 
 @pytest.mark.parametrize("harm", [lose, cut, tear, cheapen])
-def test_a_ledger_that_is_not_whole_takes_no_payment_until_the_owner_has_looked(path, harm):
+def test_a_damaged_ledger_refuses_charges_until_the_owner_resets_it(path, harm):
     for number in (1, 2, 3):
         Ledger(path).pay(payment(number))
     harm(path)
@@ -135,21 +135,21 @@ def test_a_ledger_that_is_not_whole_takes_no_payment_until_the_owner_has_looked(
     assert len(list(path.parent.glob("privacy-2*.jsonl"))) == (harm is not lose)
 
 
-def test_new_data_is_counted_anew_and_the_old_payments_stay(path):
+def test_a_new_data_set_has_a_fresh_budget_and_old_charges_stay(path):
     Ledger(path).pay(payment(1))
     Ledger(path).begin("2027", "another year's patients")
     book = Ledger(path).read()
     assert (book.data, book.rho, len(book.names)) == ("2027", 0, 2)
     assert '"rho"' in path.read_text()
-    with pytest.raises(ConfigError, match="has data '2027' already"):
+    with pytest.raises(ConfigError, match="already has a data set '2027'"):
         Ledger(path).begin("2027", "again")
     with pytest.raises(ConfigError, match="a name and a reason"):
         Ledger(path).begin("2028", " ")
 
 
 @pytest.mark.variant
-def test_whoever_is_killed_at_any_step_has_paid_for_all_that_left(path, tmp_path):
-    """Killed before each durable step, a half-written line included; then the same question comes again."""
+def test_after_a_crash_at_any_step_every_sent_answer_is_charged(path, tmp_path):
+    """Killed before each durable step, including a half-written line; then the same request is repeated."""
     left = tmp_path / "left"
     for step in range(1, 40):
         folder = tmp_path / str(step)
@@ -167,17 +167,17 @@ def test_whoever_is_killed_at_any_step_has_paid_for_all_that_left(path, tmp_path
         is_over = child.exitcode == 0
         assert is_over or child.exitcode == -signal.SIGKILL
         sent = left.read_bytes().splitlines() if left.exists() else []
-        paid = Ledger(path).read().runs["digits"].answers
-        assert paid - 1 >= len(sent)
-        again = Ledger(path).pay(payment(2), b"noised anew")
-        assert {*sent, again} in ({b"second"}, {b"noised anew"})
+        charged = Ledger(path).read().runs["digits"].answers
+        assert charged - 1 >= len(sent)
+        again = Ledger(path).pay(payment(2), b"noised again")
+        assert {*sent, again} in ({b"second"}, {b"noised again"})
         assert Ledger(path).read().runs["digits"].answers == 2
         if is_over:
             break
     assert 5 < step < 39
 
 
-def test_runs_that_pay_at_once_cannot_overspend(path):
+def test_concurrent_runs_cannot_overspend(path):
     def run(name):
         try:
             for number in range(1, 41):
@@ -185,14 +185,14 @@ def test_runs_that_pay_at_once_cannot_overspend(path):
         except BudgetSpentError:
             pass
 
-    with ThreadPoolExecutor(3) as pool:  # the lock is the file's: threads wait for it as processes do
+    with ThreadPoolExecutor(3) as pool:  # a file lock, so threads wait for it as processes do
         list(pool.map(run, ("one", "two", "three")))
     book = Ledger(path).read()
     assert 4.0 < epsilon_of(book.rho, 1e-5) <= 5.0
 
 
-def test_a_payment_that_costs_nothing_is_our_own_mistake():
-    with pytest.raises(ValueError, match="cannot be paid"):
+def test_a_charge_of_zero_is_a_programming_error():
+    with pytest.raises(ValueError, match="invalid charge"):
         replace(payment(), rho=0.0)
 
 

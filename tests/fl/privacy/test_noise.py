@@ -1,6 +1,6 @@
-"""The grid and its noise: drawn as it should be, whoever draws, and no longer than promised.
+"""Quantisation and discrete Gaussian noise: the distribution, the randomness, and the sensitivity bound.
 
-Random tests draw anew each time. A χ² test is refused below p = 1e-6, so that is how often it fails by chance.
+The random tests are not seeded. A χ² test fails below p = 1e-6, which is its probability of failing by chance.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def draws(sigma, count=10**6):
 
 @pytest.mark.variant
 @pytest.mark.parametrize("sigma", [8.0, 100.0, 127.9, 128.0, 5_000.3, 50_000.0])
-def test_integers_come_as_often_as_a_discrete_gaussian_has_them(sigma):
+def test_samples_follow_the_discrete_gaussian(sigma):
     drawn = draws(sigma)
     edges = np.unique(np.floor(stats.norm.ppf(np.arange(1, 64) / 64) * sigma).astype(int))
     integers = np.arange(-int(13 * sigma), int(13 * sigma) + 1)
@@ -73,8 +73,8 @@ def test_where_64_random_bits_end_on_a_threshold_the_next_64_decide():
 
 
 @pytest.mark.variant
-def test_the_noise_of_the_sites_that_count_is_what_was_promised():
-    """The variance of a million elements is within 0.7 % of the promised one but for once in a million times."""
+def test_the_guaranteed_sites_add_the_required_noise():
+    """The variance of a million elements is within 0.7 % of the required one, except with probability 1e-6."""
     grid = grid_of(10**6)
     total = np.zeros(10**6, np.uint32)
     for _ in range(6):  # the seventh to tenth add none
@@ -82,7 +82,7 @@ def test_the_noise_of_the_sites_that_count_is_what_was_promised():
     assert total.view(np.int32).var() >= 0.993 * (COST.noise_multiplier * grid.sensitivity) ** 2
 
 
-def test_a_sum_comes_back_with_its_noise():
+def test_a_sum_decodes_with_its_noise():
     rng = np.random.default_rng(1)
     grid = grid_of(5_000)
     vectors = rng.normal(0, 40, (10, 5_000))
@@ -98,7 +98,7 @@ def test_a_sum_comes_back_with_its_noise():
     grid=st.sampled_from([grid_of(elements, sites) for elements, sites in ((1, 3), (650, 10), (3_000, 60))]),
     key=st.binary(min_size=32, max_size=32),
 )
-def test_one_record_moves_the_integers_by_no_more_than_the_grid_says(seed, grid, key):
+def test_one_record_changes_the_integers_by_at_most_the_sensitivity(seed, grid, key):
     rng, elements = np.random.default_rng(seed), grid.elements
     others, record = rng.normal(0, 5, elements), rng.normal(0, 1, elements) * (rng.random(elements) < rng.random())
     record /= max(1e-9, np.linalg.norm(record))
@@ -106,24 +106,24 @@ def test_one_record_moves_the_integers_by_no_more_than_the_grid_says(seed, grid,
     assert np.linalg.norm(with_it.astype(float) - without) <= grid.sensitivity
 
 
-def test_what_is_too_large_for_the_grid_is_cut():
+def test_values_beyond_the_quantisation_range_are_clipped():
     grid = grid_of(2)
     sent = encode(np.array([1e12, -1e12]), grid, keystream()).view(np.int32)
     assert (np.abs(np.abs(sent) - grid.largest) < 13 * grid.sigma).all()
     assert 10 * (grid.largest + 12 * grid.sigma) < 2**31 + 10
 
 
-def test_more_sites_and_parameters_than_the_grid_has_room_for_are_refused():
+def test_too_many_sites_and_parameters_to_quantise_are_refused():
     with pytest.raises(ConfigError, match=r"400 sites and 1000000 trained parameters"):
         grid_of(10**6, sites=400)
 
 
 def test_noise_too_small_to_add_up_is_refused():
-    with pytest.raises(ConfigError, match="steps of the grid"):
+    with pytest.raises(ConfigError, match="quantisation steps"):
         grid_of(10, sites=1000, noisy_sites=600, z=0.1)
 
 
-def test_a_vector_that_is_not_finite_is_our_own_mistake():
+def test_a_non_finite_vector_is_a_programming_error():
     with pytest.raises(ValueError, match="NaN"):
         encode(np.array([np.nan, 1.0]), grid_of(2), keystream())
 
@@ -133,7 +133,7 @@ def _draw_in_a_fork(results):
     results.put(encode(np.zeros(100), grid, keystream()).tolist())
 
 
-def test_processes_forked_from_one_never_draw_the_same():
+def test_forked_processes_never_sample_the_same_noise():
     DiscreteGaussian.of(grid_of(100).sigma)  # the table is there before the fork
     fork = multiprocessing.get_context("fork")
     results = fork.Queue()
@@ -146,7 +146,7 @@ def test_processes_forked_from_one_never_draw_the_same():
     assert one != other
 
 
-def test_no_more_keystream_is_read_than_was_said():
+def test_keystream_bytes_bounds_the_keystream_that_is_read():
     read = []
     stream = keystream()
 

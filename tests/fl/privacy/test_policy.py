@@ -1,4 +1,4 @@
-"""What a site's owner lets runs learn about a record, and what the owner sees of it."""
+"""A site owner's differential privacy policy, and the commands that show the spent budget."""
 
 from __future__ import annotations
 
@@ -24,29 +24,29 @@ def policy(tmp_path):
     return write
 
 
-def test_without_a_word_of_the_owner_runs_are_counted_and_not_limited(policy, tmp_path):
+def test_without_a_policy_spending_is_recorded_but_not_limited(policy, tmp_path):
     for found in (PrivacyPolicy.from_file(tmp_path / "none.toml"), policy("[hours]\n# any")):
         found.check_plain()
         found.check(Cost.of(50.0, 1e-5, 10), "local")
 
 
-def test_required_may_stand_in_either_table(policy, tmp_path):
+def test_required_can_be_set_in_either_table(policy, tmp_path):
     for text in ("[privacy]\nrequired = true", "[secagg]\nprivacy_required = true"):
         with pytest.raises(RefusedError, match=r"policy has privacy.required = true; the run has no \[privacy\]"):
             policy(text).check_plain()
         assert SitePolicy.from_file(tmp_path / "policy.toml").privacy_required
 
 
-def test_a_run_that_would_tell_more_than_one_may_is_refused(policy):
+def test_a_run_above_epsilon_per_run_is_refused(policy):
     found = policy("[privacy]\nepsilon_per_run = 4")
     found.check(Cost.of(4.0, 1e-5, 63), "distributed")
-    with pytest.raises(RefusedError, match=r"epsilon_per_run = 4.0; the run would make it 5.00 at delta = 1e-05"):
+    with pytest.raises(RefusedError, match=r"epsilon_per_run = 4.0; the run needs 5.00 at delta = 1e-05"):
         found.check(Cost.of(5.0, 1e-5, 63), "distributed")
-    with pytest.raises(RefusedError, match="epsilon_per_run"):  # the same ε, for a probability that is no promise
+    with pytest.raises(RefusedError, match="epsilon_per_run"):  # the same ε at a much weaker δ
         found.check(Cost.of(4.0, 1e-3, 63), "distributed")
 
 
-def test_an_owner_may_trust_nobody(policy):
+def test_an_owner_can_require_local_noise(policy):
     found = policy('[privacy]\nmodes = ["local"]')
     with pytest.raises(RefusedError, match="the run asks for distributed"):
         found.check(Cost.of(4.0, 1e-5, 63), "distributed")
@@ -54,7 +54,7 @@ def test_an_owner_may_trust_nobody(policy):
         policy('[privacy]\nmodes = ["locl"]')
 
 
-def test_the_ledger_keeps_to_the_owners_budget(policy, tmp_path):
+def test_the_ledger_enforces_the_owners_budget(policy, tmp_path):
     cost = Cost.of(4.0, 1e-5, 63)
     payment = Payment(run="digits", round=1, rho=cost.each, answers=63, terms="aa", question="bb")
     with pytest.raises(BudgetSpentError):
@@ -62,7 +62,7 @@ def test_the_ledger_keeps_to_the_owners_budget(policy, tmp_path):
     policy("[privacy]\nepsilon = 4").ledger(tmp_path / FILE).pay(payment)
 
 
-def test_the_owner_sees_what_was_learned_and_begins_anew_for_new_data(tmp_path, capsys):
+def test_the_owner_sees_the_spent_budget_and_resets_it_for_new_data(tmp_path, capsys):
     (tmp_path / "secagg").mkdir()
     (tmp_path / "policy.toml").write_text("[privacy]\nepsilon = 5")
     cost = Cost.of(4.0, 1e-5, 1)
@@ -83,7 +83,7 @@ def test_the_owner_sees_what_was_learned_and_begins_anew_for_new_data(tmp_path, 
     assert json.loads(site("--json"))["epsilon"] == 0
 
 
-def test_a_plan_says_what_noise_costs(tmp_path, capsys):
+def test_a_plan_estimates_the_accuracy_loss(tmp_path, capsys):
     path = tmp_path / "run.toml"
     path.write_text('[task]\nname = "digits"\n[run]\nrounds = 60\n[secagg]\n[privacy]\nepsilon = 4.0')
     with pytest.raises(SystemExit):

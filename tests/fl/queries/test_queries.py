@@ -44,7 +44,7 @@ class Given:
 
 
 def summed(question, sites):
-    """The sum of the sites' answers; the question and the answers are encoded as on the wire."""
+    """The sum of the sites' answers; the query and the answers are encoded as on the wire."""
     received = question_of(question.to_options())
     answers = [received.answer(Given(values), None, TrainingConfig(), None) for values in sites]
     return sum(question.as_arrays(answer)[question.kind].astype(np.int64) for answer in answers)
@@ -156,7 +156,7 @@ def test_infinite_values_an_infinite_deviation_and_a_clipped_count_raise():
         QUESTION.read(np.minimum(sum_P, 4000))
 
 
-def test_a_question_travels_as_plain_data():
+def test_a_query_is_serialised_as_plain_data():
     asked = Statistics(columns=(Column(name="ward", kind="category", values=("a", "b")), *COLUMNS))
     assert question_of(asked.to_options()) == asked
 
@@ -164,7 +164,7 @@ def test_a_question_travels_as_plain_data():
 def test_an_unknown_version_is_refused_with_a_reason_for_the_centre():
     with pytest.raises(ConfigError) as refusal:
         question_of(Moments(columns=COLUMNS).to_options() | {"version": 3})
-    assert disclosure.public(refusal.value) == "unknown question moments, version 3; upgrade fedfleet at this site"
+    assert disclosure.public(refusal.value) == "unknown query moments, version 3; upgrade fedfleet at this site"
 
 
 def test_a_refinement_counts_each_column_of_its_first_pass_at_most_once():

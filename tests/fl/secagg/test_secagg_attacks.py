@@ -53,7 +53,7 @@ def at(stage: str, count: int = 5, **arguments: Any) -> Federation:
 # ---- the server lies about who is in the session ----
 
 
-def test_a_replaced_key_of_ourselves_is_found() -> None:
+def test_a_replaced_own_key_is_detected() -> None:
     federation = at("share")
     victim = federation.names[0]
     request = Keys.decode(federation.server.request_for(victim))
@@ -69,7 +69,7 @@ def test_a_replaced_key_of_ourselves_is_found() -> None:
         federation.site_handles(victim, payload)
 
 
-def test_a_replaced_key_of_another_site_is_found() -> None:
+def test_a_replaced_key_of_another_site_is_detected() -> None:
     federation = at("share")
     request = Keys.decode(federation.server.request_for(federation.names[0]))
     forged = change(Advertisement, request.advertisements[1], mask_key=keys.public_key(bytes(range(32))))
@@ -78,7 +78,7 @@ def test_a_replaced_key_of_another_site_is_found() -> None:
         federation.site_handles(federation.names[0], payload)
 
 
-def test_our_own_keys_left_out_are_missed() -> None:
+def test_omitted_own_keys_are_detected() -> None:
     federation = at("share")
     request = Keys.decode(federation.server.request_for(federation.names[0]))
     with pytest.raises(errors.KeySubstitutionError, match="own keys are missing"):
@@ -101,7 +101,7 @@ def test_one_site_twice_is_refused() -> None:
     federation = at("share")
     request = Keys.decode(federation.server.request_for(federation.names[0]))
     payload = Keys(advertisements=(request.advertisements[0], *request.advertisements[:-1])).encode()
-    with pytest.raises(errors.DuplicateError, match="stands twice"):
+    with pytest.raises(errors.DuplicateError, match="appears twice"):
         federation.site_handles(federation.names[0], payload)
 
 
@@ -109,7 +109,7 @@ def test_more_sites_than_were_announced_are_refused() -> None:
     federation = at("share")
     request = Keys.decode(federation.server.request_for(federation.names[0]))
     payload = Keys(advertisements=(*request.advertisements, request.advertisements[0])).encode()
-    with pytest.raises(errors.CohortError, match="6 sites advertised keys, 5 were announced"):
+    with pytest.raises(errors.CohortError, match="6 sites advertised keys, but only 5 were announced"):
         federation.site_handles(federation.names[0], payload)
 
 
@@ -143,17 +143,17 @@ def proposal_with_roster(federation: Federation, data: bytes) -> bytes:
         (
             lambda names: sign_roster(make_roster(names, authority=identity("mallory").public), identity("mallory")),
             errors.RosterSignatureError,
-            "not signed by the pinned authority",
+            "not signed with the pinned key",
         ),
         (
             lambda names: sign_roster(make_roster(names), AUTHORITY).replace(b'"version": 1', b'"version": 2'),
             errors.RosterSignatureError,
-            "not signed by the pinned authority",
+            "not signed with the pinned key",
         ),
         (
             lambda names: sign_roster(make_roster(names), AUTHORITY) + b"\n",
             errors.RosterSignatureError,
-            "not signed by the pinned authority",
+            "not signed with the pinned key",
         ),
         (
             lambda names: sign_roster(make_roster(names, expires_s=NOW_S - 2 * 86_400), AUTHORITY),
@@ -163,7 +163,7 @@ def proposal_with_roster(federation: Federation, data: bytes) -> bytes:
         (
             lambda names: sign_roster(make_roster(names, issued_s=NOW_S + 2 * 86_400), AUTHORITY),
             errors.RosterExpiredError,
-            "not yet here",
+            "in the future",
         ),
         (
             lambda names: sign_roster(make_roster(names[1:]), AUTHORITY),
@@ -186,7 +186,7 @@ def proposal_with_roster(federation: Federation, data: bytes) -> bytes:
                 make_roster(names, sites={n: Entry(identity(n + "x").public, 1) for n in names}), AUTHORITY
             ),
             errors.RosterError,
-            "another key for site-0000",
+            "a different key for site-0000",
         ),
         (lambda names: b"nonsense", errors.RosterSignatureError, "not signed"),
     ],
@@ -204,21 +204,21 @@ def test_a_roster_that_was_rolled_back_is_refused() -> None:
     newer = sign_roster(make_roster(federation.names, version=5), AUTHORITY)
     federation.site_handles(name, proposal_with_roster(federation, newer))
     site = federation.new_site(name)
-    with pytest.raises(errors.RosterRollbackError, match="has version 1, version 5 was seen"):
+    with pytest.raises(errors.RosterRollbackError, match="has version 1, but version 5 was seen"):
         site.handle(federation.server.request_for(name))
     twin = sign_roster(make_roster(federation.names, version=5, expires_s=NOW_S + 86_400), AUTHORITY)
-    with pytest.raises(errors.RosterRollbackError, match="another roster of version 5"):
+    with pytest.raises(errors.RosterRollbackError, match="a different roster with version 5"):
         federation.new_site(name).handle(proposal_with_roster(federation, twin))
 
 
 def test_a_configuration_about_another_roster_than_the_one_sent_is_refused() -> None:
     federation = Federation(3)
     payload = Proposal(config=federation.config(roster="ab" * 32).encode(), roster=federation.roster).encode()
-    with pytest.raises(errors.RosterError, match="names another roster"):
+    with pytest.raises(errors.RosterError, match="names a different roster"):
         federation.site_handles(federation.names[0], payload)
 
 
-def test_a_server_whose_roster_lacks_an_invited_site_says_so_before_asking_anybody() -> None:
+def test_a_server_whose_roster_lacks_an_invited_site_fails_before_any_request() -> None:
     federation = Federation(4)
     federation.names.append("site-9999")
     federation.settings["n_max"] = 5
@@ -235,7 +235,7 @@ def test_a_message_of_one_site_cannot_come_from_another() -> None:
         federation.server.receive(other, reply.payload)
 
 
-# ---- the server lowers what protects ----
+# ---- the server weakens the parameters ----
 
 
 @pytest.mark.parametrize(
@@ -252,7 +252,7 @@ def test_a_message_of_one_site_cannot_come_from_another() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_proposal_below_a_floor_of_the_site_is_refused_and_names_it(
+def test_a_proposal_that_violates_the_sites_policy_is_refused_with_the_key(
     policy: dict[str, Any], settings: dict[str, Any], key: str
 ) -> None:
     federation = Federation(4, settings=settings)
@@ -262,7 +262,7 @@ def test_a_proposal_below_a_floor_of_the_site_is_refused_and_names_it(
         federation.play("advertise")
 
 
-def test_a_cohort_that_turns_out_smaller_than_the_floor_is_refused() -> None:
+def test_a_cohort_that_turns_out_smaller_than_min_sites_is_refused() -> None:
     federation = Federation(5)
     federation.policy = dataclasses.replace(federation.policy, min_sites=5)
     federation.open()
@@ -279,7 +279,7 @@ def test_thresholds_come_from_the_actual_number_of_sites_and_not_from_the_server
         ciphertexts=request.ciphertexts[: 6 * keys.CIPHERTEXT_BYTES],
         model=request.model,
     )
-    with pytest.raises(errors.TooFewSurvivorsError, match="6 sharers of 10 sites, 7 are needed"):
+    with pytest.raises(errors.TooFewSurvivorsError, match="6 sharers of 10 sites, but 7 are needed"):
         federation.site_handles(federation.names[0], fewer.encode())
 
 
@@ -290,14 +290,14 @@ def test_a_threshold_in_the_configuration_is_an_unknown_key() -> None:
         federation.site_handles(federation.names[0], Proposal(config=config, roster=federation.roster).encode())
 
 
-def test_a_configuration_in_another_spelling_is_refused() -> None:
+def test_a_non_canonical_configuration_is_refused() -> None:
     federation = Federation(3)
     config = federation.config().encode().replace(b'"attempt":1', b'"attempt": 1')
     with pytest.raises(errors.MessageError, match="canonical"):
         federation.site_handles(federation.names[0], Proposal(config=config, roster=federation.roster).encode())
 
 
-def test_survivors_that_differ_from_the_last_ones_in_few_sites_are_refused_if_the_site_says_so() -> None:
+def test_min_difference_refuses_survivors_too_similar_to_the_last_ones() -> None:
     federation = Federation(6)
     federation.policy = dataclasses.replace(federation.policy, min_difference=2)
     federation.open()
@@ -318,7 +318,7 @@ def test_a_split_view_of_the_survivors_unmasks_nothing() -> None:
     names = federation.names
     for victim in names:
         request = Survivors.decode(federation.server.request_for(victim))
-        # Half of the sites hear that the last site dropped: 4 of 5 are enough for each view.
+        # Half of the sites see the last site as a dropout: 4 of 5 are enough for each view.
         shown = request.survivors if victim in names[:3] else request.survivors[1:]
         if victim.encode() in shown:
             reply = federation.site_handles(victim, dataclasses.replace(request, survivors=shown).encode())
@@ -326,7 +326,7 @@ def test_a_split_view_of_the_survivors_unmasks_nothing() -> None:
     agreements = tuple(federation.replies["agree"][name] for name in names[:5])
     with pytest.raises(errors.ConsistencyError, match="site-0003 did not agree"):
         federation.sites[names[0]].handle(Agreements(agreements=agreements).encode())
-    with pytest.raises(errors.ConsistencyError, match="3 sites agreed to these survivors, 4 are needed"):
+    with pytest.raises(errors.ConsistencyError, match="3 sites agreed to these survivors, but 4 are needed"):
         federation.sites[names[1]].handle(Agreements(agreements=agreements[:3]).encode())
 
 
@@ -334,7 +334,7 @@ def test_sharers_that_change_afterwards_are_refused() -> None:
     federation = at("agree")
     name = federation.names[0]
     payload = change(Survivors, federation.server.request_for(name), sharers=bytes(32))
-    with pytest.raises(errors.ConsistencyError, match="other sharers"):
+    with pytest.raises(errors.ConsistencyError, match="different sharers"):
         federation.site_handles(name, payload)
 
 
@@ -346,7 +346,7 @@ def test_a_survivor_that_never_shared_is_refused() -> None:
     federation.play("mask")
     request = Survivors.decode(federation.server.request_for(federation.names[0]))
     payload = dataclasses.replace(request, survivors=(*request.survivors, silent.encode())).encode()
-    with pytest.raises(errors.CohortError, match="site-0009 is among the survivors but was not before"):
+    with pytest.raises(errors.CohortError, match="site-0009 is among the survivors but was not in the previous stage"):
         federation.site_handles(federation.names[0], payload)
 
 
@@ -372,7 +372,7 @@ def test_agreements_twice_or_from_others_do_not_count() -> None:
     federation.play("agree")
     request = Agreements.decode(federation.server.request_for(federation.names[0]))
     stranger = change_site(request.agreements[0], federation.names[9])
-    with pytest.raises(errors.ConsistencyError, match="site-0009 agreed but is no survivor"):
+    with pytest.raises(errors.ConsistencyError, match="site-0009 agreed but is not a survivor"):
         federation.site_handles(federation.names[0], Agreements(agreements=(stranger, *request.agreements)).encode())
 
 
@@ -382,12 +382,12 @@ def change_site(payload: bytes, site: str) -> bytes:
     return change(Agreement, payload, site=site)
 
 
-def test_another_model_sent_to_one_site_is_found() -> None:
+def test_a_different_model_sent_to_one_site_is_detected() -> None:
     federation = at("mask")
     victim = federation.names[0]
     request = federation.server.request_for(victim)
     model = dataclasses.replace(federation.local_model(victim), digest=vector_digest(np.ones(40, np.float32)))
-    with pytest.raises(errors.ModelMismatchError, match="another digest than the server announced"):
+    with pytest.raises(errors.ModelMismatchError, match="digest differs from the one that the server announced"):
         federation.sites[victim].handle(request, model=model)
 
 
@@ -400,13 +400,13 @@ def test_another_model_announced_to_one_site_unmasks_nothing() -> None:
     payload = change(Masking, federation.server.request_for(victim), model=digest)
     masked = federation.sites[victim].handle(payload, model=model)
     with pytest.raises(errors.SignatureError):
-        federation.server.receive(victim, masked.payload, masked.vector)  # an honest server finds it at once
+        federation.server.receive(victim, masked.payload, masked.vector)  # an honest server detects it at once
     request = Survivors(
         survivors=tuple(name.encode() for name in federation.names),
         sharers=MaskedInput.decode(masked.payload).sharers,
         model=vector_digest(federation.model),
     )
-    with pytest.raises(errors.ModelMismatchError, match="another model than this site trained from"):
+    with pytest.raises(errors.ModelMismatchError, match="a different model than this site trained from"):
         federation.sites[victim].handle(request.encode())
 
 
@@ -418,7 +418,7 @@ def test_a_model_of_another_layout_is_refused_before_training() -> None:
         raise AssertionError("trained")
 
     model = dataclasses.replace(federation.local_model(victim), schema=bytes(32), train=never)
-    with pytest.raises(errors.ModelMismatchError, match="another layout"):
+    with pytest.raises(errors.ModelMismatchError, match="layout differs"):
         federation.sites[victim].handle(federation.server.request_for(victim), model=model)
 
 
@@ -453,9 +453,9 @@ def test_a_repeated_session_is_refused() -> None:
     name = federation.names[0]
     request = federation.server.request_for(name)
     federation.site_handles(name, request)
-    with pytest.raises(errors.StageError, match="a proposal message where keys comes next"):
+    with pytest.raises(errors.StageError, match="expected a keys message, got proposal"):
         federation.site_handles(name, request)
-    with pytest.raises(errors.AttemptError, match="attempt 1 at round 1 of run run-1 was used before"):
+    with pytest.raises(errors.AttemptError, match="attempt 1 at round 1 of run run-1 was already used"):
         federation.new_site(name).handle(request)
     federation.open(round=2)
     federation.play("advertise")
@@ -463,7 +463,7 @@ def test_a_repeated_session_is_refused() -> None:
         federation.new_site(name).handle(request)
 
 
-def test_messages_of_another_session_do_not_fit() -> None:
+def test_messages_of_another_session_are_refused() -> None:
     federation = at("share")
     old = federation.replies["advertise"]
     federation.attempt = 2
@@ -478,13 +478,13 @@ def test_messages_of_another_session_do_not_fit() -> None:
 
 
 @pytest.mark.parametrize("stage", ["share", "mask", "agree", "unmask"])
-def test_stages_cannot_be_skipped_or_turned_round(stage: str) -> None:
+def test_stages_cannot_be_skipped_or_reordered(stage: str) -> None:
     federation = at(stage, 4)
     name = federation.names[0]
     for other in ("advertise", "share", "mask", "agree"):
         if other != stage and other in federation.requests:
             federation = at(stage, 4)
-            with pytest.raises(errors.StageError, match="comes next"):
+            with pytest.raises(errors.StageError, match=r"expected a .* message, got"):
                 federation.site_handles(name, federation.requests[other][name])
             with pytest.raises(errors.StageError, match="over"):
                 federation.site_handles(name, federation.server.request_for(name))
@@ -493,18 +493,18 @@ def test_stages_cannot_be_skipped_or_turned_round(stage: str) -> None:
 # ---- shares ----
 
 
-def test_swapped_share_ciphertexts_do_not_open() -> None:
+def test_swapped_share_ciphertexts_cannot_be_decrypted() -> None:
     federation = at("mask")
     name = federation.names[0]
     request = Masking.decode(federation.server.request_for(name))
     size = keys.CIPHERTEXT_BYTES
     cut = [request.ciphertexts[start : start + size] for start in range(0, len(request.ciphertexts), size)]
     cut[1], cut[2] = cut[2], cut[1]
-    with pytest.raises(errors.ShareError, match="site-0001 dealt to site-0000 does not open"):
+    with pytest.raises(errors.ShareError, match="site-0001 dealt to site-0000 cannot be decrypted"):
         federation.site_handles(name, dataclasses.replace(request, ciphertexts=b"".join(cut)).encode())
 
 
-def test_a_share_meant_for_another_site_does_not_open() -> None:
+def test_a_share_meant_for_another_site_cannot_be_decrypted() -> None:
     federation = at("mask")
     one, other = federation.names[:2]
     mine = Masking.decode(federation.server.request_for(one))
@@ -528,11 +528,11 @@ def test_a_wrong_share_is_named_and_the_sum_still_decodes() -> None:
             payload = dataclasses.replace(reveal, shares=wrong).signed(identity(liar), context).encode()
         federation.server.receive(name, payload)
     federation.server.close_stage()
-    assert "not those dealt by site-0000" in federation.server.faults[liar].reason
+    assert "differ from those dealt by site-0000" in federation.server.faults[liar].reason
     assert np.abs(federation.server.result().mean_P - federation.expected_mean(federation.names)).max() < 1e-6
 
 
-def test_shares_that_do_not_rebuild_the_secret_name_their_dealer() -> None:
+def test_shares_that_do_not_reconstruct_the_secret_name_their_dealer() -> None:
     federation = Federation(4)
     federation.play("advertise")
     liar = federation.names[1]
@@ -547,11 +547,11 @@ def test_shares_that_do_not_rebuild_the_secret_name_their_dealer() -> None:
     federation.server.close_stage()
     for stage in ("mask", "agree"):
         federation.play(stage)
-    with pytest.raises(errors.UnmaskError, match="does not carry the check values"):
+    with pytest.raises(errors.UnmaskError, match="does not have the check values"):
         federation.play("unmask")
 
 
-def test_every_neighbour_of_a_site_dropped_is_more_than_a_session_stands() -> None:
+def test_dropping_every_neighbour_of_a_site_exceeds_the_dropout_limit() -> None:
     federation = Federation(16, settings={"profile": "tests_only", "max_dropout_fraction": 0.07})
     federation.play_until("agree")
     victim = federation.names[0]
@@ -565,9 +565,9 @@ def test_every_neighbour_of_a_site_dropped_is_more_than_a_session_stands() -> No
         federation.site_handles(victim, dataclasses.replace(request, survivors=left).encode())
 
 
-def test_a_graph_that_cannot_stand_the_dropouts_is_refused_before_training() -> None:
+def test_a_graph_that_cannot_tolerate_the_dropouts_is_refused_before_training() -> None:
     federation = Federation(16, settings={"profile": "tests_only"})
-    with pytest.raises(errors.NeighboursError, match="no sparse mask graph of 16 sites stands 5 dropouts"):
+    with pytest.raises(errors.NeighboursError, match="no sparse mask graph of 16 sites tolerates 5 dropouts"):
         federation.play("advertise")
 
 
@@ -587,7 +587,7 @@ def test_a_late_vector_is_not_read() -> None:
         raise AssertionError("read")
         yield b""
 
-    with pytest.raises(errors.VectorError, match="came after the survivors were fixed"):
+    with pytest.raises(errors.VectorError, match="arrived after the survivors were fixed"):
         federation.server.receive(late, reply.payload, unread())
     federation.play("agree")
     federation.play("unmask")
@@ -645,10 +645,10 @@ def test_two_attempts_share_no_mask() -> None:
     assert abs(ones - 0.5) < 5 * 0.5 / np.sqrt(32 * difference.size)
 
 
-# ---- what travels ----
+# ---- what is sent ----
 
 
-def test_neither_counts_nor_metrics_nor_updates_travel_in_clear() -> None:
+def test_counts_metrics_and_updates_are_never_sent_unmasked() -> None:
     federation = Federation(5, parameters=64, settings={"weight_cap": 0, "metrics": ("loss", "accuracy")})
     secret = federation.names[0]
     federation.num_examples[secret] = 0x5EC2E7

@@ -23,7 +23,7 @@ from tests.support.secagg.federation import AUTHORITY, Federation, identity, mak
 
 
 def run(app: typer.Typer, *arguments: str) -> str:
-    """Standard output of a command; its error is raised as it is."""
+    """Return the standard output of a command; its errors propagate."""
     result = CliRunner().invoke(app, list(arguments))
     if result.exception and not isinstance(result.exception, SystemExit):
         raise result.exception
@@ -41,7 +41,7 @@ def site_key(home: Path, name: str) -> str:
     return str(json.loads(run(secagg_command.app, "key", str(home / f"{name}.key"), "--json"))["key"])
 
 
-def test_a_roster_from_nothing_to_signed(home: Path) -> None:
+def test_a_roster_is_created_filled_and_signed(home: Path) -> None:
     authority = run(roster_command.app, "init").strip()
     assert stat.S_IMODE((home / "roster-authority.key").stat().st_mode) == 0o600
     for name in ("berlin", "paris", "rome"):
@@ -60,18 +60,18 @@ def test_a_roster_from_nothing_to_signed(home: Path) -> None:
     assert "berlin" in run(roster_command.app, "show")
 
 
-def test_a_key_is_never_overwritten_and_must_not_be_open_to_others(home: Path) -> None:
+def test_a_key_is_never_overwritten_and_must_not_be_accessible_to_others(home: Path) -> None:
     run(roster_command.app, "init")
     with pytest.raises(FLError, match="exists"):
         run(roster_command.app, "init")
     with pytest.raises(FLError, match="a key is never overwritten"):
         run(roster_command.app, "init", "--roster", "other.roster")
     (home / "roster-authority.key").chmod(0o644)
-    with pytest.raises(FLError, match="is open to other users"):
+    with pytest.raises(FLError, match="is accessible to other users"):
         run(roster_command.app, "sign")
 
 
-def test_the_authority_key_may_be_encrypted(home: Path) -> None:
+def test_the_roster_signing_key_may_be_encrypted(home: Path) -> None:
     (home / "password").write_text("a password that nobody guesses\n")
     (home / "wrong").write_text("another\n")
     run(roster_command.app, "init", "--password-file", "password")
@@ -79,42 +79,42 @@ def test_the_authority_key_may_be_encrypted(home: Path) -> None:
     run(roster_command.app, "sign", "--password-file", "password")
     with pytest.raises(FLError, match="encrypted and needs its password"):
         run(roster_command.app, "sign")
-    with pytest.raises(FLError, match="not a private key that opens with this password"):
+    with pytest.raises(FLError, match="not a private key that this password decrypts"):
         run(roster_command.app, "sign", "--password-file", "wrong")
 
 
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["add", "../x", "00" * 32], "cannot be a site's id"),
+        (["add", "../x", "00" * 32], "is not valid as a site ID"),
         (["add", "x", "00"], "neither 64 hexadecimal digits"),
         (["add", "x", "no-such-file"], "neither 64 hexadecimal digits"),
         (["remove", "x"], "the site x is not in the roster"),
         (["show", "--roster", "none.roster"], "cannot read the roster none.roster"),
-        (["show", "--authority", "ab" * 32], "not signed by the pinned authority"),
+        (["show", "--authority", "ab" * 32], "not signed with the pinned key"),
         (["sign", "--key", "none.key"], "cannot read none.key"),
     ],
 )
-def test_bad_input_is_one_line(home: Path, arguments: list[str], words: str) -> None:
+def test_bad_input_gives_a_one_line_error(home: Path, arguments: list[str], words: str) -> None:
     run(roster_command.app, "init")
     with pytest.raises(FLError, match=words) as caught:
         run(roster_command.app, *arguments)
     assert caught.value.exit_status == 2
 
 
-def test_one_key_cannot_be_two_sites(home: Path) -> None:
+def test_two_sites_cannot_share_a_key(home: Path) -> None:
     run(roster_command.app, "init")
     key = site_key(home, "one")
     (home / "one.pub").write_text(key + "\n")
     run(roster_command.app, "add", "one", "one.pub")
-    with pytest.raises(errors.RosterSiteError, match="the site one has this key already"):
+    with pytest.raises(errors.RosterSiteError, match="site one already has this key"):
         run(roster_command.app, "add", "two", key)
 
 
-def test_another_authority_cannot_sign_the_roster(home: Path) -> None:
+def test_a_different_key_cannot_sign_the_roster(home: Path) -> None:
     run(roster_command.app, "init")
     run(roster_command.app, "init", "--roster", "b.roster", "--key", "b.key")
-    with pytest.raises(errors.RosterSignatureError, match="the roster names the authority"):
+    with pytest.raises(errors.RosterSignatureError, match="the roster names the signing key"):
         run(roster_command.app, "sign", "--key", "b.key")
 
 
@@ -144,7 +144,7 @@ def check(federation: Federation, data: bytes, **changes: Any) -> Any:
     return verify_receipt(data, read_roster(roster, authority=AUTHORITY.public), roster)
 
 
-def test_receipts_of_server_and_sites_agree_and_say_what_they_prove(played: Federation) -> None:
+def test_receipts_of_server_and_sites_agree_and_state_what_they_prove(played: Federation) -> None:
     server = check(played, played.server.result().receipt)
     assert server.survivors == played.server.result().survivors
     words = " ".join(server.in_words())
@@ -185,7 +185,7 @@ def test_a_server_cannot_leave_out_a_survivor_in_its_receipt(played: Federation)
         check(played, sign_document(json.dumps(document).encode(), SERVER, "receipt"))
     document["survivors"] = list(played.server.result().survivors)
     document["agreements"] = document["agreements"][:2]
-    with pytest.raises(errors.ConsistencyError, match="2 sites agreed, 4 are needed"):
+    with pytest.raises(errors.ConsistencyError, match="2 sites agreed, but 4 are needed"):
         check(played, sign_document(json.dumps(document).encode(), SERVER, "receipt"))
 
 
@@ -193,11 +193,11 @@ def test_a_receipt_needs_the_roster_of_its_round(played: Federation) -> None:
     from fl.secagg.roster import sign_roster
 
     other = sign_roster(make_roster(played.names, version=2), AUTHORITY)
-    with pytest.raises(errors.ConsistencyError, match="another roster"):
+    with pytest.raises(errors.ConsistencyError, match="a different roster"):
         check(played, played.server.result().receipt, roster=other)
 
 
-def test_verify_speaks_in_sentences_and_in_json(played: Federation, tmp_path: Path) -> None:
+def test_verify_prints_text_and_json(played: Federation, tmp_path: Path) -> None:
     (tmp_path / "receipt").write_bytes(played.server.result().receipt)
     (tmp_path / "roster").write_bytes(played.roster)
     arguments = ["verify", str(tmp_path / "receipt"), "--roster", str(tmp_path / "roster")]

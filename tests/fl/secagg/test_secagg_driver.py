@@ -1,4 +1,4 @@
-"""The loops around the state machines: a round as an engine drives it, sites as processes that come and go."""
+"""The drivers of the state machines: the server's loop, and sites that use a new process for each message."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STATE_KEY = bytes(range(32))
 
 
 class Processes:
-    """Sites of which nothing lives between two messages but files and a sealed blob."""
+    """Sites that keep only files and an encrypted blob between two messages."""
 
     def __init__(self, federation: Federation, directory: Path) -> None:
         self.federation, self.sealed = federation, dict[str, bytes]()
@@ -59,7 +59,7 @@ class Processes:
                 yield name, reply.payload, reply.vector
 
 
-def test_a_round_of_processes_that_come_and_go(tmp_path: Path) -> None:
+def test_a_round_with_a_new_site_process_for_each_message(tmp_path: Path) -> None:
     federation = Federation(5)
     processes = Processes(federation, tmp_path)
     result = drive(federation.server, processes.exchange)
@@ -70,7 +70,7 @@ def test_a_round_of_processes_that_come_and_go(tmp_path: Path) -> None:
         assert secret not in processes.sealed[name]
 
 
-def test_what_a_lying_site_sends_costs_only_its_own_update(tmp_path: Path) -> None:
+def test_a_malicious_site_loses_only_its_own_update(tmp_path: Path) -> None:
     federation = Federation(5)
     processes = Processes(federation, tmp_path)
 
@@ -88,7 +88,7 @@ def test_what_a_lying_site_sends_costs_only_its_own_update(tmp_path: Path) -> No
 
 @pytest.mark.variant
 @pytest.mark.parametrize("killed_at", STAGES)
-def test_a_server_killed_before_any_stage_goes_on_and_no_site_reveals_twice(tmp_path: Path, killed_at: str) -> None:
+def test_a_server_killed_before_any_stage_resumes_and_no_site_reveals_twice(tmp_path: Path, killed_at: str) -> None:
     federation = Federation(4)
     processes = Processes(federation, tmp_path)
     stored: dict[str, Any] = {}

@@ -1,4 +1,4 @@
-"""Mutated messages to both ends: refused as a SecAggError, without a traceback, and without a secret in any word."""
+"""Both sides refuse mutated messages with a SecAggError, without a traceback and without a secret in the text."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ BYTES: tuple[Callable[[bytes, random.Random], bytes], ...] = (flip, truncate, ex
 
 
 def mutate(data: bytes, rng: random.Random, depth: int = 3) -> bytes:
-    """A change of the bytes, or of a field at any depth with the lengths around it put right."""
+    """Mutate the bytes, or a field at any depth while keeping the enclosing lengths valid."""
     if depth and rng.random() < 0.7:
         try:
             fields = dec(data)
@@ -89,7 +89,7 @@ def check_silent(error: SecAggError, secrets: list[bytes]) -> None:
 
 
 def attack(count: int, seed: int) -> int:
-    """Play a round, and before each honest message try mutated ones; returns how many were refused."""
+    """Run a round, trying mutated messages before each honest one; return how many were refused."""
     rng = random.Random(seed)  # not a secret
     federation = Federation(4, parameters=8)
     refused = 0
@@ -137,7 +137,7 @@ def attack(count: int, seed: int) -> int:
 
 
 @pytest.mark.variant
-def test_mutated_messages_are_refused_and_the_honest_round_goes_on() -> None:
+def test_mutated_messages_are_refused_and_the_honest_round_continues() -> None:
     refused = attack(MUTATIONS, seed=1)
     # A few mutations are harmless: a permutation that changes nothing, a ciphertext that only its receiver can judge.
     assert refused > 0.85 * MUTATIONS

@@ -1,4 +1,4 @@
-"""Bad input of every kind: one error with words and a hint, before anything is trained or revealed."""
+"""Invalid input of every kind gives one error with a message and a hint, before anything is trained or revealed."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_fewer_than_three_sites_are_refused(count: int) -> None:
 
 def test_too_few_advertisements_end_the_session() -> None:
     federation = Federation(5, settings={"n_min": 5})
-    with pytest.raises(errors.TooFewSurvivorsError, match="4 sites advertised keys, 5 are needed"):
+    with pytest.raises(errors.TooFewSurvivorsError, match="4 sites advertised keys, but 5 are needed"):
         federation.play("advertise", {federation.names[1]})
 
 
@@ -92,7 +92,9 @@ def test_too_few_advertisements_end_the_session() -> None:
 def test_more_sites_than_the_ring_allows_are_refused_before_training(profile: str, limit: int) -> None:
     federation = Federation(3)
     federation.config(profile=profile, n_max=limit)
-    with pytest.raises(errors.RingError, match=f"{limit + 1} sites, the profile {profile} has room for {limit}"):
+    with pytest.raises(
+        errors.RingError, match=f"{limit + 1} sites, but the profile {profile} supports at most {limit}"
+    ):
         federation.config(profile=profile, n_max=limit + 1)
 
 
@@ -115,13 +117,13 @@ def test_more_sites_than_the_ring_allows_are_refused_before_training(profile: st
         ({"metrics": ("loss", "loss")}, "different names"),
     ],
 )
-def test_a_configuration_that_makes_no_sense_is_refused(changes: dict[str, Any], words: str) -> None:
+def test_a_configuration_with_invalid_values_is_refused(changes: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         Federation(3).config(**changes)
 
 
 @pytest.mark.parametrize("data", [b"", b"[]", b"null", b"{}", b"\xff", b"[" * 100_000, b'{"round": NaN}'])
-def test_a_configuration_that_is_none_is_refused(data: bytes) -> None:
+def test_a_malformed_configuration_is_refused(data: bytes) -> None:
     with pytest.raises((errors.MessageError, ConfigError)):
         decode_config(data)
 
@@ -166,7 +168,7 @@ def test_a_norm_clip_does_not_hide_nan() -> None:
 
 @pytest.mark.parametrize("update", [[], [1.0, 2.0]])
 def test_an_update_of_another_size_is_refused(update: list[float]) -> None:
-    with pytest.raises(errors.UpdateError, match="parameters, the round's model"):
+    with pytest.raises(errors.UpdateError, match="parameters, but the model has"):
         quantise(np.array(update, np.float32), [3], [1.0], weight=1, profile=STANDARD, n_max=3, dither_key=bytes(32))
 
 
@@ -221,7 +223,7 @@ def test_clipped_elements_are_counted() -> None:
     assert abs(signed[2] + q_max) <= 1
 
 
-def test_random_rounding_has_the_right_mean() -> None:
+def test_stochastic_rounding_is_unbiased() -> None:
     """40,000 roundings of one value: standard error of the mean is at most 0.5 / 200; six of them pass."""
     count = 40_000
     q_max = PACKED.q_max(10)
@@ -266,7 +268,7 @@ def test_a_sum_that_lacks_its_check_values_is_refused() -> None:
 # ---- the side vector ----
 
 
-def test_metrics_that_a_site_lacks_or_that_are_not_finite_count_nothing() -> None:
+def test_missing_or_non_finite_metrics_have_no_weight() -> None:
     names = ("loss", "accuracy", "f1")
     sites = [
         (10, {"loss": 2.0, "accuracy": 0.5}),
@@ -300,7 +302,7 @@ def test_a_side_vector_of_noise_is_refused() -> None:
 # ---- files of the site ----
 
 
-def test_a_policy_file_says_what_is_wrong_with_it(tmp_path: Path) -> None:
+def test_an_invalid_policy_file_is_reported_with_the_cause(tmp_path: Path) -> None:
     path = tmp_path / "site.toml"
     path.write_text("[secagg]\nmin_sites = 5\nprofiles = ['standard']\n")
     assert SitePolicy.from_file(path) == SitePolicy(min_sites=5, profiles=("standard",))
@@ -320,7 +322,7 @@ def test_a_policy_file_says_what_is_wrong_with_it(tmp_path: Path) -> None:
         SitePolicy.from_file(path)
 
 
-def test_the_floors_may_stand_in_the_owners_whole_policy_file(tmp_path: Path) -> None:
+def test_the_secagg_table_is_read_from_a_complete_policy_file(tmp_path: Path) -> None:
     path = tmp_path / "policy.toml"
     path.write_text("[apps]\nallow = []\n[secagg]\nrequired = true\n[limits]\nmib_per_day = 10.0\n")
     assert SitePolicy.from_file(path).required

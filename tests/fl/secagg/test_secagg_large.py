@@ -1,4 +1,4 @@
-"""Large federations in one process. Sites make their updates when asked, so that memory holds one at a time."""
+"""Large federations in one process. Updates are generated on demand, so that one is in memory at a time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.secagg.federation import Federation
 
 
 class LargeFederation(Federation):
-    """Updates are made anew from their seeds whenever they are looked at, and masked vectors are not kept."""
+    """Updates are regenerated from their seeds on each access, and masked vectors are not kept."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -71,7 +71,7 @@ A_THOUSAND = "FEDFLEET_THOUSAND_SITES"
     "count",
     [
         300,
-        # Each of them computes with each other: what takes a second at a site takes twenty minutes in one process.
+        # The work is pairwise: a second per site adds up to twenty minutes in one process.
         pytest.param(1000, marks=pytest.mark.skipif(A_THOUSAND not in os.environ, reason=f"{A_THOUSAND}=1 runs it")),
     ],
 )

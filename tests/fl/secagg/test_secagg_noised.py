@@ -34,10 +34,10 @@ def private(parameters: int = PARAMETERS, **settings: object) -> Private:
 
 @pytest.mark.variant
 @pytest.mark.parametrize("dropped", [[], ["site-0004"]])
-def test_a_sum_has_the_noise_that_its_terms_ask_for_though_some_sites_may_add_none(dropped: list[str]) -> None:
+def test_a_sum_has_the_required_noise_even_if_some_sites_add_none(dropped: list[str]) -> None:
     federation = private()
     result = federation.run({"mask": dropped})
-    grid = TERMS.grid(PARAMETERS, sites=SITES, noisy_sites=6)  # without 3 that may lie, and 1 that may drop
+    grid = TERMS.grid(PARAMETERS, sites=SITES, noisy_sites=6)  # without 3 possibly corrupt sites and 1 possible dropout
     wanted = (TERMS.cost.noise_multiplier * grid.sensitivity / grid.scale) ** 2
     # Of so many elements the variance is off by 0.7 % once in a million times.
     assert result.mean_P.var() / wanted == pytest.approx(len(result.survivors) / 6, rel=0.007)
@@ -63,14 +63,14 @@ def test_more_dropouts_than_the_noise_allows_for_end_the_round() -> None:
         private(50).run({"mask": ["site-0004", "site-0005"]})
 
 
-def test_a_site_answers_on_the_terms_that_all_were_told() -> None:
+def test_a_site_only_answers_under_the_terms_announced_to_all() -> None:
     federation = private(50, terms=dataclasses.replace(TERMS, epsilon=50.0))
     federation.play_until("mask")
-    with pytest.raises(PolicyError, match="other terms of privacy"):
+    with pytest.raises(PolicyError, match="privacy terms differ"):
         federation.play("mask")
 
 
 @pytest.mark.parametrize("changes", [{"terms": None}, {"weight_cap": 5}, {"privacy": "none"}, {"profile": "packed16"}])
-def test_terms_that_no_noise_would_fit_are_refused(changes: dict[str, object]) -> None:
+def test_terms_that_no_noise_can_satisfy_are_refused(changes: dict[str, object]) -> None:
     with pytest.raises(ConfigError):
         private(50, **changes)

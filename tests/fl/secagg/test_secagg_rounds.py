@@ -1,4 +1,4 @@
-"""Whole rounds: the masked sum is the plain sum, whoever drops and whenever, and restarts reveal nothing twice."""
+"""Whole rounds: the masked sum equals the plain sum under any dropouts, and restarts reveal nothing twice."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def plain_sum(federation: Federation, survivors: tuple[str, ...]) -> np.ndarray:
 
 
 class ListeningFederation(Federation):
-    """Remembers the sum that was unmasked and the key of each site's random rounding."""
+    """Records the unmasked sum and the key of each site's stochastic rounding."""
 
     def open(self, **changes: object) -> None:
         super().open(**changes)
@@ -73,7 +73,7 @@ class ListeningFederation(Federation):
 
 @st.composite
 def dropouts(draw: st.DrawFn) -> tuple[int, dict[str, set[str]]]:
-    """A number of sites and who falls silent at which stage, within what the session stands."""
+    """A number of sites and the dropouts at each stage, within the session's limit."""
     count = draw(st.integers(3, 10))
     allowed = thresholds(count).max_dropouts
     chosen = draw(st.permutations(site_names(count)))[: draw(st.integers(0, allowed))]
@@ -85,7 +85,9 @@ def dropouts(draw: st.DrawFn) -> tuple[int, dict[str, set[str]]]:
 
 @settings(max_examples=12, deadline=None)
 @given(case=dropouts(), profile=st.sampled_from(["standard", "packed16"]))
-def test_the_masked_sum_is_the_plain_sum_whoever_drops(case: tuple[int, dict[str, set[str]]], profile: str) -> None:
+def test_the_masked_sum_is_the_plain_sum_under_any_dropouts(
+    case: tuple[int, dict[str, set[str]]], profile: str
+) -> None:
     count, drops = case
     federation = ListeningFederation(count, parameters=17, settings={"profile": profile})
     total = federation.run_and_sum(drops)
@@ -101,7 +103,7 @@ def test_the_masked_sum_is_the_plain_sum_whoever_drops(case: tuple[int, dict[str
     [30, pytest.param(60, marks=pytest.mark.slow), pytest.param(100, marks=[pytest.mark.slow, pytest.mark.variant])],
 )
 def test_larger_sessions_with_random_dropouts_at_every_stage_sum_exactly(count: int, seed: int) -> None:
-    rng = np.random.default_rng([count, seed])  # both stand in the test's name
+    rng = np.random.default_rng([count, seed])  # both are in the test's id
     limits = thresholds(count)
     spare = rng.permutation(site_names(count))[: limits.max_dropouts]
     cuts = np.sort(rng.integers(0, len(spare) + 1, 3))
@@ -151,7 +153,7 @@ def test_a_sparse_mask_graph_gives_the_same_sum() -> None:
     )
 
 
-def test_a_sparse_mask_graph_starts_anew_without_the_sites_that_dealt_no_shares() -> None:
+def test_a_sparse_mask_graph_restarts_without_the_sites_that_dealt_no_shares() -> None:
     federation = Federation(16, settings={"profile": "tests_only", "max_dropout_fraction": 0.07})
     federation.play("advertise")
     with pytest.raises(errors.RestartError) as caught:
@@ -162,7 +164,7 @@ def test_a_sparse_mask_graph_starts_anew_without_the_sites_that_dealt_no_shares(
 def test_a_session_that_lost_too_many_sites_ends_and_stays_ended() -> None:
     federation = Federation(10)
     federation.play_until("mask")
-    with pytest.raises(errors.TooFewSurvivorsError, match="6 survivors of 10 sites, 7 are needed"):
+    with pytest.raises(errors.TooFewSurvivorsError, match="6 survivors of 10 sites, but 7 are needed"):
         federation.play("mask", federation.names[:4])
     assert federation.server.stage == "over"
     assert federation.server.sum_vector is None
@@ -184,7 +186,7 @@ def test_the_next_attempt_has_fresh_keys_and_other_masks() -> None:
         assert np.mean(vector == federation.vectors[name]) < 0.1
 
 
-def test_sites_go_on_from_a_sealed_state_between_any_two_stages() -> None:
+def test_sites_resume_from_a_sealed_state_between_any_two_stages() -> None:
     federation = Federation(4)
     for stage in STAGES:
         federation.play(stage)
@@ -202,7 +204,7 @@ def test_a_site_that_was_killed_between_stages_counts_as_dropped() -> None:
     federation.play_until("mask")
     killed = federation.names[1]
     federation.sites[killed] = federation.new_site(killed)  # its memory is gone
-    with pytest.raises(errors.StageError, match="a masking message where proposal comes next"):
+    with pytest.raises(errors.StageError, match="expected a proposal message, got masking"):
         federation.site_handles(killed, federation.server.request_for(killed))
     federation.play("mask", {killed})
     federation.play("agree")
@@ -210,7 +212,7 @@ def test_a_site_that_was_killed_between_stages_counts_as_dropped() -> None:
     assert killed not in federation.server.result().survivors
 
 
-def test_a_sealed_state_of_before_cannot_answer_a_stage_again() -> None:
+def test_an_old_sealed_state_cannot_answer_a_stage_again() -> None:
     federation = Federation(4)
     federation.play_until("agree")
     name = federation.names[0]
@@ -218,11 +220,11 @@ def test_a_sealed_state_of_before_cannot_answer_a_stage_again() -> None:
     federation.play("agree")
     site = federation.new_site(name)
     site.open(KEY, old)
-    with pytest.raises(errors.AttemptError, match="was answered, or given up, before"):
+    with pytest.raises(errors.AttemptError, match="was already answered or aborted"):
         site.handle(federation.requests["agree"][name])
 
 
-def test_a_sealed_state_opens_with_its_key_only() -> None:
+def test_a_sealed_state_only_decrypts_with_its_key() -> None:
     federation = Federation(3)
     federation.play("advertise")
     sealed = federation.sites[federation.names[0]].seal(KEY)
@@ -232,7 +234,7 @@ def test_a_sealed_state_opens_with_its_key_only() -> None:
 
 
 @pytest.mark.parametrize("killed_at", ["share", "mask", "agree", "unmask"])
-def test_a_server_that_was_killed_goes_on_from_its_dump(killed_at: str) -> None:
+def test_a_server_that_was_killed_resumes_from_its_dump(killed_at: str) -> None:
     federation = Federation(5)
     federation.play_until(killed_at)
     events, vector = federation.server.dump(), federation.server.sum_vector
@@ -250,7 +252,7 @@ def test_after_a_round_was_unmasked_no_attempt_at_it_is_answered() -> None:
     federation.run()
     federation.attempt = 2
     federation.open()
-    with pytest.raises(errors.AttemptError, match="was unmasked before"):
+    with pytest.raises(errors.AttemptError, match="was already unmasked"):
         federation.play("advertise")
 
 
@@ -271,7 +273,7 @@ def test_the_keys_are_erased_after_the_last_stage_and_after_a_failure() -> None:
     assert not any(state.self_secret)
 
 
-def test_vectors_may_come_in_pieces_of_any_size() -> None:
+def test_vectors_may_arrive_in_chunks_of_any_size() -> None:
     federation = Federation(4, parameters=1000)
     federation.play_until("mask")
     for name in federation.names:
@@ -291,7 +293,7 @@ def test_clocks_a_day_apart_do_not_matter() -> None:
         assert len(federation.run().survivors) == 3
 
 
-def test_a_refusal_is_signed_recorded_and_the_round_goes_on_without_the_site() -> None:
+def test_a_refusal_is_signed_and_recorded_and_the_round_continues_without_the_site() -> None:
     federation = Federation(4)
     stubborn = federation.names[2]
     policy = dataclasses.replace(federation.policy, privacy_required=True)

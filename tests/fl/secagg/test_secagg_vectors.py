@@ -1,4 +1,4 @@
-"""Published vectors of every primitive, and our own wire vectors made by one implementation and checked by another."""
+"""Published test vectors of every primitive, and wire vectors that a second implementation verifies."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def test_the_stream_of_a_known_key() -> None:
     assert out.hex() == "b08ecf9ec7eb5f0d7b78c42556d668ac"
 
 
-def test_the_stream_of_a_known_key_comes_through_gcm_too() -> None:
+def test_gcm_generates_the_stream_of_a_known_key_too() -> None:
     assert counter_through_gcm(b"1" * 32, 0).update(bytes(16)).hex() == "b08ecf9ec7eb5f0d7b78c42556d668ac"
 
 
 @pytest.mark.parametrize("offset", [0, 64, BLOCK_BYTES, SEGMENT_BYTES - 64, 2**32, GCM_MOST_BYTES - 64])
-def test_gcm_makes_the_stream_of_counter_mode_from_any_offset(offset: int) -> None:
+def test_gcm_generates_the_stream_of_counter_mode_from_any_offset(offset: int) -> None:
     random = random_source(offset)
     for key in [bytes(32), b"\xff" * 32, *(random(32) for _ in range(20))]:
         expected = cipher(key, offset, AES_SUITE).update(bytes(100))  # short: counter mode itself
@@ -58,7 +58,7 @@ def test_gcm_makes_the_stream_of_counter_mode_from_any_offset(offset: int) -> No
 
 
 @pytest.mark.parametrize("dtype", [np.uint16, np.uint32])
-def test_masks_are_the_same_in_either_way_of_making_them(monkeypatch: pytest.MonkeyPatch, dtype: type) -> None:
+def test_masks_are_identical_with_ctr_and_gcm(monkeypatch: pytest.MonkeyPatch, dtype: type) -> None:
     made = []
     for faster in (False, True):
         monkeypatch.setattr(ciphers, "gcm_is_faster", lambda faster=faster: faster)
@@ -69,7 +69,7 @@ def test_masks_are_the_same_in_either_way_of_making_them(monkeypatch: pytest.Mon
     assert np.array_equal(*made)
 
 
-def test_an_update_is_rounded_the_same_in_either_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rounding_is_identical_with_ctr_and_gcm(monkeypatch: pytest.MonkeyPatch) -> None:
     update = np.random.default_rng(3).standard_normal(LONG_BYTES, dtype=np.float32)
     made = []
     for faster in (False, True):
@@ -123,7 +123,7 @@ def test_ed25519_is_that_of_rfc_8032() -> None:
     )
 
 
-def test_shamir_rebuilds_what_another_implementation_shared() -> None:
+def test_shamir_reconstructs_what_another_implementation_shared() -> None:
     """Five shares with threshold 3 from the tests of google-parfait/federated-compute (two words of 31 bits)."""
     prime = 2**31 + 11
     published = [
@@ -143,7 +143,7 @@ def test_shamir_rebuilds_what_another_implementation_shared() -> None:
 
 
 @pytest.mark.parametrize(("threshold", "count"), [(1, 1), (2, 3), (7, 10), (67, 100)])
-def test_any_threshold_of_shares_rebuilds_the_secret(threshold: int, count: int) -> None:
+def test_any_threshold_of_shares_reconstructs_the_secret(threshold: int, count: int) -> None:
     draw = random_source("shamir", threshold)
     for secret in (bytes(32), b"\xff" * 32, draw(32)):
         shares = shamir.split(secret, threshold, count, draw)
@@ -154,7 +154,7 @@ def test_any_threshold_of_shares_rebuilds_the_secret(threshold: int, count: int)
         assert reference.rebuild(chosen) == int.from_bytes(secret, "big")
 
 
-def test_one_share_too_few_says_nothing() -> None:
+def test_one_share_too_few_reveals_nothing() -> None:
     """For every possible secret there is a last share that makes the others rebuild it."""
     draw = random_source("few")
     shares = shamir.split(bytes(32), 3, 5, draw)
@@ -167,7 +167,7 @@ def test_one_share_too_few_says_nothing() -> None:
         assert shamir.combine(fitting, factors) == secret
 
 
-def test_encoding_has_one_reading() -> None:
+def test_the_encoding_is_unambiguous() -> None:
     assert dec(enc("ab", b"", 7)) == [b"ab", b"", (7).to_bytes(8, "big")]
     for broken in (b"\x00", b"\x00\x00\x00\x02a", enc("a")[:-1], b"\xff\xff\xff\xff"):
         with pytest.raises(MessageError):
@@ -251,7 +251,7 @@ def play() -> dict[str, object]:
 
 
 def test_the_wire_format_has_not_changed() -> None:
-    """``python -m tests.fl.secagg.test_secagg_vectors`` writes the file anew, after a change of the protocol."""
+    """``python -m tests.fl.secagg.test_secagg_vectors`` regenerates the file after a change of the protocol."""
     assert json.loads(VECTORS.read_text()) == json.loads(json.dumps(play()))
 
 
@@ -278,7 +278,7 @@ def test_a_second_implementation_agrees_with_the_wire_vectors() -> None:
         assert header.self_hash == reference.sha("self", sid, name, secret[name])
         assert adverts[name].commitment == reference.sha("nonce", name, header.nonce)
 
-    # Masks come off each vector by the formula; what is left is the quantised update with its trailer.
+    # Remove each vector's masks by the formula, which leaves the quantised update with its trailer.
     survivors = sorted(recorded["vectors"])
     config = json.loads(recorded["config"])
     q_max = (2**31 - 1) // config["n_max"]

@@ -1,6 +1,6 @@
 """The page that walks through one round shows the real messages of a real round.
 
-``python -m tests.fl.secagg.test_secagg_walkthrough`` writes it anew.
+``python -m tests.fl.secagg.test_secagg_walkthrough`` regenerates it.
 """
 
 from __future__ import annotations
@@ -18,41 +18,41 @@ from tests.support.secagg.federation import AUTHORITY, Federation
 
 PAGE = Path(__file__).parents[3] / "docs" / "secagg" / "one-round.md"
 
-WORDS = {
+STAGE_TEXTS = {
     "advertise": (
-        "R0, advertise",
-        "The server proposes a configuration and shows the roster. Each site checks the authority's signature, that "
-        "the roster is no older than one it has seen, its own policy, and its ledger; then it makes two fresh X25519 "
-        "keys and signs them for this configuration.",
+        "R0: advertise keys",
+        "The server sends the proposed configuration and the roster. Each site verifies the roster's signature and "
+        "version, and checks its own policy and ledger. It then generates two fresh X25519 keys and signs them for "
+        "this configuration.",
     ),
     "share": (
-        "R1, share keys",
-        "The server passes all advertisements on. Each site checks every signature against the roster, counts the "
-        "sites and computes the thresholds itself. It cuts two secrets into shares (the seed of its own mask, and its "
-        "mask key), encrypts one of each for every other site, and commits to every share.",
+        "R1: share keys",
+        "The server forwards all advertisements. Each site verifies every signature against the roster, and computes "
+        "the thresholds from the number of sites. It splits two secrets (the seed of its self mask, and its mask key) "
+        "into Shamir shares, encrypts one share of each for every other site, and commits to every share.",
     ),
     "mask": (
-        "R2, masked input",
-        "Each site opens the shares dealt to it, checks that the model is the one announced, trains, rounds its "
-        "update to integers and adds its masks. In this round `paris` falls silent here: it dealt shares, so the "
-        "others added masks that only its vector could cancel.",
+        "R2: send masked inputs",
+        "Each site decrypts its shares, checks that the model is the announced one, trains, quantises its update and "
+        "adds its masks. In this round `paris` drops out here. It has dealt shares, so the other sites have added "
+        "masks that only its vector would cancel.",
     ),
     "agree": (
-        "R3, consistency",
-        "The server says whose vectors arrived. Each survivor checks that they are enough, that they had all dealt "
-        "shares and that it is one of them, and signs them, once.",
+        "R3: agree on the survivors",
+        "The server lists the sites whose vectors arrived. Each survivor checks that there are enough of them, that "
+        "all of them dealt shares, and that it is included. It signs this set, once.",
     ),
     "unmask": (
-        "R4, unmask",
-        "The server shows the signatures. A site that finds enough of them over *its own* view reveals one share for "
-        "each sharer: of the mask seed of those that survived, of the mask key of `paris`. Never both of one site. "
-        "It overwrites its keys, and the session is over.",
+        "R4: reveal shares for unmasking",
+        "The server forwards the signatures. If enough of them match *its own* view, a site reveals one share per "
+        "sharer: of the self mask's seed for each survivor, and of the mask key for `paris`. It never reveals both "
+        "for one site. It then overwrites its keys, which ends the session.",
     ),
 }
 
 
 def short(data: bytes) -> str:
-    """Bytes as text if they are a word, else their size and beginning."""
+    """Format bytes as text if they are short and printable, else as their size and prefix."""
     try:
         text = data.decode("ascii")
     except UnicodeDecodeError:
@@ -63,7 +63,7 @@ def short(data: bytes) -> str:
 
 
 def shown(payload: bytes) -> str:
-    """A message field by field, lists one level down."""
+    """Format a message with one field per line, and list items indented."""
     lines = []
     for field in dec(payload):
         lines.append(short(field))
@@ -80,18 +80,18 @@ def render() -> str:
     federation = Federation(4, parameters=6, seed=3, names=["berlin", "london", "paris", "rome"])
     parts = [HEAD]
     for stage in STAGES:
-        title, words = WORDS[stage]
+        title, text = STAGE_TEXTS[stage]
         silent = {"paris"} if stage in ("mask", "agree", "unmask") else set()
         federation.play(stage, silent)
         name = "berlin"
-        parts.append(f"## {title}\n\n{words}\n")
+        parts.append(f"## {title}\n\n{text}\n")
         parts.append(f"Server to {name}:\n\n```text\n{shown(federation.requests[stage][name])}\n```\n")
         parts.append(f"{name} to server:\n\n```text\n{shown(federation.replies[stage][name])}\n```\n")
         if stage == "mask":
             update = ", ".join(f"{value:+.3f}" for value in federation.updates[name])
             vector = " ".join(f"{value:08x}" for value in federation.vectors[name])
             parts.append(
-                f"Beside it travels the masked vector. The update is `{update}`; what the server gets, six parameters "
+                f"The masked vector is sent separately. The update is `{update}`. The masked vector, six parameters "
                 f"and three check values, is indistinguishable from noise:\n\n```text\n{vector}\n```\n"
             )
     result = federation.server.result()
@@ -100,29 +100,63 @@ def render() -> str:
     plain = ", ".join(f"{value:+.6f}" for value in expected)
     assert np.abs(result.mean_P - expected).max() < 1e-6
     parts.append(
-        "## The sum\n\nThe server rebuilds three mask seeds and one mask key, takes the masks off the sum, and checks "
-        f"that the trailer counts three sites. The mean that it decodes, and the one computed without masks:\n\n"
+        "## Unmasking the sum\n\nThe server reconstructs three seeds and one mask key, removes the masks, and checks "
+        f"that the trailer counts three sites. The decoded mean equals the one computed without masks:\n\n"
         f"```text\ndecoded  {mean}\nplain    {plain}\n```\n\n"
-        f"The side vector says, of all three together: {result.side.num_examples} examples, loss "
+        f"The side vector gives the totals of the three sites: {result.side.num_examples} examples, loss "
         f"{result.side.metrics['loss']:.4f}.\n"
     )
     findings = verify_receipt(
         result.receipt, read_roster(federation.roster, authority=AUTHORITY.public), federation.roster
     )
     quoted = "\n>\n".join(f"> {line}" for line in findings.in_words())
-    parts.append(f"## The receipt\n\n`fl secagg verify` says of it:\n\n{quoted}\n")
+    parts.append(f"## The round's receipt\n\n`fl secagg verify` prints:\n\n{quoted}\n")
     return "\n".join(parts)
 
 
-HEAD = """# One round, message by message
+HEAD = """# One secure aggregation round, message by message
 
-Four sites, a model of six parameters, one dropout. Every byte below is from a real round: a test plays it and compares
-it with this page. Messages are length-prefixed fields, shown one a line; lists are shown one level down. The letters
-are those of [the notation](../notation.md).
+This round has four sites, a model of six parameters and one dropout. The diagram shows two of the sites; london and
+rome behave like berlin. Sites never contact each other: the server relays all messages, and every reply is signed.
+
+```mermaid
+sequenceDiagram
+    participant B as berlin
+    participant S as Server
+    participant P as paris
+    Note over B,P: R0 advertise
+    S->>B: Proposal (configuration, signed roster)
+    S->>P: Proposal
+    B->>S: Advertisement (mask key, channel key, nonce commitment)
+    P->>S: Advertisement
+    Note over B,P: R1 share
+    S->>B: Keys (all advertisements)
+    S->>P: Keys
+    B->>S: Shares (header, encrypted shares, commitments)
+    P->>S: Shares
+    Note over B,P: R2 mask
+    S->>B: Masking (headers, berlin's shares, model digest) and the model
+    S-xP: Masking and the model
+    Note over P: drops out
+    B->>B: train, quantise, add self mask and pairwise masks
+    B->>S: MaskedInput (digest, masked metrics) and the masked vector
+    S->>S: add the masked vectors, store the sum
+    Note over B,S: R3 agree
+    S->>B: Survivors (berlin, london, rome)
+    B->>S: Agreement (signature on the survivors)
+    Note over B,S: R4 unmask
+    S->>B: Agreements (at least t signatures)
+    B->>S: Reveal (self mask shares of survivors, mask key share of paris)
+    B->>B: erase keys, keep a receipt
+    S->>S: reconstruct secrets, unmask the sum, sign a receipt
+```
+
+Every byte below comes from a real round, which a test runs and compares with this page. Messages consist of
+length-prefixed fields, shown one per line, with list items indented. See [the notation](../notation.md) for symbols.
 """
 
 
-def test_the_page_shows_what_really_travels() -> None:
+def test_the_page_shows_the_real_messages() -> None:
     assert PAGE.read_text() == render()
 
 

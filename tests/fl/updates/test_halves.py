@@ -1,4 +1,4 @@
-"""Updates of 16 bits: the numbers, what a site carries to the next round, and the file that travels."""
+"""16-bit updates: rounding, error feedback, and the uploaded file."""
 
 import os
 import time
@@ -41,7 +41,7 @@ def test_numbers_are_rounded_as_torch_rounds_them(kind):
 
 
 @KINDS
-def test_what_is_too_large_stays_finite_and_what_has_diverged_is_refused(kind, tmp_path):
+def test_large_values_saturate_and_non_finite_ones_are_refused(kind, tmp_path):
     assert list(widen(narrow(np.float32([3.4e38, -3.4e38]), kind), kind)) == [LARGEST[kind], -LARGEST[kind]]
     for bits in (0x7F800000, 0x7FFFFFFF, 0xFFFFFFFF):
         sent = rounder(tmp_path, 1, kind).halved({"w": np.uint32([0, bits]).view(np.float32)})
@@ -73,7 +73,7 @@ def test_fifty_updates_together_are_off_by_one_rounding(kind, tmp_path):
     assert sorted(path.stem for path in tmp_path.glob("*/*")) == ["49", "50"]
 
 
-def test_a_site_answers_the_same_again_and_carries_nothing_of_another_run_or_a_damaged_file(tmp_path):
+def test_a_repeated_request_gets_the_same_update_and_foreign_or_damaged_errors_are_ignored(tmp_path):
     def sent(number, **how):
         return rounder(tmp_path, number, **how).halved(UPDATE).bits_P.tobytes()
 
@@ -89,7 +89,7 @@ def test_a_site_answers_the_same_again_and_carries_nothing_of_another_run_or_a_d
 
 
 @KINDS
-def test_the_file_that_travels_is_safetensors_of_that_type_and_no_model(kind, tmp_path):
+def test_the_uploaded_file_is_safetensors_of_that_type_and_not_a_model(kind, tmp_path):
     path, request = tmp_path / "reply", Request(phase="train", round=1, attempt=1, seed=1)
     with files.at(files.Desk(tmp_path / "model", path)):
         digest, _ = files.leave(Reply(site="a", request=request, arrays=rounder(tmp_path, 1, kind).halved(UPDATE)))
@@ -101,9 +101,9 @@ def test_the_file_that_travels_is_safetensors_of_that_type_and_no_model(kind, tm
         ArrayFile(path)
 
 
-def test_a_file_of_two_types_is_no_update(tmp_path):
+def test_a_file_with_two_dtypes_is_refused(tmp_path):
     save_file({"a": torch.ones(2).half(), "b": torch.ones(2).bfloat16()}, tmp_path / "reply")
-    with pytest.raises(ValueError, match="no update"):
+    with pytest.raises(ValueError, match="not an update"):
         files.update_in(tmp_path / "reply", "")
 
 
@@ -116,7 +116,7 @@ def test_one_large_tensor_is_widened_in_blocks(tmp_path):
     assert peak_bytes < update.layout.size_bytes / 4
 
 
-def test_with_masks_the_key_names_the_profile():
+def test_with_secure_aggregation_the_error_names_the_profile():
     with pytest.raises(ConfigError) as raised:
         RunConfig.from_dict({"task": {"name": "digits"}, "round": {"encoding": "float16"}, "secagg": {}})
     assert "packed16" in raised.value.hint

@@ -21,7 +21,7 @@ def update_of(*numbers, num_examples=10):
 
 @dataclasses.dataclass(frozen=True)
 class Shift(Step):
-    """Adds at the site what it takes away at the server: what a step to come may look like."""
+    """An example of a custom step: adds at the site what it subtracts at the server."""
 
     by: float
 
@@ -39,7 +39,7 @@ def quantise(key):
     )
 
 
-def test_the_mean_of_two_sites_comes_out_behind_all_steps():
+def test_all_steps_together_yield_the_mean_of_two_sites():
     steps = ClipNorm(5.0), Shift(1.0), Weigh(20)
     updates = [update_of(3, 4, 0, num_examples=10), update_of(30, 0, 40, num_examples=40)]
     sent = [at_site((*steps, quantise(bytes([i]) * 32)), update) for i, update in enumerate(updates)]
@@ -54,21 +54,21 @@ def test_the_mean_of_two_sites_comes_out_behind_all_steps():
 @pytest.mark.parametrize(
     ("update", "message"),
     [
-        (update_of(1, np.nan, 0), "the update holds NaN or infinity"),
-        (update_of(1, 2), "the update has 2 parameters, the round's model 3"),
+        (update_of(1, np.nan, 0), "the update contains NaN or infinity"),
+        (update_of(1, 2), "the update has 2 parameters, but the model has 3"),
         (
             dataclasses.replace(update_of(1, 2, 3), weight=0.0),
             "the update's weight is 0, must be above 0 and at most 1",
         ),
     ],
 )
-def test_an_update_that_cannot_be_taken_is_refused_in_words(update, message):
+def test_an_invalid_update_is_refused_with_the_cause(update, message):
     with pytest.raises(UnfitUpdateError) as caught:
         quantise(bytes(32)).at_site(update)
     assert caught.value.message == message
 
 
-def test_a_worker_sends_in_clear_what_its_steps_make_of_an_update():
+def test_a_worker_applies_its_steps_to_an_unmasked_update():
     task, training = create("digits", {"network": "mlp"}), TrainingConfig(max_batches=2)
     worker = Worker(task, training, Site("site-1", partition_id=0, num_partitions=10))
     model = worker.answer(Request(phase="initialise", round=0, attempt=1, seed=1), None).arrays

@@ -1,4 +1,4 @@
-"""Every operation, in the clear and with noise, against every restriction of the owner's policy.
+"""Every operation, without and with noise, against every restriction of the owner's policy.
 
 The matrix is generated from the subclasses of ``Operation`` and the fields of the policy's tables, so a new operation
 or a new key fails here until its effect is stated.
@@ -35,17 +35,17 @@ TASK = Digits(network="linear")
 OPERATIONS = sorted(name for name, it in vars(operations).items() if isinstance(it, type) and Operation in it.__bases__)
 NO_STATISTICS = {"Initialise", "FetchBase", "Ping", "CheckData"}
 HAVE_A_PRIVATE_FORM = {"Train", "RunQuery", "Ping", "CheckData"}
-STATISTICS, QUERY, PAID = set(OPERATIONS) - NO_STATISTICS, {"RunQuery"}, {"Train", "RunQuery"}
+STATISTICS, QUERY, CHARGED = set(OPERATIONS) - NO_STATISTICS, {"RunQuery"}, {"Train", "RunQuery"}
 
 # A restriction that forbids everything it applies to: its value, and the operations it refuses without and with noise.
 RESTRICTIONS = {
-    "secagg.required": ("true", STATISTICS, PAID),
+    "secagg.required": ("true", STATISTICS, CHARGED),
     "secagg.min_cohort": ("50", {"Train"}, {"Train"}),
     "data.min_rows": ("100000", QUERY, QUERY),
     "data.secagg_only": ("true", QUERY, QUERY),
     "data.questions_per_day": ("0", QUERY, QUERY),
     "privacy.required": ("true", STATISTICS, set()),
-    "privacy.epsilon": ("0.001", set(), PAID),
+    "privacy.epsilon": ("0.001", set(), CHARGED),
 }
 # Keys that need a masked session, a particular query or particular terms, by the file that tests them.
 ELSEWHERE = {
@@ -99,7 +99,7 @@ def test_a_restriction_refuses_exactly_the_operations_that_it_covers(tmp_path, m
         restriction += "epsilon = 100\n"
     reply = answer(tmp_path, request_for(name, model, is_private=is_private), model, restriction)
     if is_private and name not in HAVE_A_PRIVATE_FORM:
-        assert "no private answer" in reply.failure.reason
+        assert "does not support differential privacy" in reply.failure.reason
     elif name in refuses[is_private]:
         assert reply.failure.code in ("refused", "budget_spent")
         assert not (tmp_path / "privacy.jsonl").exists()
@@ -110,7 +110,7 @@ def test_a_restriction_refuses_exactly_the_operations_that_it_covers(tmp_path, m
 
 
 @pytest.mark.parametrize("key", ["", "secagg.required", "data.secagg_only", "privacy.required"])
-def test_a_data_check_reports_counts_only_where_the_owner_allows_results_in_the_clear(tmp_path, key):
+def test_a_data_check_reports_counts_only_where_the_owner_allows_unmasked_results(tmp_path, key):
     restriction = "[{}]\n{} = true\n".format(*key.split(".")) + "epsilon = 1\n" * ("privacy" in key) if key else ""
     request = operations.CheckData(with_counts=True).request(round=0, attempt=1, seed=1)
     assert ("rows" in answer(tmp_path, request, None, restriction).report) == (not key)
@@ -167,7 +167,7 @@ def test_the_wire_format_is_that_of_earlier_releases(operation, phase, options):
     assert operation_of(request) == operation
 
 
-def test_a_private_answer_in_the_clear_is_paid_once(tmp_path, model):
+def test_an_unmasked_private_answer_is_charged_once(tmp_path, model):
     first, second = (answer(tmp_path, request_for("Train", model, is_private=True), model) for _ in range(2))
     assert np.array_equal(vector_of(first.arrays), vector_of(second.arrays))
     assert len((tmp_path / "privacy.jsonl").read_text().splitlines()) == 1

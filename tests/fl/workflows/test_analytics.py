@@ -1,4 +1,4 @@
-"""Questions about the data of all sites: what comes out equals the joined table, and nothing of one site is in it."""
+"""Federated analytics: results equal those of the joined table, and reveal nothing about a single site."""
 
 import dataclasses
 import json
@@ -99,16 +99,16 @@ def test_a_large_cohort_allows_for_few_dropouts_first_if_it_can_try_again(
     assert sites.seen[-1].request.attempt == needed
 
 
-def test_two_sites_are_too_few_for_a_masked_answer_and_are_not_asked_in_clear(tmp_path, hospitals):
+def test_two_sites_are_too_few_for_a_masked_query_and_there_is_no_unmasked_fallback(tmp_path, hospitals):
     _, directories = hospitals(50, 60)
     config, sites, credentials = measuring(tmp_path, tables("statistics"), directories, secure=True)
-    with pytest.raises(TooFewSitesError, match="2 sites can take part, secure aggregation needs 3"):
+    with pytest.raises(TooFewSitesError, match="2 sites can take part, but secure aggregation needs 3"):
         serve(tmp_path / "run", config, sites, credentials)
     assert all(reply.arrays is None for reply in sites.seen)
     assert load_state(tmp_path / "run").status == "failed"
 
 
-def test_a_site_says_what_its_table_lacks_in_words_of_the_run_file(tmp_path, hospitals):
+def test_a_site_reports_its_tables_problems_in_terms_of_the_run_file(tmp_path, hospitals):
     found, directories = hospitals(40, 40, 40)
     found[0].rename(columns={"crp": "c_reactive", "age": "years"}).to_csv(directories["site-1"] / "patients.csv")
     found[1].assign(age="thirty").fillna(1).to_csv(directories["site-2"] / "patients.csv")
@@ -117,12 +117,12 @@ def test_a_site_says_what_its_table_lacks_in_words_of_the_run_file(tmp_path, hos
     serve(tmp_path / "run", config, sites)
     said = answer(tmp_path / "run")
     assert said["without"]["site-1"] == "there is no column age, crp"
-    assert said["without"]["site-2"].partition(";")[0] == "column age holds something else than a number in row 1"
+    assert said["without"]["site-2"].partition(";")[0] == "column age holds a non-numeric value in row 1"
     assert said["ready"] == {"site-3": {"rows": 40, "people": found[2].patient.nunique(), "missing": {}}}
     assert "thirty" not in (tmp_path / "run" / "events.jsonl").read_text() + json.dumps(said)
 
 
-def test_a_site_of_an_older_release_is_left_out_and_named(tmp_path, hospitals):
+def test_a_site_of_an_older_release_is_excluded_and_named(tmp_path, hospitals):
     _, directories = hospitals(40, 40, 40)
     config, sites, _ = measuring(tmp_path, tables("statistics"), directories)
 
@@ -138,26 +138,26 @@ def test_a_site_of_an_older_release_is_left_out_and_named(tmp_path, hospitals):
     assert said["rows"] == 80
 
 
-def test_a_site_that_was_asked_for_by_name_and_is_away_is_named(tmp_path, hospitals):
+def test_a_requested_site_that_is_offline_is_named(tmp_path, hospitals):
     _, directories = hospitals(40, 50, 60)
     config, sites, _ = measuring(tmp_path, tables("statistics"), directories)
     said = ask(tmp_path / "run", config, sites, None, of="site-1 site-3 site-7")
     assert (said["rows"], said["without"]) == (100, {"site-7": "is not online"})
 
 
-def test_a_measured_run_is_not_asked_again(tmp_path, hospitals):
+def test_a_resumed_run_does_not_repeat_a_finished_query(tmp_path, hospitals):
     _, directories = hospitals(40, 40)
     config, sites, _ = measuring(tmp_path, tables("statistics"), directories)
     serve(tmp_path / "run", config, sites)
     lines = (tmp_path / "run" / "events.jsonl").read_text().splitlines(keepends=True)
-    (tmp_path / "run" / "events.jsonl").write_text("".join(lines[:-1]))  # killed before its last word
+    (tmp_path / "run" / "events.jsonl").write_text("".join(lines[:-1]))  # killed before its last event
     sites.seen.clear()
     assert serve(tmp_path / "run", config, sites).status == "completed"
     assert not sites.seen
     assert sum(isinstance(record.event, events.Measured) for record in read(tmp_path / "run")) == 1
 
 
-def test_a_cohort_is_drawn_and_fewer_than_the_quorum_tell_nothing(tmp_path, hospitals):
+def test_a_cohort_is_sampled_and_there_is_no_result_below_the_quorum(tmp_path, hospitals):
     _, directories = hospitals(40, 40, 40, 40)
     asks = tables("statistics") | {"measure": {"question": "statistics", "cohort": 0.5, "quorum": 1.0}}
     config, sites, _ = measuring(tmp_path, asks, directories)
@@ -201,33 +201,33 @@ def allow(sites, name: str, text: str) -> None:
 
 
 def ask(directory: Path, config, sites, credentials, *, of: str = "") -> dict:
-    """A run of its own with the same question, to some sites or to all."""
+    """A separate run with the same query, on some or all sites."""
     chosen = dataclasses.replace(config.round, sites=tuple(of.split()), attempts=1)
     serve(directory, dataclasses.replace(config, round=chosen), sites, credentials)
     return answer(directory)
 
 
-def test_a_site_with_too_few_rows_says_so_and_not_how_many(tmp_path, hospitals):
+def test_a_site_with_too_few_rows_refuses_without_revealing_the_number(tmp_path, hospitals):
     _, directories = hospitals(400, 17, 300, 60)
     config, sites, credentials = measuring(tmp_path, tables("statistics"), directories, secure=True)
     allow(sites, "site-2", "min_rows = 20")
     said = ask(tmp_path / "run", config, sites, credentials)
-    assert said["without"] == {"site-2": "fewer rows than the data.min_rows = 20 of the site's policy"}
+    assert said["without"] == {"site-2": "the site has fewer rows than its policy requires (data.min_rows = 20)"}
     assert said["rows"] == 760
 
 
-def test_an_owner_can_have_questions_answered_masked_only(tmp_path, hospitals):
+def test_an_owner_can_require_secure_aggregation_for_queries(tmp_path, hospitals):
     _, directories = hospitals(40, 50, 60)
     config, sites, credentials = measuring(tmp_path, tables("statistics"), directories, secure=True)
     allow(sites, "site-3", "secagg_only = true")
     assert ask(tmp_path / "masked", config, sites, credentials)["rows"] == 150
     in_clear = ask(tmp_path / "clear", dataclasses.replace(config, secagg=None), sites, None)
     assert in_clear["rows"] == 90
-    assert in_clear["without"]["site-3"].startswith("data.secagg_only in the site's policy")
+    assert in_clear["without"]["site-3"].startswith("the site's policy sets data.secagg_only")
 
 
 @pytest.mark.variant
-def test_the_same_question_is_free_and_another_one_counts(tmp_path, hospitals):
+def test_a_repeated_query_is_free_and_a_different_one_counts(tmp_path, hospitals):
     _, directories = hospitals(40, 50, 60)
     config, sites, credentials = measuring(tmp_path, tables("statistics"), directories, secure=True)
     for name in directories:
@@ -235,7 +235,7 @@ def test_the_same_question_is_free_and_another_one_counts(tmp_path, hospitals):
     for run in ("one", "again"):
         assert ask(tmp_path / run, config, sites, credentials)["rows"] == 150
     table(41, 1).to_csv(directories["site-1"] / "patients.csv", index=False)  # other data: another answer
-    with pytest.raises(TooFewSitesError, match="questions_per_day = 1 in the site's policy: today's are answered"):
+    with pytest.raises(TooFewSitesError, match=r"daily query limit is reached \(data.questions_per_day = 1\)"):
         ask(tmp_path / "changed", config, sites, credentials)
 
 
@@ -248,7 +248,7 @@ def test_sites_refuse_a_sum_that_differs_by_one_of_them_from_an_earlier_run(tmp_
         with pytest.raises(TooFewSitesError):
             ask(tmp_path / one_off.replace(" ", ""), config, sites, credentials, of=one_off)
     lines = (tmp_path / "site-1site-2site-3" / "events.jsonl").read_text()
-    assert "was answered before with one site more or less" in lines
+    assert "was already queried with one site more or less" in lines
     assert ask(tmp_path / "again", config, sites, credentials, of="site-1 site-2 site-3 site-4")["rows"] == 220
 
 
@@ -282,7 +282,7 @@ def test_the_last_round_of_a_secure_run_is_evaluated_at_the_sites(tmp_path, hosp
 
 
 @pytest.mark.variant
-def test_any_model_is_evaluated_masked_as_it_is_in_clear(tmp_path, hospitals):
+def test_masked_and_unmasked_evaluation_agree(tmp_path, hospitals):
     _, directories = hospitals(200, 90, 150)
     config, sites, _, state = trained(tmp_path, directories, secure=False)
     files = [str(model_path(tmp_path / "trained", number)) for number in (1, 2)]
@@ -339,7 +339,7 @@ def test_two_models_are_compared_at_the_same_sites_when_one_is_lost_in_between(t
 
 @pytest.fixture
 def voters(tmp_path, hospitals):
-    """Owners who want what the model has, a little more, nothing, and a metric that it lacks."""
+    """Owners whose thresholds are just met, just missed, absent, and on a metric that the model lacks."""
     _, directories = hospitals(100, 90, 80, 70)
     there = trained(tmp_path, directories, secure=False)[3].rounds[2].evaluation.landed
     asks = TRAINED | {"measure": {"question": "vote", "models": [str(model_path(tmp_path / "trained", 2))]}}
@@ -351,7 +351,7 @@ def voters(tmp_path, hospitals):
 
 
 @pytest.mark.variant
-def test_a_vote_in_clear_says_yes_or_no_and_nothing_else(tmp_path, voters):
+def test_an_unmasked_vote_reveals_only_yes_or_no(tmp_path, voters):
     config, sites, _ = voters
     said = ask(tmp_path / "run", dataclasses.replace(config, secagg=None), sites, None)
     assert said["votes"] == {"site-1": True, "site-2": False, "site-3": True, "site-4": False}
@@ -360,7 +360,7 @@ def test_a_vote_in_clear_says_yes_or_no_and_nothing_else(tmp_path, voters):
 
 
 @pytest.mark.variant
-def test_a_masked_vote_tells_the_number_of_yeses_and_leaves_a_receipt(tmp_path, voters):
+def test_a_masked_vote_reveals_the_count_and_leaves_a_receipt(tmp_path, voters):
     config, sites, credentials = voters
     said = ask(tmp_path / "run", config, sites, credentials)
     assert (said["yes"], said["votes"]) == (2, {})
@@ -384,4 +384,4 @@ def test_a_site_has_one_vote(tmp_path, voters):
 
     sites.replies = with_three_votes
     said = ask(tmp_path / "run", dataclasses.replace(config, secagg=None), sites, None)
-    assert (said["yes"], said["without"]) == (1, {"site-3": "answered what cannot be true"})
+    assert (said["yes"], said["without"]) == (1, {"site-3": "sent an impossible answer"})

@@ -45,7 +45,7 @@ def whole(path):
 
 @pytest.mark.variant
 @pytest.mark.parametrize("strategy", ["fedavg", "fedadam", "flwr.serverapp.strategy:FedAvg"])
-def test_less_travels_and_the_model_is_the_same(tmp_path, strategy):
+def test_less_is_uploaded_and_the_model_is_the_same(tmp_path, strategy):
     lean, part = trained(tmp_path / "lean", strategy=strategy)
     full, everything = trained(tmp_path / "full", strategy=strategy, send_frozen=True)
     assert 4 * (full.initialised.parameters - lean.initialised.parameters) == lean.initialised.base_bytes > 0
@@ -56,7 +56,7 @@ def test_less_travels_and_the_model_is_the_same(tmp_path, strategy):
 
 @pytest.mark.variant
 @pytest.mark.parametrize(("damaged", "secure"), [("a", False), ("e", False), ("b", True)])
-def test_the_site_with_a_changed_weight_is_left_out_even_if_it_was_asked_first(tmp_path, damaged, secure):
+def test_the_site_with_a_changed_weight_is_excluded_even_if_it_was_asked_first(tmp_path, damaged, secure):
     state, _ = trained(tmp_path, damaged=damaged, secure=secure)
     assert set(state.round(2).closed.survivors) == set("abcde") - {damaged}
     failure = state.round(1).failed[damaged]
@@ -73,7 +73,7 @@ def test_the_masked_sum_is_the_plain_mean(tmp_path):
 
 @pytest.mark.variant
 @pytest.mark.parametrize("send_frozen", [False, True])
-def test_a_run_with_another_seed_goes_on_from_a_model_with_that_model_s_frozen_part(tmp_path, send_frozen):
+def test_a_warm_start_with_another_seed_keeps_the_models_frozen_part(tmp_path, send_frozen):
     _, first = trained(tmp_path / "first", send_frozen=send_frozen)
     _, second = trained(tmp_path / "second", initial_model=str(first), seed=5, send_frozen=send_frozen)
     assert ArrayFile(first).layout == ArrayFile(second).layout
@@ -121,7 +121,7 @@ class Chosen(Head):
 
 
 @pytest.mark.parametrize("options", [{"send_frozen": False}, {"task": Chosen}])
-def test_the_file_stays_partial_where_the_run_or_the_task_says_so(tmp_path, options):
+def test_the_file_stays_partial_if_the_run_or_the_task_requires_it(tmp_path, options):
     state, final = trained(tmp_path, **options)
     assert base_of(load_file(final)).digest == state.initialised.base
     assert not state.warnings

@@ -1,4 +1,4 @@
-"""Promise 2: kill the server at any instant; the resumed run ends with the same model, to the bit.
+"""Fault tolerance: after a server crash at any point, the resumed run ends with a bit-identical model.
 
 The server is a forked child that runs the engine on simulated sites. It kills itself with SIGKILL at the n-th durable
 step (each write is torn in half first), or is killed by its parent after a random time. Then it is started again.
@@ -28,12 +28,12 @@ CONFIG = run_config(rounds=2, strategy={"name": "fedadam"}, evaluation={"sites_e
 
 
 def serve(directory: Path, config: RunConfig, sites: dict[str, SimulatedSite], pause_s: float = 0.0) -> None:
-    """What a server process does: begin the run or take it up again."""
+    """The server process: start the run, or resume it."""
     simulator = SiteSimulator(sites)
     for site in simulator.sites.values():
         site.fail = lambda request: time.sleep(pause_s)  # returns None: no failure, only time in which to be killed
     if not (directory / EVENTS).exists():
-        for path in sorted(directory.rglob("*"), reverse=True):  # nothing was begun yet: the submitter begins again
+        for path in sorted(directory.rglob("*"), reverse=True):  # the run was not created yet, so it is submitted again
             path.rmdir() if path.is_dir() else path.unlink()
         Journal.create(directory, config.to_dict(), clock=simulator.time.clock).close()
     with Journal(directory, clock=simulator.time.clock) as journal:
@@ -56,7 +56,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> bytes:
 
 
 def killed_and_resumed(directory: Path, step: int, undisturbed: bytes) -> bool:
-    """A run that is killed before a step and taken up again; false if it ends before that step."""
+    """Kill a run before a step and resume it; false if the run ends before that step."""
     directory.mkdir()
 
     def killed() -> None:
@@ -100,11 +100,13 @@ def test_killed_again_and_again_at_random_instants_it_still_ends_with_the_same_m
 ) -> None:
     directory = tmp_path / "run"
     directory.mkdir()
-    rng = random.Random(seed)  # the seed stands in the test's name
+    rng = random.Random(seed)  # the seed is in the test's id
     kills = 0
     for life in range(200):
         child = in_child(lambda: serve(directory, CONFIG, federation(3), pause_s=0.02))
-        child.join(rng.uniform(0.02, 0.15) * 1.1**life)  # on a slow machine a life gets longer until it gets somewhere
+        child.join(
+            rng.uniform(0.02, 0.15) * 1.1**life
+        )  # on a slow machine, each process runs longer until one makes progress
         if child.is_alive():
             os.kill(child.pid or 0, signal.SIGKILL)
             kills += 1

@@ -1,4 +1,4 @@
-"""A run that is for some sites asks nobody else, in no phase."""
+"""A run with ``round.sites`` sends no request to any other site, in any phase."""
 
 from __future__ import annotations
 
@@ -25,5 +25,5 @@ def test_only_the_sites_that_the_run_file_names_are_asked(tmp_path: Path) -> Non
 
 
 def test_a_name_that_no_site_can_have_is_refused() -> None:
-    with pytest.raises(ConfigError, match="cannot be a site's id"):
+    with pytest.raises(ConfigError, match="is not valid as a site ID"):
         RunConfig.from_dict({"task": {"name": "digits"}, "round": {"sites": ["../x"]}})

@@ -39,7 +39,7 @@ def config(rounds=3, *, mode="distributed", epsilon=4.0, **tables):
 
 
 class Sites:
-    """The engine's port to sites in this process, which keep their homes."""
+    """A transport to in-process sites with persistent state directories."""
 
     def __init__(self, directory, number=4):
         names = [f"site-{place}" for place in range(number)]
@@ -78,7 +78,7 @@ def run(directory, sites, what):
 
 @pytest.mark.variant
 @pytest.mark.parametrize("mode", ["distributed", "local"])
-def test_a_site_pays_for_each_answer_and_the_journal_says_what_was_told(tmp_path, mode):
+def test_a_site_charges_each_answer_and_the_journal_records_the_spent_epsilon(tmp_path, mode):
     sites = Sites(tmp_path)
     state = run(tmp_path / "run", sites, config(2, mode=mode))
     assert state.status == "completed"
@@ -86,9 +86,9 @@ def test_a_site_pays_for_each_answer_and_the_journal_says_what_was_told(tmp_path
     assert 0 < spent[0] < spent[1] < 4
     assert state.rounds[1].evaluated["sites"].metrics.keys() == {"loss", "accuracy"}
     for site in sites.workers:
-        (paid,) = sites.ledger(site).read().runs.values()
-        assert paid.answers == 2
-        assert terms_of(config(2, mode=mode)).epsilon_after(paid.answers) == pytest.approx(spent[1], abs=1e-6)
+        (spending,) = sites.ledger(site).read().runs.values()
+        assert spending.answers == 2
+        assert terms_of(config(2, mode=mode)).epsilon_after(spending.answers) == pytest.approx(spent[1], abs=1e-6)
 
 
 def asked(mode="local", number=1, attempt=1, **changes):
@@ -97,7 +97,7 @@ def asked(mode="local", number=1, attempt=1, **changes):
     return Request(phase="train", round=number, attempt=attempt, seed=number, options=options, cohort=4)
 
 
-def test_the_same_question_in_clear_gets_the_same_bytes_and_is_paid_once(tmp_path):
+def test_a_repeated_unmasked_request_gets_the_same_bytes_and_is_charged_once(tmp_path):
     sites = Sites(tmp_path)
     worker, model = sites.workers["site-1"], initial_arrays(Digits(network="linear"), 1)
 
@@ -112,16 +112,16 @@ def test_the_same_question_in_clear_gets_the_same_bytes_and_is_paid_once(tmp_pat
     assert sites.ledger("site-1").read().runs["run"].answers == 2
 
 
-def test_a_site_gives_no_share_of_noise_in_clear_and_keeps_to_its_first_terms(tmp_path):
+def test_a_site_refuses_unmasked_distributed_noise_and_changed_terms(tmp_path):
     worker, model = Sites(tmp_path).workers["site-1"], initial_arrays(Digits(network="linear"), 1)
-    assert "hides nobody without secure aggregation" in worker.answer(asked("distributed"), model).failure.reason
+    assert "distributed noise requires secure aggregation" in worker.answer(asked("distributed"), model).failure.reason
     assert worker.answer(asked(), model).failure is None
     other = worker.answer(asked(number=2, epsilon=50.0), model)
-    assert "began with other terms" in other.failure.reason
+    assert "settings of run run have changed" in other.failure.reason
     assert other.arrays is None
 
 
-def test_what_fails_at_a_record_is_not_told(tmp_path):
+def test_an_error_caused_by_a_record_is_redacted(tmp_path):
     class Broken(Digits):
         def train_data(self, site):
             raise TaskError("row 17 is empty", public="row 17 is empty, too")
@@ -143,17 +143,17 @@ def test_a_spent_budget_ends_the_run_with_its_last_model(tmp_path, mode):
     def other_run(site, request):
         if request.round == 3 and not len(sites.ledger(site).read().runs) > 1:
             other = Payment(run="other", round=1, rho=0.4, answers=1, terms="", question="")
-            sites.ledger(site).pay(other)  # it was allowed while this one was under way
+            sites.ledger(site).pay(other)  # another run was accepted during this one
 
     sites.before_each = other_run
     err, state = run(tmp_path / "run", sites, config(5, mode=mode))
     assert err.exit_status == 5
     assert err.message == "the privacy budget is spent after 2 of 5 rounds; the model of round 2 stands"
-    assert "are spent; another answer would make it" in err.hint
+    assert "is spent; another answer would raise that to" in err.hint
     assert (state.status, state.committed_rounds) == ("completed", 2)
 
 
-def test_an_owner_who_wants_noise_refuses_what_comes_without(tmp_path):
+def test_an_owner_who_requires_privacy_refuses_requests_without_it(tmp_path):
     worker, model = Sites(tmp_path).workers["site-1"], initial_arrays(Digits(network="linear"), 1)
     (worker.secure.directory / "policy.toml").write_text("[privacy]\nrequired = true\nepsilon_per_run = 4.1")
     for phase in ("train", "evaluate"):
@@ -179,7 +179,7 @@ def test_an_owner_who_wants_noise_refuses_what_comes_without(tmp_path):
         ({"evaluation": {"metrics": ["f1"]}}, "evaluation.metrics"),
     ],
 )
-def test_what_does_not_go_with_privacy_is_refused_by_name(tables, words):
+def test_settings_that_conflict_with_privacy_are_refused_by_name(tables, words):
     tables = {"task": DIGITS, "secagg": {}, "privacy": {"epsilon": 4}, **tables}
     with pytest.raises(ConfigError, match=words):
         RunConfig.from_dict({name: table for name, table in tables.items() if table is not None})

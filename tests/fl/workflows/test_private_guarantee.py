@@ -1,4 +1,4 @@
-"""What the guarantee rests on: whom a sum bounds, what leaves a site, what is paid, and questions with noise."""
+"""The basis of the privacy guarantee: sensitivity, what leaves a site, budget accounting, and private queries."""
 
 import dataclasses
 import json
@@ -110,7 +110,7 @@ def test_blanking_a_patient_or_any_of_their_records_moves_the_integers_within_th
     assert np.linalg.norm((one - other).view(np.int32)) <= grid.sensitivity
 
 
-def test_a_patient_whose_records_count_each_for_itself_moves_the_sum_further():
+def test_a_patient_under_record_level_clipping_moves_the_sum_further():
     inputs, targets = torch.ones(7, 1, 8, 8), torch.full((7,), 3)
     assert np.linalg.norm(summed(LINEAR, inputs, targets, np.zeros(7, int))) == pytest.approx(1, abs=0.002)
     assert np.linalg.norm(summed(LINEAR, inputs, targets)) > 6.9
@@ -120,7 +120,7 @@ def test_a_patient_whose_records_count_each_for_itself_moves_the_sum_further():
 @pytest.mark.parametrize(
     "task", [Digits(), Digits(network="mlp"), Images(classes=tuple("0123456789"), size=8, channels=1, width=8)]
 )
-def test_one_backward_pass_gives_what_each_record_alone_does(task, monkeypatch):
+def test_one_backward_pass_gives_the_per_example_gradients(task, monkeypatch):
     inputs, targets = Digits().train_data(SITE).tensors
     inputs[3] = math.nan
     assert per_example_layers.knows(task.model())
@@ -148,7 +148,7 @@ def test_a_layer_with_a_hook_that_could_mix_records_gets_them_one_by_one():
     assert not per_example_layers.knows(model)
 
 
-def test_gradients_that_are_the_same_memory_are_cut_once():
+def test_gradients_that_share_memory_are_clipped_once():
     both = torch.full((1, 4), 0.01)
     assert torch.cat(per_example.cut_and_add([both, both], 0.001)).norm() <= 1
 
@@ -162,7 +162,7 @@ def test_a_whole_site_moves_the_sum_by_no_more_than_1_and_one_that_diverges_by_n
 
 
 @pytest.mark.parametrize("group", [None, "folder"])
-def test_a_blank_picture_leaves_all_others_as_they_are(tmp_path, group):
+def test_a_blank_image_does_not_affect_the_others(tmp_path, group):
     from PIL import Image
 
     for number in range(20):
@@ -184,21 +184,21 @@ def test_a_blank_picture_leaves_all_others_as_they_are(tmp_path, group):
     assert (before != seen()).flatten(1).any(1).sum() == 1
 
 
-def test_patients_must_be_told_apart_and_be_on_one_side():
+def test_patients_must_be_identified_and_on_one_side_of_the_split():
     class Careless(Digits):
         def patients(self, site, part):
             return np.zeros(len(self.train_data(site) if part == "training" else self.evaluation_data(site)))
 
     for task, protects, words in [
-        (LINEAR, "patient", "does not say whose each example is"),
+        (LINEAR, "patient", "does not identify the patient of each example"),
         (Careless(), "patient", "would count twice"),
-        (Careless(), "record", "hangs on every record"),
+        (Careless(), "record", "depends on every record"),
     ]:
         with pytest.raises(TaskError, match=words):
             per_example.Records.of(task, SITE, "evaluation", protects)
 
 
-def test_which_records_a_site_evaluates_on_is_its_secret_and_stays(tmp_path):
+def test_a_sites_evaluation_set_is_secret_and_stable(tmp_path):
     def kept(home):
         (tmp_path / home).mkdir(exist_ok=True)
         return LINEAR.evaluation_data(PrivateSite.of(LINEAR, CPU, SITE, asked(), tmp_path / home).site).tensors[0]
@@ -233,7 +233,7 @@ class BodyTravels(FrozenBody):
 @pytest.mark.parametrize(
     ("mode", "kind"), [("distributed", BodyStays), ("distributed", BodyTravels), ("local", FrozenBody)]
 )
-def test_what_is_not_trained_is_the_same_to_the_bit_after_a_private_run(tmp_path, mode, kind, protects):
+def test_untrained_tensors_are_bit_identical_after_a_private_run(tmp_path, mode, kind, protects):
     what = config(1, mode=mode, privacy={"epsilon": 4, "mode": mode, "protects": protects})
     run(tmp_path / "run", with_task(Sites(tmp_path), kind(network="mlp")), what)
     with ArrayFile(model_path(tmp_path / "run", 0)) as one, ArrayFile(model_path(tmp_path / "run", 1)) as other:
@@ -243,7 +243,7 @@ def test_what_is_not_trained_is_the_same_to_the_bit_after_a_private_run(tmp_path
 
 
 @pytest.mark.variant
-def test_a_run_hides_patients_counts_them_and_its_receipt_says_so(tmp_path):
+def test_a_patient_level_run_counts_patients_and_records_that_in_its_receipt(tmp_path):
     table = {**TABLE, "group": "who"}
     sites = hospitals(tmp_path, table)
     state = run(tmp_path / "run", sites, config(1, task=table, privacy={"epsilon": 4, "protects": "patient"}))
@@ -252,11 +252,11 @@ def test_a_run_hides_patients_counts_them_and_its_receipt_says_so(tmp_path):
     roster, receipt = sites.credentials.roster, next((tmp_path / "run").rglob("receipt.json")).read_bytes()
     said = " ".join(verify_receipt(receipt, parse_roster(roster), roster).in_words())
     assert "Proved: these sites agreed to noise for ε ≤ 4 at δ = 1e-5 for each patient" in said
-    (paid,) = (it.event for it in read(tmp_path / "run") if isinstance(it.event, events.PrivacyPaid))
-    assert paid.rho == sites.ledger("site-1").read().rho
+    (spending,) = (it.event for it in read(tmp_path / "run") if isinstance(it.event, events.PrivacyPaid))
+    assert spending.rho == sites.ledger("site-1").read().rho
 
 
-def test_an_owner_says_whom_runs_must_hide_and_who_is_one_patient(tmp_path):
+def test_an_owner_sets_the_privacy_unit_and_the_patient_column(tmp_path):
     worker = hospitals(tmp_path, {**TABLE, "group": "who"}).workers["site-1"]
     model = initial_arrays(worker.task, 1)
     allow(worker, 'protects = "patient"\ngroup = "patient_id"')
@@ -266,7 +266,7 @@ def test_an_owner_says_whom_runs_must_hide_and_who_is_one_patient(tmp_path):
     assert worker.answer(asked(protects="patient"), model).failure is None
 
 
-def test_records_that_take_turns_are_each_in_one_and_paid_for_by_turn(tmp_path):
+def test_each_record_is_in_one_partition_and_is_charged_per_partition(tmp_path):
     terms = terms_of(config(6, privacy={"epsilon": 4, "rounds_each": 2, "spare_rounds": 0}))
     assert (terms.turns, terms.answers) == (3, 2)
     parts = [records_in(LINEAR, SITE, terms, number)[0].dataset.tensors[0].tolist() for number in (1, 2, 3)]
@@ -278,28 +278,29 @@ def test_records_that_take_turns_are_each_in_one_and_paid_for_by_turn(tmp_path):
         return worker.answer(asked(number=number, turns=3, answers=2), model).failure
 
     assert not any(map(failure, (1, 4, 2, 3)))
-    assert failure(7).code == "budget_spent"  # a third time the first part
+    assert failure(7).code == "budget_spent"  # the first partition for the third time
     assert "have changed" in failure(5, site=SITE).reason
     assert sites.ledger("site-1").read().rho == pytest.approx(terms.cost.rho)
 
 
-# ---- paying ----
+# ---- budget accounting ----
 
 
-def test_a_run_that_does_not_fit_is_refused_with_the_owners_numbers(tmp_path):
+def test_a_run_that_exceeds_the_budget_is_refused_with_the_owners_numbers(tmp_path):
     sites = Sites(tmp_path)
     for name, worker in sites.workers.items():
         allow(worker, "epsilon = 5")
         sites.ledger(name).pay(Payment(run="before", round=1, rho=0.3731, answers=1, terms="", question=""))
-    words = "refused by the policy of site site-0: privacy.epsilon = 5 and 4.00 are spent; this run would make it 5.96"
+    words = "refused by the policy of site site-0: privacy.epsilon = 5, of which 4.00 is spent; "
+    words += "this run would raise that to 5.96"
     with pytest.raises(TooFewSitesError, match=words):
         run(tmp_path / "run", sites, config())
 
 
-def test_a_run_that_hides_sites_costs_a_record_four_times_as_much(tmp_path):
+def test_a_site_level_run_costs_a_record_four_times_as_much(tmp_path):
     worker, model = Sites(tmp_path).workers["site-1"], initial_arrays(LINEAR, 1)
     allow(worker, "epsilon = 5")
-    assert "would make it 8.98" in worker.answer(asked(protects="site", limits={}), model).failure.reason
+    assert "would raise that to 8.98" in worker.answer(asked(protects="site", limits={}), model).failure.reason
     allow(worker, 'epsilon = 5\nprotects = "site"')
     assert worker.answer(asked(protects="site", limits={}), model).failure is None
 
@@ -312,7 +313,7 @@ def kill(*arguments):
     raise Killed
 
 
-def test_a_second_noise_that_was_kept_and_not_paid_does_not_pass_for_the_first(tmp_path, monkeypatch):
+def test_a_stored_but_uncharged_answer_is_not_resent_for_free(tmp_path, monkeypatch):
     ledger, due = (
         Ledger(tmp_path / "privacy.jsonl"),
         Payment(run="r", round=1, rho=0.1, answers=5, terms="", question="q"),
@@ -326,7 +327,7 @@ def test_a_second_noise_that_was_kept_and_not_paid_does_not_pass_for_the_first(t
 
 
 class Watched(Sites):
-    """Notes every different vector that leaves, and calls ``step`` before the server has a reply."""
+    """Records every distinct vector that is sent, and calls ``step`` before the server receives a reply."""
 
     def replies(self, timeout_s):
         for reply in super().replies(timeout_s):
@@ -339,7 +340,7 @@ class Watched(Sites):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["distributed", "local"])
-def test_a_server_that_is_killed_at_any_step_gets_no_answer_that_was_not_paid(tmp_path, mode):
+def test_a_server_that_is_killed_at_any_step_gets_no_uncharged_answer(tmp_path, mode):
     what, most = config(2, mode=mode), 0
     for at in range(1, 1000):
         (home := tmp_path / str(at)).mkdir()
@@ -358,20 +359,20 @@ def test_a_server_that_is_killed_at_any_step_gets_no_answer_that_was_not_paid(tm
                     state = None
         assert state.committed_rounds == 2
         for name in sites.workers:
-            (paid,) = sites.ledger(name).read().runs.values()
-            assert paid.answers == sum(site == name for site, _ in sites.left)
-            assert terms_of(what).epsilon_after(paid.answers) <= state.rounds[2].committed.metrics["epsilon"] + 1e-6
-            most = max(most, paid.answers)
+            (spending,) = sites.ledger(name).read().runs.values()
+            assert spending.answers == sum(site == name for site, _ in sites.left)
+            assert terms_of(what).epsilon_after(spending.answers) <= state.rounds[2].committed.metrics["epsilon"] + 1e-6
+            most = max(most, spending.answers)
         if life == 1:
             break
     assert at > 20
-    assert most == (2 if mode == "local" else 3)  # in clear the same bytes, under masks fresh noise
+    assert most == (2 if mode == "local" else 3)  # unmasked: the same bytes; masked: fresh noise
 
 
-# ---- what leaves ----
+# ---- what leaves a site ----
 
 
-def test_terms_in_a_request_open_no_way_to_an_exact_answer(tmp_path):
+def test_a_request_with_terms_never_gets_an_exact_answer(tmp_path):
     worker = hospitals(tmp_path).workers["site-1"]
     allow(worker, "required = true")
     model, terms, columns = (
@@ -424,7 +425,7 @@ def test_a_marker_and_a_value_that_is_not_finite_change_no_length_code_or_text(t
     assert told(tmp_path / "huge", f"{MARKER},1e30,1") == usual
 
 
-def test_of_a_table_that_cannot_be_read_neither_row_nor_column_nor_reason_leaves(tmp_path):
+def test_an_unreadable_table_reveals_neither_row_nor_column_nor_reason(tmp_path):
     worker, said = hospitals(tmp_path).workers["site-1"], set()
     allow(worker, "required = true")
     ready = Request(phase="measure", round=0, attempt=1, seed=1, options={NUMBERS: True})
@@ -445,7 +446,7 @@ def test_a_centre_refuses_to_add_the_noise_itself(tmp_path):
         journals.checked(config(mode="central"), tmp_path)
 
 
-# ---- questions ----
+# ---- queries ----
 
 
 def measured(directory, sites, what):
@@ -458,7 +459,7 @@ def measured(directory, sites, what):
     ("mode", "protects", "changes"),
     [("distributed", "record", {}), ("local", "record", {"scale": {}}), ("distributed", "patient", {"group": "who"})],
 )
-def test_columns_are_described_with_noise_and_paid_from_the_ledger(tmp_path, monkeypatch, mode, protects, changes):
+def test_columns_are_described_with_noise_and_charged_to_the_ledger(tmp_path, monkeypatch, mode, protects, changes):
     random = np.random.default_rng(1)
     monkeypatch.setattr(PrivateSite, "_random", lambda *_: random.bytes(32))
     table = {**TABLE, **changes}
@@ -482,7 +483,7 @@ def test_columns_are_described_with_noise_and_paid_from_the_ledger(tmp_path, mon
 
 @pytest.mark.parametrize("protects", ["record", "patient"])
 @pytest.mark.parametrize("line", ["p0,50.0,1", "p0,,0", "p0,1e30,1", "p0,-3.3,7"])
-def test_whatever_is_in_a_row_it_adds_no_more_than_1_to_a_description(tmp_path, protects, line):
+def test_any_row_changes_the_statistics_by_at_most_1(tmp_path, protects, line):
     rows = 1 if protects == "record" else 3
     worker = hospitals(tmp_path, {**TABLE, "group": "who"}, rows).workers["site-1"]
     for row in range(rows):
@@ -495,7 +496,7 @@ def test_whatever_is_in_a_row_it_adds_no_more_than_1_to_a_description(tmp_path, 
 
 @pytest.mark.variant
 @pytest.mark.parametrize("mode", ["distributed", "local"])
-def test_models_are_evaluated_within_the_noise_that_is_said(tmp_path, mode):
+def test_evaluation_errors_are_within_the_reported_noise(tmp_path, mode):
     """Six standard deviations: a false alarm in 1e8 runs."""
     sites = hospitals(tmp_path)
     run(tmp_path / "trained", sites, config(1, mode=mode, task=TABLE))

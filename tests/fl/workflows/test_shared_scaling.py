@@ -1,4 +1,4 @@
-"""One scale for all: measured once, kept with the model, and the same at sites, at the centre and in simulations."""
+"""Global standardisation: computed once, stored with the model, and identical at sites, centre and in simulations."""
 
 import itertools
 import json
@@ -69,7 +69,7 @@ def test_a_row_is_the_same_input_at_every_site_also_where_values_are_missing(tmp
 
 
 @pytest.mark.parametrize("mode", ["sequential", pytest.param("vectorised", marks=pytest.mark.variant)])
-def test_simulated_sites_and_the_centre_do_as_if_the_run_file_had_the_scale(tmp_path, hospitals, mode):
+def test_simulated_sites_and_the_centre_behave_as_if_the_run_file_had_the_scale(tmp_path, hospitals, mode):
     task = FILLED | {"centre": str(hospitals[1]["site-1"] / "patients.csv")}
     tables = RUN | {"task": task, "evaluation": {"centre_every": 1}, "engine": {"mode": mode}}
     tables["population"] = {"sites": 3, "data": str(tmp_path / "data")}
@@ -82,12 +82,13 @@ def test_simulated_sites_and_the_centre_do_as_if_the_run_file_had_the_scale(tmp_
 
 
 @pytest.mark.variant
-def test_parity_measures_again_and_finds_other_data(tmp_path, hospitals):
+def test_parity_recomputes_the_scale_and_detects_different_data(tmp_path, hospitals):
     run(tmp_path, RUN, hospitals[1])
     prove(tmp_path / "run", tmp_path / "same", data=tmp_path / "data").check()
     rewrite(hospitals, lambda table: table.assign(age=table.age + 1))
     assert (
-        "scale that was measured differs" in prove(tmp_path / "run", tmp_path / "other", data=tmp_path / "data").reason
+        "the global standardisation differs"
+        in prove(tmp_path / "run", tmp_path / "other", data=tmp_path / "data").reason
     )
 
 
@@ -103,7 +104,7 @@ def test_a_model_keeps_its_scale_when_it_is_evaluated_or_trained_further(tmp_pat
 
 
 @pytest.mark.variant
-def test_categories_and_classes_that_nobody_has_get_no_part_of_the_model(tmp_path, hospitals):
+def test_categories_and_classes_that_no_site_has_are_removed_from_the_model(tmp_path, hospitals):
     rewrite(hospitals, lambda table: table.assign(ward=["burns", *table.ward[1:]]))
     task = FILLED | {"classes": ["no", "maybe", "yes"], "categories": {"ward": ["eyes", "surgery", "burns"]}}
     data = {"scale": "all", "categories": "found", "classes": "found", "min_count": 4}
@@ -117,7 +118,7 @@ def test_categories_and_classes_that_nobody_has_get_no_part_of_the_model(tmp_pat
         run(tmp_path / "one", RUN | {"task": task, "data": data}, hospitals[1])
 
 
-def test_a_target_is_scaled_a_constant_is_not_stretched_and_what_is_given_stays(tmp_path, hospitals):
+def test_a_target_is_scaled_a_constant_is_not_and_a_configured_scale_is_kept(tmp_path, hospitals):
     rewrite(hospitals, lambda table: table.assign(dose=0.1))
     task = {"name": "tabular", "target": "age", "columns": ["dose", "patient"], "scale": {"patient": [2000, 900]}}
     run(tmp_path, RUN | {"task": task}, hospitals[1])
@@ -130,13 +131,13 @@ def test_a_site_without_a_table_is_named_and_too_many_of_them_end_the_run(tmp_pa
     (hospitals[1]["site-2"] / "patients.csv").unlink()
     assert run(tmp_path, RUN, hospitals[1])[0].measured.survivors == ("site-1", "site-3")
     (hospitals[1]["site-3"] / "patients.csv").unlink()
-    with pytest.raises(TooFewSitesError, match="measuring the data: 1 of 2 needed sites can answer; site-2"):
+    with pytest.raises(TooFewSitesError, match="computing data statistics: 1 of 2 needed sites can answer; site-2"):
         run(tmp_path / "few", RUN, hospitals[1])
 
 
 @pytest.mark.variant
 @pytest.mark.parametrize("more", [{}, {"secagg": {}}, {"round": {"open_for_s": 86_400}}])
-def test_measuring_and_counting_wait_for_the_hours_that_owners_allow(tmp_path, hospitals, more):
+def test_statistics_and_class_counts_wait_for_training_windows(tmp_path, hospitals, more):
     population = {"sites": 3, "data": str(tmp_path / "data")}
     tables = RUN | {"round": {}, "training": {"class_weights": "balanced"}, "population": population} | more
     state = simulate(
@@ -171,9 +172,9 @@ def test_killed_at_each_durable_step_the_run_has_the_same_scale(tmp_path, hospit
 
 
 @pytest.mark.parametrize("said", ['{"path": "other.csv"}', "[1]", "{"])
-def test_a_model_says_no_more_of_a_task_than_its_scale(tmp_path, said):
+def test_a_model_header_can_only_override_the_standardisation_keys(tmp_path, said):
     write_arrays(tmp_path / "model", Layout((("w", (1,)),)), [np.zeros(1)], metadata={shared_scaling.HEADER: said})
-    with pytest.raises(JournalError, match="is not what a run writes there"):
+    with pytest.raises(JournalError, match="in its header is invalid"):
         shared_scaling.of_model(ArrayFile(tmp_path / "model"))
 
 
@@ -181,12 +182,12 @@ def test_a_model_says_no_more_of_a_task_than_its_scale(tmp_path, said):
     ("tables", "words"),
     [
         ({"task": {"name": "digits"}}, "the task digits has none"),
-        ({"privacy": {"epsilon": 4.0, "mode": "local"}}, "tell more than"),
+        ({"privacy": {"epsilon": 4.0, "mode": "local"}}, "reveal more than"),
         ({"data": {"classes": "found"}, "training": {"class_weights": [1.0, 2.0]}}, "may leave some out"),
         ({"data": {"scale": "every"}}, "data.scale"),
     ],
 )
-def test_what_cannot_be_agreed_on_is_refused(tables, words):
+def test_an_invalid_data_table_is_refused(tables, words):
     with pytest.raises(ConfigError, match=words):
         RunConfig.from_dict(RUN | tables)
 

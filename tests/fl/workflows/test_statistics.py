@@ -1,4 +1,4 @@
-"""Statistics of columns at awkward scales through whole runs: both passes, policies, drop-outs and older sites."""
+"""Statistics of columns at awkward scales through whole runs: both passes, policies, dropouts and older sites."""
 
 import dataclasses
 import os
@@ -146,7 +146,7 @@ def test_a_global_scale_standardises_columns_of_any_scale(tmp_path, secure):
 
 
 @pytest.mark.variant
-def test_both_passes_count_as_one_question(tmp_path):
+def test_both_passes_count_as_one_query(tmp_path):
     federation = Federation(tmp_path, DESCRIBE, sites="abc", secure=True)
     for worker in federation.sites.workers.values():
         (worker.secure.directory / "policy.toml").write_text("[data]\nquestions_per_day = 1\n")

@@ -100,7 +100,7 @@ def test_only_the_newest_models_are_kept(tmp_path: Path) -> None:
     assert kept == ["0004", "0005"]
 
 
-def test_a_site_that_fails_is_left_out_with_its_reason_and_the_round_goes_on(tmp_path: Path) -> None:
+def test_a_site_that_fails_is_excluded_with_its_reason_and_the_round_continues(tmp_path: Path) -> None:
     broken = SimulatedSite(fail=lambda request: Failure(code="task_failed", reason="the disk of the scanner is full"))
     state = run(tmp_path / "run", SiteSimulator(federation(site_2=broken)))
     assert state.status == "completed"
@@ -124,7 +124,7 @@ def test_a_site_that_fails_is_left_out_with_its_reason_and_the_round_goes_on(tmp
     ],
     ids=["NaN", "infinity", "another shape", "a parameter missing", "a parameter too many", "nothing"],
 )
-def test_an_update_that_cannot_be_folded_is_left_out_and_named(tmp_path, spoil, code, words) -> None:
+def test_an_update_that_cannot_be_aggregated_is_excluded_and_named(tmp_path, spoil, code, words) -> None:
     liar = SimulatedSite(update=lambda site, request, model: spoil(honest_update(site, request, model)))
     state = run(tmp_path / "run", SiteSimulator(federation(site_3=liar)))
     assert state.status == "completed"
@@ -141,12 +141,12 @@ def test_huge_finite_updates_are_not_mistaken_for_infinite_ones(tmp_path: Path) 
     assert "site-1" in state.rounds[1].landed
 
 
-def test_a_site_without_examples_is_left_out(tmp_path: Path) -> None:
+def test_a_site_without_examples_is_excluded(tmp_path: Path) -> None:
     state = run(tmp_path / "run", SiteSimulator(federation(site_1=SimulatedSite(num_examples=0))))
     assert state.rounds[1].failed["site-1"].code == "no_examples"
 
 
-def test_a_silent_site_costs_the_deadline_and_no_more(tmp_path: Path) -> None:
+def test_an_unresponsive_site_delays_a_round_only_until_the_deadline(tmp_path: Path) -> None:
     sites = SiteSimulator(federation(site_4=SimulatedSite(silent=True)))
     start = sites.time.now_s
     state = run(tmp_path / "run", sites, run_config(rounds=1, round={"deadline_s": 40.0}))
@@ -170,7 +170,7 @@ def test_over_selection_closes_the_round_with_the_fastest(tmp_path: Path) -> Non
     assert state.rounds[1].closed.because == "the wanted number of sites had answered"
 
 
-def test_the_quorum_closes_the_round_after_it_has_lingered(tmp_path: Path) -> None:
+def test_the_round_closes_linger_s_after_the_quorum(tmp_path: Path) -> None:
     sites = SiteSimulator(federation(4, site_4=SimulatedSite(delay_s=500.0)))
     config = run_config(rounds=1, round={"quorum": 2, "linger_s": 10.0, "deadline_s": 300.0})
     start = sites.time.now_s
@@ -190,7 +190,7 @@ def test_the_cohort_is_drawn_from_the_seed_and_recorded(tmp_path: Path) -> None:
     assert len(set(cohorts)) > 1
 
 
-def test_an_attempt_below_its_quorum_is_tried_again_and_keeps_what_landed(tmp_path: Path) -> None:
+def test_an_attempt_below_its_quorum_is_retried_and_keeps_the_received_updates(tmp_path: Path) -> None:
     attempts = {"left": 1}
 
     def fail_once(request):
@@ -233,7 +233,7 @@ def test_a_failed_run_can_be_resumed_when_the_sites_are_back(tmp_path: Path) -> 
     assert run(tmp_path / "run", sites).status == "completed"
 
 
-def test_a_round_waits_for_sites_that_were_there_a_moment_ago(tmp_path: Path) -> None:
+def test_a_round_waits_for_sites_that_were_recently_online(tmp_path: Path) -> None:
     sites = SiteSimulator(federation(3))
     flapping = sites.sites["site-2"]
 
@@ -310,7 +310,7 @@ def test_a_resumed_run_continues_with_the_strategys_state(tmp_path: Path, name: 
 
 
 def _continued(half: Path, directory: Path, config: RunConfig) -> SiteSimulator:
-    """A journal as a server leaves it that is killed after two of four rounds."""
+    """The journal of a server that was killed after two of four rounds."""
     import shutil
 
     shutil.copytree(half, directory)
@@ -319,7 +319,7 @@ def _continued(half: Path, directory: Path, config: RunConfig) -> SiteSimulator:
     return SiteSimulator(federation())
 
 
-def test_the_server_says_how_many_sites_it_asks(tmp_path: Path) -> None:
+def test_the_request_includes_the_cohort_size(tmp_path: Path) -> None:
     sites = federation(4)
     run(tmp_path / "run", SiteSimulator(sites), run_config(2, round={"cohort": 3}))
     asked = [request.cohort for site in sites.values() for request in site.asked if request.phase == "train"]

@@ -1,7 +1,7 @@
 """A server on disks of given sizes: run in a mount namespace of its own by ``test_storage``.
 
-Usage: full_disk.py DIRECTORY SIZE_KIB…. Mounts a tmpfs below DIRECTORY for each size, runs until it is full, then makes
-room and resumes; prints what happened as a line of JSON each, up to the first size that is enough.
+Usage: full_disk.py DIRECTORY SIZE_KIB…. Mounts a tmpfs below DIRECTORY for each size, runs until it is full, then frees
+space and resumes. Prints one JSON line per size, up to the first size that is enough.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tables of made-up hospitals, and the task that reads them."""
+"""Tables of synthetic hospitals, and the task that reads them."""
 
 import json
 from pathlib import Path
@@ -36,7 +36,7 @@ def table(rows: int, seed: int) -> pd.DataFrame:
 
 
 def write_tables(folder: Path, *sizes: int) -> tuple[list[pd.DataFrame], dict[str, Path]]:
-    """Tables of some sites, and where they lie."""
+    """The tables of some sites, with their paths."""
     found, directories = [], {}
     for number, rows in enumerate(sizes, 1):
         directory = directories[f"site-{number}"] = folder / f"site-{number}"

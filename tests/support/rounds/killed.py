@@ -44,7 +44,7 @@ def kill_at(step: int) -> None:
 
 def in_child(function: Callable[[], None]) -> multiprocessing.process.BaseProcess:
     child = FORK.Process(target=function)
-    gc.collect()  # here: a child that frees an earlier test's gRPC channel waits for a thread that it has not
+    gc.collect()  # before the fork: a child that frees an earlier test's gRPC channel waits for a missing thread
     child.start()
     return child
 
@@ -55,11 +55,11 @@ def model_after(directory: Path, number: int) -> np.ndarray:
 
 
 class Killed(BaseException):
-    """The server's end, at a place where nothing is in the middle of being written."""
+    """A simulated server crash at a point where no write is in progress."""
 
 
 class Fragile(SecureSimulator):
-    """Kills the server when it has asked for a stage of round 2, and so many sites have answered."""
+    """Kills the server in a stage of round 2, after this many sites have replied."""
 
     stage: str
     answers: int = 1

@@ -1,7 +1,7 @@
-"""Simulated sites that take part in secure aggregation: real keys, a little numpy for training, a clock of their own.
+"""Simulated sites with secure aggregation: real keys, a small NumPy model, and a simulated clock.
 
-``SecureSimulator`` writes down every reply that reaches the server, so that a test can look for what must not be in
-one. A site may be silent at a stage, forget its memory, or spoil its update.
+``SecureSimulator`` records every reply that reaches the server, so that a test can check it for leaks. A site can drop
+out at a stage, lose its session state, or send an invalid update.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class SecureSimulatedSite(SimulatedSite):
     """One site's behaviour.
 
     Attributes:
-        silent_at: Stages whose requests it does not answer, as ``(round, attempt, stage)``; 0 stands for every one.
+        silent_at: Stages whose requests it does not answer, as ``(round, attempt, stage)``; 0 matches any.
         forgets_at: Stages before which it is restarted, likewise.
     """
 
@@ -58,7 +58,7 @@ def secure_config(rounds: int = 2, secagg: Mapping[str, object] | None = None, *
 
 
 class SecureSimulator(SiteSimulator):
-    """The port to simulated sites with keys.
+    """A transport to simulated sites with keys.
 
     Attributes:
         replies_seen: Every reply that reached the server.
@@ -131,7 +131,7 @@ def secure_simulator(directory: Path, sites: Mapping[str, SecureSimulatedSite]) 
 def run_securely(
     directory: Path, sites: SiteSimulator, config: RunConfig | None = None, credentials: Credentials | None = None
 ) -> RunState:
-    """Run a run file, or go on with its journal."""
+    """Run a run file, or resume its journal."""
     config = config or secure_config()
     if not directory.exists():
         Journal.create(directory, config.to_dict(), clock=sites.time.clock).close()

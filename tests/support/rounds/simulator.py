@@ -1,7 +1,7 @@
-"""Sites for tests of the engine: they speak the port, learn a little numpy, fall silent, fail and lie.
+"""Simulated sites for tests of the engine. They train a small NumPy model, and can drop out, fail or misbehave.
 
-``SiteSimulator`` is a whole federation on a clock of its own: replies land after each site's delay, and waiting for
-them moves the clock instead of the tester's patience.
+``SiteSimulator`` is a whole federation on a simulated clock: replies arrive after each site's delay, and waiting for
+them advances the clock instead of sleeping.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SHAPES = {"weight": (3, 5), "bias": (5,)}
 
 
 class SimulatedTime:
-    """A clock that only moves when somebody waits; the wall clock may be set to jump."""
+    """A clock that only advances on ``sleep``; its wall clock can be made to jump."""
 
     def __init__(self) -> None:
         self.now_s = 100.0
@@ -55,7 +55,7 @@ class SimulatedSite:
 
 
 class SiteSimulator:
-    """The port to simulated sites."""
+    """A transport to simulated sites."""
 
     def __init__(self, sites: Mapping[str, SimulatedSite], time: SimulatedTime | None = None) -> None:
         self.sites = dict(sites)
@@ -95,7 +95,7 @@ class SiteSimulator:
     def _reply(name: str, site: SimulatedSite, request: Request, arrays: dict[str, np.ndarray] | None) -> Reply:
         if failure := site.fail(request):
             return Reply(site=name, request=request, failure=failure)
-        if request.phase == "measure":  # as a site of the first release, which knows no questions
+        if request.phase == "measure":  # like a site of the first release, which supports no queries
             words = "AssertionError: the site's log says more, under 12345678"
             return Reply(site=name, request=request, failure=Failure(code="task_failed", reason=words))
         if request.phase == "initialise":

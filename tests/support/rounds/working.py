@@ -1,4 +1,4 @@
-"""Sites that do their work: each is a ``Worker`` with data of its own, and answers as soon as it is asked."""
+"""In-process sites: each is a real ``Worker`` with its own data, and replies immediately."""
 
 import dataclasses
 from collections import deque
@@ -14,7 +14,7 @@ from simulations.engine.secure import secure_federation
 
 
 class WorkingSites:
-    """The port to them.
+    """A transport to those sites.
 
     Attributes:
         seen: Every reply that reached the server.
@@ -52,7 +52,7 @@ class WorkingSites:
 
 
 def serve(directory, config, sites, credentials=None):
-    """Run a journal, or go on with it."""
+    """Run or resume a journal."""
     if not directory.exists():
         Journal.create(directory, config.to_dict()).close()
     with Journal(directory) as journal:
@@ -60,7 +60,7 @@ def serve(directory, config, sites, credentials=None):
 
 
 def measuring(directory, tables, directories, *, secure=False):
-    """A run file's sites, and what serves them: the state after all, and the sites."""
+    """Run a run file on in-process sites; return the final state and the sites."""
     config = RunConfig.from_dict(tables | ({"secagg": {}} if secure else {}))
     credentials, parts = None, None
     if secure:

@@ -1,4 +1,4 @@
-"""A federation in one process, for tests: honest parts throughout, and hooks where a test lies, drops or listens."""
+"""An in-process secure aggregation federation, with hooks for tests to alter, drop or record messages."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def random_source(*names: object) -> Callable[[int], bytes]:
 
 
 def identity(name: str) -> Identity:
-    """The identity of a name, always the same."""
+    """A deterministic identity for a name."""
     return Identity.from_seed(name, hashlib.sha256(name.encode()).digest())
 
 
@@ -114,7 +114,7 @@ class Federation:
         return RoundConfig(**(fields | self.settings | changes))
 
     def open(self, **changes: Any) -> None:
-        """New sessions everywhere; ledgers stay."""
+        """Start new sessions at the server and all sites, keeping the ledgers."""
         self.server = self.new_server(**changes)
         self.sites = {name: self.new_site(name) for name in self.names}
 
@@ -174,12 +174,12 @@ class Federation:
         self.server.close_stage()
 
     def play_until(self, stage: str) -> None:
-        """All stages before this one, with everybody."""
+        """Run all stages before this one, with all sites."""
         for earlier in STAGES[: STAGES.index(stage)]:
             self.play(earlier)
 
     def run(self, drops: Mapping[str, Collection[str]] | None = None) -> RoundSum:
-        """A whole round; ``drops`` names who is silent from which stage on."""
+        """Run a whole round; ``drops`` lists the sites that drop out at each stage."""
         gone: set[str] = set()
         for stage in STAGES:
             gone |= set((drops or {}).get(stage, ()))
@@ -198,7 +198,7 @@ class Federation:
         return np.sum(parts, axis=0) / total
 
     def bound(self, survivors: Collection[str]) -> float:
-        """How far the decoded mean may be from it: one step a site, and float32's rounding of the result."""
+        """The error bound of the decoded mean: one quantisation step per site, plus float32 rounding."""
         config = self.server.config
         q_max = config.ring.q_max(config.n_max)
         total = sum(self.weight(name) for name in survivors)
