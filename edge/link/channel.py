@@ -77,10 +77,10 @@ class Channel:
     Args:
         home: The state directory, with the certificate and keys.
         site: The gateway addresses and proxy settings.
-        tell: Callback for log messages.
+        on_message: Callback for log messages.
     """
 
-    def __init__(self, home: Home, site: SiteFile, *, tell: Callable[[str], None]) -> None:
+    def __init__(self, home: Home, site: SiteFile, *, on_message: Callable[[str], None]) -> None:
         self.home, self.site = home, site
         self.words = "connecting"
         """Why there is no connection; empty while connected."""
@@ -96,7 +96,7 @@ class Channel:
         """Unix time at which the centre wants the certificate renewed; 0 before the first response."""
         self.roster_version = 0
         """Version of the centre's roster."""
-        self._log = tell
+        self._log = on_message
         self._instance = secrets.token_hex(8)
         self._current: Connection | None = None
         self._connected = asyncio.Event()

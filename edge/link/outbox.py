@@ -95,11 +95,11 @@ class Outbox:
         centre: Client for the gateway.
         files: Uploads the attachments.
         limit_bytes: Size above which new replies are rejected.
-        tell: Callback for log messages.
+        on_message: Callback for log messages.
     """
 
     def __init__(
-        self, directory: Path, centre: CentreClient, files: Files, *, limit_bytes: int, tell: Callable[[str], None]
+        self, directory: Path, centre: CentreClient, files: Files, *, limit_bytes: int, on_message: Callable[[str], None]
     ) -> None:
         self.directory, self._files = directory, files
         self.waiting: dict[str, OutgoingReply] = {}
@@ -108,7 +108,7 @@ class Outbox:
         self.given_up: list[str] = []
         """Reasons for the most recently abandoned replies."""
         self._abandoned: dict[str, str] = {}
-        self._centre, self._limit, self._log = centre, limit_bytes, tell
+        self._centre, self._limit, self._log = centre, limit_bytes, on_message
         self._size = 0
         self._empty = asyncio.Event()
         self._empty.set()

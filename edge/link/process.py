@@ -79,11 +79,11 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     """
     log = logging.getLogger("edge.link")
     site = home.site()
-    channel = Channel(home, site, tell=log.info)
+    channel = Channel(home, site, on_message=log.info)
     limits = Limits(PolicyFile(home.policy), home.usage)
     centre = CentreClient(channel, NodeKey(home.node_key), limits)
     files = Files(home.files, centre, runner=home.runner_socket)
-    outbox = Outbox(home.outbox, centre, files, limit_bytes=site.outbox_mib * MIB, tell=log.info)
+    outbox = Outbox(home.outbox, centre, files, limit_bytes=site.outbox_mib * MIB, on_message=log.info)
     status = Status(home, site, centre, outbox, facts=await asyncio.to_thread(probe.facts, home.path))
     endpoint = Endpoint(centre, outbox, files, status, runner=home.runner_socket)
     mailbox = Mailbox(home.link_socket)
@@ -98,8 +98,8 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     outbox.load()
     coroutines = [
         channel.run(),
-        Renewal(channel, tell=log.info).run(),
-        trust.follow(home, centre, tell=log.info),
+        Renewal(channel, on_message=log.info).run(),
+        trust.follow(home, centre, on_message=log.info),
         status.write_forever(),
         status.report_forever(),
         *(server.serve() for server in servers),

@@ -24,11 +24,11 @@ class Renewal:
 
     Args:
         channel: The connection that uses the certificate.
-        tell: Callback for log messages.
+        on_message: Callback for log messages.
     """
 
-    def __init__(self, channel: Channel, *, tell: Callable[[str], None]) -> None:
-        self._channel, self._log = channel, tell
+    def __init__(self, channel: Channel, *, on_message: Callable[[str], None]) -> None:
+        self._channel, self._log = channel, on_message
         self._quiet_until = 0.0
 
     def due_s(self) -> float:

@@ -18,7 +18,7 @@ LOOK_EVERY_S = 1.0
 AGAIN_S = 60.0
 
 
-async def follow(home: Home, centre: CentreClient, *, tell: Callable[[str], None]) -> None:
+async def follow(home: Home, centre: CentreClient, *, on_message: Callable[[str], None]) -> None:
     """Fetch a newer roster whenever the centre announces one, until cancelled."""
     asked = _version(home)
     while True:
@@ -34,7 +34,7 @@ async def follow(home: Home, centre: CentreClient, *, tell: Callable[[str], None
         except LostError:
             await asyncio.sleep(LOOK_EVERY_S)
         except FLError as err:
-            tell(f"the roster of version {wanted} was rejected: {err.message}")
+            on_message(f"the roster of version {wanted} was rejected: {err.message}")
             await asyncio.sleep(AGAIN_S)
 
 

@@ -62,7 +62,7 @@ def stage() -> None:
         if _sets_up_gpus(wanted):
             distro = wanted.distro
             gpu.runtime_there(name="host: check containerd's GPU runtime", containerd=distro.containerd,
-                              handler=distro.nvidia_handler, told=distro.nvidia_told)  # fmt: skip
+                              handler=distro.nvidia_handler, setup_command=distro.nvidia_told)  # fmt: skip
     if program := wanted.first("helm"):
         helm.program(name="host: install helm", version=program.version, sha256=program.sha256)
     elif wanted.has_release:

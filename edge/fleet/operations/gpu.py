@@ -89,18 +89,18 @@ def runtime(distro: str, role: str = "server") -> Commands:
 
 
 @operation()
-def runtime_there(containerd: str, handler: str, told: str) -> Commands:
+def runtime_there(containerd: str, handler: str, setup_command: str) -> Commands:
     """Check that the containerd of an existing cluster, which the fleet must not change, has the NVIDIA runtime.
 
     Args:
         containerd: Command that prints its configuration.
         handler: Name of the runtime handler.
-        told: Command that the cluster's owner must run if the runtime is missing.
+        setup_command: Command that the cluster's owner must run if the runtime is missing.
     """
     if look(FileOf, path=KNOWN) is not None:
         host.noop("the runtime is known")
         return
-    missing = f"the cluster's containerd has no runtime {handler}, and the fleet does not manage it; run: {told}"
+    missing = f"the cluster's containerd has no runtime {handler}, and the fleet does not manage it; run: {setup_command}"
     there = f"{containerd} 2>/dev/null | grep -qE {shlex.quote(f'runtimes.[^a-z]?{handler}([^a-z-]|$)')}"
     checked = f"{{ {there} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }}"
     yield command(f"{checked} && mkdir -p {tools.HOME} && touch {KNOWN}", timeout_s=60)

@@ -266,9 +266,9 @@ def test_a_certificate_is_not_renewed_early(tmp_path):
             aged(it, 4)
             async with link(it):
                 await it.connected()
-                due_s = Renewal(channel(it), tell=print).due_s()
+                due_s = Renewal(channel(it), on_message=print).due_s()
                 channel(it).renew_at_s = 0.0
-                left_s = Renewal(channel(it), tell=print).due_s() - time.time()
+                left_s = Renewal(channel(it), on_message=print).due_s() - time.time()
                 assert abs(left_s - (7 * 2 / 3 - 4) * 86_400) < 60
                 assert due_s - time.time() < 3600 + 60, "the centre may ask for it earlier"
                 assert not it.centre.renewals
@@ -283,7 +283,7 @@ def test_a_certificate_for_another_key_is_rejected(tmp_path):
             before = it.home.chain.read_bytes()
             it.centre.issue = lambda csr: link_pb2.Certificates(transport_chain=other, authorities=it.authority.pem)
             with pytest.raises(RefusedError, match="not for this site's key"):
-                await Renewal(channel(it), tell=print).renew()
+                await Renewal(channel(it), on_message=print).renew()
             assert it.home.chain.read_bytes() == before
 
     asyncio.run(scenario())
@@ -367,7 +367,7 @@ def test_an_old_signature_cannot_be_replayed(tmp_path):
 
 def test_backoff_grows_to_a_limit_with_jitter(tmp_path):
     home, _, _ = make_home(tmp_path / "site", ["127.0.0.1:9"], longest_backoff_s=30)
-    it = Channel(home, home.site(), tell=print)
+    it = Channel(home, home.site(), on_message=print)
     pauses = [[it._backoff_s(failures) for _ in range(200)] for failures in range(12)]
     for failures, drawn in enumerate(pauses):
         longest = min(30.0, 0.5 * 2**failures)
