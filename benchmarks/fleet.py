@@ -28,7 +28,7 @@ import yaml
 
 from benchmarks.support.report import Row, main
 from edge.fleet import bundle
-from edge.fleet.centre import Seen
+from edge.fleet.centre import CentreSiteStatus
 from edge.fleet.rollout import Rollout
 from edge.fleet.session import Session, open_fleet
 from edge.fleet.state import begin
@@ -91,8 +91,8 @@ class Centre:
     def open_rounds(self) -> dict[str, int]:
         return {}
 
-    def sites(self) -> dict[str, Seen]:
-        return {name: Seen(True, self.version()) for name in self._session.wanted}
+    def sites(self) -> dict[str, CentreSiteStatus]:
+        return {name: CentreSiteStatus(True, self.version()) for name in self._session.wanted}
 
     def join_token(self, site: str) -> str:
         return f"fl1.{site}"

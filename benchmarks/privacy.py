@@ -26,14 +26,14 @@ from torch.utils.data import TensorDataset
 from benchmarks.support.report import Row, main
 from fl.privacy import noise
 from fl.privacy.cost import Cost
-from fl.privacy.grid import Grid
+from fl.privacy.quantisation import Quantisation
 from fl.runfile import RunConfig
 from fl.secagg.ciphers import cipher, fill
 from fl.secagg.profiles import AES_SUITE
 from fl.tasks import Site, Task
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.images import Images
-from fl.tasks.trainer.per_example import FULL, Records, clipped_sum, trained
+from fl.tasks.trainer.per_example import CLIP_NORM, Records, clipped_sum, trainable_names
 from simulations import simulate
 
 TARGETS = {2.0: 0.88, 4.0: 0.915, 8.0: 0.925}
@@ -56,7 +56,7 @@ def _clipped(name: str, task: Task, inputs: Any, targets: Any, most: tuple[float
     records = Records(TensorDataset(inputs, targets), np.arange(len(inputs)))
 
     def ours(loss: Any = task.loss) -> Any:
-        return clipped_sum(model, loss, records, trained(model), 0.5, torch.device("cpu"))
+        return clipped_sum(model, loss, records, trainable_names(model), 0.5, torch.device("cpu"))
 
     def plain() -> None:
         for piece in pieces:
@@ -65,7 +65,7 @@ def _clipped(name: str, task: Task, inputs: Any, targets: Any, most: tuple[float
     others: dict[str, Callable[[], Any]] = {"plain": plain}
     if importlib.util.find_spec("opacus"):
         others["Opacus"] = _opacus(task, copy.deepcopy(model), pieces)
-        np.testing.assert_allclose(ours() * 0.5 / FULL, others["Opacus"](), atol=2e-3)
+        np.testing.assert_allclose(ours() * 0.5 / CLIP_NORM, others["Opacus"](), atol=2e-3)
     by_vmap = functools.partial(ours, lambda *given: task.loss(*given))  # as with a custom loss
     ours_s, vmap_s, *others_s = _interleaved(ours, by_vmap, *others.values(), turns=1 if quick else 9)
     for other, other_s, limit in zip(others, others_s, most, strict=False):
@@ -95,7 +95,9 @@ def _opacus(task: Task, model: Any, pieces: list[tuple[Any, Any]]) -> Callable[[
 def drawing(quick: bool) -> Iterator[Row]:
     """Time sampling discrete Gaussian noise, compared with NumPy's rounded normal samples."""
     count, cost = 10**5 if quick else 10**6, Cost.of(4.0, 1e-5, 63)
-    grid = Grid.of(sites=10, elements=count, noise_multiplier=cost.noise_multiplier, beta=cost.beta, noisy_sites=6)
+    grid = Quantisation.of(
+        sites=10, elements=count, noise_multiplier=cost.noise_multiplier, beta=cost.beta, noisy_sites=6
+    )
     vector, generator = np.zeros(count), np.random.default_rng(1)
 
     def ours() -> None:

@@ -30,7 +30,7 @@ from fl.secagg import keys, shamir
 from fl.secagg.ciphers import BLOCK_BYTES, cipher, fill
 from fl.secagg.keystream import Stream, add_streams
 from fl.secagg.masked_sum import MaskedSum
-from fl.secagg.messages import STAGES, forget_public
+from fl.secagg.messages import STAGES, clear_public_caches
 from fl.secagg.profiles import AES_SUITE, PROFILES
 from fl.secagg.quantise import quantise
 from fl.secagg.unmask import Shares
@@ -150,7 +150,7 @@ def key_plane(quick: bool) -> list[Row]:
     def watching(name: str, payload: bytes) -> object:
         nonlocal spent_s
         if name == watched:
-            forget_public()
+            clear_public_caches()
         before = time.process_time()
         reply = handle(name, payload)
         spent_s += time.process_time() - before if name == watched else 0

@@ -1,7 +1,7 @@
 """Generates the reference tables from the code: configuration keys, commands, errors and events.
 
-Run ``python docs/make_reference.py`` to update the pages; a test fails if one is outdated. Each generated part is between
-the markers ``<!-- begin NAME -->`` and ``<!-- end NAME -->``; everything around them is written by hand.
+Run ``python docs/make_reference.py`` to update the pages; a test fails if one is outdated. Each generated part is
+between the markers ``<!-- begin NAME -->`` and ``<!-- end NAME -->``; everything around them is written by hand.
 """
 
 from __future__ import annotations
@@ -196,15 +196,15 @@ def _pages() -> Iterator[tuple[Path, str]]:
 
 def _names() -> str:
     rows = [(rule.what.partition(" ")[2], rule.form) for rule in names.RULES]
-    return f"{_table(('name', 'what it may be'), rows)}\n\nA site has at most {names.MOST_LABELS} labels."
+    return f"{_table(('name', 'what it may be'), rows)}\n\nA site has at most {names.MAX_LABELS} labels."
 
 
 def _file_limits() -> str:
     limits = {
-        "size": f"{toml.MOST_BYTES >> 20} MiB",
-        "nesting depth of tables, lists and dotted keys": f"{toml.MOST_DEPTH}",
-        "values in a YAML file, after expanding aliases": f"{toml.MOST_VALUES:,}",
-        "length of a number, or of an unquoted word in TOML": f"{toml.MOST_LETTERS:,}",
+        "size": f"{toml.MAX_BYTES >> 20} MiB",
+        "nesting depth of tables, lists and dotted keys": f"{toml.MAX_DEPTH}",
+        "values in a YAML file, after expanding aliases": f"{toml.MAX_VALUES:,}",
+        "length of a number, or of an unquoted word in TOML": f"{toml.MAX_WORD_LENGTH:,}",
     }
     return _table(("limit", "maximum"), limits.items())
 

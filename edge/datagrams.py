@@ -19,7 +19,7 @@ from fl.system.files import socket_name
 LONGEST_BYTES = 4096
 
 
-class Mailbox:
+class NotificationSocket:
     """A Unix socket that receives notifications.
 
     Args:

@@ -12,7 +12,7 @@ from edge.fleet.distros import Distro, existing, k3s, microk8s
 from fl.flower.wire import fleet, messages
 from fl.system.random_state import module_generators
 
-HEARD, STORED, NOT_STORED = fleet.heard(), fleet.stored(), fleet.stored(False)
+HEARD, STORED, NOT_STORED = fleet.heartbeat_response(), fleet.stored(), fleet.stored(False)
 Announced = collections.namedtuple("Announced", "message_id reply_to run_id object_ids")
 Object = collections.namedtuple("Object", "session_id object_id content")
 
@@ -24,8 +24,8 @@ def announced(body: bytes) -> Announced:
 
 
 def hand_over(reply: Announced, missing: Sequence[str]) -> bytes:
-    """The response that asks for a reply's objects. Use ``fl.flower.wire.fleet.wanting``."""
-    return fleet.wanting(reply.message_id, reply.message_id, missing)
+    """The response that asks for a reply's objects. Use ``fl.flower.wire.fleet.request_objects``."""
+    return fleet.request_objects(reply.message_id, reply.message_id, missing)
 
 
 def pushed(body: bytes) -> Object:

@@ -23,7 +23,7 @@ from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.metrics.thresholds import bounds_of
 from fl.privacy.policy import PrivacyPolicy
 from fl.queries.policy import DataPolicy
-from fl.secagg.policy import WHOLE, SitePolicy, is_blank
+from fl.secagg.policy import TRUNCATED_HINT, SitePolicy, is_blank
 from fl.secagg.storage import read_public_key
 
 FILE, SIGNATURE, PINNED = "policy.toml", ".sig", Path("keys", "policy.pub")
@@ -193,7 +193,8 @@ def _check_complete(path: Path) -> None:
     is_cut = FIRST_POLICY.startswith(text.strip()) and text.strip() != FIRST_POLICY.strip()
     if is_cut or is_blank(text):
         raise ConfigError(
-            f"{path} is {'truncated' if text.strip() else 'empty'}, so the site's restrictions are unknown", hint=WHOLE
+            f"{path} is {'truncated' if text.strip() else 'empty'}, so the site's restrictions are unknown",
+            hint=TRUNCATED_HINT,
         )
 
 

@@ -6,11 +6,11 @@ from typing import Any
 
 from edge.home import Home
 from edge.policy import Policy
-from fl.privacy.cost import epsilon_of, found_of_100, rho_of
-from fl.privacy.ledger import FILE, Book, Ledger, price
+from fl.privacy.cost import attack_tpr_percent, epsilon_of, rho_of
+from fl.privacy.ledger import FILE, Ledger, LedgerState, unit_cost_factor
 from fl.privacy.terms import UNITS
 
-WOULD_BE = (1.0, 2.0, 4.0)
+HYPOTHETICAL_EPSILONS = (1.0, 2.0, 4.0)
 """The ε values of hypothetical further runs, for which the resulting total is shown."""
 
 
@@ -31,7 +31,7 @@ def facts(home: Home) -> dict[str, Any]:
         ConfigError: If the policy is invalid.
     """
     policy = Policy.from_file(home.policy).privacy
-    state = policy.ledger(home.secagg / FILE).read() if home.secagg.is_dir() else Book()
+    state = policy.ledger(home.secagg / FILE).read() if home.secagg.is_dir() else LedgerState()
     rho = state.rho_of(policy.protects)
     return {
         "data": state.data,
@@ -41,21 +41,22 @@ def facts(home: Home) -> dict[str, Any]:
         "protects": policy.protects,
         "hid_less": [run.run for run in state.runs.values() if run.protects in UNITS[: UNITS.index(policy.protects)]],
         "budget": policy.epsilon,
-        "found_of_100": found_of_100(rho),
+        "found_of_100": attack_tpr_percent(rho),
         "runs": [
             {
                 "run": run.run,
                 "protects": run.protects,
                 "answers": run.answers,
                 "rho": run.rho,
-                "epsilon": epsilon_of(run.rho * price(run.protects, policy.protects), policy.delta),
+                "epsilon": epsilon_of(run.rho * unit_cost_factor(run.protects, policy.protects), policy.delta),
                 "first": run.first,
                 "last": run.last,
             }
             for run in state.runs.values()
         ],
         "after_another": {
-            f"{epsilon:g}": epsilon_of(rho + rho_of(epsilon, policy.delta), policy.delta) for epsilon in WOULD_BE
+            f"{epsilon:g}": epsilon_of(rho + rho_of(epsilon, policy.delta), policy.delta)
+            for epsilon in HYPOTHETICAL_EPSILONS
         },
     }
 

@@ -20,7 +20,7 @@ from fl.system import fork_server, ports
 from fl.system.files import Lock, write_atomic
 from fl.system.processes import Group, Restart, python
 
-LINK, RUNNER, KEEPER = "link", "runner", "keeper"
+LINK, RUNNER, SECRET_SYNC = "link", "runner", "keeper"
 # Sites run unattended, so allow many restarts. After that, exit and let the service manager restart the site.
 RESTART = Restart(most_deaths=20, within_s=120, first_delay_s=0.2, longest_delay_s=10)
 GRACE_S = 5.0
@@ -101,13 +101,13 @@ def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None])
     supernode.make_secret(home)
     env = supernode.environment(home, site)
     argv = python("edge.link", "--home", str(home.path), "--port", str(port))
-    group.start(LINK, fork_server.shared(argv), env=env, log=home.path / "link.log", restart=RESTART)
+    group.start(LINK, fork_server.forked_command(argv), env=env, log=home.path / "link.log", restart=RESTART)
     # The runner polls for the SuperNode, so it can start early and do its imports meanwhile.
     argv = command(home.path, f"{supernode.HOST}:{runtime_port}")
-    group.start(RUNNER, fork_server.shared(argv), env=env, log=home.path / "runner.log", restart=RESTART)
+    group.start(RUNNER, fork_server.forked_command(argv), env=env, log=home.path / "runner.log", restart=RESTART)
     if site.identity_secret:
         argv = python("edge.cluster", "--home", str(home.path), "--secret", site.identity_secret)
-        group.start(KEEPER, argv, env=env, log=home.path / "keeper.log", restart=RESTART)
+        group.start(SECRET_SYNC, argv, env=env, log=home.path / "keeper.log", restart=RESTART)
     _wait(group, port, "the start of the link", say)
     supernode.start(group, home, site, link_port=port, port=runtime_port)
     _wait(group, runtime_port, "the start of the SuperNode", say)

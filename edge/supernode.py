@@ -18,10 +18,10 @@ from fl.system.processes import Group, Restart
 
 SUPERNODE = "supernode"
 HOST = "127.0.0.1"
-NOT_LET_IN = "Exit Code: 305"
-WAITS = "not authenticated yet: the node is not registered, or the centre is unreachable; trying again"
+AUTH_FAILED = "Exit Code: 305"
+AUTH_FAILED_MESSAGE = "not authenticated yet: the node is not registered, or the centre is unreachable; trying again"
 # A SuperNode exits with code 305 if authentication fails, and a node is registered only shortly after enrolment.
-RESTART = Restart(expected={NOT_LET_IN: WAITS}, expected_delay_s=2.0)
+RESTART = Restart(expected={AUTH_FAILED: AUTH_FAILED_MESSAGE}, expected_delay_s=2.0)
 
 
 def node_config(home: Home, site: SiteFile) -> str:
@@ -74,7 +74,7 @@ def start(group: Group, home: Home, site: SiteFile, *, link_port: int, port: int
         *("--node-config", node_config(home, site)),
     ]
     log = home.path / "supernode.log"
-    group.start(SUPERNODE, fork_server.shared(argv), env=environment(home, site), log=log, restart=RESTART)
+    group.start(SUPERNODE, fork_server.forked_command(argv), env=environment(home, site), log=log, restart=RESTART)
 
 
 def environment(home: Home, site: SiteFile) -> dict[str, str]:

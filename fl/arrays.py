@@ -3,7 +3,7 @@
 In memory, a model maps parameter names to arrays. On disk, it is one safetensors file whose tensors are stored in
 ``Layout`` order without gaps. The data section is therefore also one vector of shape ``(P,)``, which the journal and
 the strategies memory-map and aggregate block by block, ignoring the names. Everything is float32: tasks convert other
-dtypes. Only an update in transit may use 16 bits (``fl.updates.halves``).
+dtypes. Only an update in transit may use 16 bits (``fl.updates.half_precision``).
 
 Shape letters: P parameters of the model.
 
@@ -48,10 +48,10 @@ BLOCK = 1 << 18
 ITEM_BYTES = {"F32": 4, "BF16": 2, "F16": 2}
 """Bytes per element of each supported safetensors dtype."""
 
-HEADERS = 8
+HEADER_CACHE_SIZE = 8
 """Size of the LRU caches of encoded and parsed file headers."""
 
-LONGEST_HEADER_BYTES = 100_000_000
+MAX_HEADER_BYTES = 100_000_000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -433,7 +433,7 @@ def _bytes_of(block: npt.NDArray[Any] | memoryview | bytes) -> memoryview:
     return memoryview(block).cast("B")
 
 
-@functools.lru_cache(maxsize=HEADERS)
+@functools.lru_cache(maxsize=HEADER_CACHE_SIZE)
 def _header(layout: Layout, metadata: tuple[tuple[str, str], ...], dtype: str) -> bytes:
     table: dict[str, Any] = {"__metadata__": dict(metadata)} if metadata else {}
     start = 0
@@ -450,7 +450,7 @@ def _read_header(view: memoryview, dtypes: tuple[str, ...]) -> tuple[Layout, dic
     (length,) = struct.unpack_from("<Q", view)
     if length > len(view) - 8:
         raise ValueError("the header is truncated")
-    if length > LONGEST_HEADER_BYTES:
+    if length > MAX_HEADER_BYTES:
         raise ValueError(f"a header of {length} bytes is too long")
     layout, metadata, dtype = _parse_header(bytes(view[8 : 8 + length]), dtypes)
     if (size_bytes := layout.size * ITEM_BYTES[dtype]) != len(view) - 8 - length:
@@ -458,7 +458,7 @@ def _read_header(view: memoryview, dtypes: tuple[str, ...]) -> tuple[Layout, dic
     return layout, dict(metadata), dtype, 8 + length
 
 
-@functools.lru_cache(maxsize=HEADERS)
+@functools.lru_cache(maxsize=HEADER_CACHE_SIZE)
 def _parse_header(header: bytes, dtypes: tuple[str, ...]) -> tuple[Layout, Mapping[str, str], str]:
     """Parse a header. The result is cached because a run reads the same header in every round."""
     table = json.loads(header)

@@ -21,7 +21,7 @@ from fl.errors import TaskError
 from fl.queries.legacy import GROWTH, SIDE, SMALLEST
 from fl.queries.readiness import Readiness
 from fl.runfile import RunConfig
-from fl.worker.compute import UNFIT
+from fl.worker.compute import DATA_MISMATCH
 
 SUFFIXES = (".csv", ".parquet")
 log = logging.getLogger("fl")
@@ -85,7 +85,9 @@ def check_privacy(config: RunConfig) -> None:
 def readiness(task: Any, site: Any, floors: Any) -> dict[str, Any]:
     """Whether a site's data is usable, without counts or rows. Use ``fl.queries.readiness.Readiness``."""
     report = Readiness(with_numbers=False).answer(task, site, floors)
-    return {"columns": report["columns"]} | {key: [UNFIT] * bool(report[key]) for key in ("unreadable", "refused")}
+    return {"columns": report["columns"]} | {
+        key: [DATA_MISMATCH] * bool(report[key]) for key in ("unreadable", "refused")
+    }
 
 
 def bucket_counts(values_N: F64) -> I64:

@@ -26,7 +26,7 @@ from fl.errors import FLError
 log = logging.getLogger(__name__)
 
 
-def tell(err: BaseException) -> str:
+def redact_error(err: BaseException) -> str:
     """Log the full error at the site, and return one line that is safe to send to the centre."""
     code = code_of(err)
     if isinstance(err, FLError):
@@ -37,7 +37,7 @@ def tell(err: BaseException) -> str:
 
 
 @contextlib.contextmanager
-def heard() -> Iterator[list[str]]:
+def capture_errors() -> Iterator[list[str]]:
     """Collect the errors that ``redact_error`` logs during the block, one line each."""
     handler = _CollectingHandler()
     log.addHandler(handler)

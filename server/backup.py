@@ -28,14 +28,14 @@ from fl.journal.event_log import load_state
 from fl.system.files import storage_error
 from server.home import Home
 from server.store import Store, copying
-from server.store.backends import Place, Postgres, SqliteFile, place_of
+from server.store.backends import Backend, Postgres, SqliteFile, select_backend
 from server.store.database import REVISION
 
 FORMAT = 1
-FACTS, STORE = "backup.json", "store.db"
-KEPT = ("server.toml", "ca", "gateway", "secagg", "models")
+METADATA, STORE = "backup.json", "store.db"
+INCLUDED = ("server.toml", "ca", "gateway", "secagg", "models")
 """Files and directories that are copied unchanged."""
-LEFT = (".log", ".sock", ".part", "lock", "ledger.db", "ledger.db-wal", "ledger.db-shm")
+EXCLUDED_SUFFIXES = (".log", ".sock", ".part", "lock", "ledger.db", "ledger.db-wal", "ledger.db-shm")
 """Suffixes of the files that are excluded."""
 
 
@@ -65,7 +65,7 @@ def write(home: Home, file: Path) -> list[Listed]:
     config = home.config()
     if file.exists():
         raise ConfigError(f"{file} already exists", hint="choose another file name: a backup is never overwritten")
-    place = place_of(home.store, config.store.url_file)
+    place = select_backend(home.store, config.store.url_file)
     journals = _journals(home.runs)
     part = file.with_name(f".{file.name}.part")
     try:
@@ -81,9 +81,9 @@ def write(home: Home, file: Path) -> list[Listed]:
                     "journals": [dataclasses.asdict(one) for one in journals],
                 }
                 with tarfile.open(fileobj=raw, mode="w:gz", compresslevel=3) as tar:
-                    _add(tar, FACTS, json.dumps(facts, indent=2).encode())
+                    _add(tar, METADATA, json.dumps(facts, indent=2).encode())
                     tar.add(copy, STORE)
-                    for kept in KEPT:
+                    for kept in INCLUDED:
                         if (home.path / kept).exists():
                             tar.add(home.path / kept, kept, filter=_exclude_transient)
             raw.flush()
@@ -121,8 +121,8 @@ def restore(file: Path, home: Home) -> list[Listed]:
     try:
         with _opened(file) as tar:
             tar.extractall(part, filter="data")
-        (part / FACTS).unlink()
-        place = place_of(part / STORE, Home(part).config().store.url_file)
+        (part / METADATA).unlink()
+        place = select_backend(part / STORE, Home(part).config().store.url_file)
         if isinstance(place, Postgres):
             with contextlib.closing(Store(part / STORE)) as copied, contextlib.closing(Store(place)) as store:
                 copying.copy(copied, store)
@@ -148,7 +148,7 @@ def read(file: Path) -> Mapping[str, Any]:
     """
     with _opened(file) as tar:
         try:
-            member = tar.extractfile(FACTS)
+            member = tar.extractfile(METADATA)
             assert member is not None
             facts: dict[str, Any] = json.loads(member.read())
         except (KeyError, ValueError, AssertionError) as err:
@@ -164,7 +164,7 @@ def read(file: Path) -> Mapping[str, Any]:
     return facts
 
 
-def _copy_store(place: Place, copy: Path) -> None:
+def _copy_store(place: Backend, copy: Path) -> None:
     if isinstance(place, SqliteFile):
         try:
             with (
@@ -200,7 +200,7 @@ def _journals(folder: Path) -> list[Listed]:
 
 
 def _exclude_transient(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    return None if member.name.endswith(LEFT) else member
+    return None if member.name.endswith(EXCLUDED_SUFFIXES) else member
 
 
 def _add(tar: tarfile.TarFile, name: str, data: bytes) -> None:

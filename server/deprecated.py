@@ -10,7 +10,7 @@ from fl.flower.wire import fleet, messages
 from server.commands import run, run_client
 from server.journals import read_run_file
 from server.processes import supervisor
-from server.settings.control_room import ControlRoomConfig
+from server.settings.control_plane import ControlPlaneConfig
 
 
 def _home_first(command: Callable[..., None]) -> Callable[..., None]:
@@ -42,15 +42,15 @@ def follow_queued(room: Any, name: str, **how: Any) -> Any:
     return run_client.follow(room, name, None, **how)
 
 
-def read_control_room_config(home: Any) -> ControlRoomConfig:
-    """Use ``server.settings.control_room.ControlRoomConfig.of``."""
-    return ControlRoomConfig.of(home.config())
+def read_control_room_config(home: Any) -> ControlPlaneConfig:
+    """Use ``server.settings.control_plane.ControlPlaneConfig.of``."""
+    return ControlPlaneConfig.of(home.config())
 
 
 def start_room(group: Any, home: Any, *, say: Callable[[str], None]) -> Any:
-    """Use ``server.processes.supervisor.start_control_room``."""
-    supervisor.start_control_room(group, home)
-    return supervisor.wait_for_control_room(group, home, say=say)
+    """Use ``server.processes.supervisor.start_control_plane``."""
+    supervisor.start_control_plane(group, home)
+    return supervisor.wait_for_control_plane(group, home, say=say)
 
 
 def lost_reply(head: bytes, reason: str) -> tuple[bytes, str, bytes]:

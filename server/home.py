@@ -138,9 +138,9 @@ class Home:
             StorageError: If the store cannot be opened.
         """
         from server.store import Store
-        from server.store.backends import place_of
+        from server.store.backends import select_backend
 
-        return Store(place_of(self.store, (config or self.config()).store.url_file))
+        return Store(select_backend(self.store, (config or self.config()).store.url_file))
 
     def connect(self) -> Control:
         """Return a Control API client for this centre's SuperLink.
@@ -164,7 +164,7 @@ class Home:
             raise UnreachableError(f"no SuperLink is running in {self.path}") from err
         return facts["address"], Path(facts["ca"])
 
-    def tell_gateway(self) -> None:
+    def notify_gateway(self) -> None:
         """Notify the gateway, if it is running, of a registry change, so that a revoked site's open calls end."""
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as link:
             link.settimeout(2.0)

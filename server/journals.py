@@ -16,7 +16,7 @@ from fl.config import unknown
 from fl.errors import ConfigError, JournalError, StorageError
 from fl.journal.event_log import Journal, load_state
 from fl.runfile import RunConfig, options
-from fl.system.files import dated
+from fl.system.files import timestamped_path
 from fl.tasks import registry
 
 
@@ -45,7 +45,7 @@ def create(runs: Path, config: RunConfig) -> Path:
     Raises:
         StorageError: If the journal cannot be written. No partial journal is left behind.
     """
-    directory = dated(runs, config.run.name)
+    directory = timestamped_path(runs, config.run.name)
     if config.run.initial_model and Path(config.run.initial_model).is_relative_to(runs.resolve().parent):
         model = os.path.relpath(config.run.initial_model, runs.resolve() / directory.name)  # the centre may be moved
         config = dataclasses.replace(config, run=dataclasses.replace(config.run, initial_model=model))
@@ -63,10 +63,10 @@ def read_run_file(path: Path) -> RunConfig:
     Raises:
         ConfigError: If the file is invalid. The message names the key.
     """
-    return checked(RunConfig.from_file(path), path.resolve().parent)
+    return validate_config(RunConfig.from_file(path), path.resolve().parent)
 
 
-def checked(config: RunConfig, beside: Path) -> RunConfig:
+def validate_config(config: RunConfig, beside: Path) -> RunConfig:
     """Validate a run's configuration, including its task and strategy options, and make its paths absolute.
 
     Args:
@@ -77,14 +77,14 @@ def checked(config: RunConfig, beside: Path) -> RunConfig:
         ConfigError: If the configuration is invalid. The message names the key.
     """
     check_deployed(config)
-    from fl.flower.folding import folding_for
+    from fl.flower.strategy_factory import create_aggregator
 
     config = dataclasses.replace(config, task=_checked_task(config.task, beside))
-    aggregation = folding_for(config.strategy, beside)
+    aggregation = create_aggregator(config.strategy, beside)
     if config.secagg:
-        from fl.aggregation.secure import check_folding
+        from fl.aggregation.secure import check_strategy
 
-        check_folding(aggregation, config.strategy["name"])
+        check_strategy(aggregation, config.strategy["name"])
     if config.run.initial_model:
         model = (beside / config.run.initial_model).resolve()
         if not model.is_file():
@@ -151,7 +151,7 @@ def read(directory: Path, *, flower_run: int | None = None, is_alive: bool = Fal
     )
 
 
-def measured(directory: Path) -> dict[str, Any]:
+def read_query_result(directory: Path) -> dict[str, Any]:
     """Return the result of a federated analytics run; see ``fl.workflows.analytics``.
 
     Raises:

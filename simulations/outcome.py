@@ -13,7 +13,7 @@ from fl.journal.events import RoundCommitted
 from fl.journal.state import Record, RunState
 from fl.metrics.thresholds import Interval
 from fl.protocol.port import EVALUATION
-from fl.report import words
+from fl.report import formatting
 from fl.report.summary import RunSummary, summarise
 from simulations.scenario import Scenario
 from simulations.world.devices import HOUR_S
@@ -100,7 +100,7 @@ class Outcome:
         """Return a result's display name, such as ``training accuracy`` if no evaluation measured it."""
         if figure.startswith(EVALUATION):  # with secure aggregation, sites evaluate the model that a round starts from
             return f"{figure.removeprefix(EVALUATION)} of the previous round"
-        return words.labelled(figure, is_training=figure in self.from_training)
+        return formatting.labelled(figure, is_training=figure in self.from_training)
 
     def check(self) -> None:
         """Check the scenario's expectations.

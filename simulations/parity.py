@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import Any, Literal
 
 from fl.config import check_range
-from fl.config.plugins import KEPT
+from fl.config.plugins import MODULES_DIRECTORY
 from fl.errors import ConfigError, FLError, RunError
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.runfile import RunConfig
 from fl.tasks.base import Site
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
-from simulations.engine.log_filter import told_once
+from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.rounding import simulated_rounder
 from simulations.engine.sequential import Sequential
 from simulations.run import Progress, ProgressReporter, create_task
@@ -128,7 +128,7 @@ def prove(
         raise ConfigError(
             f"no such directory: {missing}", hint="--data takes one directory per site, named after the site"
         )
-    modules = run / KEPT
+    modules = run / MODULES_DIRECTORY
     search_path = search_path or (modules if modules.is_dir() else None)
     task = create_task(deployed.config, search_path)
 
@@ -145,7 +145,7 @@ def prove(
         task = create_task(deployed.config, search_path, agreed)
 
     with contextlib.ExitStack() as stack:
-        stack.enter_context(told_once())
+        stack.enter_context(deduplicated_logs())
         journal = stack.enter_context(Journal.create(directory, deployed.config.to_dict(), durable=False))
         if progress:
             journal.listener = ProgressReporter(journal, progress, None)
@@ -159,7 +159,7 @@ def prove(
         )
         port = SimulatedSites(world, sequential, lambda jobs, model: sequential, amend=amend)
         stack.callback(port.close)
-        aggregator = folding_for(deployed.config.strategy, search_path)
+        aggregator = create_aggregator(deployed.config.strategy, search_path)
         engine = Engine(journal, _replay_config(deployed.config, deployed.state), port, aggregator)
         with contextlib.suppress(RunError):  # the rounds that did complete are still compared
             engine.run()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.aggregation.encoding import encoding_of
 from fl.errors import ConfigError, JournalError
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_config, load_state, read
 from fl.journal.state import Record, RunState
@@ -30,10 +30,10 @@ from fl.worker.worker import Worker
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
 from simulations.engine.choose import choose, recorded, write
-from simulations.engine.log_filter import told_once
+from simulations.engine.executors import ExecutorFactory
+from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.rounding import simulated_rounder
 from simulations.engine.sequential import Sequential
-from simulations.engine.ways import Ways
 from simulations.engine.work import Executor, Job, Model
 from simulations.scenario import Scenario
 from simulations.world.clock import NEVER_S, VirtualTime
@@ -118,7 +118,7 @@ def simulate(
     task = create_task(config, search_path)
     world, task = build(scenario, task)
     import_torch()  # slow, so only after the scenario has been validated
-    aggregator, worker, cohort, is_batched = folding_for(config.strategy, search_path), Worker, None, False
+    aggregator, worker, cohort, is_batched = create_aggregator(config.strategy, search_path), Worker, None, False
     if config.privacy:
         from fl.tasks.trainer.per_example import check_task
         from simulations.privacy import private_cohort
@@ -133,7 +133,7 @@ def simulate(
                 hint="try it with fedavg or fedavgm",
             )
     with contextlib.ExitStack() as stack:
-        stack.enter_context(told_once())
+        stack.enter_context(deduplicated_logs())
         virtual = VirtualTime(_resumes_at_s(directory)) if world.is_timed else None
         journal = stack.enter_context(_open(directory, config, virtual))
         if progress:
@@ -152,16 +152,16 @@ def simulate(
 
         sequential = Sequential(worker_of)
         if config.secagg:
-            from simulations.engine.secure import SideBySide
+            from simulations.engine.secure import ParallelStages
 
-            sequential = SideBySide(worker_of)
+            sequential = ParallelStages(worker_of)
 
         def choose_executor(jobs: Sequence[Job], model: Model) -> Executor:
             # Sites that hold keys, spend privacy budget or have their own workload or rounding need their own pipeline.
             if config.secagg or config.privacy or config.round.work == "equal_time" or halves:
                 return cohort or sequential
             left = (config.run.rounds - journal.state.committed_rounds) * len(jobs)
-            executors = Ways(task, config.training, sequential, model.layout)
+            executors = ExecutorFactory(task, config.training, sequential, model.layout)
             executor, choice = choose(
                 recorded(directory, scenario.engine), executors, jobs, model, left=left, exact=exact
             )
@@ -191,7 +191,7 @@ def simulate(
             credentials=credentials,
         )
         if is_batched:
-            engine.collect = cohort = private_cohort.Cohort(engine, lambda: task, world, noise=noise)
+            engine.collect = cohort = private_cohort.BatchedCohort(engine, lambda: task, world, noise=noise)
         return engine.run()
 
 

@@ -195,7 +195,7 @@ class Scenario:
         Raises:
             ConfigError, TaskError: If a path does not exist, or the task or strategy rejects its options.
         """
-        from fl.flower.folding import folding_for
+        from fl.flower.strategy_factory import create_aggregator
         from fl.tasks import registry
 
         config = self.config
@@ -204,11 +204,11 @@ class Scenario:
             key: str(value) if isinstance(value := getattr(task, key, given), Path) else given
             for key, given in config.task.items()
         }
-        aggregator = folding_for(config.strategy, directory)
+        aggregator = create_aggregator(config.strategy, directory)
         if config.secagg:
-            from fl.aggregation.secure import check_folding  # slow import of cryptography
+            from fl.aggregation.secure import check_strategy  # slow import of cryptography
 
-            check_folding(aggregator, config.strategy["name"])
+            check_strategy(aggregator, config.strategy["name"])
         run, population = config.run, self.population
         if run.initial_model:
             run = dataclasses.replace(run, initial_model=str(_resolve_existing(directory, run.initial_model)))

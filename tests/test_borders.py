@@ -16,13 +16,13 @@ from paramiko import SSHConfig
 from prometheus_client.parser import text_string_to_metric_families
 
 from edge.fleet.config import Fleet
+from edge.fleet.desired_state import wanted
 from edge.fleet.facts.system import TextOf
 from edge.fleet.inventory import hosts, inventory_text, ssh_config
-from edge.fleet.wanted import wanted
 from fl.config.toml import parse_toml
 from fl.config.yaml import dump_yaml
 from fl.errors import ConfigError
-from fl.report import boards
+from fl.report import trackers
 from fl.report.export import table_csv
 from server.processes.combined_log import CombinedLog
 from server.store.tables import Metric
@@ -150,9 +150,14 @@ def test_prometheus_reads_the_name_that_a_task_gave_its_metric(room, name):
 def test_tensorboard_reads_the_names_of_metrics(tmp_path_factory, names):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    folder, scalars = tmp_path_factory.mktemp("board"), [boards.Scalar(1, 1.0, f"{name}/sites", 0.5) for name in names]
-    run = boards.Drawn(name="run", id="1", began_s=1.0, status="completed", settings={}, tags={}, scalars=scalars)
-    boards.to_tensorboard(run, folder)
+    folder, scalars = (
+        tmp_path_factory.mktemp("board"),
+        [trackers.Scalar(1, 1.0, f"{name}/sites", 0.5) for name in names],
+    )
+    run = trackers.ExportedRun(
+        name="run", id="1", began_s=1.0, status="completed", settings={}, tags={}, scalars=scalars
+    )
+    trackers.to_tensorboard(run, folder)
     assert set(EventAccumulator(str(folder)).Reload().Tags()["scalars"]) == {one.tag for one in scalars}
 
 

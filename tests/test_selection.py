@@ -23,9 +23,9 @@ def test_every_pattern_matches_a_test(pattern):
 
 def test_a_guarantee_is_matched_by_file_or_by_test():
     assert selection.is_guarantee("tests/server/api/test_isolation.py::test_any[case]")
-    assert selection.is_guarantee("tests/fl/workflows/test_shared_scaling.py::test_killed_at_each_step")
-    assert not selection.is_guarantee("tests/fl/workflows/test_shared_scaling.py::test_other")
-    assert not selection.is_guarantee("tests/fl/workflows/test_shared_scaling.py")
+    assert selection.is_guarantee("tests/fl/workflows/test_standardisation.py::test_killed_at_each_step")
+    assert not selection.is_guarantee("tests/fl/workflows/test_standardisation.py::test_other")
+    assert not selection.is_guarantee("tests/fl/workflows/test_standardisation.py")
 
 
 def test_every_heavy_file_that_mirrors_no_package_lists_what_it_covers():

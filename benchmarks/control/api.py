@@ -32,7 +32,7 @@ AHEAD_S = 1000.0
 @contextlib.contextmanager
 def room(sites: int, rounds: int, cohort: int, runs: int = 3) -> Iterator[tuple[Any, Any]]:
     """Yield a control plane with a populated store, and a client for it."""
-    from server.views import standing
+    from server.views import site_status
     from tests.support import rooms, seeds
 
     logging.disable(logging.WARNING)
@@ -40,7 +40,7 @@ def room(sites: int, rounds: int, cohort: int, runs: int = 3) -> Iterator[tuple[
         plane = rooms.open_room(Path(name))
         size = seeds.Size(sites=sites, rounds=rounds, cohort=cohort, runs=runs)
         seeds.fill(plane.store, Path(name) / "home/models", time.time() + AHEAD_S, size)
-        while standing.settle(plane.store, time.time()) is not None:  # as the control plane does continuously
+        while site_status.refresh_stale(plane.store, time.time()) is not None:  # as the control plane does continuously
             pass
         yield plane, plane.client()
 
@@ -233,7 +233,7 @@ def ingest_events_s(quick: bool) -> Iterable[Row]:
     from fl.journal.event_log import Journal, read
     from fl.runfile import RunConfig
     from server import journals
-    from server.scheduler.ingest import AT_ONCE, Ingest
+    from server.scheduler.ingest import BATCH_LINES, Ingest
     from server.store import Store
     from server.store.tables import Run
     from tests.support import rooms
@@ -264,7 +264,7 @@ def ingest_events_s(quick: bool) -> Iterable[Row]:
         with store.write() as session:
             session.add(rooms.a_run(directory.name, rounds_done=0))
         ingest, begun = Ingest(1, directory, 0, is_secure=False), time.perf_counter()
-        while records := ingest.more()[:AT_ONCE]:
+        while records := ingest.more()[:BATCH_LINES]:
             with store.write() as session:
                 ingest.write(session, records)
             ingest.done(records)

@@ -21,7 +21,7 @@ from benchmarks.support.report import Row
 from fl.journal import events
 from fl.journal.event_log import Journal, load_state, read
 from fl.journal.state import Record
-from fl.link.files import GrowingFile
+from fl.link.files import PartialFile
 from fl.runfile import RunConfig
 from server.flower import certificates, fab
 from server.local import FederationConfig, LocalFederation
@@ -165,7 +165,7 @@ def _tls_bytes_per_s(keys: Path, size_bytes: int, *, is_stored: bool = False) ->
 def _store(connection: socket.socket, path: Path) -> int:
     """Store a stream, writing each chunk while the next is read, and return its size in bytes."""
     with (
-        contextlib.closing(GrowingFile(path, "")) as file,
+        contextlib.closing(PartialFile(path, "")) as file,
         connection.makefile("rb") as stream,
         ThreadPoolExecutor(1) as thread,
     ):

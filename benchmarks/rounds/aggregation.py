@@ -26,8 +26,8 @@ from flwr.serverapp.strategy.strategy_utils import aggregate_arrayrecords
 from benchmarks.support.memory import resident_bytes
 from benchmarks.support.report import Row
 from fl.arrays import F32, ArrayFile, Layout, write_arrays
-from fl.strategies import Update, create, fold
-from fl.strategies.fold import usable_threads
+from fl.strategies import Update, aggregate, create
+from fl.strategies.blockwise import default_threads
 
 SITES = 8
 TARGETS = {"fedavg": 0.60, "median": 0.10, "trimmed_mean": 0.10}
@@ -55,7 +55,7 @@ def fold_bandwidth_share(quick: bool) -> list[Row]:
                     share,
                     f"of the copy bandwidth, {SITES} updates of {4 * size // 10**6} MB",
                     f"flwr: {flower_share:.3f}",
-                    f"1 ({copy_rate:.1f} GB/s on {usable_threads()} threads)",
+                    f"1 ({copy_rate:.1f} GB/s on {default_threads()} threads)",
                     f"≥ {target:.2f}",
                     share >= target,
                 )
@@ -121,13 +121,13 @@ def _updates(paths: list[Path], num_sites: int) -> Iterator[list[Update]]:
 
 
 def _aggregate(name: str, model_P: F32, updates: list[Update]) -> None:
-    for block in fold(create(name, {}), model_P, updates, {}, round=1):
+    for block in aggregate(create(name, {}), model_P, updates, {}, round=1):
         assert np.isfinite(block.model[0])
 
 
 def _copy(source_P: F32, target_P: F32) -> None:
     """Copy the vector as often as there are updates."""
-    threads = usable_threads()
+    threads = default_threads()
     pieces = zip(np.array_split(target_P, threads), np.array_split(source_P, threads), strict=True)
 
     def copy_piece(piece: tuple[F32, F32]) -> None:

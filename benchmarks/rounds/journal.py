@@ -15,7 +15,7 @@ import numpy as np
 from benchmarks.support.report import Row
 from fl.arrays import ArrayFile, Layout, write_arrays
 from fl.journal import checkpoint, spool
-from fl.journal.checkpoint import Streaming
+from fl.journal.checkpoint import StreamingAggregator
 from fl.journal.event_log import Journal
 from fl.protocol.port import Reply, Request
 from fl.runfile import RunConfig
@@ -109,7 +109,7 @@ def _initialised_engine(home: Path, layout: Layout, arrays: dict[str, np.ndarray
         }
     )
     with Journal.create(home / "run", config.to_dict()) as journal:
-        engine = Engine(journal, config, _ReadySites(arrays), Streaming(registry.create("fedavg", {})))
+        engine = Engine(journal, config, _ReadySites(arrays), StreamingAggregator(registry.create("fedavg", {})))
         engine._initialise()
         yield engine
 
@@ -122,7 +122,7 @@ def _round_without_aggregation(engine: Engine, layout: Layout) -> float:
     with ArrayFile(checkpoint.model_path(journal.directory, 0)) as model, contextlib.ExitStack() as stack:
         updates = spool.open_updates(journal, 1, spool.survivors(journal, 1), stack)
         started = time.perf_counter()
-        blocks = engine.folding.fold(layout, model.vector_P, updates, {}, round=1)
+        blocks = engine.strategy.fold(layout, model.vector_P, updates, {}, round=1)
         for block in blocks:
             del block
         fold_s = time.perf_counter() - started

@@ -12,7 +12,7 @@ CENTRAL = {
     "SuperLink": "flower-superlink",
     "gateway": "server gateway",
     "ServerApp": "flwr-serverapp",
-    "control plane": "server.control_room",
+    "control plane": "server.control_plane",
 }
 PARTS = CENTRAL | {"link": "edge.link"}
 """A substring of each process's command line."""

@@ -12,13 +12,13 @@ import sys
 import time
 from pathlib import Path
 
-from edge.cluster.identity import keep, mark
+from edge.cluster.identity import save, state_digest
 from edge.home import Home
 from fl import console
 from fl.errors import FLError
 
-LOOK_S = 5.0
-AGAIN_S = 30.0
+POLL_S = 5.0
+RETRY_S = 30.0
 
 
 def main() -> int:
@@ -30,12 +30,12 @@ def main() -> int:
     home = Home(args.home.resolve())
     saved = ""
     while True:
-        current = mark(home)
+        current = state_digest(home)
         if current != saved:
             saved = current if _save_in_child(home, args.secret) else ""
             if not saved:
-                time.sleep(AGAIN_S)
-        time.sleep(LOOK_S)
+                time.sleep(RETRY_S)
+        time.sleep(POLL_S)
 
 
 def _save_in_child(home: Home, secret: str) -> bool:
@@ -47,7 +47,7 @@ def _save_in_child(home: Home, secret: str) -> bool:
     try:
         from edge.cluster.secret import ClusterSecret
 
-        if keep(home, ClusterSecret(secret)):
+        if save(home, ClusterSecret(secret)):
             console.say("the Secret is up to date")
         status = 0
     except FLError as err:

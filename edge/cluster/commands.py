@@ -52,8 +52,8 @@ def check_cluster(
     """
     from edge.runner.pods.cluster import Cluster
     from edge.runner.pods.config import PodConfig
-    from edge.runner.pods.executor import check_rights
+    from edge.runner.pods.executor import check_permissions
 
     config = PodConfig.from_file(pods)
-    check_rights(Cluster(config.namespace), config)
+    check_permissions(Cluster(config.namespace), config)
     console.say(f"the runner may create task pods in namespace {config.namespace}")

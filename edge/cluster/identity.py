@@ -40,10 +40,10 @@ FILES: Mapping[str, str] = {
 }
 """Maps each key of the Secret to its path in the state directory."""
 
-LIVING = ("secagg/ledger.json", FILES[HEAD], FILES[FILE], "secagg/roster", "secagg/roster.json")
+NEWER_ON_DISK = ("secagg/ledger.json", FILES[HEAD], FILES[FILE], "secagg/roster", "secagg/roster.json")
 """Files whose copy in a surviving state directory is newer than the Secret's."""
 
-MOST_PAYMENTS_BYTES = 512 * 1024
+MAX_LEDGER_BYTES = 512 * 1024
 """A Secret holds 1 MiB. A larger privacy ledger is not saved; a site that loses it refuses private runs."""
 
 
@@ -71,17 +71,17 @@ def restore(home: Home, store: Store) -> bool:
         if name not in FILES:
             continue
         path = home.path / FILES[name]
-        if path.exists() and (FILES[name] in LIVING or path.read_bytes() == content):
+        if path.exists() and (FILES[name] in NEWER_ON_DISK or path.read_bytes() == content):
             continue
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomic(path, content, mode=0o600)
     return home.site_file.exists() and home.chain.exists()
 
 
-def keep(home: Home, store: Store) -> bool:
+def save(home: Home, store: Store) -> bool:
     """Save the identity files to the store if they changed, and return whether they did."""
     found = {name: path.read_bytes() for name, path in _paths(home).items() if path.is_file()}
-    if len(found.get(FILE, b"")) > MOST_PAYMENTS_BYTES:
+    if len(found.get(FILE, b"")) > MAX_LEDGER_BYTES:
         del found[FILE]
     if store.read() == found:
         return False
@@ -89,7 +89,7 @@ def keep(home: Home, store: Store) -> bool:
     return True
 
 
-def mark(home: Home) -> str:
+def state_digest(home: Home) -> str:
     """Return a digest of all identity files, to detect changes."""
     digest = hashlib.sha256()
     for name, path in _paths(home).items():
@@ -125,10 +125,10 @@ def enrol(home: Home, store: Store, token: str | None, settings: Path | None, *,
 
         decoded = decode(token)
         prepare(decoded, home, new_keys=decoded.new_keys)
-        keep(home, store)
+        save(home, store)
         join(decoded, home, say=say, is_patient=True)
     apply_settings(home, settings)
-    if keep(home, store):
+    if save(home, store):
         say("the site's identity is stored in the Secret")
 
 

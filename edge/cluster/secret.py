@@ -16,7 +16,7 @@ from fl.errors import RefusedError, StorageError, UnreachableError
 
 CALL_S = 10.0
 NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
-MOST_BYTES = 1000 * 1000
+MAX_BYTES = 1000 * 1000
 """A Secret holds 1 MiB."""
 
 
@@ -74,7 +74,7 @@ class ClusterSecret:
         Raises:
             StorageError: If the files exceed the size limit of a Secret.
         """
-        if (size_bytes := sum(map(len, files.values()))) > MOST_BYTES:
+        if (size_bytes := sum(map(len, files.values()))) > MAX_BYTES:
             raise StorageError(f"the site's identity is {size_bytes} bytes, more than a Secret holds")
         old = self._call(self._api.read_namespaced_secret, self.name, self.namespace).data or {}
         data: dict[str, str | None] = dict.fromkeys(old)

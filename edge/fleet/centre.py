@@ -20,7 +20,7 @@ ONLINE_S = 150.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Seen:
+class CentreSiteStatus:
     """A site's status at the centre."""
 
     is_online: bool
@@ -44,7 +44,7 @@ class Centre(Protocol):
     def open_rounds(self) -> Mapping[str, int]:
         """Return the open round of each run. Runs that are between rounds are omitted."""
 
-    def sites(self) -> Mapping[str, Seen]:
+    def sites(self) -> Mapping[str, CentreSiteStatus]:
         """Return all registered sites."""
 
     def join_token(self, site: str) -> str:
@@ -84,7 +84,7 @@ class CentreCommand:
                 found[str(run["id"])] = int(rounds[-1]["round"]) if rounds else 0
         return found
 
-    def sites(self) -> Mapping[str, Seen]:
+    def sites(self) -> Mapping[str, CentreSiteStatus]:
         """See ``Centre``."""
         now = datetime.datetime.now(datetime.UTC)
         return {entry["site"]: _site_status(entry, now) for entry in self._run(["site", "list", "--json"])}
@@ -133,16 +133,16 @@ class CentreCommand:
         return reply
 
 
-def _site_status(entry: Mapping[str, Any], now: datetime.datetime) -> Seen:
+def _site_status(entry: Mapping[str, Any], now: datetime.datetime) -> CentreSiteStatus:
     online = False
     if entry.get("seen") and entry.get("state") == "active":
         seen = datetime.datetime.fromisoformat(str(entry["seen"]).replace("Z", "+00:00"))
         online = (now - seen).total_seconds() < ONLINE_S
     fingerprint = str(entry.get("fingerprint") or "")
-    return Seen(online, str(entry.get("release") or ""), bool(entry.get("waiting")), fingerprint)
+    return CentreSiteStatus(online, str(entry.get("release") or ""), bool(entry.get("waiting")), fingerprint)
 
 
-def approval(config: CentreSection, site: str, fingerprint: str) -> str:
+def approval_command(config: CentreSection, site: str, fingerprint: str) -> str:
     """Return the command that approves a site's join request."""
     home = ["--home", config.home] if config.home else []
     return shlex.join([*config.command, "site", "approve", site, "--fingerprint", fingerprint, *home])

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from edge.fleet.bundle_commands import app as bundle_app
-from edge.fleet.care_commands import AsJson, File, Home, Labels, Names, Parallel, everywhere, open_session
-from edge.fleet.care_commands import app as care_app
+from edge.fleet.maintenance_commands import AsJson, File, Home, Labels, Names, Parallel, open_session, run_on_sites
+from edge.fleet.maintenance_commands import app as care_app
 from fl import console
 from fl.errors import InputError, RunError, SitesError, UnreachableError
 
@@ -151,9 +151,9 @@ def rollback(
     as_json: AsJson = False,
 ) -> None:
     """Roll sites back to the release before the last rollout."""
-    from edge.fleet.live import shown
+    from edge.fleet.audit_reporter import AuditReporter
+    from edge.fleet.live import live_progress
     from edge.fleet.rollout import Rollout
-    from edge.fleet.room import Room
     from edge.fleet.state import now
 
     session = open_session(file, home, names, labels)
@@ -162,8 +162,8 @@ def rollback(
         selected = [site.id for site in session.sites if site.id in state.sites]
         with (
             session.connect(executes=True, hold=[session.store.lock.fileno()]) as connections,
-            shown(state) as (say, changed),
-            contextlib.closing(Room(session.fleet.centre, say)) as reporter,
+            live_progress(state) as (say, changed),
+            contextlib.closing(AuditReporter(session.fleet.centre, say)) as reporter,
         ):
             rollout = Rollout(
                 session.fleet, session.wanted, state, session.store, connections, None, say=say, changed=changed
@@ -172,7 +172,7 @@ def rollback(
             state.status, state.reason, state.ended = "rolled back", "fl fleet rollback", now()
             session.store.save(state)
             session.store.conclude(state)
-            reporter.tell(state, "rollback")
+            reporter.report(state, "rollback")
     _report(state, as_json=as_json)
     if not done:
         raise SitesError("not every site could be rolled back", hint=f"fl fleet status {file}")
@@ -246,20 +246,20 @@ def _run_rollout(
     without_centre: bool,
 ) -> None:
     """Run a rollout, print the result, and raise if it did not complete at every site."""
+    from edge.fleet.audit_reporter import AuditReporter
     from edge.fleet.centre import CentreCommand
-    from edge.fleet.live import shown
+    from edge.fleet.live import live_progress
     from edge.fleet.rollout import Rollout
-    from edge.fleet.room import Room
 
     centre = None if without_centre else CentreCommand(session.fleet.centre)
     if centre is not None:
         _check_skew(centre.version(), session)
     with (
         session.connect(executes=True, hold=[session.store.lock.fileno()]) as connections,
-        shown(state) as (say, changed),
-        contextlib.closing(Room(None if without_centre else session.fleet.centre, say)) as reporter,
+        live_progress(state) as (say, changed),
+        contextlib.closing(AuditReporter(None if without_centre else session.fleet.centre, say)) as reporter,
     ):
-        reporter.tell(state, what)
+        reporter.report(state, what)
         Rollout(
             session.fleet,
             session.wanted,
@@ -269,9 +269,9 @@ def _run_rollout(
             centre,
             say=say,
             changed=changed,
-            wave_done=lambda wave: reporter.tell(state, "wave", wave=wave.name),
+            wave_done=lambda wave: reporter.report(state, "wave", wave=wave.name),
         ).run()
-        reporter.tell(state, "end")
+        reporter.report(state, "end")
     _report(state, as_json=as_json)
     if state.status in ("stopped", "rolled back"):
         raise RunError(f"rollout {state.id}: {state.reason}", hint=f"fl fleet status {file}")
@@ -310,7 +310,7 @@ def _plans(session: Session, parallel: int) -> list[SitePlan]:
         centre = ""
     return [
         planned(session.wanted[one.site], one.result, centre) if one.ok else failed(one.site, one.kind, one.error)
-        for one in everywhere(session, "plan", parallel, executes=False)
+        for one in run_on_sites(session, "plan", parallel, executes=False)
     ]
 
 

@@ -64,19 +64,22 @@ class CentreSection:
     """Control plane URL, ``https://host:8444``. If set, each rollout is recorded in the audit log."""
 
     token_file: Path | None = None
-    """File (mode 0600) with an access token for ``room``, for an operator of all projects (``fl user token``)."""
+    """File (mode 0600) with an access token for ``control_plane``, for an operator of all projects (``fl user token``)."""
 
     ca_file: Path | None = None
-    """CA certificate for ``room``, in PEM format. Unset: the system's CAs."""
+    """CA certificate for ``control_plane``, in PEM format. Unset: the system's CAs."""
 
     def __post_init__(self) -> None:
         if not self.command:
             raise ConfigError("centre.command is empty", hint="command: [fl]")
         if self.room is not None and not self.room.startswith("https://"):
-            raise ConfigError(f"centre.room is {self.room!r}, must be https://host:port", hint="it receives the token")
+            raise ConfigError(
+                f"centre.control_plane is {self.room!r}, must be https://host:port", hint="it receives the token"
+            )
         if (self.room is None) != (self.token_file is None):
             raise ConfigError(
-                "centre.room and centre.token_file must be set together", hint="fl user token NAME > centre.token"
+                "centre.control_plane and centre.token_file must be set together",
+                hint="fl user token NAME > centre.token",
             )
         check_range("centre.timeout_s", self.timeout_s, above=0, at_most=3600)
 

@@ -10,7 +10,7 @@ from typing import Any, Literal
 from edge.fleet import distros, tools
 from edge.fleet.config import Fleet
 from edge.fleet.distros import microk8s
-from edge.fleet.gate import answer_of, devices_of, gpus
+from edge.fleet.gate import devices_of, fact_value, gpus
 from edge.fleet.gpu import nvidia
 from edge.fleet.site_config import Site
 from edge.fleet.skew import numbers
@@ -21,7 +21,7 @@ CLOCK_S = 5.0
 """Clock skew that certificates and signatures tolerate."""
 
 CERTIFICATE_DAYS = 30
-LEAST_MTU = 1280
+MIN_MTU = 1280
 ARCHITECTURES = ("x86_64", "aarch64")
 CGROUP_2 = (
     "sed -i 's/^GRUB_CMDLINE_LINUX=\"/&systemd.unified_cgroup_hierarchy=1 /' /etc/default/grub && update-grub && reboot"
@@ -54,20 +54,20 @@ Answers = Mapping[str, Any]
 
 
 def _system(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
-    os = answer_of(answers, "OsRelease")
+    os = fact_value(answers, "OsRelease")
     if os is None:
         yield Finding("system", "warning", "could not identify the operating system")
     elif os["arch"] not in ARCHITECTURES:
         yield Finding("system", "problem", f"{os['arch']} is not supported, only {' and '.join(ARCHITECTURES)}")
     else:
         yield Finding("system", "ok", f"{os['name']}, {os['arch']}, kernel {os['kernel']}")
-    cgroup = answer_of(answers, "CgroupVersion")
+    cgroup = fact_value(answers, "CgroupVersion")
     if cgroup == 2:
         yield Finding("cgroup", "ok", "version 2")
     else:
         words = f"version {cgroup}: Kubernetes 1.35 and later need 2" if cgroup else "none is mounted"
         yield Finding("cgroup", "warning", words, CGROUP_2)
-    others = answer_of(answers, "ContainerRuntimes") or {}
+    others = fact_value(answers, "ContainerRuntimes") or {}
     if others and site.distro != "existing":
         listed = ", ".join(f"{name} {version}".strip() for name, version in sorted(others.items()))
         yield Finding(
@@ -76,7 +76,7 @@ def _system(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) 
 
 
 def _clock(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
-    clock = answer_of(answers, "Clock")
+    clock = fact_value(answers, "Clock")
     if clock is None or "asked_at_s" not in answers:
         yield Finding("clock", "warning", "could not read the host's clock")
         return
@@ -91,7 +91,7 @@ def _clock(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -
 
 
 def _resources(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
-    disk, needs = answer_of(answers, "DiskOf"), site.needs
+    disk, needs = fact_value(answers, "DiskOf"), site.needs
     if disk is None:
         yield Finding("disk", "warning", "could not determine the free space")
     elif disk["free_mib"] < needs.disk_free_mib:
@@ -99,7 +99,7 @@ def _resources(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetim
         yield Finding("disk", "problem", words, f"du -xh --max-depth=2 {disk['mount']} | sort -h | tail")
     else:
         yield Finding("disk", "ok", f"{disk['free_mib']} MiB free on {disk['mount']}")
-    speed = answer_of(answers, "DiskSpeed")
+    speed = fact_value(answers, "DiskSpeed")
     if speed is None:
         yield Finding("disk speed", "warning", "could not be measured")
     elif speed < needs.disk_mib_per_s:
@@ -107,7 +107,7 @@ def _resources(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetim
         yield Finding("disk speed", "problem", words, f"move {tools.HOME} to an SSD, or set kubernetes.low_write: true")
     else:
         yield Finding("disk speed", "ok", f"{speed:g} MiB/s with syncs")
-    memory = answer_of(answers, "MainMemory")
+    memory = fact_value(answers, "MainMemory")
     if memory is None:
         yield Finding("memory", "warning", "could not determine the memory size")
     elif memory["available_mib"] < needs.memory_mib:
@@ -118,15 +118,15 @@ def _resources(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetim
 
 
 def _network(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
-    mtu = answer_of(answers, "Mtu")
+    mtu = fact_value(answers, "Mtu")
     if mtu is None:
         yield Finding("mtu", "warning", "there is no default route", "ip route")
-    elif mtu < LEAST_MTU:
-        yield Finding("mtu", "problem", f"{mtu}, less than the {LEAST_MTU} that the pod network needs", "ip link")
+    elif mtu < MIN_MTU:
+        yield Finding("mtu", "problem", f"{mtu}, less than the {MIN_MTU} that the pod network needs", "ip link")
     else:
         yield Finding("mtu", "ok", str(mtu))
     proxy = fleet.gateway.proxy
-    addresses = answer_of(answers, "Resolves")
+    addresses = fact_value(answers, "Resolves")
     host = fleet.gateway.addresses[0].rpartition(":")[0]
     if addresses:
         yield Finding("dns", "ok", f"{host} is {addresses[0]}")
@@ -150,7 +150,7 @@ def _network(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime)
 
 def _certificates(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
     renewals = distros.of(site).certificates
-    for path, end in sorted((answer_of(answers, "CertificateEnds") or {}).items()):
+    for path, end in sorted((fact_value(answers, "CertificateEnds") or {}).items()):
         renew = renewals.get(path, "")
         days = (datetime.datetime.fromisoformat(end) - now).days
         if days < 0:
@@ -159,7 +159,7 @@ def _certificates(fleet: Fleet, site: Site, answers: Answers, now: datetime.date
             yield Finding("certificates", "warning", f"{path} expires in {days} days", renew)
         else:
             yield Finding("certificates", "ok", f"{path}: {days} days")
-    authority = answer_of(answers, "CertificateAuthority")
+    authority = fact_value(answers, "CertificateAuthority")
     if authority is not None and not authority["has_key_usage"]:
         words = "the MicroK8s CA has no keyUsage: Python 3.13 and other strict clients reject it"
         yield Finding("authority", "warning", words, microk8s.RENEW_AUTHORITY)
@@ -170,7 +170,7 @@ def _gpu(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> 
         return
     if site.gpu.vendor == "nvidia":
         yield from _nvidia(site, answers)
-    nodes = answer_of(answers, "Nodes")
+    nodes = fact_value(answers, "Nodes")
     if not nodes:
         return
     resource, kubectl = site.gpu.resource_name, distros.of(site).kubectl
@@ -191,7 +191,7 @@ def _gpu(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> 
 
 
 def _nvidia(site: Site, answers: Answers) -> Findings:
-    gpus = answer_of(answers, "NvidiaGpus") or {"devices": [], "problem": "no answer"}
+    gpus = fact_value(answers, "NvidiaGpus") or {"devices": [], "problem": "no answer"}
     devices = gpus["devices"]
     if len(devices) < site.gpu.count:
         words = f"{len(devices)} of {site.gpu.count} seen: {gpus['problem'] or 'the others are missing'}"
@@ -201,14 +201,14 @@ def _nvidia(site: Site, answers: Answers) -> Findings:
     driver = devices[0]["driver"]
     if numbers(driver) < numbers(site.gpu.min_driver):
         words = f"driver {driver}, gpu.min_driver is {site.gpu.min_driver}"
-        is_ubuntu = (answer_of(answers, "OsRelease") or {}).get("id") == "ubuntu"
+        is_ubuntu = (fact_value(answers, "OsRelease") or {}).get("id") == "ubuntu"
         yield Finding("gpu", "problem", words, nvidia.driver_installation(site.gpu.min_driver, is_ubuntu=is_ubuntu))
     else:
         yield Finding("gpu", "ok", f"{len(devices)} × {devices[0]['name']}, driver {driver}")
 
 
 def _cluster(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
-    nodes = answer_of(answers, "Nodes")
+    nodes = fact_value(answers, "Nodes")
     if nodes is None:
         if site.distro == "existing":
             yield Finding("cluster", "problem", "does not respond", "kubectl get nodes")
@@ -221,11 +221,11 @@ def _cluster(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime)
             yield Finding("cluster", "problem", f"not ready: {', '.join(bad)}", f"kubectl describe node {bad[0]}")
         else:
             yield Finding("cluster", "ok", f"{len(nodes)} ready, {versions}")
-    snap = answer_of(answers, "SnapState")
+    snap = fact_value(answers, "SnapState")
     if snap is not None and not snap["is_held"]:
         words = "automatic snap refreshes can restart MicroK8s during a round"
         yield Finding("refresh", "warning", words, "snap refresh --hold microk8s")
-    addons = answer_of(answers, "MicroK8sState")
+    addons = fact_value(answers, "MicroK8sState")
     if addons is not None and addons["is_running"] and "rbac" not in addons["addons"]:
         yield Finding("rbac", "problem", "disabled: every pod has full permissions", f"{microk8s.PROGRAM} enable rbac")
 
@@ -233,13 +233,17 @@ def _cluster(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime)
 def _versions(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
     """Compare installed versions with the newest ones that this release was checked against."""
     distro = distros.of(site)
-    nodes = [node["version"] for node in answer_of(answers, "Nodes") or ()]
+    nodes = [node["version"] for node in fact_value(answers, "Nodes") or ()]
     plugin = next((value for name, value in answers.items() if name.endswith(f"release={nvidia.PLUGIN})")), None)
     installed = [
-        (distro.title, max(nodes, key=numbers, default=""), distro.last_read),
-        ("Helm", answer_of(answers, "HelmVersion") or "", tools.HELM_READ),
-        ("NVIDIA's toolkit", answer_of(answers, "ContainerToolkit") or "", nvidia.TOOLKIT_READ),
-        ("NVIDIA's device plugin", plugin["revisions"][-1]["app_version"] if plugin else "", nvidia.PLUGIN_READ),
+        (distro.title, max(nodes, key=numbers, default=""), distro.checked_version),
+        ("Helm", fact_value(answers, "HelmVersion") or "", tools.HELM_CHECKED_VERSION),
+        ("NVIDIA's toolkit", fact_value(answers, "ContainerToolkit") or "", nvidia.TOOLKIT_CHECKED_VERSION),
+        (
+            "NVIDIA's device plugin",
+            plugin["revisions"][-1]["app_version"] if plugin else "",
+            nvidia.PLUGIN_CHECKED_VERSION,
+        ),
     ]
     for title, version, known in installed:
         if not version:

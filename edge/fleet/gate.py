@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from edge.fleet.centre import Seen
+from edge.fleet.centre import CentreSiteStatus
+from edge.fleet.desired_state import IDENTITY_SECRET, DesiredState
 from edge.fleet.gpu import nvidia
 from edge.fleet.site_config import Site
-from edge.fleet.wanted import IDENTITY_SECRET, Wanted
 
 
-def answer_of(answers: Mapping[str, Any], fact: str) -> Any:
+def fact_value(answers: Mapping[str, Any], fact: str) -> Any:
     """Return the first value collected for a fact, regardless of its arguments."""
     return next((value for name, value in answers.items() if name.startswith(f"{fact}(")), None)
 
@@ -25,7 +25,7 @@ def objects_of(answers: Mapping[str, Any]) -> set[str]:
     return {name for key, value in answers.items() if key.startswith("Objects(") for name in value or ()}
 
 
-def release_of(answers: Mapping[str, Any], wanted: Wanted) -> dict[str, Any] | None:
+def release_of(answers: Mapping[str, Any], wanted: DesiredState) -> dict[str, Any] | None:
     """The latest revision of the site's release, if there is one."""
     name = f"release={wanted.site.release_name})"
     for key, value in answers.items():
@@ -34,7 +34,7 @@ def release_of(answers: Mapping[str, Any], wanted: Wanted) -> dict[str, Any] | N
     return None
 
 
-def good_revision(answers: Mapping[str, Any], wanted: Wanted) -> int | None:
+def good_revision(answers: Mapping[str, Any], wanted: DesiredState) -> int | None:
     """Return the deployed revision, or the last one before a failure, or ``None`` if none was ever deployed."""
     name = f"release={wanted.site.release_name})"
     for key, value in answers.items():
@@ -48,7 +48,7 @@ def good_revision(answers: Mapping[str, Any], wanted: Wanted) -> int | None:
 
 def restarts(answers: Mapping[str, Any]) -> dict[str, int]:
     """Return each pod's container restart count."""
-    return {pod["name"]: pod["restarts"] for pod in answer_of(answers, "Pods") or ()}
+    return {pod["name"]: pod["restarts"] for pod in fact_value(answers, "Pods") or ()}
 
 
 def is_enrolled(answers: Mapping[str, Any]) -> bool:
@@ -68,7 +68,9 @@ def gpus(site: Site, nodes: Iterable[Mapping[str, Any]]) -> tuple[int, int]:
     return offered, site.gpu.task_count if site.gpu.is_mig else site.gpu.count * site.gpu.replicas
 
 
-def trouble(answers: Mapping[str, Any], wanted: Wanted, seen: Seen | None, *, asks_centre: bool) -> str:
+def health_problem(
+    answers: Mapping[str, Any], wanted: DesiredState, seen: CentreSiteStatus | None, *, asks_centre: bool
+) -> str:
     """Return the reason why a site is unhealthy, or an empty string if it is healthy.
 
     Args:
@@ -86,7 +88,7 @@ def trouble(answers: Mapping[str, Any], wanted: Wanted, seen: Seen | None, *, as
         return f"the release is {release['status']}"
     if release["digest"] != wanted.digest:
         return f"another release is deployed: {release['digest'] or 'not installed by the fleet'}"
-    pods = answer_of(answers, "Pods")
+    pods = fact_value(answers, "Pods")
     if pods is None:
         return "the cluster does not respond"
     if not pods:
@@ -94,7 +96,7 @@ def trouble(answers: Mapping[str, Any], wanted: Wanted, seen: Seen | None, *, as
     for pod in pods:
         if not pod["is_ready"]:
             return f"pod {pod['name']} is not ready: {pod['reason'] or 'no reason given'}"
-    nodes = answer_of(answers, "Nodes")
+    nodes = fact_value(answers, "Nodes")
     if nodes is not None:
         offered, needed = gpus(wanted.site, nodes)
         if offered < needed:
@@ -118,7 +120,7 @@ def restarted(before: Mapping[str, int], after: Mapping[str, int]) -> str:
     return f"pod {gone[0]} is gone" if gone else ""
 
 
-class Watch:
+class HealthGate:
     """Tracks a wave through its gate: sites must become healthy in time, then stay healthy for the soak time.
 
     Args:
@@ -135,7 +137,7 @@ class Watch:
         """Sites that did not become or stay healthy."""
         self.lost: dict[str, str] = {}
         """Sites that are currently unreachable."""
-        self.asking: dict[str, str] = {}
+        self.awaiting_approval: dict[str, str] = {}
         """Sites waiting for approval, with the command that approves them. Their timeout starts after approval."""
         self._steady: dict[str, Mapping[str, int]] = {}
         self._soak_s, self._gate_s, self._began_s = soak_s, gate_s, at_s
@@ -147,10 +149,10 @@ class Watch:
         """Sites that still have to be checked."""
         return [name for name in (*self.waiting, *self._steady) if name not in self.unhealthy]
 
-    def saw(self, name: str, reason: str, restarts: Mapping[str, int]) -> None:
+    def record_check(self, name: str, reason: str, restarts: Mapping[str, int]) -> None:
         """Record a health check: the problem, if any, and the pods' restart counts."""
         self.lost.pop(name, None)
-        self.asking.pop(name, None)
+        self.awaiting_approval.pop(name, None)
         if name in self._steady:
             reason = reason or restarted(self._steady[name], restarts)
             if reason:
@@ -161,10 +163,10 @@ class Watch:
             del self.waiting[name]
             self._steady[name] = restarts
 
-    def asks(self, name: str, words: str, at_s: float) -> None:
+    def record_join_request(self, name: str, words: str, at_s: float) -> None:
         """Record that a site is waiting for approval, which resets its timeout."""
         self.lost.pop(name, None)
-        self.asking[name] = self.waiting[name] = words
+        self.awaiting_approval[name] = self.waiting[name] = words
         self._since_s[name] = at_s
 
     def missed(self, name: str, error: str) -> None:
@@ -176,11 +178,11 @@ class Watch:
 
         The gate waits up to ``gate_s`` for approvals, then finishes and leaves those sites waiting.
         """
-        late = [name for name in self.waiting if name not in (*self.lost, *self.unhealthy, *self.asking)]
+        late = [name for name in self.waiting if name not in (*self.lost, *self.unhealthy, *self.awaiting_approval)]
         self.unhealthy |= {name: self.waiting[name] for name in late if at_s - self._since_s[name] > self._gate_s}
         if any(name not in self.unhealthy for name in late):
             return False
-        if self.asking and at_s - self._began_s <= self._gate_s:
+        if self.awaiting_approval and at_s - self._began_s <= self._gate_s:
             return False
         self._healthy_s = at_s if self._healthy_s is None else self._healthy_s
         return at_s - self._healthy_s >= self._soak_s

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from edge.fleet.config import Fleet
+from edge.fleet.desired_state import DesiredState
 from edge.fleet.site_config import Site
-from edge.fleet.wanted import Wanted
 from fl.errors import ConfigError
 from fl.system.files import write_atomic
 
@@ -63,7 +63,7 @@ def _own_configs(fleet: Fleet) -> dict[str, str]:
     }
 
 
-def hosts(fleet: Fleet, wanted: Mapping[str, Wanted], config: Path) -> list[tuple[str, dict[str, Any]]]:
+def hosts(fleet: Fleet, wanted: Mapping[str, DesiredState], config: Path) -> list[tuple[str, dict[str, Any]]]:
     """Return host names and host data for pyinfra's inventory.
 
     Args:
@@ -74,7 +74,7 @@ def hosts(fleet: Fleet, wanted: Mapping[str, Wanted], config: Path) -> list[tupl
     return [(site.id, host_data(site, wanted[site.id], config)) for site in fleet.sites if site.id in wanted]
 
 
-def host_data(site: Site, wanted: Wanted, config: Path) -> dict[str, Any]:
+def host_data(site: Site, wanted: DesiredState, config: Path) -> dict[str, Any]:
     """One host's data."""
     data: dict[str, Any] = {
         "ssh_config_file": str(_folder(config) / site.id),
@@ -109,7 +109,7 @@ def _folder(config: Path) -> Path:
     return config.with_name(f"{config.name}.d")
 
 
-def inventory_text(fleet: Fleet, wanted: Mapping[str, Wanted], config: Path) -> str:
+def inventory_text(fleet: Fleet, wanted: Mapping[str, DesiredState], config: Path) -> str:
     """An ``inventory.py`` for plain pyinfra."""
     listed = json.dumps([[name, data] for name, data in hosts(fleet, wanted, config)], indent=1, ensure_ascii=True)
     listed = listed.replace("'", r"\u0027")  # so that no value can close the enclosing string literal

@@ -21,7 +21,7 @@ COLOURS = {
     "waiting for approval": "yellow",
     "rolled back": "yellow",
 }
-MOST_ROWS = 30
+MAX_ROWS = 30
 """Row limit on a terminal. Sites that are in progress or have a problem are shown first."""
 
 
@@ -53,7 +53,7 @@ def title(state: RolloutState) -> str:
 
 
 @contextlib.contextmanager
-def shown(state: RolloutState) -> Iterator[tuple[Callable[[str], None], Callable[[], None]]]:
+def live_progress(state: RolloutState) -> Iterator[tuple[Callable[[str], None], Callable[[], None]]]:
     """Display a rollout while it runs.
 
     Yields:
@@ -63,13 +63,13 @@ def shown(state: RolloutState) -> Iterator[tuple[Callable[[str], None], Callable
         yield console.say, lambda: None
         return
     last = 0.0
-    with Live(table(state, most=MOST_ROWS), console=console.err, auto_refresh=False) as live:
+    with Live(table(state, most=MAX_ROWS), console=console.err, auto_refresh=False) as live:
 
         def changed() -> None:
             nonlocal last
             if time.monotonic() - last > 0.1:
                 last = time.monotonic()
-                live.update(table(state, most=MOST_ROWS), refresh=True)
+                live.update(table(state, most=MAX_ROWS), refresh=True)
 
         yield console.say, changed
-        live.update(table(state, most=MOST_ROWS), refresh=True)
+        live.update(table(state, most=MAX_ROWS), refresh=True)

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from edge.fleet import gate, skew
+from edge.fleet.desired_state import DesiredState
 from edge.fleet.distros import microk8s
 from edge.fleet.gpu import nvidia
-from edge.fleet.wanted import Wanted
 
 KINDS = ("host", "cluster", "image", "helm", "identity", "policy")
 
@@ -50,7 +50,7 @@ def failed(site: str, kind: str, error: str) -> SitePlan:
     return SitePlan(site, error, kind, "", {}, (), "")
 
 
-def planned(wanted: Wanted, result: Mapping[str, Any], centre: str) -> SitePlan:
+def planned(wanted: DesiredState, result: Mapping[str, Any], centre: str) -> SitePlan:
     """Build a site's plan.
 
     Args:
@@ -78,15 +78,17 @@ def planned(wanted: Wanted, result: Mapping[str, Any], centre: str) -> SitePlan:
     )
 
 
-def _diff(answers: Mapping[str, Any], wanted: Wanted) -> str:
-    old = gate.answer_of(answers, "TextOf") or ""
+def _diff(answers: Mapping[str, Any], wanted: DesiredState) -> str:
+    old = gate.fact_value(answers, "TextOf") or ""
     lines = difflib.unified_diff(
         old.splitlines(keepends=True), wanted.values.splitlines(keepends=True), "current values", "desired values"
     )
     return "".join(lines)
 
 
-def _warnings(answers: Mapping[str, Any], wanted: Wanted, release: Mapping[str, Any] | None, centre: str) -> list[str]:
+def _warnings(
+    answers: Mapping[str, Any], wanted: DesiredState, release: Mapping[str, Any] | None, centre: str
+) -> list[str]:
     found = []
     if release is not None and release["status"].startswith("pending"):
         found.append(f"the release is {release['status']}: helm was interrupted; apply rolls it back first")
@@ -98,8 +100,8 @@ def _warnings(answers: Mapping[str, Any], wanted: Wanted, release: Mapping[str, 
         if not any(f"{name}:" in image.reference for image in wanted.images):
             found.append(f"the bundle has {title}, but not its image {name}: the host needs internet access")
             break
-    disk = gate.answer_of(answers, "DiskOf")
-    missing = sum(size for name, size in wanted.blobs.items() if name not in (gate.answer_of(answers, "Blobs") or {}))
+    disk = gate.fact_value(answers, "DiskOf")
+    missing = sum(size for name, size in wanted.blobs.items() if name not in (gate.fact_value(answers, "Blobs") or {}))
     # Allow for the blobs and for the images unpacked from them.
     if disk is not None and disk["free_mib"] < 3 * missing >> 20:
         found.append(f"{disk['free_mib']} MiB are free, about {3 * missing >> 20} are needed")

@@ -12,20 +12,20 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from edge.fleet import gate
-from edge.fleet.centre import Centre, Seen, approval
+from edge.fleet.centre import Centre, CentreSiteStatus, approval_command
 from edge.fleet.config import Fleet
 from edge.fleet.connections import Answer, Connections
+from edge.fleet.desired_state import DesiredState
 from edge.fleet.state import UNTOUCHED, RolloutState, Store, WaveState, now
-from edge.fleet.wanted import Wanted
 from fl.config import share_or_count, time_windows
 from fl.errors import UnreachableError
 
-LOOK_S = 5.0
+POLL_S = 5.0
 """Polling interval for rounds and health checks. A short soak time shortens it."""
 
 LATER = "deferred sites"
 UNREACHABLE = "unreachable"
-ASKING = "waiting for approval"
+AWAITING_APPROVAL = "waiting for approval"
 OUTSIDE = "outside its window"
 
 
@@ -65,7 +65,7 @@ class Rollout:
     def __init__(
         self,
         fleet: Fleet,
-        wanted: Mapping[str, Wanted],
+        wanted: Mapping[str, DesiredState],
         state: RolloutState,
         store: Store,
         connections: Connections,
@@ -218,12 +218,12 @@ class Rollout:
         open_now = first
         while any(run in open_now and open_now[run] == number for run, number in first.items()):
             run, number = next(iter(open_now.items()))
-            if open_now == first and time.monotonic() - began < LOOK_S:
+            if open_now == first and time.monotonic() - began < POLL_S:
                 self._say(f"wave {wave.name}: waiting for round {number} of {run} to close")
             if time.monotonic() - began > self.fleet.rollout.round_wait_s:
                 raise Paused(f"round {number} of {run} is still open; fl fleet resume --force does not wait for it")
             self._pause_if_asked()
-            time.sleep(min(LOOK_S, 1.0))
+            time.sleep(min(POLL_S, 1.0))
             open_now = self._open_rounds()
 
     def _open_rounds(self) -> Mapping[str, int]:
@@ -238,8 +238,8 @@ class Rollout:
         rollout = self.fleet.rollout
         changed = [name for name in sites if self.state.sites[name].changed]
         soak_s = rollout.soak_s if changed else 0.0
-        watch = gate.Watch(sites, soak_s=soak_s, gate_s=rollout.gate_s, at_s=time.monotonic())
-        pause_s = min(LOOK_S, max(soak_s / 10, 0.2))
+        watch = gate.HealthGate(sites, soak_s=soak_s, gate_s=rollout.gate_s, at_s=time.monotonic())
+        pause_s = min(POLL_S, max(soak_s / 10, 0.2))
         while sites:
             self._poll_health(wave, watch)
             self._record_approval_status(watch, sites)
@@ -258,7 +258,7 @@ class Rollout:
         healthy = [name for name in sites if self._status(name) == "released"]
         self._delete_join_tokens(wave, [name for name in healthy if self.state.sites[name].is_enrolling])
 
-    def _poll_health(self, wave: WaveState, watch: gate.Watch) -> None:
+    def _poll_health(self, wave: WaveState, watch: gate.HealthGate) -> None:
         """Check the health of each watched site once."""
         seen = self._sites_at_centre()
 
@@ -273,35 +273,37 @@ class Rollout:
             if arguments(name) and self.wanted[name].has_release:
                 self._report_join_request(watch, name, seen[name].fingerprint, answer.result)
                 continue
-            reason = gate.trouble(answer.result, self.wanted[name], seen.get(name), asks_centre=asks_centre)
-            watch.saw(name, reason, gate.restarts(answer.result))
+            reason = gate.health_problem(answer.result, self.wanted[name], seen.get(name), asks_centre=asks_centre)
+            watch.record_check(name, reason, gate.restarts(answer.result))
 
-    def _report_join_request(self, watch: gate.Watch, name: str, fingerprint: str, answers: Mapping[str, Any]) -> None:
+    def _report_join_request(
+        self, watch: gate.HealthGate, name: str, fingerprint: str, answers: Mapping[str, Any]
+    ) -> None:
         """Report a new site's pending join request once, with the command that approves it."""
-        site_fingerprint = gate.answer_of(answers, "JoiningKeys")
+        site_fingerprint = gate.fact_value(answers, "JoiningKeys")
         if site_fingerprint and site_fingerprint != fingerprint:
             message = (
                 f"the join request has the keys {fingerprint}, but the site has {site_fingerprint}: do not approve it"
             )
         else:
             advice = "confirmed by the site" if site_fingerprint else "compare them with the site's"
-            message = f"keys {fingerprint}, {advice}: {approval(self.fleet.centre, name, fingerprint)}"
-        if watch.asking.get(name) != message:
+            message = f"keys {fingerprint}, {advice}: {approval_command(self.fleet.centre, name, fingerprint)}"
+        if watch.awaiting_approval.get(name) != message:
             self._say(f"{name} is waiting for approval: {message}")
-        watch.asks(name, message, time.monotonic())
+        watch.record_join_request(name, message, time.monotonic())
 
-    def _record_approval_status(self, watch: gate.Watch, sites: Iterable[str]) -> None:
+    def _record_approval_status(self, watch: gate.HealthGate, sites: Iterable[str]) -> None:
         """Record which sites have started or stopped waiting for approval."""
         for name in sites:
-            words, was_asking = watch.asking.get(name), self._status(name) == ASKING
+            words, was_asking = watch.awaiting_approval.get(name), self._status(name) == AWAITING_APPROVAL
             if words and self.state.sites[name].reason != words:
-                self._set(name, ASKING, words)
+                self._set(name, AWAITING_APPROVAL, words)
             elif was_asking and not words:
                 self._set(name, "released")
 
     def _check_approved(self, wave: WaveState, healthy: Sequence[str]) -> None:
         """Pause if no site of the wave was approved, because the wave has then not tested the release."""
-        asking = [name for name in wave.sites if self._status(name) == ASKING]
+        asking = [name for name in wave.sites if self._status(name) == AWAITING_APPROVAL]
         is_last = wave.name == LATER or all(one.is_done for one in self.state.waves if one is not wave)
         if asking and not healthy and not is_last:
             raise Paused(
@@ -313,7 +315,7 @@ class Rollout:
         if bad and len(bad) >= share_or_count(self.fleet.rollout.abort.unhealthy, len(wave.sites)):
             raise Stopped(f"{_listed(bad)} not healthy: {self.state.sites[bad[0]].reason}", wave, bad)
 
-    def _sites_at_centre(self) -> Mapping[str, Seen]:
+    def _sites_at_centre(self) -> Mapping[str, CentreSiteStatus]:
         if self._centre is None:
             return {}
         try:
@@ -364,7 +366,7 @@ class Rollout:
             "wave": list(stop.wave.sites),
             "all": list(self.state.sites),
         }[self.fleet.rollout.rollback]
-        scope = [name for name in scope if self._status(name) != ASKING]  # unapproved sites run nothing yet
+        scope = [name for name in scope if self._status(name) != AWAITING_APPROVAL]  # unapproved sites run nothing yet
         if self.roll_back(scope, stop.wave.parallel) and self.state.of("rolled back"):
             self.state.status = "rolled back"
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from edge.fleet.config import Fleet
 from edge.fleet.connections import COMMAND, Connections
+from edge.fleet.desired_state import DesiredState, wanted
 from edge.fleet.inventory import hosts, write_ssh_config
 from edge.fleet.site_config import Site
 from edge.fleet.state import Store
-from edge.fleet.wanted import Wanted, wanted
 from edge.fleet.waves import chosen
 from fl.config.yaml import read_yaml
 from fl.errors import InputError
@@ -27,7 +27,7 @@ class Session:
     """An opened fleet and the sites selected in it."""
 
     fleet: Fleet
-    wanted: dict[str, Wanted]
+    wanted: dict[str, DesiredState]
     """Desired state of the selected sites."""
     store: Store
     worker: Sequence[str] = COMMAND

@@ -181,7 +181,7 @@ class GpuConfig:
     @property
     def resource_name(self) -> str:
         """The Kubernetes resource name of the GPUs."""
-        return self.resource or gpu.MAKERS[self.vendor].resource
+        return self.resource or gpu.VENDORS[self.vendor].resource
 
     @property
     def is_mig(self) -> bool:

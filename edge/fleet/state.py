@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from edge.fleet.config import Fleet
-from edge.fleet.wanted import Wanted
+from edge.fleet.desired_state import DesiredState
 from edge.fleet.waves import waves_of
 from fl.config import load, to_dict
 from fl.errors import ConfigError, InputError
@@ -115,7 +115,7 @@ class RolloutState:
         return counts
 
 
-def begin(fleet: Fleet, wanted: Mapping[str, Wanted], *, force: bool) -> RolloutState:
+def begin(fleet: Fleet, wanted: Mapping[str, DesiredState], *, force: bool) -> RolloutState:
     """Create the state for a new rollout to the selected sites."""
     sites = [site for site in fleet.sites if site.id in wanted]
     waves = tuple(

@@ -21,7 +21,7 @@ HELM_LOCK: Final = "/run/lock/fedfleet-helm"
 HELM_OLDEST: Final = 4
 """Helm 3 has no ``--rollback-on-failure`` (pkg/cmd/upgrade.go of v3.21 and v4.1)."""
 
-HELM_READ: Final = "4.1"
+HELM_CHECKED_VERSION: Final = "4.1"
 """Newest Helm version whose flags and output this code was checked against."""
 
 HELM_PROGRAM: Final = f"env PATH={PROGRAMS}:$PATH helm"

@@ -99,7 +99,7 @@ def _verify_and_rename(host: Host, part: str, target: str, sha256: str) -> None:
         raise TransferError(f"{Path(target).name} arrived damaged: its digest is not {sha256[:12]}")
 
 
-def ssh_words(host: Host) -> list[str]:
+def ssh_command(host: Host) -> list[str]:
     """The ``ssh`` command of a host, from the data that pyinfra connects with."""
     data = host.data
     words = ["ssh", "-T", "-o", "BatchMode=yes"]
@@ -133,7 +133,7 @@ def _faster_cipher(*words: str) -> tuple[str, ...]:
 
 def _over_ssh(host: Host, source: Path, part: str, offset: int, *, has_aes: bool) -> None:
     """Append the rest of a file, from ``offset``, to the partial file on the host."""
-    program, *words = ssh_words(host)
+    program, *words = ssh_command(host)
     if has_aes:
         words = [*_faster_cipher(program, *words), *words]
     become = "sudo -n " if host.data.get("_sudo") else ""

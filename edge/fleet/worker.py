@@ -33,19 +33,19 @@ from pyinfra.api.state import BaseStateCallback, State  # noqa: E402
 from pyinfra.connectors import util as connectors  # noqa: E402
 from pyinfra.context import ctx_host, ctx_state  # noqa: E402
 
-from edge.fleet import gate, questions  # noqa: E402
+from edge.fleet import fact_sets, gate  # noqa: E402
 from edge.fleet.deploys import collection, removal, site  # noqa: E402
+from edge.fleet.desired_state import DesiredState  # noqa: E402
 from edge.fleet.facts.survey import Part, Survey  # noqa: E402
-from edge.fleet.operations.command import ASKED  # noqa: E402
+from edge.fleet.operations.command import FACT_CACHE  # noqa: E402
 from edge.fleet.transfer import FAILURE  # noqa: E402
-from edge.fleet.wanted import Wanted  # noqa: E402
 
 SURVEY_TIMEOUT_S = 90
 EXAMINATION_TIMEOUT_S = 240
 PROBE_TIMEOUT_S = 10
 HOST_KEY = ("host key error", "No host key for")
 LINK = (TimeoutError, OSError, SSHException, EOFError)
-STEP, TELL = "fedfleet_step", "fedfleet_tell"
+STEP, ON_STEP = "fedfleet_step", "fedfleet_tell"
 """Keys in ``host.connector_data`` for the current operation's name and the progress callback."""
 
 LAST = ("plan", "examine", "collect", "remove")
@@ -74,7 +74,7 @@ class Steps(BaseStateCallback):
     def operation_host_start(state: State, host: Host, op_hash: str) -> None:
         """Called by pyinfra."""
         host.connector_data[STEP] = name_of(host, op_hash)
-        on_step = host.connector_data.get(TELL)
+        on_step = host.connector_data.get(ON_STEP)
         if on_step is not None:
             on_step(host.connector_data[STEP])
 
@@ -137,7 +137,7 @@ class Worker:
         busy = self._busy.setdefault(host.name, BoundedSemaphore())
         with busy, ctx_host.use(host):  # one request per host at a time, because pyinfra keeps state on the host
             number = request["id"]
-            host.connector_data[TELL] = lambda step: self._send({"id": number, "step": step})
+            host.connector_data[ON_STEP] = lambda step: self._send({"id": number, "step": step})
             host.connector_data[STEP] = "the survey"
             began = time.monotonic()
             try:
@@ -159,7 +159,7 @@ class Worker:
 
     def _survey(self, host: Host) -> dict[str, Any]:
         wanted = self._connect(host)
-        return self._collect_facts(host, questions.survey(wanted), SURVEY_TIMEOUT_S, remember=True)
+        return self._collect_facts(host, fact_sets.survey(wanted), SURVEY_TIMEOUT_S, remember=True)
 
     def _plan(self, host: Host) -> dict[str, Any]:
         answers = self._survey(host)
@@ -174,41 +174,41 @@ class Worker:
 
     def _stage(self, host: Host) -> dict[str, Any]:
         answers = self._survey(host)
-        wanted = Wanted.from_dict(host.data.get("fedfleet"))
+        wanted = DesiredState.from_dict(host.data.get("fedfleet"))
         before = {"good_revision": gate.good_revision(answers, wanted), "is_enrolled": gate.is_enrolled(answers)}
         return self._run(host, site.stage) | before
 
     def _release(self, host: Host, token: str | None = None) -> dict[str, Any]:
-        if not host.connector_data.get(ASKED):
+        if not host.connector_data.get(FACT_CACHE):
             self._survey(host)
         return self._run(host, site.release, join_token=token)
 
     def _enrolled(self, host: Host) -> dict[str, Any]:
         self._connect(host)
-        host.connector_data[ASKED] = {}
+        host.connector_data[FACT_CACHE] = {}
         return self._run(host, site.enrolled)
 
     def _roll_back(self, host: Host, revision: int | None) -> dict[str, Any]:
         self._connect(host)
-        host.connector_data[ASKED] = {}
+        host.connector_data[FACT_CACHE] = {}
         return self._run(host, site.roll_back, revision=revision)
 
     def _remove(self, host: Host) -> dict[str, Any]:
         self._connect(host)
-        host.connector_data[ASKED] = {}
+        host.connector_data[FACT_CACHE] = {}
         return self._run(host, removal.remove)
 
     def _health(self, host: Host, joining: bool = False) -> dict[str, Any]:
         wanted = self._connect(host)
-        more = questions.joining(wanted) if joining else []
-        return self._collect_facts(host, questions.health(wanted) + more, SURVEY_TIMEOUT_S)
+        more = fact_sets.joining(wanted) if joining else []
+        return self._collect_facts(host, fact_sets.health(wanted) + more, SURVEY_TIMEOUT_S)
 
     def _examine(self, host: Host, addresses: list[str], proxy: str | None) -> dict[str, Any]:
         wanted = self._connect(host)
         began = time.time()
-        answers = self._collect_facts(host, questions.survey(wanted), SURVEY_TIMEOUT_S)
+        answers = self._collect_facts(host, fact_sets.survey(wanted), SURVEY_TIMEOUT_S)
         answers["asked_at_s"] = (began + time.time()) / 2
-        more = questions.examination(wanted, addresses=tuple(addresses), proxy=proxy)
+        more = fact_sets.examination(wanted, addresses=tuple(addresses), proxy=proxy)
         return answers | self._collect_facts(host, more, EXAMINATION_TIMEOUT_S)
 
     def _collect(self, host: Host, since: str, lines: int) -> dict[str, str]:
@@ -221,7 +221,7 @@ class Worker:
 
     # ---- helpers ----
 
-    def _connect(self, host: Host) -> Wanted:
+    def _connect(self, host: Host) -> DesiredState:
         """Connect if necessary, check that sudo needs no password, and return the desired state."""
         client = getattr(host.connector, "client", None)
         transport = client.get_transport() if client is not None else None
@@ -242,7 +242,7 @@ class Worker:
             if not ok:
                 raise SiteError("refused", f"{NO_SUDO} ({_last_line(output.output_lines)})")
             host.connector_data["fedfleet_sudo"] = True
-        return Wanted.from_dict(host.data.get("fedfleet"))
+        return DesiredState.from_dict(host.data.get("fedfleet"))
 
     def _collect_facts(
         self, host: Host, parts: list[Part], timeout_s: int, *, remember: bool = False
@@ -253,7 +253,7 @@ class Worker:
             raise SiteError("failed", f"the host could not be queried: {_last_line(output.output_lines)}")
         answers = survey.read(output.stdout_lines)
         if remember:
-            host.connector_data[ASKED] = answers
+            host.connector_data[FACT_CACHE] = answers
         return {name: _plain(answer) for name, answer in answers.items()}
 
     def _run(self, host: Host, deploy: Callable[..., Any], **arguments: Any) -> dict[str, Any]:
@@ -314,7 +314,7 @@ class Worker:
             with contextlib.suppress(Exception):
                 client.close()
         host.connected = False
-        host.connector_data.pop(ASKED, None)
+        host.connector_data.pop(FACT_CACHE, None)
         host.connector_data.pop("fedfleet_sudo", None)
 
 

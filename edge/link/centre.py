@@ -17,13 +17,13 @@ CALL_S = 15.0
 PIECE_BYTES = 512 * 1024
 SMALL_BYTES = 64 * 1024
 """Objects up to this size ignore transfer windows and budgets, because a refusal must always reach the run."""
-TRY_AGAIN = (429, 502, 503, 504)
+RETRYABLE_STATUSES = (429, 502, 503, 504)
 # Timeout of a transfer. Keepalive detects dead connections sooner.
 STALLED_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     """The centre's response to a call."""
 
     status: int
@@ -56,7 +56,7 @@ class CentreClient:
         timeout_s: float = CALL_S,
         hold_s: float = 0.0,
         headers: Mapping[str, str] | None = None,
-    ) -> Answer:
+    ) -> Response:
         """Make a call with a small body.
 
         Args:
@@ -80,10 +80,10 @@ class CentreClient:
                 hold_s=hold_s,
             )
             answer = await stub.Call(call, timeout=timeout_s + hold_s)
-            return Answer(answer.status or (403 if answer.refusal else 200), answer.body, answer.refusal)
+            return Response(answer.status or (403 if answer.refusal else 200), answer.body, answer.refusal)
         raise AssertionError("not reached")
 
-    async def push(self, run_id: int, session_id: str, object_id: str, content: Path) -> Answer:
+    async def push(self, run_id: int, session_id: str, object_id: str, content: Path) -> Response:
         """Upload one object of a reply.
 
         Args:
@@ -129,7 +129,7 @@ class CentreClient:
                     piece = link_pb2.PushPiece()
 
         if size > SMALL_BYTES:
-            await self.limits.may_travel()
+            await self.limits.wait_until_allowed()
         async with self.channel.calling() as stub:
             try:
                 answer = await stub.Push(pieces(), timeout=STALLED_S)
@@ -137,16 +137,16 @@ class CentreClient:
                 if unreadable:
                     raise unreadable[0] from None
                 raise
-            return Answer(answer.status or (403 if answer.refusal else 200), answer.body, answer.refusal)
+            return Response(answer.status or (403 if answer.refusal else 200), answer.body, answer.refusal)
         raise AssertionError("not reached")
 
-    async def pull(self, method: str, body: bytes, *, wait_s: float | None = None) -> Answer:
+    async def pull(self, method: str, body: bytes, *, wait_s: float | None = None) -> Response:
         """Download a large response into memory: ``pull-object`` or ``get-fab``.
 
         Raises:
             LostError, RefusedError: As ``call``.
         """
-        await self.limits.may_travel()
+        await self.limits.wait_until_allowed()
         async with self.channel.calling(wait_s) as stub:
             call = link_pb2.FleetCall(method=method, body=body, signature=self.signature(), headers=self.versions)
             status, refusal, size, data = 0, "", 0, bytearray()
@@ -160,13 +160,13 @@ class CentreClient:
                 raise LostError("the centre's response was empty")
             if size and len(data) != size:
                 raise LostError("the centre's response was truncated")
-            return Answer(status or 403, bytes(data), refusal)
+            return Response(status or 403, bytes(data), refusal)
         raise AssertionError("not reached")
 
 
-def is_final(answer: Answer) -> bool:
+def is_final(answer: Response) -> bool:
     """Return whether a retry would get the same response."""
-    return answer.status not in TRY_AGAIN and answer.status < 500
+    return answer.status not in RETRYABLE_STATUSES and answer.status < 500
 
 
 Centre = CentreClient

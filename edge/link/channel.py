@@ -26,13 +26,13 @@ from edge.home import Home, SiteFile, split_address
 from edge.link.certificate import credentials, ends_s
 from fl.errors import ConfigError, FLError, RefusedError, UnreachableError
 from fl.link import identity, link_pb2, link_pb2_grpc
-from fl.link.pieces import stub_of
+from fl.link.chunks import stub_of
 
 log = logging.getLogger(__name__)
 
 FIRST_BACKOFF_S = 0.5
 HELLO_S = 10.0
-ASK_AGAIN_S = 60.0
+REFUSED_RETRY_S = 60.0
 DRAIN_S = 120.0
 # Grace period in which calls on a lost connection fail with their own, more specific error.
 FAIL_S = 1.0
@@ -50,7 +50,7 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.max_receive_message_length", 64 * 1024 * 1024),
     ("grpc.enable_retries", 0),
 )
-SAYS_NO = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
+REFUSAL_CODES = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 
 
 class LostError(UnreachableError):
@@ -82,7 +82,7 @@ class Channel:
 
     def __init__(self, home: Home, site: SiteFile, *, on_message: Callable[[str], None]) -> None:
         self.home, self.site = home, site
-        self.words = "connecting"
+        self.wait_reason = "connecting"
         """Why there is no connection; empty while connected."""
         self.refused = ""
         """Why the centre refuses this site; empty if it does not."""
@@ -121,12 +121,12 @@ class Channel:
                     delay_s = self._backoff_s(0)
                 except RefusedError as err:
                     self._set_refused(err.message)
-                    longest_s = min(ASK_AGAIN_S, 2 * self.site.longest_backoff_s)
+                    longest_s = min(REFUSED_RETRY_S, 2 * self.site.longest_backoff_s)
                     turn, delay_s = turn + 1, longest_s * JITTER.uniform(0.5, 1)
                 except FLError as err:
                     failures, turn = failures + 1, turn + 1
-                    if self.words != err.message:
-                        self.words = err.message
+                    if self.wait_reason != err.message:
+                        self.wait_reason = err.message
                         self._log(f"waiting for the centre: {err.message}")
                     delay_s = self._backoff_s(failures)
                 self._retry_now.clear()
@@ -148,11 +148,11 @@ class Channel:
             if self._current is now:
                 self._connected.clear()
                 self._current = None
-                self.words = self.words or "reconnecting"
+                self.wait_reason = self.wait_reason or "reconnecting"
                 self._log("the connection to the centre was lost")
                 self._retire(now, grace_s=FAIL_S)
 
-    def hurry(self) -> None:
+    def retry_now(self) -> None:
         """Skip the backoff delay, for example because the certificate has changed."""
         self._retry_now.set()
 
@@ -164,12 +164,12 @@ class Channel:
         """
         old = self._current
         if old is None:
-            self.hurry()
+            self.retry_now()
             return
         new = await self._connect(old.address)
         if self._current is not old:  # lost in the meantime, and perhaps reconnected with the new certificate
             self._retire(new, grace_s=0)
-            self.hurry()
+            self.retry_now()
             return
         self._use(new)
         old.lost.set()
@@ -177,12 +177,12 @@ class Channel:
 
     def _use(self, connection: Connection) -> None:
         self._current = connection
-        self.words = ""
-        self.heard(connection.hello)
+        self.wait_reason = ""
+        self.apply_reply(connection.hello)
         self._log(f"connected to {connection.address} as {connection.hello.site}")
         self._connected.set()
 
-    def heard(self, reply: link_pb2.HelloReply | link_pb2.ReportReply) -> None:
+    def apply_reply(self, reply: link_pb2.HelloReply | link_pb2.ReportReply) -> None:
         """Record the centre's message, roster version, renewal time and quarantine state."""
         self.message = reply.message
         self.roster_version = reply.roster_version
@@ -193,7 +193,7 @@ class Channel:
     def _set_refused(self, reason: str) -> None:
         if self.refused != reason:
             self._log(f"the centre refuses this site: {reason}")
-        self.refused, self.words = reason, "this site is refused"
+        self.refused, self.wait_reason = reason, "this site is refused"
 
     def _backoff_s(self, failures: int) -> float:
         return min(self.site.longest_backoff_s, FIRST_BACKOFF_S * 2.0 ** min(failures, 16)) * JITTER.uniform(0.5, 1)
@@ -230,7 +230,7 @@ class Channel:
             hello = await stub.Hello(request, timeout=HELLO_S, wait_for_ready=False)
         except grpc.aio.AioRpcError as err:
             await channel.close()
-            if err.code() in SAYS_NO:
+            if err.code() in REFUSAL_CODES:
                 raise RefusedError(err.details() or "the centre gave no reason") from err
             raise UnreachableError(f"{address}: {_describe_error(err)}") from err
         except BaseException:
@@ -258,10 +258,10 @@ class Channel:
         try:
             await asyncio.wait_for(self._connected.wait(), wait_s)
         except TimeoutError as err:
-            raise LostError(self.words or "no connection to the centre") from err
+            raise LostError(self.wait_reason or "no connection to the centre") from err
         connection = self._current
         if connection is None:
-            raise LostError(self.words or "no connection to the centre")
+            raise LostError(self.wait_reason or "no connection to the centre")
         try:
             yield connection.stub
         except grpc.aio.AioRpcError as err:
@@ -280,7 +280,7 @@ class Channel:
 
     def _error(self, connection: Connection, err: grpc.aio.AioRpcError) -> FLError:
         code = err.code()
-        if code in SAYS_NO:
+        if code in REFUSAL_CODES:
             connection.lost.set()
             self._set_refused(err.details() or "the centre gave no reason")
             return RefusedError(self.refused)

@@ -19,14 +19,14 @@ from typing import Any
 
 from edge import datagrams
 from edge import policy as rules
-from edge.link.centre import Answer, CentreClient, is_final
+from edge.link.centre import CentreClient, Response, is_final
 from edge.link.channel import LostError
 from edge.link.files import Files
-from edge.link.outbox import GivenUpError, Outbox
+from edge.link.outbox import AbandonedError, Outbox
 from edge.link.status import Status
 from fl.errors import FLError, NotNowError, RefusedError, StorageError
 from fl.flower.wire import fleet
-from fl.flower.wire.messages import REFUSED, file_beside, for_now, sizes_beside
+from fl.flower.wire.messages import REFUSED, attachment_digest, attachment_sizes, with_retry_time
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ CONFIRM_S = 20.0
 ACTIVATIONS = 8
 HEARTBEAT_S = 3.0
 """Flower waits 5 s for the answer to a heartbeat."""
-PASSED_ON = ("flwr-package-name", "flwr-package-version", "flwr-component-name")
+FORWARDED_HEADERS = ("flwr-package-name", "flwr-package-version", "flwr-component-name")
 
 
 class Endpoint:
@@ -59,11 +59,11 @@ class Endpoint:
     def __init__(self, centre: CentreClient, outbox: Outbox, files: Files, status: Status, *, runner: Path) -> None:
         self._centre, self._outbox, self._files, self._status, self._runner = centre, outbox, files, status, runner
         self._answered: dict[str, asyncio.Event] = {}
-        self._fetches: dict[tuple[str, bytes], asyncio.Task[Answer]] = {}
+        self._fetches: dict[tuple[str, bytes], asyncio.Task[Response]] = {}
         self._apps: dict[int, str] = {}
-        self._message: fleet.Mail | None = None
+        self._message: fleet.PendingMessage | None = None
         self._background: set[asyncio.Task[None]] = set()
-        self._methods: dict[str, Callable[[bytes], Awaitable[Answer]]] = {
+        self._methods: dict[str, Callable[[bytes], Awaitable[Response]]] = {
             "activate-node": self._activate,
             "deactivate-node": self._deactivate,
             "send-node-heartbeat": self._heartbeat,
@@ -97,40 +97,40 @@ class Endpoint:
             await _send(send, 403, _error_body(err.message))
             return
         self._status.node_seen_s = time.time()
-        self._centre.versions = {name: headers[name] for name in PASSED_ON if name in headers}
+        self._centre.versions = {name: headers[name] for name in FORWARDED_HEADERS if name in headers}
         answer = await _unless_disconnected(self._answer(method, handler, body), receive)
         if answer is not None:
             await _send(send, answer.status, answer.body or (_error_body(answer.refusal) if answer.refusal else b""))
 
-    async def _answer(self, method: str, handler: Callable[[bytes], Awaitable[Answer]], body: bytes) -> Answer:
+    async def _answer(self, method: str, handler: Callable[[bytes], Awaitable[Response]], body: bytes) -> Response:
         try:
             if self._centre.channel.refused and method in ("activate-node", "get-run", "get-fab", "pull-object"):
                 await asyncio.sleep(HOLD_S / 4)
-                return Answer(503, _error_body(self._centre.channel.refused))
+                return Response(503, _error_body(self._centre.channel.refused))
             return await asyncio.wait_for(handler(body), HOLD_S + 2)
         except (LostError, TimeoutError) as err:
             log.info("%s: %s", method, err or "timed out")
-            return Answer(503, _error_body(str(err) or "the centre has not answered yet"))
+            return Response(503, _error_body(str(err) or "the centre has not answered yet"))
         except RefusedError as err:
             log.warning("%s: refused: %s", method, err.message)
             # A refused site may be approved again, so the SuperNode should retry. An invalid request never succeeds.
-            return Answer(503 if self._centre.channel.refused else 400, _error_body(err.message))
+            return Response(503 if self._centre.channel.refused else 400, _error_body(err.message))
         except StorageError as err:
             log.warning("%s: %s", method, err.message)
-            return Answer(503, _error_body(err.message))
+            return Response(503, _error_body(err.message))
 
     def answered(self, message_id: str) -> None:
         """Release the held confirmation, because the runner has pushed the message's reply to the SuperNode."""
         if (event := self._answered.get(message_id)) is not None:
             event.set()
 
-    async def _deactivate(self, body: bytes) -> Answer:
+    async def _deactivate(self, body: bytes) -> Response:
         return await self._centre.call("deactivate-node", body, wait_s=2.0, timeout_s=3.0)
 
-    async def _activate(self, body: bytes) -> Answer:
+    async def _activate(self, body: bytes) -> Response:
         """Handle a SuperNode start. Replies that its previous process had not fully pushed are lost."""
         self._outbox.forget_unfinished()
-        holds = {"fedfleet-holds": ",".join(self._outbox.holds())} if self._outbox.waiting else {}
+        holds = {"fedfleet-holds": ",".join(self._outbox.answered_message_ids())} if self._outbox.waiting else {}
         self._status.run_id, self._message = 0, None
         self._answered.clear()
         for _ in range(ACTIVATIONS):  # a starting centre is ready soon, and Flower's own backoff is exponential
@@ -140,15 +140,15 @@ class Endpoint:
             await asyncio.sleep(0.5)
         return answer
 
-    async def _heartbeat(self, body: bytes) -> Answer:
+    async def _heartbeat(self, body: bytes) -> Response:
         """Forward a heartbeat if connected. Report success anyway, so that an outage does not stop the SuperNode."""
         with contextlib.suppress(LostError, RefusedError):
             answer = await self._centre.call("send-node-heartbeat", body, wait_s=0.2, timeout_s=HEARTBEAT_S)
             if answer.status == 401:
                 return answer  # the node was replaced: the SuperNode exits and is restarted
-        return Answer(200, fleet.heard())
+        return Response(200, fleet.heartbeat_response())
 
-    async def _pull_messages(self, body: bytes) -> Answer:
+    async def _pull_messages(self, body: bytes) -> Response:
         """Long-poll for a message that the owner's policy allows."""
         ends_at = time.monotonic() + HOLD_S
         self._status.run_id = 0
@@ -171,7 +171,7 @@ class Endpoint:
             if answer.status != 200:
                 await asyncio.sleep(min(1.0, left_s))
                 continue
-            pending = fleet.mail(answer.body)
+            pending = fleet.parse_pending_message(answer.body)
             if pending is None:
                 continue
             try:
@@ -181,27 +181,27 @@ class Endpoint:
                 continue
             self._deliver(pending)
             return answer
-        return Answer(200, fleet.NO_MAIL)
+        return Response(200, fleet.NO_MESSAGES)
 
-    def _deliver(self, pending: fleet.Mail) -> None:
+    def _deliver(self, pending: fleet.PendingMessage) -> None:
         self._message, self._status.run_id = pending, pending.run_id
         self._answered = {pending.message_id: asyncio.Event()}
         datagrams.send(self._runner, {"mail": pending.message_id, "run": pending.run_id})
-        if digest := file_beside(pending.head):
-            self._files.want(pending.message_id, digest)  # download while the SuperNode and the runner prepare
+        if digest := attachment_digest(pending.head):
+            self._files.prefetch(pending.message_id, digest)  # download while the SuperNode and the runner prepare
         self._status.change()
 
-    async def _check_policy(self, pending: fleet.Mail) -> None:
+    async def _check_policy(self, pending: fleet.PendingMessage) -> None:
         """Raise ``RefusedError`` if the owner's policy or the free disk space does not allow a message."""
         limits = self._centre.limits
         limits.check_new_work()
         policy = limits.policy.now()
         if policy.apps.allow is not None:
             rules.check_app(policy, await self._app_of(pending))
-        if digest := file_beside(pending.head):
-            self._files.check_room(digest, *sizes_beside(pending.head))
+        if digest := attachment_digest(pending.head):
+            self._files.check_capacity(digest, *attachment_sizes(pending.head))
 
-    async def _app_of(self, pending: fleet.Mail) -> str:
+    async def _app_of(self, pending: fleet.PendingMessage) -> str:
         """Return the digest of the app of a message's run."""
         if pending.run_id not in self._apps:
             answer = await self._centre.call("get-run", fleet.get_run(pending), wait_s=5.0)
@@ -211,7 +211,7 @@ class Endpoint:
             self._apps[pending.run_id] = fleet.app_of(answer.body)
         return self._apps[pending.run_id]
 
-    async def _refuse(self, pending: fleet.Mail, refusal: RefusedError) -> None:
+    async def _refuse(self, pending: fleet.PendingMessage, refusal: RefusedError) -> None:
         """Send an error reply on the SuperNode's behalf, so that the run does not wait."""
         until_s = refusal.until_s if isinstance(refusal, NotNowError) else None
         if until_s is not None:  # convert to the centre's clock
@@ -219,39 +219,39 @@ class Endpoint:
         self._status.refuse(refusal.message, pending.run_id, until_s)
         log.warning("a message of run %d is refused: %s", pending.run_id, refusal.message)
         reason = f"refused by the policy of site {self._status.site.id}: {refusal.message}"
-        await self._outbox.answer(*fleet.error_reply(pending.head, REFUSED, for_now(reason, until_s)))
+        await self._outbox.answer(*fleet.error_reply(pending.head, REFUSED, with_retry_time(reason, until_s)))
 
-    async def _push_messages(self, body: bytes) -> Answer:
+    async def _push_messages(self, body: bytes) -> Response:
         answer = self._outbox.announce(body)
         self._status.run_id = 0
-        return Answer(200, answer)
+        return Response(200, answer)
 
-    async def _push_object(self, body: bytes) -> Answer:
+    async def _push_object(self, body: bytes) -> Response:
         try:
             is_wanted = await self._outbox.take(*fleet.pushed(body))
-        except GivenUpError as err:
-            return Answer(403, _error_body(err.message))  # Flower's status for a finished run
-        return Answer(200, fleet.stored(is_wanted))
+        except AbandonedError as err:
+            return Response(403, _error_body(err.message))  # Flower's status for a finished run
+        return Response(200, fleet.stored(is_wanted))
 
-    async def _get_run(self, body: bytes) -> Answer:
+    async def _get_run(self, body: bytes) -> Response:
         return await self._centre.call("get-run", body, wait_s=HOLD_S - 10, timeout_s=10.0)
 
-    async def _get_fab(self, body: bytes) -> Answer:
+    async def _get_fab(self, body: bytes) -> Response:
         """Download the app, and refuse it if its digest differs from the run's."""
         answer = await self._fetch("get-fab", body)
         if answer.status != 200:
             return answer
-        _, named = fleet.fab_asked(body)
+        _, named = fleet.parse_fab_request(body)
         found = fleet.fab_digest(answer.body)
         if found != named and self._message is not None:
             await self._refuse(self._message, RefusedError(f"the received app is {found}, but the run names {named}"))
-            return Answer(403, _error_body("the app is not the one that the run names"))
+            return Response(403, _error_body("the app is not the one that the run names"))
         return answer
 
-    async def _pull_object(self, body: bytes) -> Answer:
+    async def _pull_object(self, body: bytes) -> Response:
         return await self._fetch("pull-object", body)
 
-    async def _fetch(self, method: str, body: bytes) -> Answer:
+    async def _fetch(self, method: str, body: bytes) -> Response:
         """Download a large response once, even if the SuperNode times out and repeats the request."""
         key = (method, body)
         task = self._fetches.get(key)
@@ -266,14 +266,14 @@ class Endpoint:
                 self._fetches.pop(key, None)
         return answer
 
-    async def _fetch_whole(self, method: str, body: bytes) -> Answer:
+    async def _fetch_whole(self, method: str, body: bytes) -> Response:
         while True:
             try:
                 return await self._centre.pull(method, body)
             except LostError:
                 await asyncio.sleep(0.1)
 
-    async def _confirm(self, body: bytes) -> Answer:
+    async def _confirm(self, body: bytes) -> Response:
         """Forward a confirmation, and respond once the reply is ready, so that the SuperNode's first poll finds it."""
         message_id = fleet.confirmed(body)
         datagrams.send(self._runner, {"whole": message_id})
@@ -290,7 +290,7 @@ class Endpoint:
         if event is not None and self._runner.exists():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(event.wait(), CONFIRM_S)
-        return Answer(200, b"")
+        return Response(200, b"")
 
     async def _retry_confirm(self, body: bytes) -> None:
         """Retry a confirmation until the centre receives it, while the task execution continues."""
@@ -330,7 +330,7 @@ async def _body(receive: Receive, limit: int) -> bytes | None:
             return b"".join(pieces)
 
 
-async def _unless_disconnected(work: Any, receive: Receive) -> Answer | None:
+async def _unless_disconnected(work: Any, receive: Receive) -> Response | None:
     """Await ``work``. If the client disconnects first, cancel it and return ``None``, so that no message is lost."""
     task = asyncio.ensure_future(work)
 

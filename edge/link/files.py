@@ -27,13 +27,13 @@ from fl.console import human_bytes
 from fl.errors import FLError, RefusedError, StorageError
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
-from fl.link.files import DAMAGED, DIGEST, FORBIDDEN, PIECE_BYTES, DamagedError, GrowingFile, part_of, size_of
-from fl.link.pieces import DataPiece, Piece
+from fl.link.chunks import DataPiece, Piece
+from fl.link.files import DAMAGED, DIGEST, FORBIDDEN, PIECE_BYTES, DamagedError, PartialFile, part_of, size_of
 from fl.system.digests import file_digest
 
 log = logging.getLogger(__name__)
 
-KEPT = 2
+CACHED_MODELS = 2
 """Number of cached models."""
 TRIES = 3
 REFUSED_S = 5.0
@@ -60,7 +60,7 @@ class Files:
 
     # ---- downloads ----
 
-    def check_room(self, digest: str, model_bytes: int, reply_bytes: int) -> None:
+    def check_capacity(self, digest: str, model_bytes: int, reply_bytes: int) -> None:
         """Refuse a message whose model and reply exceed today's traffic budget, or the disk space after eviction.
 
         Raises:
@@ -76,7 +76,7 @@ class Files:
         if (free := shutil.disk_usage(self.directory).free) < needed:
             raise RefusedError(f"the round needs {human_bytes(needed)} of disk, and {human_bytes(free)} are free")
 
-    def want(self, message_id: str, digest: str) -> None:
+    def prefetch(self, message_id: str, digest: str) -> None:
         """Start downloading a message's model, unless it is cached or already being downloaded."""
         if not DIGEST.fullmatch(digest) or (self.directory / digest).exists():
             return
@@ -106,7 +106,7 @@ class Files:
         datagrams.send(self._runner, {"missing": digest, "reason": reason})
 
     async def _fetch_whole(self, path: Path, digest: str) -> None:
-        file = await asyncio.to_thread(GrowingFile, path, digest)
+        file = await asyncio.to_thread(PartialFile, path, digest)
         try:
             while not await self._resume_download(file):
                 await asyncio.sleep(JITTER.uniform(0.05, 0.2))
@@ -116,7 +116,7 @@ class Files:
         log.info("downloaded the model %s, %d bytes", digest[:16], file.size_bytes)
         datagrams.send(self._runner, {"here": digest})
 
-    async def _resume_download(self, file: GrowingFile) -> bool:
+    async def _resume_download(self, file: PartialFile) -> bool:
         """Download the rest of a file. Return ``False`` if a lost connection or the owner's limits interrupted it.
 
         Raises:
@@ -124,7 +124,7 @@ class Files:
             StorageError: If the write fails.
         """
         limits = self._centre.limits
-        await limits.may_travel()
+        await limits.wait_until_allowed()
         ask = link.FileAsk(
             message_id=self._named_by[file.digest],
             digest=file.digest,
@@ -158,7 +158,7 @@ class Files:
             return False
         return size is not None and file.size_bytes >= size
 
-    def _evict(self, newest: Path, kept: int = KEPT) -> None:
+    def _evict(self, newest: Path, kept: int = CACHED_MODELS) -> None:
         """Remove all but the newest models, and abandoned partial downloads."""
         found = [path for path in self.directory.iterdir() if DIGEST.match(path.name) and path != newest]
         whole = sorted((path for path in found if DIGEST.fullmatch(path.name)), key=lambda path: path.stat().st_mtime)
@@ -169,7 +169,7 @@ class Files:
 
     # ---- uploads ----
 
-    def beside(self, reply_id: str) -> Path | None:
+    def attachment_for(self, reply_id: str) -> Path | None:
         """Return a reply's attachment, if it has not been uploaded yet."""
         return next((self.directory / "up").glob(f"{reply_id}.*"), None)
 
@@ -197,7 +197,7 @@ class Files:
         limits, size = self._centre.limits, path.stat().st_size
         digest = path.name.rpartition(".")[2]
         ask = link.FileAsk(message_id=message_id, digest=digest, size_bytes=size)
-        await limits.may_travel()
+        await limits.wait_until_allowed()
         async with self._centre.channel.calling() as stub:
             state = await stub.FindFile(ask, timeout=STALLED_S)
         if not state.is_whole and not state.refusal:

@@ -20,7 +20,7 @@ from edge.usage import Usage
 from fl.config import time_windows
 from fl.errors import FLError, RefusedError
 
-LOOK_AGAIN_S = 1.0
+POLL_S = 1.0
 WRITE_EVERY_BYTES, WRITE_EVERY_S = 16 * 1024 * 1024, 5.0
 QUARTER_S = 900
 BYTES_PER_MBIT = 125_000.0
@@ -150,10 +150,10 @@ class Limits:
             return err.message
         return ""
 
-    async def may_travel(self) -> None:
+    async def wait_until_allowed(self) -> None:
         """Wait until transfers are allowed."""
         while self.closed():
-            await asyncio.sleep(LOOK_AGAIN_S)
+            await asyncio.sleep(POLL_S)
 
     def count(self, *, up: int = 0, down: int = 0) -> None:
         """Count transferred bytes."""

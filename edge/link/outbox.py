@@ -36,7 +36,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from edge.link.centre import Answer, CentreClient, is_final
+from edge.link.centre import CentreClient, Response, is_final
 from edge.link.channel import JITTER, LostError
 from edge.link.files import Files
 from fl.errors import FLError, RefusedError, StorageError
@@ -48,16 +48,16 @@ from fl.system.files import storage_error
 log = logging.getLogger(__name__)
 
 ANNOUNCEMENT = "announcement"
-AT_ONCE = 4
+CONCURRENT_UPLOADS = 4
 FRESH_S = 120.0
 """Age at which a session is renewed; SuperLink ends it 180 s after its last object."""
-MOST_FAILURES = 30
+MAX_FAILURES = 30
 """Consecutive attempts without progress after which a reply is abandoned."""
 LONGEST_PAUSE_S = 10.0
 CALL_WAIT_S = 10.0
 
 
-class GivenUpError(FLError):
+class AbandonedError(FLError):
     """A reply was abandoned, because it is no longer needed or the centre refuses it."""
 
 
@@ -72,9 +72,9 @@ class OutgoingReply:
     file: Path | None = None
     """The attachment, until it has been uploaded."""
     file_bytes: int = 0
-    here: set[str] = field(default_factory=set)
+    received_objects: set[str] = field(default_factory=set)
     """Objects received from the SuperNode."""
-    came: asyncio.Event = field(default_factory=asyncio.Event)
+    object_received: asyncio.Event = field(default_factory=asyncio.Event)
     session: str = ""
     session_at: float = 0.0
     missing: int | None = None
@@ -84,7 +84,7 @@ class OutgoingReply:
     @property
     def is_whole(self) -> bool:
         """Whether all objects have been received from the SuperNode."""
-        return self.here.issuperset(self.head.objects)
+        return self.received_objects.issuperset(self.head.objects)
 
 
 class Outbox:
@@ -99,7 +99,13 @@ class Outbox:
     """
 
     def __init__(
-        self, directory: Path, centre: CentreClient, files: Files, *, limit_bytes: int, on_message: Callable[[str], None]
+        self,
+        directory: Path,
+        centre: CentreClient,
+        files: Files,
+        *,
+        limit_bytes: int,
+        on_message: Callable[[str], None],
     ) -> None:
         self.directory, self._files = directory, files
         self.waiting: dict[str, OutgoingReply] = {}
@@ -133,14 +139,14 @@ class Outbox:
                 with contextlib.suppress(OSError):
                     content = (directory / object_id).read_bytes()
                     if hashlib.sha256(content).hexdigest() == object_id:  # a power failure may have truncated it
-                        reply.here.add(object_id)
+                        reply.received_objects.add(object_id)
                         self._size += len(content)
             if not self._find_file(reply, check=True):
                 log.warning("dropped a reply whose attachment was damaged by a power failure")
                 shutil.rmtree(directory, ignore_errors=True)
                 continue
             self._start(reply)
-            self._log(f"a reply of {len(reply.here)} objects is still to be sent")
+            self._log(f"a reply of {len(reply.received_objects)} objects is still to be sent")
 
     async def empty(self, timeout_s: float) -> bool:
         """Wait until the outbox is empty, and return whether it is."""
@@ -148,7 +154,7 @@ class Outbox:
             await asyncio.wait_for(self._empty.wait(), timeout_s)
         return self._empty.is_set()
 
-    def holds(self) -> list[str]:
+    def answered_message_ids(self) -> list[str]:
         """Return the ids of the messages whose complete replies are in the outbox."""
         return [reply.head.reply_to for reply in self.waiting.values() if reply.is_whole]
 
@@ -177,26 +183,26 @@ class Outbox:
             self._write(directory / ANNOUNCEMENT, body)
             self._find_file(reply)
             self._start(reply)
-        lacking = [name for name in head.objects if name not in reply.here]
-        return fleet.wanting(head.message_id, head.message_id, lacking)
+        lacking = [name for name in head.objects if name not in reply.received_objects]
+        return fleet.request_objects(head.message_id, head.message_id, lacking)
 
     async def take(self, message_id: str, object_id: str, content: bytes) -> bool:
         """Store one object of a reply. Return ``False`` if no reply needs it.
 
         Raises:
-            GivenUpError: If the reply has been abandoned.
+            AbandonedError: If the reply has been abandoned.
             StorageError: If the disk is full.
         """
         if reason := self._abandoned.get(message_id):
-            raise GivenUpError(reason)
+            raise AbandonedError(reason)
         reply = self.waiting.get(message_id)
         if reply is None or object_id not in reply.head.objects:
             return False
-        if object_id not in reply.here:
+        if object_id not in reply.received_objects:
             await asyncio.to_thread(self._write, reply.directory / object_id, content)
-            reply.here.add(object_id)
+            reply.received_objects.add(object_id)
             self._size += len(content)
-            reply.came.set()
+            reply.object_received.set()
         return True
 
     async def answer(self, body: bytes, message_id: str, content: bytes) -> None:
@@ -212,7 +218,7 @@ class Outbox:
 
     def _find_file(self, reply: OutgoingReply, *, check: bool = False) -> bool:
         """Find a reply's attachment. Return ``False`` if ``check`` is set and the file does not match its digest."""
-        reply.file = self._files.beside(reply.head.message_id)
+        reply.file = self._files.attachment_for(reply.head.message_id)
         if reply.file is not None:
             if check and not is_intact(reply.file, reply.file.suffix[1:]):
                 reply.file.unlink()
@@ -231,7 +237,7 @@ class Outbox:
         try:
             await self._upload_with_retries(reply)
             self.sent += 1
-        except GivenUpError as err:
+        except AbandonedError as err:
             self.given_up = [*self.given_up[-9:], err.message]
             self._abandoned = {**dict([*self._abandoned.items()][-9:]), reply.head.message_id: err.message}
             self._log(f"a reply was abandoned: {err.message}")
@@ -246,8 +252,8 @@ class Outbox:
             try:
                 if not await self._send_file(reply):
                     failures += 1
-                    if failures > MOST_FAILURES:
-                        raise GivenUpError(f"the centre did not accept its file after {failures} attempts")
+                    if failures > MAX_FAILURES:
+                        raise AbandonedError(f"the centre did not accept its file after {failures} attempts")
                     await asyncio.sleep(_pause_s(failures))
                     continue
                 names = await self._open_session(reply)
@@ -261,13 +267,13 @@ class Outbox:
                 log.info("upload deferred: %s", err.message)
                 await asyncio.sleep(JITTER.uniform(0.5, 1) * LONGEST_PAUSE_S)
                 continue
-            except (GivenUpError, OSError):
+            except (AbandonedError, OSError):
                 raise
             except Exception:  # if this task died, the reply would silently block the site
                 log.exception("sending a reply failed, trying again")
             failures = 0 if before is not None and (reply.missing or 0) < before else failures + 1
-            if failures > MOST_FAILURES:
-                raise GivenUpError(f"the centre did not accept it after {failures} attempts")
+            if failures > MAX_FAILURES:
+                raise AbandonedError(f"the centre did not accept it after {failures} attempts")
             if failures:
                 await asyncio.sleep(_pause_s(failures))
 
@@ -275,7 +281,7 @@ class Outbox:
         """Upload a reply's attachment, if any, and return whether that is complete.
 
         Raises:
-            GivenUpError: If the centre refuses it permanently.
+            AbandonedError: If the centre refuses it permanently.
         """
         if reply.file is None:
             return True
@@ -285,7 +291,7 @@ class Outbox:
         except RefusedError as err:
             if self._centre.channel.refused:
                 raise  # the site is refused, not this reply
-            raise GivenUpError(err.message) from err
+            raise AbandonedError(err.message) from err
         self._size -= reply.file_bytes
         reply.file, reply.file_bytes = None, 0
         return True
@@ -310,7 +316,7 @@ class Outbox:
             return False
         root = reply.head.objects[-1]
         queue = [name for name in reversed(names) if name != root]
-        sends = [asyncio.create_task(self._worker(reply, queue)) for _ in range(min(AT_ONCE, len(queue)))]
+        sends = [asyncio.create_task(self._worker(reply, queue)) for _ in range(min(CONCURRENT_UPLOADS, len(queue)))]
         renew = asyncio.create_task(self._renew(reply))
         try:
             all_stored = all(await asyncio.gather(*sends))
@@ -324,9 +330,9 @@ class Outbox:
     async def _worker(self, reply: OutgoingReply, queue: list[str]) -> bool:
         while queue:
             name = queue.pop()
-            while name not in reply.here:
-                reply.came.clear()
-                await reply.came.wait()
+            while name not in reply.received_objects:
+                reply.object_received.clear()
+                await reply.object_received.wait()
             answer = await self._centre.push(reply.head.run_id, reply.session, name, reply.directory / name)
             self._check(answer)
             if answer.status != 200 or not fleet.was_stored(answer.body):
@@ -346,13 +352,13 @@ class Outbox:
                         reply.session, _ = fleet.announced(answer.body)
                         reply.session_at = time.monotonic()
 
-    def _check(self, answer: Answer) -> None:
+    def _check(self, answer: Response) -> None:
         """Abandon a reply after a permanent error: the run has finished, or the node was replaced."""
         if answer.status != 200 and is_final(answer):
             if self._centre.channel.refused:
                 raise RefusedError(self._centre.channel.refused)  # the site is refused, not this reply
             reason = answer.refusal or (RUN_OVER if answer.status == 403 else f"status {answer.status}")
-            raise GivenUpError(reason)
+            raise AbandonedError(reason)
 
     def _write(self, path: Path, content: bytes) -> None:
         part = path.with_name(f".{path.name}.part")
@@ -368,7 +374,7 @@ class Outbox:
     def _remove(self, reply: OutgoingReply) -> None:
         if self.waiting.pop(reply.head.message_id, None) is None:
             return
-        for name in reply.here:
+        for name in reply.received_objects:
             with contextlib.suppress(OSError):
                 self._size -= (reply.directory / name).stat().st_size
         self._size -= reply.file_bytes

@@ -15,7 +15,7 @@ from typing import Any
 import uvicorn
 
 from edge import probe
-from edge.datagrams import Mailbox
+from edge.datagrams import NotificationSocket
 from edge.home import Home, split_address
 from edge.link import trust
 from edge.link.centre import CentreClient
@@ -86,7 +86,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     outbox = Outbox(home.outbox, centre, files, limit_bytes=site.outbox_mib * MIB, on_message=log.info)
     status = Status(home, site, centre, outbox, facts=await asyncio.to_thread(probe.facts, home.path))
     endpoint = Endpoint(centre, outbox, files, status, runner=home.runner_socket)
-    mailbox = Mailbox(home.link_socket)
+    mailbox = NotificationSocket(home.link_socket)
     loop = asyncio.get_running_loop()
     loop.add_reader(mailbox.fileno(), _handle_notifications, mailbox, endpoint, files, status)
     certificate, key = home.certificates / LOCAL[0], home.keys / LOCAL[1]
@@ -150,11 +150,11 @@ def _server(app: Any, host: str, port: int, **options: Any) -> _Server:
     return _Server(config)
 
 
-def _handle_notifications(mailbox: Mailbox, endpoint: Endpoint, files: Files, status: Status) -> None:
+def _handle_notifications(mailbox: NotificationSocket, endpoint: Endpoint, files: Files, status: Status) -> None:
     for note in mailbox.receive():
         if isinstance(failed := note.get("failed"), str):
             status.fail(failed, int(note.get("run", 0)))
         if isinstance(digest := note.get("wanted"), str):
-            files.want(str(note.get("message")), digest)
+            files.prefetch(str(note.get("message")), digest)
         if isinstance(answered := note.get("answered"), str):
             endpoint.answered(answered)

@@ -13,7 +13,7 @@ from fl.link import identity, link_pb2
 from fl.link.bundle import check_certificates
 from fl.system.files import write_atomic
 
-LOOK_EVERY_S = 1.0
+POLL_S = 1.0
 LONGEST_BACKOFF_S = 15.0
 QUIET_S = 60.0
 """Maximum delay between renewal requests, for a site whose clock is ahead of the centre's."""
@@ -51,7 +51,7 @@ class Renewal:
                 await asyncio.sleep(min(LONGEST_BACKOFF_S, 2**failures - 1) * JITTER.uniform(0.5, 1))
                 failures += 1
             # Poll instead of sleeping until the due time, because the wall clock may be adjusted.
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
 
     def _is_due(self) -> bool:
         try:

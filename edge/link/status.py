@@ -18,14 +18,14 @@ from edge.link.channel import LostError
 from edge.link.outbox import Outbox
 from fl.errors import FLError
 from fl.link import link_pb2
-from fl.link.identity import clock_words
+from fl.link.identity import describe_clock_skew
 from fl.link.report import Refused, SiteReport
 from fl.system.files import write_atomic
 
 VERSION = 1
 WRITE_EVERY_S, REPORT_EVERY_S, TICK_S = 30.0, 60.0, 1.0
 REFUSALS_KEPT, FAILURES_KEPT = 50, 10
-TOLD_AT_ONCE = ("state", "waits_for", "gateway", "refused", "failed", "message", "run_id", "clock", "outbox")
+URGENT_KEYS = ("state", "waits_for", "gateway", "refused", "failed", "message", "run_id", "clock", "outbox")
 
 
 class Status:
@@ -96,8 +96,8 @@ class Status:
         channel = self.centre.channel
         if channel.refused:
             return f"the centre to accept this site: {channel.refused}"
-        if channel.words:
-            return f"the centre: {channel.words}"
+        if channel.wait_reason:
+            return f"the centre: {channel.wait_reason}"
         policy = self.centre.limits.policy
         policy.now()
         if policy.error:
@@ -130,7 +130,7 @@ class Status:
             "connected_since_s": now.since_s if now else None,
             "last_contact_s": channel.last_contact_s or None,
             "message": channel.message,
-            "clock": clock_words(-channel.clock_offset_s),
+            "clock": describe_clock_skew(-channel.clock_offset_s),
             "clock_offset_s": round(channel.clock_offset_s, 3),
             "certificate_ends_s": ends_s,
             "node_seen_s": self.node_seen_s or None,
@@ -185,7 +185,7 @@ class Status:
         while True:
             self.centre.limits.flush()
             status = self.as_dict()
-            shape = json.dumps([status[key] for key in TOLD_AT_ONCE])
+            shape = json.dumps([status[key] for key in URGENT_KEYS])
             if shape != before or time.monotonic() - wrote_at > WRITE_EVERY_S:
                 with contextlib.suppress(FLError):  # the operations that need the disk report that it is full
                     write_atomic(self.home.status, json.dumps(status, indent=2, ensure_ascii=False), mode=0o600)
@@ -203,7 +203,7 @@ class Status:
             try:
                 async with self.centre.channel.calling() as stub:
                     answer = await stub.Report(link_pb2.SiteReport(json=self.report().to_json()), timeout=15)
-                    self.centre.channel.heard(answer)
+                    self.centre.channel.apply_reply(answer)
             except LostError:
                 self.change()
             except FLError:

@@ -14,8 +14,8 @@ from fl.secagg.roster import read_roster
 from fl.secagg.storage import AUTHORITY, read_public_key
 from fl.system.files import write_atomic
 
-LOOK_EVERY_S = 1.0
-AGAIN_S = 60.0
+POLL_S = 1.0
+RETRY_S = 60.0
 
 
 async def follow(home: Home, centre: CentreClient, *, on_message: Callable[[str], None]) -> None:
@@ -24,7 +24,7 @@ async def follow(home: Home, centre: CentreClient, *, on_message: Callable[[str]
     while True:
         wanted = centre.channel.roster_version
         if wanted <= asked:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
             continue
         try:
             async with centre.channel.calling() as stub:
@@ -32,10 +32,10 @@ async def follow(home: Home, centre: CentreClient, *, on_message: Callable[[str]
             take(home, reply)
             asked = wanted
         except LostError:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
         except FLError as err:
             on_message(f"the roster of version {wanted} was rejected: {err.message}")
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
 
 
 def take(home: Home, reply: link_pb2.TrustReply) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from edge.runner.warm import threads
 
 # Must run before NumPy is imported, which would otherwise start one thread per core.
-original_threads = threads.hold_back()
+original_threads = threads.limit_to_one()
 # Make torch.cuda.is_available() use NVML. An app may call it at import, and an initialised CUDA driver cannot be
 # used after a fork.
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
@@ -23,7 +23,7 @@ from edge.home import SiteFile  # noqa: E402
 from edge.runner.config import Limits, RunnerArguments, parse  # noqa: E402
 from edge.runner.warm.channel import Channel  # noqa: E402
 from edge.runner.warm.executor import Executor  # noqa: E402
-from edge.runner.warm.zygote import serve_beside  # noqa: E402
+from edge.runner.warm.zygote import fork_and_serve  # noqa: E402
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from fl import console  # noqa: E402
 from fl.errors import FLError  # noqa: E402
@@ -39,7 +39,7 @@ def main() -> int:
     except FLError as err:
         console.report_error(err)
         return err.exit_status
-    serve_beside(functools.partial(_run, arguments, site), original_threads)
+    fork_and_serve(functools.partial(_run, arguments, site), original_threads)
     return 1
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from flwr.app import Context, Error, Message
 from flwr.clientapp import ClientApp
 
-from edge.runner import parcel
+from edge.runner import task_file
 from fl import disclosure
 from fl.arrays import ArrayFile
 from fl.errors import TaskError
@@ -29,7 +29,7 @@ from fl.flower.wire.messages import CRASHED
 from fl.flower.wire.task import Task
 
 OBJECT = "object/"
-OURS = "fl.flower.client_app:app"
+RUN_FILE_APP = "fl.flower.client_app:app"
 """The ClientApp of every run file."""
 
 
@@ -46,7 +46,7 @@ class App:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class ReplyParcel:
+class SerialisedReply:
     """A serialised reply, ready to be pushed to the SuperNode."""
 
     head: bytes
@@ -95,13 +95,13 @@ def unpack(content: bytes, digest: str, apps: Path) -> App:
         raise AppError(f"the app names no clientapp: {err}") from err
 
 
-def write_input(writer: parcel.Writer, task: Task, context: bytes) -> None:
+def write_input(writer: task_file.Writer, task: Task, context: bytes) -> None:
     """Write the task's metadata, without its token, and the context to the input file."""
     writer.add("task", json.dumps(task.as_json() | {"token": ""}).encode())
     writer.add("context", context)
 
 
-def write_whole(received: Path, whole: Path) -> None:
+def embed_model(received: Path, whole: Path) -> None:
     """Copy an input file, embedding the attached model in the message, as pods of release 43af465 expect.
 
     Args:
@@ -111,17 +111,17 @@ def write_whole(received: Path, whole: Path) -> None:
     Raises:
         StorageError: If the write fails.
     """
-    pieces = dict(parcel.read(received))
-    writer = parcel.Writer(whole)
+    pieces = dict(task_file.read(received))
+    writer = task_file.Writer(whole)
     for name in ("task", "context"):
         writer.add(name, pieces[name])
     message_id = Task.from_json(json.loads(pieces.pop("task"))).message_id
     del pieces["context"]
-    message = messages.put_together(message_id, {name.removeprefix(OBJECT): data for name, data in pieces.items()})
+    message = messages.assemble_message(message_id, {name.removeprefix(OBJECT): data for name, data in pieces.items()})
     message.metadata.group_id = messages.with_file(message.metadata.group_id, "")
-    with ArrayFile(parcel.file_beside(received)) as model:
-        records.put_inside(message.content, records.pack(model.arrays(), model.release))
-    parts = messages.take_apart(message)
+    with ArrayFile(task_file.attachment_path(received)) as model:
+        records.embed_model(message.content, records.pack(model.arrays(), model.release))
+    parts = messages.split_message(message)
     for object_id, piece in parts.objects.items():
         # Keep the original message id, because the reply must refer to the message that SuperLink has.
         writer.add(OBJECT + (message_id if object_id == parts.tree.object_id else object_id), piece.deflate())
@@ -150,10 +150,10 @@ def answer(reference: str, directory: Path, received: Path, answered: Path, *, f
         The unredacted errors, for the site only; empty if there were none.
     """
     context, message = _open(received)
-    blob_store = files.Desk(parcel.file_beside(received), parcel.file_beside(answered), folders)
-    with disclosure.heard() as errors, files.at(blob_store):
+    blob_store = files.SiteBlobStore(task_file.attachment_path(received), task_file.attachment_path(answered), folders)
+    with disclosure.capture_errors() as errors, files.use_blob_store(blob_store):
         try:
-            if folders and reference != OURS:
+            if folders and reference != RUN_FILE_APP:
                 _enter(folders / str(context.run_id))
             reply = load(reference, directory)(message=message, context=context)
             if not isinstance(reply, Message):
@@ -169,19 +169,19 @@ def write_error(path: Path, task: Task, code: int, reason: str) -> None:
     _write_reply(path, messages.error_reply(task.message, code, reason), None)
 
 
-def read_reply(path: Path) -> ReplyParcel:
+def read_reply(path: Path) -> SerialisedReply:
     """Read a reply from an output file.
 
     Raises:
         ValueError: If the file is truncated.
     """
-    pieces = parcel.read(path)
+    pieces = task_file.read(path)
     head, tree, context = (data for _, data in itertools.islice(pieces, 3))
     objects = ((name.removeprefix(OBJECT), data) for name, data in pieces)
     failure = messages.failure_in(head)
     # An error reply inherits the request's group_id, which names the request's attachment.
-    file = "" if failure else messages.file_beside(head)
-    return ReplyParcel(head, tree, context or None, failure, file, objects)
+    file = "" if failure else messages.attachment_digest(head)
+    return SerialisedReply(head, tree, context or None, failure, file, objects)
 
 
 def _enter(folder: Path) -> None:
@@ -191,18 +191,18 @@ def _enter(folder: Path) -> None:
 
 
 def _open(received: Path) -> tuple[Context, Message]:
-    pieces = dict(parcel.read(received))
+    pieces = dict(task_file.read(received))
     task = Task.from_json(json.loads(pieces.pop("task")))
     messages.identify(task.run_id, task.task_id, task.node_id)
     context = messages.context_from_bytes(pieces.pop("context"))
     contents = {name.removeprefix(OBJECT): pieces.pop(name) for name in list(pieces)}
-    return context, messages.put_together(task.message_id, contents)
+    return context, messages.assemble_message(task.message_id, contents)
 
 
 def _write_reply(path: Path, reply: Message, context: Context | None) -> None:
-    writer = parcel.Writer(path)
-    with messages.once_hashed():
-        parts = messages.take_apart(reply)
+    writer = task_file.Writer(path)
+    with messages.cached_object_ids():
+        parts = messages.split_message(reply)
         writer.add("head", parts.head.SerializeToString())
         writer.add("tree", parts.tree.SerializeToString())
         writer.add("context", messages.context_to_bytes(context) if context else b"")
@@ -213,7 +213,7 @@ def _write_reply(path: Path, reply: Message, context: Context | None) -> None:
 
 def _error(err: BaseException) -> Error:
     """Convert an exception to a Flower ``Error``, with a reason that is redacted for the centre."""
-    reason = disclosure.tell(err)
+    reason = disclosure.redact_error(err)
     if isinstance(err, LoadError):  # safe to send: it only quotes the app's pyproject.toml
         return Error(messages.NOT_LOADED, f"the ClientApp cannot be loaded: {err}")
     if isinstance(err, SystemExit):

@@ -16,7 +16,7 @@ from fl.system.files import write_atomic
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class InHand:
+class ClaimedTask:
     """A claimed task."""
 
     task: Task
@@ -32,7 +32,7 @@ class Record:
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def write(self, claimed: InHand) -> None:
+    def write(self, claimed: ClaimedTask) -> None:
         """Record the current task.
 
         Raises:
@@ -41,11 +41,11 @@ class Record:
         fields = {"task": claimed.task.as_json(), "session": claimed.session, "wanted": claimed.wanted}
         write_atomic(self._path, json.dumps(fields), mode=0o600, sync=False)
 
-    def read(self) -> InHand | None:
+    def read(self) -> ClaimedTask | None:
         """Return the recorded task, or ``None`` if the file is missing or unreadable."""
         with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError):
             fields = json.loads(self._path.read_text(encoding="utf-8"))
-            return InHand(Task.from_json(fields["task"]), fields["session"], tuple(fields["wanted"]))
+            return ClaimedTask(Task.from_json(fields["task"]), fields["session"], tuple(fields["wanted"]))
         return None
 
     def clear(self) -> None:

@@ -30,34 +30,34 @@ from pathlib import Path
 from typing import NoReturn, Protocol
 
 from edge import datagrams
-from edge.datagrams import Mailbox
+from edge.datagrams import NotificationSocket
 from edge.home import Home
 from edge.policy import Policy, check_app, check_work_hours
-from edge.runner import clientapp, parcel
+from edge.runner import clientapp, task_file
 from edge.runner.clientapp import App, AppError
 from edge.runner.outcome import Outcome
-from edge.runner.record import InHand, Record
+from edge.runner.record import ClaimedTask, Record
 from edge.usage import Usage
 from fl import disclosure
 from fl.errors import FLError, StorageError
 from fl.flower.wire import messages
-from fl.flower.wire.runtime import AwayError, GoneError, RuntimeApi, Task
+from fl.flower.wire.runtime import RuntimeApi, SuperNodeUnreachableError, Task, TaskGoneError
 from fl.worker import error_feedback
 
-SOON_S = 0.05
+FAST_POLL_S = 0.05
 """Poll interval while a task is expected."""
-ALONE_S = 0.25
+POLL_S = 0.25
 """Poll interval without notifications from the link."""
-TOLD_S = 5.0
+NOTIFIED_POLL_S = 5.0
 """Poll interval while the link sends notifications."""
-AFTER_MAIL_S, AFTER_TASK_S = 60.0, 1.0
+AFTER_MESSAGE_S, AFTER_TASK_S = 60.0, 1.0
 """How long a task is expected: after a notification, and after the last task if there are no notifications."""
 ASK_LINK_S = 2.0
 """Interval at which the download request for a model is repeated to the link."""
-AWAY_S = 0.5
+RETRY_S = 0.5
 HEARTBEAT_S = 5.0
 MESSAGE_WITHIN_S = 30.0
-LONGEST_WORDS = 600
+MAX_FAILURE_CHARS = 600
 """Maximum length of a failure in the site's status; the log has the full text."""
 NO_AGENTS = "this site runs client apps only"
 RESTARTED = "the site's runner was restarted while it was handling this message"
@@ -103,7 +103,7 @@ class Runner:
         self._answered = self._work / "answered.parcel"
         self._record = Record(self._work / "task.json")
         self._api = RuntimeApi(runtime_api, home.executor_secret.read_bytes())
-        self._mailbox = Mailbox(home.runner_socket)
+        self._mailbox = NotificationSocket(home.runner_socket)
         self._executor = executor
         self._is_notified = False
         self._received_message_id = ""
@@ -138,17 +138,17 @@ class Runner:
                     self._handle(task)
                     self._fast_poll_until = 0.0 if self._is_notified else time.monotonic() + AFTER_TASK_S
                     continue
-            except (AwayError, GoneError) as err:
+            except (SuperNodeUnreachableError, TaskGoneError) as err:
                 if last_error != str(err):
                     last_error = str(err)
                     self._say(f"no tasks: {last_error}")
-                pause_s = AWAY_S
+                pause_s = RETRY_S
             self._sleep(pause_s)
 
     def _pause_s(self) -> float:
         if time.monotonic() < self._fast_poll_until:
-            return ALONE_S if self._received_message_id else SOON_S
-        return TOLD_S if self._is_notified else ALONE_S
+            return POLL_S if self._received_message_id else FAST_POLL_S
+        return NOTIFIED_POLL_S if self._is_notified else POLL_S
 
     def _sleep(self, pause_s: float) -> None:
         """Sleep until a task may be available, ignoring notifications that precede a fully received message."""
@@ -162,7 +162,7 @@ class Runner:
             if ready != files[:1] or not last_received or self._received_message_id != last_received:
                 return
             if time.monotonic() < self._fast_poll_until:
-                until = min(until, time.monotonic() + SOON_S)
+                until = min(until, time.monotonic() + FAST_POLL_S)
 
     def _read_notifications(self) -> None:
         """Process the link's notifications about messages and downloads, in order."""
@@ -171,7 +171,7 @@ class Runner:
             self._received_message_id = note.get("whole", self._received_message_id)
             if "mail" in note:
                 self._last_run = note.get("run")
-                self._fast_poll_until = time.monotonic() + AFTER_MAIL_S
+                self._fast_poll_until = time.monotonic() + AFTER_MESSAGE_S
             if "missing" in note:
                 self._missing = str(note["missing"]), str(note.get("reason"))
 
@@ -182,11 +182,11 @@ class Runner:
         objects never arrive. It may also have received the message several times, and created a task for each.
 
         Raises:
-            GoneError: If the SuperNode has since received a message of another run.
+            TaskGoneError: If the SuperNode has since received a message of another run.
         """
         self._read_notifications()
         if self._last_run not in (None, task.run_id):
-            raise GoneError("the SuperNode has dropped its message: the run has ended")
+            raise TaskGoneError("the SuperNode has dropped its message: the run has ended")
 
     def _recover_interrupted_task(self) -> None:
         """Reply for the task that a crash interrupted, and clear the work directory."""
@@ -199,7 +199,7 @@ class Runner:
                     clientapp.write_error(self._answered, claimed.task, messages.CRASHED, RESTARTED)
                 self._reply(claimed)
                 self._say(f"run {claimed.task.run_id}: replied for the task that the restart interrupted")
-            except (AwayError, GoneError, ValueError) as err:
+            except (SuperNodeUnreachableError, TaskGoneError, ValueError) as err:
                 self._say(f"run {claimed.task.run_id}: the interrupted task was abandoned: {err}")
         self._record.clear()
         # Do not reuse unpacked apps, because one app may have modified the files of another.
@@ -214,10 +214,10 @@ class Runner:
         try:
             task, context, bundle = self._api.begin(task)
             task = self._head(task)
-            self._record.write(InHand(task))
+            self._record.write(ClaimedTask(task))
             summary = self._answer(task, context, bundle)
-            self._reply(InHand(task))
-        except (GoneError, AwayError) as err:
+            self._reply(ClaimedTask(task))
+        except (TaskGoneError, SuperNodeUnreachableError) as err:
             summary = f"abandoned: {err}"
         except StorageError as err:
             # Without heartbeats, the SuperNode sends an error reply for the task within a minute.
@@ -227,7 +227,7 @@ class Runner:
         self._executor.settle()
         for path in (self._received, self._answered):
             path.unlink(missing_ok=True)
-            parcel.file_beside(path).unlink(missing_ok=True)
+            task_file.attachment_path(path).unlink(missing_ok=True)
         self._record.clear()
         error_feedback.sweep(self._home.path / "runs" / error_feedback.DIRECTORY)
 
@@ -237,7 +237,7 @@ class Runner:
         while (found := self._api.head(task)) is None:
             if time.monotonic() > deadline:
                 self._api.finish(None, "its message never arrived")
-                raise GoneError("its message never arrived")
+                raise TaskGoneError("its message never arrived")
             self._check_not_dropped(task)
             time.sleep(0.02)
         return found
@@ -252,14 +252,14 @@ class Runner:
         except AppError as err:
             return self._answer_error(task, messages.INVALID, str(err))
         self._receive(task, context)
-        if (digest := messages.file_beside(task.message)) and (reason := self._await_model(task, digest)):
+        if (digest := messages.attachment_digest(task.message)) and (reason := self._await_model(task, digest)):
             return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {reason}")
         outcome = self._executor.run(app, self._received, self._answered, beat=self._beat, gpu_left_s=gpu_left_s)
         if outcome.used_gpu:
             self._count_gpu(outcome.passed_s)
         full_error = ": ".join(filter(None, (outcome.failure, outcome.detail))) or outcome.raised
         if full_error:
-            note = {"failed": full_error[:LONGEST_WORDS], "run": task.run_id}
+            note = {"failed": full_error[:MAX_FAILURE_CHARS], "run": task.run_id}
             datagrams.send(self._home.link_socket, note)
         if outcome.failure:
             clientapp.write_error(self._answered, task, messages.CRASHED, outcome.failure)
@@ -273,13 +273,13 @@ class Runner:
 
     def _receive(self, task: Task, context: bytes) -> None:
         """Write the message's objects to the input file as the SuperNode receives them."""
-        writer = parcel.Writer(self._received)
+        writer = task_file.Writer(self._received)
         clientapp.write_input(writer, task, context)
         if self._received_message_id not in (
             "",
             task.message_id,
         ):  # the SuperNode serves no object until it has all of them
-            select.select([self._mailbox.fileno()], [], [], ALONE_S)
+            select.select([self._mailbox.fileno()], [], [], POLL_S)
         for object_id in self._api.pieces(task):
             delay_s = 0.1 if self._received_message_id else 0.01
             while (piece := self._api.pull(task, object_id)) is None:
@@ -301,26 +301,26 @@ class Runner:
         self._missing, ask_at = ("", ""), 0.0
         while True:
             with contextlib.suppress(FileNotFoundError):
-                os.link(self._home.files / digest, parcel.file_beside(self._received))
+                os.link(self._home.files / digest, task_file.attachment_path(self._received))
                 return ""
             if time.monotonic() > ask_at:  # the link is already downloading, unless it was restarted
                 datagrams.send(self._home.link_socket, {"wanted": digest, "message": task.message_id})
                 ask_at = time.monotonic() + ASK_LINK_S
-            select.select([self._mailbox.fileno()], [], [], ALONE_S)
+            select.select([self._mailbox.fileno()], [], [], POLL_S)
             self._beat()
             self._check_not_dropped(task)
             if self._missing[0] == digest:
                 return self._missing[1]
 
-    def _queue_attachment(self, reply: clientapp.ReplyParcel) -> None:
+    def _queue_attachment(self, reply: clientapp.SerialisedReply) -> None:
         """Move a reply's attachment to the link's upload directory, before the reply is announced."""
-        file = parcel.file_beside(self._answered)
+        file = task_file.attachment_path(self._answered)
         if reply.file and file.exists():  # otherwise it was moved before a restart
             uploads = self._home.files / "up"
             uploads.mkdir(mode=0o700, parents=True, exist_ok=True)
             file.rename(uploads / f"{messages.id_of(reply.tree)}.{reply.file}")
 
-    def _reply(self, claimed: InHand) -> None:
+    def _reply(self, claimed: ClaimedTask) -> None:
         """Push the reply from the output file, and finish the task.
 
         After the announcement, the SuperNode blocks until it has all objects. The session is therefore recorded, so
@@ -350,7 +350,7 @@ class Runner:
             usage.check()
             return usage.gpu_left_s(), "" if task.is_client else NO_AGENTS
         except FLError as err:
-            return None, messages.for_now(disclosure.tell(err), getattr(err, "until_s", None))
+            return None, messages.with_retry_time(disclosure.redact_error(err), getattr(err, "until_s", None))
 
     def _count_gpu(self, seconds: float) -> None:
         with contextlib.suppress(FLError):

@@ -27,7 +27,7 @@ from fl.errors import RunError, TooFewSitesError
 from fl.metrics import pooled
 from fl.protocol.operations import Operation, RunQuery
 from fl.protocol.port import Failure, Reply, Request
-from fl.queries import Question
+from fl.queries import Query
 from fl.queries.noised import Noised
 from fl.runfile import RunConfig
 from fl.secagg.errors import SecAggError
@@ -100,7 +100,7 @@ class Aggregator:
 
             self.masking = SecureAggregator(credentials)
 
-    def sum(self, query: Question, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
+    def sum(self, query: Query, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
         """Ask sites for their answers to a query, and return the sum.
 
         Args:
@@ -145,7 +145,7 @@ class Aggregator:
             if failure.until_s is None:
                 failures[reply.site] = failure.reason
                 reply = dataclasses.replace(reply, request=dataclasses.replace(reply.request, phase="initialise"))
-            self.exchange.leave_out(reply, failure, waited_s)
+            self.exchange.record_failure(reply, failure, waited_s)
 
         def replies(deadline_s: float, sent: Request, asked: Collection[str]) -> Iterator[Reply]:
             return self._collect(sent, asked, self.exchange.window(deadline_s), on_failure, count_failures=False)
@@ -155,7 +155,7 @@ class Aggregator:
             received = sorted(replies(self._config.round.deadline_max_s, sent, sites), key=lambda reply: reply.site)
             if len(received) < self.exchange.minimum:
                 raise TooFewSitesError(f"too few sites replied{list_reasons(failures)}")
-            sums = pooled.added(reply.sums for reply in received)
+            sums = pooled.add_sums(reply.sums for reply in received)
             return MetricSum(sums, sum(reply.num_examples for reply in received), len(received))
 
         assert self._config.secagg
@@ -207,9 +207,9 @@ class Aggregator:
         excluded[reply.site] = failure.reason
         if not self._config.measure and not self.exchange.journal.state.initialised:
             request = dataclasses.replace(reply.request, phase="initialise")
-            self.exchange.leave_out(dataclasses.replace(reply, request=request), failure, 0.0)
+            self.exchange.record_failure(dataclasses.replace(reply, request=request), failure, 0.0)
 
-    def _plain(self, query: Question, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
+    def _plain(self, query: Query, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
         sum_P, survivors, per_site = np.zeros(query.size, np.int64), [], {}
         for reply in self.ask(RunQuery(query=query.to_options()), sites, excluded, model):
             numbers_P = (reply.arrays or {}).get(query.kind)
@@ -232,7 +232,7 @@ class Aggregator:
             noise=self._noise(len(survivors), 1),
         )
 
-    def _masked(self, query: Question, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
+    def _masked(self, query: Query, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
         def begin(attempt: int, left: Sequence[str]) -> tuple[AggregatorSession, PortTransport]:
             def request(stage: str) -> Request:
                 encoded: Mapping[str, Any] = {} if stage == "forget" else {"number": self._queries}
@@ -246,7 +246,9 @@ class Aggregator:
         sum_P, survivors, noise = result.integers_P, result.survivors, 0.0
         if self.terms:
             sum_P = Noised.whole(result.mean_P, result.side.num_examples)
-            noise = self._noise(len(survivors), private.noisy_among(self._config, len(survivors) + len(result.dropped)))
+            noise = self._noise(
+                len(survivors), private.guaranteed_noisy_sites(self._config, len(survivors) + len(result.dropped))
+            )
         assert sum_P is not None
         return Sum(vector_P=sum_P, survivors=survivors, excluded=dict(excluded), receipt=result.receipt, noise=noise)
 
@@ -254,7 +256,7 @@ class Aggregator:
         """Return the standard deviation of a sum's noise, if ``sharing`` sites together add that of central DP."""
         return self.terms.cost.noise_multiplier * math.sqrt(survivors / sharing) if self.terms else 0.0
 
-    def _session(self, query: Question, sites: Sequence[str], attempt: int) -> AggregatorSession:
+    def _session(self, query: Query, sites: Sequence[str], attempt: int) -> AggregatorSession:
         from fl.secagg.profiles import profile_named
 
         assert self.masking

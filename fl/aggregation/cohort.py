@@ -13,11 +13,11 @@ import numpy as np
 from fl import seeding
 from fl.config import share_or_count
 from fl.journal.state import RoundState
-from fl.protocol.operations import LEAST_EFFORT, MOST_EFFORT
+from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT
 from fl.runfile import RoundConfig
 from fl.tasks.training import TrainingConfig
 
-ROUNDS_REMEMBERED = 5
+HISTORY_ROUNDS = 5
 """How many earlier rounds are used to estimate deadlines and site speeds."""
 
 
@@ -82,7 +82,7 @@ def deadline_s(config: RoundConfig, earlier: Iterable[RoundState]) -> float:
     if config.deadline_s != "auto":
         return float(config.deadline_s)
     known = (_slowest_s(entry, entry.closed.survivors) for entry in earlier if entry.closed)
-    slowest = list(itertools.islice((waited_s for waited_s in known if waited_s is not None), ROUNDS_REMEMBERED))
+    slowest = list(itertools.islice((waited_s for waited_s in known if waited_s is not None), HISTORY_ROUNDS))
     if not slowest:
         return config.deadline_max_s
     expected = config.deadline_factor * statistics.median(slowest)
@@ -103,7 +103,7 @@ def equal_work(
         sites: The cohort.
     """
     pace: dict[str, tuple[int, float]] = {}
-    for entry in itertools.islice(earlier, ROUNDS_REMEMBERED):
+    for entry in itertools.islice(earlier, HISTORY_ROUNDS):
         for site, landed in entry.landed.items():
             if site in pace or landed.late_from or landed.waited_s <= 0:
                 continue
@@ -118,7 +118,7 @@ def equal_work(
     work = {}
     for site, (epoch_batches, batch_s) in known.items():
         batches = max(1, round(time_s / batch_s))
-        epochs = min(int(MOST_EFFORT) * training.epochs, max(1, round(batches / epoch_batches)))
+        epochs = min(int(MAX_EFFORT) * training.epochs, max(1, round(batches / epoch_batches)))
         work[site] = epochs, min(batches, epoch_batches)
     return work
 
@@ -133,7 +133,7 @@ def equal_effort(earlier: Iterable[RoundState], sites: Iterable[str]) -> dict[st
         sites: The cohort.
     """
     pace: dict[str, float] = {}
-    for entry in itertools.islice(earlier, ROUNDS_REMEMBERED):
+    for entry in itertools.islice(earlier, HISTORY_ROUNDS):
         for closed in entry.stages:
             for site, waited_s in closed.each_s.items():
                 if waited_s > 0:
@@ -142,7 +142,7 @@ def equal_effort(earlier: Iterable[RoundState], sites: Iterable[str]) -> dict[st
     if not known:
         return {}
     time_s = statistics.median(known.values())
-    return {site: round(min(MOST_EFFORT, max(LEAST_EFFORT, time_s / whole_s)), 3) for site, whole_s in known.items()}
+    return {site: round(min(MAX_EFFORT, max(MIN_EFFORT, time_s / whole_s)), 3) for site, whole_s in known.items()}
 
 
 def _slowest_s(entry: RoundState, survivors: Sequence[str]) -> float | None:

@@ -19,9 +19,19 @@ from fl.errors import ConfigError, TooFewSitesError
 from fl.journal import events
 from fl.journal.event_log import Clock, Journal
 from fl.journal.spool import UnusableError
-from fl.protocol.hours import first_together, next_s
+from fl.protocol.hours import first_overlap_s, next_s
 from fl.protocol.operations import CountClasses, RunQuery, computes, operation_of
-from fl.protocol.port import HASH_SPLIT, Amendable, Failure, HearsOwners, KnowsHours, Reply, Request, Sites, SplitAware
+from fl.protocol.port import (
+    HASH_SPLIT,
+    Amendable,
+    Failure,
+    Reply,
+    ReportsTrainingWindows,
+    ReportsWindowChanges,
+    Request,
+    Sites,
+    SplitAware,
+)
 from fl.runfile import RoundConfig
 from fl.tasks.fingerprints import OLDER_RELEASE, STABLE, UNCHECKED
 
@@ -31,11 +41,11 @@ log = logging.getLogger(__name__)
 
 OFFLINE_S, HOURS_S = 300.0, 8 * 86_400.0
 """How long to wait for offline sites and for training windows, unless ``round.wait_s`` overrides both."""
-SOONEST_S = 10.0
+MIN_RETRY_S = 10.0
 """Minimum wait before retrying a site that postponed a request, regardless of the time that it reported."""
-LOOK_S = 30.0
+WINDOW_POLL_S = 30.0
 """How often a run that waits for training windows checks for online sites and changed windows."""
-SURE = 3
+CONFIRMATIONS = 3
 """Consecutive checks that must show an open training window to override the site's own reply. A gateway that has just
 started knows no windows, and sites report theirs within a minute."""
 
@@ -81,7 +91,7 @@ class Exchange:
     def __init__(self, journal: Journal, sites: Sites, config: RoundConfig, *, minimum: int) -> None:
         self.journal, self.sites, self.config, self.minimum = journal, sites, config, minimum
         self._only = frozenset(config.sites)
-        self.take_late: Callable[[Reply], bool] = lambda reply: False
+        self.on_late_reply: Callable[[Reply], bool] = lambda reply: False
         """Called for each late reply; returns whether it counts as the site's update for the open round."""
         self._checked_s, self._open_checks = -math.inf, Counter[str]()
         self.agreed: Mapping[str, Any] = {}
@@ -167,7 +177,7 @@ class Exchange:
         clock, logged = self.journal.clock, ""
         window = self.window(self.config.wait_s)
         while True:
-            self.hear_owners()
+            self.refresh_windows()
             present = self.online()
             left_out, closed = without(present), self.closed(ahead_s)
             online = present
@@ -201,10 +211,10 @@ class Exchange:
             if message != logged:
                 log.info(message)
                 logged = message
-            pause_s = min(LOOK_S, enough_s - clock.of_day(), window.left_s) if enough_s else 0.0
+            pause_s = min(WINDOW_POLL_S, enough_s - clock.of_day(), window.left_s) if enough_s else 0.0
             clock.sleep(max(clock.poll_s, pause_s))
 
-    def await_together(
+    def await_window_overlap(
         self, number: int, least_s: float, without: Callable[[Sequence[str]], Mapping[str, str]]
     ) -> None:
         """Wait until enough online sites have training windows that overlap for ``least_s``, if windows are known.
@@ -215,14 +225,14 @@ class Exchange:
             TooFewSitesError: If there is no such overlap in the next days, or within ``round.wait_s``.
         """
         clock, patience, logged_s = self.journal.clock, self.patience(), 0.0
-        while isinstance(self.sites, KnowsHours) and (known := self.sites.hours()):
+        while isinstance(self.sites, ReportsTrainingWindows) and (known := self.sites.hours()):
             present, now_s = self.online(), clock.of_day()
             left_out = without(present)
             sites = [site for site in present if site not in left_out]
             needed = cohort.needed(self.config, 0, minimum=self.minimum)
             if len(sites) < needed:
                 return  # await_sites waits for offline sites
-            opens_s = first_together(known, sites, needed, least_s=least_s, now_s=now_s)
+            opens_s = first_overlap_s(known, sites, needed, least_s=least_s, now_s=now_s)
             if opens_s is None or opens_s - now_s > patience.left_s:
                 when = "in the next days" if opens_s is None else f"before {_format_time(opens_s)}"
                 raise TooFewSitesError(
@@ -252,7 +262,7 @@ class Exchange:
                     _format_time(opens_s),
                 )
                 logged_s = opens_s
-            clock.sleep(min(LOOK_S, opens_s - now_s))
+            clock.sleep(min(WINDOW_POLL_S, opens_s - now_s))
 
     def closed(self, ahead_s: float = 0.0) -> dict[str, float]:
         """Return the sites that reported being outside their training window, with the time at which it opens.
@@ -263,17 +273,21 @@ class Exchange:
         waits, now_s = self.journal.state.waits, self.journal.clock.of_day() + ahead_s
         return {site: wait.until_s for site, wait in waits.items() if wait.until_s > now_s} if waits else {}
 
-    def hear_owners(self) -> None:
+    def refresh_windows(self) -> None:
         """Stop waiting for sites whose training window was changed since their refusal, and is open now."""
         clock, closed = self.journal.clock, self.closed()
-        if not closed or clock.monotonic() - self._checked_s < LOOK_S or not isinstance(self.sites, HearsOwners):
+        if (
+            not closed
+            or clock.monotonic() - self._checked_s < WINDOW_POLL_S
+            or not isinstance(self.sites, ReportsWindowChanges)
+        ):
             return
         self._checked_s, now_s = clock.monotonic(), clock.of_day()
         allowing = self.sites.allowing(closed, now_s)
         # A site that refuses despite an open window, as with a wrong clock, is retried only once.
         before = {site: checks for site, checks in self._open_checks.items() if site not in closed}
         self._open_checks = Counter(before | {site: self._open_checks[site] + 1 for site in allowing})
-        for site in sorted(site for site in allowing if self._open_checks[site] == SURE):
+        for site in sorted(site for site in allowing if self._open_checks[site] == CONFIRMATIONS):
             log.info("%s is available again: its training window has changed", site)
             wait = self.journal.state.waits[site]
             reason = "its training window has changed and is open now"
@@ -296,8 +310,8 @@ class Exchange:
         log.info("%s: waiting for the sites' training windows, until %s", purpose, _format_time(opens_s))
         waiting = self.closed().keys() & sites
         while waiting <= self.closed().keys():
-            clock.sleep(min(LOOK_S, max(0.0, opens_s - clock.of_day())))
-            self.hear_owners()
+            clock.sleep(min(WINDOW_POLL_S, max(0.0, opens_s - clock.of_day())))
+            self.refresh_windows()
         return True
 
     def replies(
@@ -329,7 +343,7 @@ class Exchange:
                     continue  # this reply is no longer needed
                 if earlier is not request and earlier != request:
                     self.journal.append(events.ReplyLate(round=earlier.round, phase=earlier.phase, site=reply.site))
-                    if self.take_late(reply) and request.phase == "train":
+                    if self.on_late_reply(reply) and request.phase == "train":
                         waiting.discard(reply.site)
                 elif reply.site in waiting:
                     waiting.discard(reply.site)
@@ -345,15 +359,15 @@ class Exchange:
                 return use(reply)
             except UnusableError as err:
                 failure = err.failure
-        self.leave_out(reply, failure, waited_s)
+        self.record_failure(reply, failure, waited_s)
         return None
 
-    def leave_out(self, reply: Reply, failure: Failure, waited_s: float) -> None:
+    def record_failure(self, reply: Reply, failure: Failure, waited_s: float) -> None:
         """Journal a site's failure, or its wait if it is only outside its training window."""
         request = reply.request
         if failure.until_s is not None:
             now_s = self.journal.clock.of_day()
-            until_s = min(max(failure.until_s, now_s + SOONEST_S), now_s + HOURS_S)
+            until_s = min(max(failure.until_s, now_s + MIN_RETRY_S), now_s + HOURS_S)
             log.info(
                 "round %d: %s is unavailable until %s: %s",
                 request.round,

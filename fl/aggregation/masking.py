@@ -15,7 +15,7 @@ from fl.aggregation.credentials import Credentials
 from fl.aggregation.transport import Transport, list_reasons
 from fl.errors import TooFewSitesError
 from fl.secagg.aggregator import AggregatorSession
-from fl.secagg.driver import Course, drive
+from fl.secagg.driver import SessionCallbacks, drive
 from fl.secagg.errors import RestartError, SecAggError
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.parameters import MIN_SITES
@@ -23,7 +23,7 @@ from fl.system.files import write_atomic
 
 log = logging.getLogger(__name__)
 
-STRANGER = "the site is not in the roster; run fl roster add, then fl roster sign"
+NOT_IN_ROSTER = "the site is not in the roster; run fl roster add, then fl roster sign"
 NO_SHARES = "sent no shares, and the sparse mask graph needs every site's"
 
 
@@ -45,18 +45,22 @@ class SecureAggregator:
         return self.known
 
     def attempt(
-        self, session: AggregatorSession, transport: Transport, sites: Sequence[str], course: Course | None = None
+        self,
+        session: AggregatorSession,
+        transport: Transport,
+        sites: Sequence[str],
+        course: SessionCallbacks | None = None,
     ) -> RoundSum:
         """Run the remaining stages of one attempt.
 
         Raises:
             SecAggError: If it fails. The sites are then asked to erase its keys at once.
         """
-        with self.forgetting(transport, sites):
+        with self.forget_on_error(transport, sites):
             return drive(session, transport.exchange, course=course)
 
     @contextlib.contextmanager
-    def forgetting(self, transport: Transport, sites: Sequence[str]) -> Iterator[None]:
+    def forget_on_error(self, transport: Transport, sites: Sequence[str]) -> Iterator[None]:
         """Send ``forget`` to the sites if the block raises a ``SecAggError``."""
         try:
             yield
@@ -86,7 +90,7 @@ class SecureAggregator:
         cause = ""
         for attempt in range(1, attempts + 1):
             known = self.roster()
-            excluded |= {site: STRANGER for site in sites if site not in known}
+            excluded |= {site: NOT_IN_ROSTER for site in sites if site not in known}
             left = [site for site in sites if site not in excluded]
             if len(left) < MIN_SITES:
                 few = f"{len(left)} sites can take part, but secure aggregation needs {MIN_SITES}"

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from fl.aggregation.exchange import Exchange
 from fl.arrays import Layout
 from fl.journal import checkpoint, events, spool
-from fl.journal.checkpoint import Folding
+from fl.journal.checkpoint import BlockAggregator
 from fl.protocol.operations import Train
 from fl.protocol.port import Reply
 
@@ -32,7 +32,7 @@ class Collected:
     survivors: tuple[str, ...]
 
 
-class Collecting(Protocol):
+class Collector(Protocol):
     """Collects the updates of an attempt, with or without secure aggregation."""
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
@@ -49,26 +49,26 @@ class Collecting(Protocol):
         ...
 
 
-def train_operation(opened: events.RoundOpened, overrides: Mapping[str, Any], strategy: Folding) -> Train:
+def train_operation(opened: events.RoundOpened, overrides: Mapping[str, Any], strategy: BlockAggregator) -> Train:
     """Build the operation of an attempt, with the run file's overrides for its round and those of the strategy."""
     proximal = {"proximal_mu": MU} if opened.work or opened.effort else {}
     return Train(overrides={**overrides, **proximal, **strategy.site_options()}, work=opened.work, effort=opened.effort)
 
 
-class PlainCollecting:
+class PlainCollector:
     """Collects unmasked updates. The server sees each one, so any strategy can aggregate them."""
 
     def __init__(
         self,
         exchange: Exchange,
-        strategy: Folding,
+        strategy: BlockAggregator,
         options: Callable[[int], Mapping[str, Any]] = lambda number: {},
         privacy: Mapping[str, Any] | None = None,
     ) -> None:
-        self.exchange, self.folding, self.journal = exchange, strategy, exchange.journal
+        self.exchange, self.strategy, self.journal = exchange, strategy, exchange.journal
         self._options, self._privacy = options, privacy
         if exchange.config.count_late:
-            exchange.take_late = self._store_late
+            exchange.on_late_reply = self._store_late
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
         """Exclude no site."""
@@ -82,7 +82,7 @@ class PlainCollecting:
     def _collect(self, opened: events.RoundOpened) -> str:
         """Request the updates that the journal does not have yet, and return why the attempt ended."""
         entry = self.journal.state.round(opened.round)
-        request = train_operation(opened, self._options(opened.round), self.folding).request(
+        request = train_operation(opened, self._options(opened.round), self.strategy).request(
             round=opened.round,
             attempt=opened.attempt,
             seed=opened.seed,
@@ -101,7 +101,7 @@ class PlainCollecting:
             """Return the time at which the first of those sites becomes available."""
             if not later:
                 return None
-            self.exchange.hear_owners()
+            self.exchange.refresh_windows()
             return min(self.journal.state.waits[site].until_s for site in later)
 
         asked: dict[str, float] = {}
@@ -148,7 +148,7 @@ class PlainCollecting:
         with checkpoint.open_model(self.journal) as model:
             layout = model.layout
         try:
-            digest = spool.land(self.journal, number, reply.site, reply.arrays or {}, layout)
+            digest = spool.store_update(self.journal, number, reply.site, reply.arrays or {}, layout)
         except spool.UnusableError as err:
             log.warning("round %d: the late update of %s is ignored: %s", number, reply.site, err.message)
             return False
@@ -173,7 +173,7 @@ class PlainCollecting:
         request = reply.request
         if reply.num_examples <= 0:
             raise spool.UnusableError("no_examples", f"trained on {reply.num_examples} examples")
-        digest = spool.land(self.journal, request.round, reply.site, reply.arrays or {}, layout)
+        digest = spool.store_update(self.journal, request.round, reply.site, reply.arrays or {}, layout)
         self.journal.append(
             events.UpdateLanded(
                 round=request.round,

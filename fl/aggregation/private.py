@@ -29,11 +29,11 @@ def terms_of(config: RunConfig) -> Terms | None:
     if config.privacy is None:
         return None
     if config.measure:  # with secure aggregation, budget for one failed attempt
-        return config.privacy.question_terms(max(1, len(config.measure.models)) + bool(config.secagg))
+        return config.privacy.query_terms(max(1, len(config.measure.models)) + bool(config.secagg))
     return config.privacy.terms(config.run.rounds)
 
 
-def noisy_among(config: RunConfig, sites: int) -> int:
+def guaranteed_noisy_sites(config: RunConfig, sites: int) -> int:
     """Return m, such that a sum over this many sites has ``√(sites / m)`` times the noise of central DP."""
     assert config.privacy
     if config.privacy.mode != "distributed":
@@ -43,13 +43,13 @@ def noisy_among(config: RunConfig, sites: int) -> int:
     return thresholds(sites, max_dropout_fraction=fraction, most_dropouts=most).honest_survivors
 
 
-def promise(tables: Mapping[str, Any]) -> str:
+def describe_guarantee(tables: Mapping[str, Any]) -> str:
     """Describe the privacy guarantee of a stored run file; empty without ``[privacy]``."""
     if not (isinstance(tables.get("privacy"), Mapping) and "task" in tables):
         return ""
     try:
         section = load(PrivacySection, tables["privacy"], table="privacy")
-        return (section.question_terms(1) if tables.get("measure") else section.terms(1)).in_words()
+        return (section.query_terms(1) if tables.get("measure") else section.terms(1)).in_words()
     except ConfigError:  # the table of a custom Flower app, or of a later release
         return ""
 
@@ -72,13 +72,13 @@ def epsilon_so_far(terms: Terms, state: RunState, number: int) -> float:
     return round(terms.epsilon_after(min(max(asked.values(), default=0), terms.answers)), 6)
 
 
-def paid(terms: Terms, state: RunState, opened: events.RoundOpened) -> events.PrivacyPaid:
+def charge_event(terms: Terms, state: RunState, opened: events.RoundOpened) -> events.PrivacyPaid:
     """Return the server's accounting event for an attempt that was opened, before any request is sent."""
     epsilon = epsilon_so_far(terms, state, opened.round)
     return events.PrivacyPaid(round=opened.round, attempt=opened.attempt, rho=terms.cost.each, epsilon=epsilon)
 
 
-def resting(terms: Terms | None, number: int, sites: Sequence[str]) -> dict[str, str]:
+def skipped_sites(terms: Terms | None, number: int, sites: Sequence[str]) -> dict[str, str]:
     """Return the sites that skip a round under site-level ``rounds_each``. This depends only on their names."""
     if not (terms and terms.turns and terms.protects == "site"):
         return {}

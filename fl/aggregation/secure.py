@@ -25,38 +25,38 @@ from fl.aggregation import private
 from fl.aggregation.aggregator import digest_of
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.exchange import Exchange
-from fl.aggregation.masking import NO_SHARES, STRANGER, SecureAggregator
+from fl.aggregation.masking import NO_SHARES, NOT_IN_ROSTER, SecureAggregator
 from fl.aggregation.overrides import site_options
 from fl.aggregation.plain import Collected, train_operation
 from fl.aggregation.secure_store import SessionStore
 from fl.aggregation.transport import PortTransport
 from fl.errors import ConfigError, RunError
 from fl.journal import checkpoint, events, spool
-from fl.journal.checkpoint import Folding
+from fl.journal.checkpoint import BlockAggregator
 from fl.metrics import pooled, undefined_in
 from fl.protocol import private_sum
 from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg.aggregator import AggregatorSession
-from fl.secagg.driver import Course
+from fl.secagg.driver import SessionCallbacks
 from fl.secagg.errors import RestartError, SecAggError, TooFewSurvivorsError
 from fl.secagg.masked_sum import Fault, RoundSum
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.sidevector import SideSum
 from fl.secagg.storage import ROSTER
 
-__all__ = ["STRANGER", "Credentials", "SecureCollecting", "check_folding"]
+__all__ = ["NOT_IN_ROSTER", "Credentials", "SecureCollector", "check_strategy"]
 
 log = logging.getLogger(__name__)
 
 DURABLE_FROM = "agree"
 """The first stage in which a restarted server resumes the attempt instead of starting a new one."""
 
-MOST_NAMES = 256
+LEGACY_MAX_METRICS = 256
 """Maximum number of metrics that a site of 0.1.0 accepts."""
 
 
-def check_folding(strategy: Folding, name: str) -> None:
+def check_strategy(strategy: BlockAggregator, name: str) -> None:
     """Refuse a strategy that needs more than the mean of the updates.
 
     Raises:
@@ -69,20 +69,20 @@ def check_folding(strategy: Folding, name: str) -> None:
         )
 
 
-class SecureCollecting:
+class SecureCollector:
     """Collects the masked sum of a round, for a strategy that only needs the mean update."""
 
     def __init__(
-        self, exchange: Exchange, strategy: Folding, config: RunConfig, credentials: Credentials | None
+        self, exchange: Exchange, strategy: BlockAggregator, config: RunConfig, credentials: Credentials | None
     ) -> None:
         assert config.secagg
-        check_folding(strategy, config.strategy["name"])
+        check_strategy(strategy, config.strategy["name"])
         if credentials is None:
             raise ConfigError(
                 "the run file has [secagg], but this server has no roster and no aggregator key",
                 hint="create a roster with fl roster init",
             )
-        self.exchange, self.folding, self.config, self.section = exchange, strategy, config, config.secagg
+        self.exchange, self.strategy, self.config, self.section = exchange, strategy, config, config.secagg
         self.masking, self.journal = SecureAggregator(credentials), exchange.journal
         self.terms = private.terms_of(config)
         exchange.minimum = max(exchange.minimum, MIN_SITES)
@@ -91,7 +91,7 @@ class SecureCollecting:
         """Return the sites that refused an attempt at this round, or are missing from the newest roster."""
         known, refused = self.masking.roster(), self.journal.state.round(number).refused
         reasons = {site: refused[site].reason for site in sites if site in refused}
-        return reasons | {site: STRANGER for site in sites if site not in known}
+        return reasons | {site: NOT_IN_ROSTER for site in sites if site not in known}
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
         """See ``Collector``."""
@@ -102,9 +102,9 @@ class SecureCollecting:
         if not resumed:
             for site in self.exchange.online():
                 if site not in self.masking.known:
-                    self._exclude(opened, site, "not_on_roster", STRANGER)
+                    self._exclude(opened, site, "not_on_roster", NOT_IN_ROSTER)
         store = SessionStore(self.journal.round_directory(opened.round), opened.attempt)
-        if resumed and not store.is_there:
+        if resumed and not store.exists:
             return Collected("the server was restarted before the sum was masked", ())
         session = self._session(opened)
         started = self.journal.clock.monotonic()
@@ -112,7 +112,7 @@ class SecureCollecting:
         open_model = partial(checkpoint.open_model, self.journal)
         transport = PortTransport(self.exchange.sites, partial(self.request, opened), attempt.replies, open_model)
         try:
-            with self.masking.forgetting(transport, opened.cohort):
+            with self.masking.forget_on_error(transport, opened.cohort):
                 if resumed:
                     store.restore(session)
             result = self.masking.attempt(session, transport, opened.cohort, attempt)
@@ -168,7 +168,7 @@ class SecureCollecting:
     def request(self, opened: events.RoundOpened, stage: str) -> Request:
         """Build the request for a stage of an attempt."""
         state = self.journal.state
-        operation = train_operation(opened, site_options(self.config, state, opened.round), self.folding)
+        operation = train_operation(opened, site_options(self.config, state, opened.round), self.strategy)
         if self._evaluates(opened.round):
             operation = dataclasses.replace(operation, evaluate=True, classes=self._classes)
         privacy = private.run_option(self.terms, state)
@@ -216,7 +216,7 @@ class SecureCollecting:
         names, asked = self.section.metrics, self.config.evaluation.metrics
         if self._evaluates(number):
             names += tuple(EVALUATION + name for name in names)
-        flagged = names if 2 * len(names) <= MOST_NAMES else ()  # within the limit of 0.1.0 sites
+        flagged = names if 2 * len(names) <= LEGACY_MAX_METRICS else ()  # within the limit of 0.1.0 sites
         names += tuple(NOT_FINITE + name for name in flagged)
         if asked and self._evaluates(number):
             names += tuple(EVALUATION + name for name in pooled.masked_names(asked, self._classes))
@@ -272,11 +272,11 @@ class SecureCollecting:
         )
 
 
-class _Attempt(Course):
+class _Attempt(SessionCallbacks):
     """One attempt of a round: reads the sites' replies, journals their failures, and stores the accepted messages."""
 
     def __init__(
-        self, collecting: SecureCollecting, opened: events.RoundOpened, session: AggregatorSession, store: SessionStore
+        self, collecting: SecureCollector, opened: events.RoundOpened, session: AggregatorSession, store: SessionStore
     ) -> None:
         self._collecting, self._opened, self._session, self._store = collecting, opened, session, store
         self._reply: tuple[Reply, float] | None = None
@@ -293,7 +293,7 @@ class _Attempt(Course):
         linger_s = exchange.config.linger_s
         for reply, waited_s in exchange.replies(request, asked, window):
             if reply.failure:
-                exchange.leave_out(reply, reply.failure, waited_s)
+                exchange.record_failure(reply, reply.failure, waited_s)
             else:
                 self._reply = reply, waited_s
                 yield reply
@@ -301,7 +301,7 @@ class _Attempt(Course):
                 window.end_after(linger_s)
         self._reply = None  # its vector is as large as the model
 
-    def heard(self, site: str, fault: Fault | None) -> None:
+    def on_reply(self, site: str, fault: Fault | None) -> None:
         """Journal a rejected reply, and store an accepted one before the next is read."""
         assert self._reply
         reply, waited_s = self._reply
@@ -309,7 +309,7 @@ class _Attempt(Course):
             self._latency_s[reply.site] = waited_s
         else:
             failure = Failure(code="refused" if fault.refused else fault.error, reason=fault.reason)
-            self._collecting.exchange.leave_out(reply, failure, waited_s)
+            self._collecting.exchange.record_failure(reply, failure, waited_s)
         self._store.keep(self._session)
 
     def closed(self, stage: str) -> None:

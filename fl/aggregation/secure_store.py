@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from fl.secagg.aggregator import AggregatorSession
-from fl.secagg.encoding import whole
+from fl.secagg.encoding import complete_prefix_length
 from fl.secagg.replay import replay
 from fl.system.files import storage_error, write_atomic
 
@@ -26,7 +26,7 @@ class SessionStore:
         self._stored_events = 0
 
     @property
-    def is_there(self) -> bool:
+    def exists(self) -> bool:
         """Whether a session was stored."""
         return self._events.exists()
 
@@ -69,7 +69,7 @@ class SessionStore:
             SecAggError: If the stored session does not match, for example because the roster has been replaced.
         """
         events = self._events.read_bytes()
-        kept = whole(events)
+        kept = complete_prefix_length(events)
         if kept < len(events):
             os.truncate(self._events, kept)
         vector = np.frombuffer(self._sum.read_bytes(), session.config.ring.dtype).copy()

@@ -42,7 +42,7 @@ def plan(
 ) -> None:
     """Estimate a run's privacy guarantee and accuracy loss."""
     from fl.config import share_or_count
-    from fl.privacy.cost import found_of_100
+    from fl.privacy.cost import attack_tpr_percent
     from fl.privacy.plan import GOOD_RATIO
     from fl.secagg.parameters import thresholds
     from fl.tasks.shards import EVALUATION_SHARE
@@ -72,12 +72,12 @@ def plan(
         "mode": section.mode,
         "rounds": config.run.rounds,
         "spare_rounds": section.spare_rounds,
-        "found_of_100": found_of_100(terms.cost.rho),
+        "found_of_100": attack_tpr_percent(terms.cost.rho),
         "colluding_sites": colluding,
         "parameters": parameters,
         "noise_multiplier": terms.cost.noise_multiplier,
         "noise_records": estimate.noise,
-        "noise_over_centre": estimate.over_centre,
+        "noise_over_centre": estimate.noise_vs_central_dp,
         "noise_ratio": estimate.ratio,
         "rounding": estimate.rounding,
         "metric_errors": errors,
@@ -85,10 +85,10 @@ def plan(
         "warnings": warnings,
     }
     if trial:
-        from fl.simulation.privacy import try_out
+        from fl.simulation.privacy import simulate_noise_impact
 
         with console.busy("simulating"):
-            facts["tried"] = try_out(config, sites=sites, search_path=file.resolve().parent)
+            facts["tried"] = simulate_noise_impact(config, sites=sites, search_path=file.resolve().parent)
     if as_json:
         console.print_json(facts)
         return
@@ -115,7 +115,7 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
                          "at a false positive rate of 1 %"),
         ("against", against[facts["mode"]]),
         ("noise", f"standard deviation of {estimate.noise:.1f} clipped {unit}s per sum; "
-                  f"{estimate.over_centre:.2f} times that with a trusted server"),
+                  f"{estimate.noise_vs_central_dp:.2f} times that with a trusted server"),
     ]  # fmt: skip
     if estimate.rounding > 1.01:
         rows.append(("", f"quantisation adds {100 * (estimate.rounding - 1):.0f} % to the noise"))
@@ -172,7 +172,7 @@ def _parameters(config: RunConfig, file: Path, unit: str) -> int:
 
 
 def _planned(config: RunConfig, mode: str, sites: int, parameters: int, examples: int) -> Plan:
-    from fl.aggregation.private import noisy_among, terms_of
+    from fl.aggregation.private import guaranteed_noisy_sites, terms_of
     from fl.privacy.plan import Plan
 
     terms = terms_of(config)
@@ -180,7 +180,7 @@ def _planned(config: RunConfig, mode: str, sites: int, parameters: int, examples
     return Plan.of(
         terms.cost,
         sites=sites,
-        noisy_sites=1 if mode == "local" else noisy_among(config, sites),
+        noisy_sites=1 if mode == "local" else guaranteed_noisy_sites(config, sites),
         parameters=parameters,
         examples=examples,
         metrics=len(terms.limits),
@@ -217,15 +217,15 @@ def audit(
     if as_json:
         facts = {"promised": section.epsilon, "delta": section.delta, "measured": measured, "between": [low, high]}
         console.print_json(
-            facts | dataclasses.asdict(found) | {"at_least": found.least_epsilon, "passed": found.passed}
+            facts | dataclasses.asdict(found) | {"at_least": found.epsilon_lower_bound, "passed": found.passed}
         )
     else:
         guessed = f"{found.right} of the {GUESSES} most confident guesses are correct"
-        fails = f"the audit detects noise that is too small by a factor of {found.most_mu / found.allowed_mu:.2f}"
+        fails = f"the audit detects noise that is too small by a factor of {found.max_mu / found.allowed_mu:.2f}"
         rows = [
             ("guaranteed", section.terms(config.run.rounds).in_words()),
             ("measured", f"ε = {measured:.2f} ({low:.2f} to {high:.2f}) on {canaries:,} canaries, in the worst case"),
-            ("lower bound", f"ε ≥ {found.least_epsilon:.2f} at δ = {_short(BOUND_DELTA)}: {guessed}"),
+            ("lower bound", f"ε ≥ {found.epsilon_lower_bound:.2f} at δ = {_short(BOUND_DELTA)}: {guessed}"),
             ("verdict", f"{'passed' if found.passed else 'failed'}; {fails}"),
         ]
         console.print_table(("", ""), rows)

@@ -18,7 +18,7 @@ from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, TaskError
 from fl.metrics import pooled
-from fl.report import words
+from fl.report import formatting
 from fl.runfile import RunConfig, options
 from fl.system.files import check_exists
 from fl.tasks import Site, Task, TrainingConfig, available, create
@@ -96,7 +96,7 @@ def train(
         console.print_json({**_facts(result), "undefined": undefined, "warnings": warnings})
         return
     _print(result, undefined)
-    for warning in (*warnings, *words.undefined_phrases(undefined)):
+    for warning in (*warnings, *formatting.undefined_phrases(undefined)):
         console.warn(warning)
 
 
@@ -176,14 +176,14 @@ def _facts(result: CentralResult) -> dict[str, Any]:
 def _print(result: CentralResult, undefined: Mapping[str, str]) -> None:
     def cell(metrics: Mapping[str, float], name: str) -> str:
         if name not in metrics:  # evaluation.metrics are not measured in training
-            return words.NOTHING
-        return f"{metrics[name]:.4g}" if math.isfinite(metrics[name]) else words.NOT_FINITE
+            return formatting.NOTHING
+        return f"{metrics[name]:.4g}" if math.isfinite(metrics[name]) else formatting.NOT_FINITE
 
     rows = [
         (
             name,
             cell(result.training.metrics, name),
-            words.UNDEFINED if name in undefined else cell(result.metrics, name),
+            formatting.UNDEFINED if name in undefined else cell(result.metrics, name),
         )
         for name in result.metrics | result.training.metrics
     ]

@@ -61,5 +61,5 @@ KUBERNETES = Rule(
 
 RULES = (SITE, RUN, MODEL, LABEL, PROJECT, USER, KUBERNETES)
 
-MOST_LABELS = 50
+MAX_LABELS = 50
 """Maximum number of labels per site."""

@@ -19,7 +19,7 @@ from fl.errors import ConfigError, FLError, InputError
 
 T = TypeVar("T")
 
-KEPT = "app"
+MODULES_DIRECTORY = "app"
 """The journal's subdirectory for copies of the run file's modules."""
 
 
@@ -91,14 +91,14 @@ def module_files(name: str, directory: Path | None) -> dict[str, bytes]:
     Raises:
         ConfigError: If there is no such module in the directory.
     """
-    files = files_beside(name, directory)
+    files = local_module_files(name, directory)
     if directory is not None and not files:
         package = name.partition(":")[0].partition(".")[0]
         raise ConfigError(f"task.name is {name!r}, but there is no {package}.py in {directory}")
     return files
 
 
-def files_beside(name: str, directory: Path | None) -> dict[str, bytes]:
+def local_module_files(name: str, directory: Path | None) -> dict[str, bytes]:
     """Read the top-level module or package of an import path; empty if it is not in ``directory``."""
     package = name.partition(":")[0].partition(".")[0]
     if directory is None or ":" not in name:
@@ -108,7 +108,7 @@ def files_beside(name: str, directory: Path | None) -> dict[str, bytes]:
     return {str(path.relative_to(directory)): path.read_bytes() for path in sorted((directory / package).rglob("*.py"))}
 
 
-def keep(files: Mapping[str, bytes], directory: Path) -> None:
+def write_files(files: Mapping[str, bytes], directory: Path) -> None:
     """Write the files to a directory, creating it if needed."""
     for name, content in files.items():
         path = directory / name

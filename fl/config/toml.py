@@ -14,16 +14,16 @@ from typing import Any, Self
 
 from fl.errors import ConfigError
 
-MOST_BYTES = 4 * 1024 * 1024
+MAX_BYTES = 4 * 1024 * 1024
 """Maximum file size; a fleet file with 20,000 sites needs half of it."""
 
-MOST_DEPTH = 50
+MAX_DEPTH = 50
 """Maximum nesting depth of tables, lists and dotted keys."""
 
-MOST_VALUES = 1_000_000
+MAX_VALUES = 1_000_000
 """Maximum number of values in a YAML file, after expanding aliases."""
 
-MOST_LETTERS = 1000
+MAX_WORD_LENGTH = 1000
 """Maximum length of a number, or of an unquoted word in TOML."""
 
 LOOKALIKES = {
@@ -44,13 +44,13 @@ def read_text(path: Path) -> str:
     """
     try:
         with path.open("rb") as file:
-            data = file.read(MOST_BYTES + 1)
+            data = file.read(MAX_BYTES + 1)
     except FileNotFoundError as err:
         raise ConfigError(f"no such file: {path}") from err
     except OSError as err:
         raise ConfigError(f"cannot read {path}: {err.strerror}") from err
-    if len(data) > MOST_BYTES:
-        raise ConfigError(f"{path} exceeds {MOST_BYTES // 1024 // 1024} MiB, the limit for a configuration file")
+    if len(data) > MAX_BYTES:
+        raise ConfigError(f"{path} exceeds {MAX_BYTES // 1024 // 1024} MiB, the limit for a configuration file")
     return _decoded(data, path)
 
 
@@ -112,21 +112,21 @@ _TOML = re.compile(
 
 def _check_toml(text: str, what: str) -> None:
     """Refuse input that would make the recursive parser slow or overflow its stack."""
-    if len(text) > MOST_BYTES:
-        raise ConfigError(f"{what} exceeds {MOST_BYTES // 1024 // 1024} MiB, the limit for a configuration file")
+    if len(text) > MAX_BYTES:
+        raise ConfigError(f"{what} exceeds {MAX_BYTES // 1024 // 1024} MiB, the limit for a configuration file")
     depth = dots = 0
     for found in _TOML.finditer(text):
         sign = found["sign"]
-        if found["word"] and found.end() - found.start() > MOST_LETTERS:
+        if found["word"] and found.end() - found.start() > MAX_WORD_LENGTH:
             length = found.end() - found.start()
             raise ConfigError(f"{what}, line {_line(text, found.start())}: an unquoted word of {length} characters")
         if sign is None:
             continue
         dots = dots + 1 if sign == "." else 0
         depth += (sign in "[{") - (sign in "]}")
-        if max(depth, dots + 1) > MOST_DEPTH:
+        if max(depth, dots + 1) > MAX_DEPTH:
             where = f"{what}, line {_line(text, found.start())}"
-            raise ConfigError(f"{where}: more than {MOST_DEPTH} nested tables or lists")
+            raise ConfigError(f"{where}: more than {MAX_DEPTH} nested tables or lists")
 
 
 def _line(text: str, place: int) -> int:
@@ -146,11 +146,11 @@ def lookalike(text: str, complaint: str) -> str | None:
     before = [letter for letter in "".join(lines[last - 2 : last - 1]) if not letter.isprintable()]
     for letter in (*lines[last - 1], *before):
         if letter in LOOKALIKES:
-            return f"{named(letter)} is a look-alike character: replace it with {LOOKALIKES[letter]}"
+            return f"{printable(letter)} is a look-alike character: replace it with {LOOKALIKES[letter]}"
     return None
 
 
-def named(letter: str) -> str:
+def printable(letter: str) -> str:
     """Return a printable form of a character."""
     return letter if letter.isprintable() and not letter.isspace() else f"the invisible U+{ord(letter):04X}"
 

@@ -15,15 +15,15 @@ import yaml
 
 from fl.config.toml import (
     LOOKALIKES,
-    MOST_DEPTH,
-    MOST_LETTERS,
-    MOST_VALUES,
+    MAX_DEPTH,
+    MAX_VALUES,
+    MAX_WORD_LENGTH,
     Retyped,
     RetypedBool,
     RetypedFloat,
     RetypedInt,
     lookalike,
-    named,
+    printable,
     read_text,
 )
 from fl.errors import ConfigError
@@ -84,8 +84,8 @@ class _Loader(yaml.SafeLoader):  # type: ignore[misc]
 
     def compose_node(self, parent: Any, index: Any) -> Any:
         """Compose a node recursively, up to the depth limit."""
-        if self._depth > MOST_DEPTH:
-            raise _Refused(f"more than {MOST_DEPTH} nested tables or lists", self.peek_event())
+        if self._depth > MAX_DEPTH:
+            raise _Refused(f"more than {MAX_DEPTH} nested tables or lists", self.peek_event())
         self._depth += 1
         node = super().compose_node(parent, index)
         self._depth -= 1
@@ -118,7 +118,7 @@ class _Loader(yaml.SafeLoader):  # type: ignore[misc]
         """Construct a number or boolean, as ``Retyped`` if its spelling is not canonical. Dates are refused."""
         text, is_plain = node.value, node.style is None
         kind = node.tag.rpartition(":")[2]
-        if len(text) > MOST_LETTERS:
+        if len(text) > MAX_WORD_LENGTH:
             raise _Refused(f"a number of {len(text)} digits", node)
         if kind == "timestamp":
             raise _Refused(f"{text}, which YAML reads as a date", node, hint=f'quote it: "{text}"')
@@ -138,7 +138,7 @@ class _Loader(yaml.SafeLoader):  # type: ignore[misc]
             for letter in (text[0], text[-1]):
                 if letter in LOOKALIKES and LOOKALIKES[letter] != "-":
                     raise _Refused(
-                        f"{named(letter)} at the start or end would become part of the string",
+                        f"{printable(letter)} at the start or end would become part of the string",
                         node,
                         hint=f"replace it with {LOOKALIKES[letter]}, or quote the string",
                     )
@@ -163,10 +163,10 @@ def _measure(node: Any, known: dict[int, tuple[int, int]]) -> tuple[int, int]:
         for one in value if isinstance(value, tuple) else (value,):
             more, below = _measure(one, known)
             total, depth = total + more, max(depth, below + 1)
-        if total > MOST_VALUES:
-            raise _Refused(f"more than {MOST_VALUES} values after expanding aliases", node)
-        if depth > MOST_DEPTH:
-            raise _Refused(f"more than {MOST_DEPTH} nested tables or lists", node)
+        if total > MAX_VALUES:
+            raise _Refused(f"more than {MAX_VALUES} values after expanding aliases", node)
+        if depth > MAX_DEPTH:
+            raise _Refused(f"more than {MAX_DEPTH} nested tables or lists", node)
     known[id(node)] = total, depth
     return total, depth
 

@@ -14,7 +14,7 @@ from fl.arrays import F32, F64, I64
 
 EPSILON = float(np.finfo(np.float64).eps)
 
-FURTHEST = (10.0, 100.0)
+Z_SCORE_BOUNDS = (10.0, 100.0)
 """Range of the bound at which z-scores are clipped, in standard deviations: for few rows, and for many.
 
 Within this range, the bound is the square root of the number of training rows, which no training row can exceed. Other
@@ -49,7 +49,7 @@ def standardised(values: F64, rows: I64, *, by: I64, is_alone: bool = False) -> 
         return np.zeros(len(rows), np.float32)
     with np.errstate(over="ignore"):
         scaled: F64 = np.nan_to_num((np.ldexp(values[rows], -exponent) - origin - mean) / deviation, nan=0.0)
-    furthest = float(np.clip(math.sqrt(count), *FURTHEST))
+    furthest = float(np.clip(math.sqrt(count), *Z_SCORE_BOUNDS))
     return np.clip(scaled, -furthest, furthest).astype(np.float32)
 
 
@@ -57,7 +57,7 @@ def scaled(values: F64, mean: float, deviation: float) -> F32:
     """Standardise a column by a given mean and standard deviation; missing values become 0."""
     with np.errstate(over="ignore"):
         found: F64 = np.nan_to_num((values - mean) / deviation, nan=0.0)
-    return np.clip(found, -FURTHEST[1], FURTHEST[1]).astype(np.float32)
+    return np.clip(found, -Z_SCORE_BOUNDS[1], Z_SCORE_BOUNDS[1]).astype(np.float32)
 
 
 def filled(values: F64, rows: I64, *, by: I64, is_alone: bool = False) -> F32:

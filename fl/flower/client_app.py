@@ -31,7 +31,7 @@ def handle(message: Message, context: Context) -> Message:
     """Handle one message. An error becomes a reply with a failure."""
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
     reply = _answer(message, context)
-    digest, kind = files.leave(reply) if records.takes_files(message.content) else ("", "")
+    digest, kind = files.write_attachment(reply) if records.accepts_files(message.content) else ("", "")
     answer = Message(records.encode_reply(reply, kind, brief=records.wants_brief(message.content)), reply_to=message)
     answer.metadata.group_id = with_file(message.metadata.group_id, digest)
     return answer
@@ -43,7 +43,7 @@ def _answer(message: Message, context: Context) -> Reply:
     try:
         job, arrays, payload = records.decode_job(message.content)
         if file_named(message.metadata.group_id):
-            arrays = files.model_beside()
+            arrays = files.attached_model()
     except records.MalformedRecordError as err:
         return Reply(site=site.id, request=placeholder, failure=Failure(code="malformed", reason=err.message))
     try:
@@ -51,9 +51,9 @@ def _answer(message: Message, context: Context) -> Reply:
         training = load(TrainingConfig, job.training, table="training")
     except FLError as err:
         # A ConfigError only quotes the run file, which the centre has. Any other error may contain site data.
-        reason = err.message if isinstance(err, ConfigError) else disclosure.tell(err)
+        reason = err.message if isinstance(err, ConfigError) else disclosure.redact_error(err)
         return Reply(site=site.id, request=job.request, failure=Failure(code="task_failed", reason=reason))
-    rounder = files.rounder(records.rounding_in(message.content))
-    site, key = dataclasses.replace(site, split=records.split_in(message.content)), partial(fingerprint_key, context)
+    rounder = files.rounder(records.read_rounding(message.content))
+    site, key = dataclasses.replace(site, split=records.read_split(message.content)), partial(fingerprint_key, context)
     worker = Worker(task, training, site, secure_site_of(context), rounder=lambda request: rounder, fingerprint_key=key)
     return worker.answer(job.request, arrays, payload)

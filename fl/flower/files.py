@@ -20,14 +20,14 @@ import numpy as np
 
 from fl.arrays import ITEM_BYTES, ArrayFile, Arrays, ArrayWriter, FileArrays, Layout, flat_blocks, write_arrays
 from fl.errors import JournalError
-from fl.flower.mail import GatewayLine
+from fl.flower.gateway_client import GatewayClient
 from fl.link.files import DIGEST
 from fl.protocol.port import Reply
 from fl.protocol.rounding import Rounding
 from fl.system.digests import file_digest
 from fl.system.files import storage_error
-from fl.updates.halves import DTYPES, HalfArrays
-from fl.worker.error_feedback import DIRECTORY, Rounder
+from fl.updates.half_precision import DTYPES, HalfArrays
+from fl.worker.error_feedback import DIRECTORY, ErrorFeedback
 
 READ_BYTES = 4 << 20
 SETTLE_S = 5.0
@@ -37,7 +37,7 @@ UPDATE, VECTOR = "update", "vector"
 """The kinds of reply attachment."""
 
 
-class Shelf:
+class ServerBlobStore:
     """A run's directory at the gateway, in which the ServerApp publishes models and finds the sites' uploads.
 
     Args:
@@ -45,7 +45,7 @@ class Shelf:
         run_id: Flower's run id.
     """
 
-    def __init__(self, line: GatewayLine, run_id: int) -> None:
+    def __init__(self, line: GatewayClient, run_id: int) -> None:
         self._gateway, self._run = line, str(run_id)
         self._directory: Path | None = None
         self._digests: dict[Path, str] = {}
@@ -55,7 +55,7 @@ class Shelf:
         """The gateway's directory for all runs, known after the first call of ``file_capable_nodes``."""
         return self._directory.parent if self._directory else None
 
-    def takers(self, nodes: Collection[int]) -> Collection[int]:
+    def file_capable_nodes(self, nodes: Collection[int]) -> Collection[int]:
         """Return those of ``nodes`` that support file transfer.
 
         Waits briefly, because a restarted gateway learns about a node only when its link reconnects.
@@ -123,7 +123,7 @@ def _link(path: Path, destination: Path) -> None:
         part.rename(destination)
 
 
-def update_in(path: Path, digest: str) -> Arrays:
+def read_update(path: Path, digest: str) -> Arrays:
     """Memory-map an update that a site uploaded.
 
     Raises:
@@ -140,7 +140,7 @@ def update_in(path: Path, digest: str) -> Arrays:
         raise ValueError("its file is not an update") from err
 
 
-def pieces_of(path: Path) -> Iterator[bytes]:
+def read_chunks(path: Path) -> Iterator[bytes]:
     """Yield an uploaded masked vector in chunks of a few megabytes."""
     with path.open("rb", buffering=0) as file:
         while piece := file.read(READ_BYTES):
@@ -148,7 +148,7 @@ def pieces_of(path: Path) -> Iterator[bytes]:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Desk:
+class SiteBlobStore:
     """The paths at which a task execution reads its message's model and writes its reply's attachment."""
 
     model: Path
@@ -157,11 +157,11 @@ class Desk:
     """Directory for state that outlives the task execution; defaults to the reply's directory."""
 
 
-_store: Desk | None = None
+_store: SiteBlobStore | None = None
 
 
 @contextlib.contextmanager
-def at(store: Desk) -> Iterator[None]:
+def use_blob_store(store: SiteBlobStore) -> Iterator[None]:
     """Make ``store`` the current blob store while the ClientApp handles a message."""
     global _store
     before, _store = _store, store
@@ -171,7 +171,7 @@ def at(store: Desk) -> Iterator[None]:
         _store = before
 
 
-def model_beside() -> Arrays:
+def attached_model() -> Arrays:
     """Memory-map the model attached to the current message.
 
     Raises:
@@ -182,14 +182,14 @@ def model_beside() -> Arrays:
     return FileArrays(_store.model, "")
 
 
-def rounder(rounding: Rounding | None) -> Rounder | None:
+def rounder(rounding: Rounding | None) -> ErrorFeedback | None:
     """Return the rounder for the requested 16-bit format, with this site's stored error feedback."""
     if rounding is None or _store is None:
         return None
-    return Rounder(rounding, (_store.kept or _store.reply.parent) / DIRECTORY)
+    return ErrorFeedback(rounding, (_store.kept or _store.reply.parent) / DIRECTORY)
 
 
-def leave(reply: Reply) -> tuple[str, str]:
+def write_attachment(reply: Reply) -> tuple[str, str]:
     """Write a reply's update or masked vector as its attachment.
 
     Returns:

@@ -24,11 +24,11 @@ from flwr.serverapp import Grid
 
 from fl.arrays import F32, ArrayFile, Layout, LazyArrays
 from fl.config import SITE_NAME
-from fl.flower import records, room
-from fl.flower.files import UPDATE, VECTOR, Shelf, pieces_of, update_in
-from fl.flower.mail import GatewayLine
+from fl.flower import capacity, records
+from fl.flower.files import UPDATE, VECTOR, ServerBlobStore, read_chunks, read_update
+from fl.flower.gateway_client import GatewayClient
 from fl.flower.wire import grid as wire
-from fl.flower.wire.messages import FAILURES, REFUSED, until, with_file, with_sizes
+from fl.flower.wire.messages import FAILURES, REFUSED, split_retry_time, with_file, with_sizes
 from fl.journal.spool import UnusableError
 from fl.protocol.hours import Spans, next_s
 from fl.protocol.operations import as_sent, asks_for_update
@@ -46,12 +46,12 @@ MESSAGE_TYPE: Mapping[Phase, str] = {
 }
 
 POLL_MIN_S, POLL_MAX_S = 0.1, 0.5
-TOLD_S = 2.0
+NOTIFIED_POLL_S = 2.0
 """Poll interval while the gateway sends notifications, which do not cover lost sites."""
 
 LOST = ("message_lost", "reply_lost")
 """Failure codes for a message or reply that Flower lost, through no fault of the site."""
-MOST_ASKED = 3
+MAX_SENDS = 3
 """Maximum number of times that one request is sent to a site."""
 
 
@@ -95,13 +95,13 @@ class GridSites:
         self._unreachable: list[tuple[str, Request]] = []
         self._models: dict[str, str] = {}
         """Digest of the model attached to each outstanding message."""
-        self._received: list[wire.Landed] = []
+        self._received: list[wire.RemoteReply] = []
         self._poll_at = 0.0
         self._verify_at = 0.0
         """When to next ask SuperLink about replies that the gateway has not reported as complete."""
         run_id = grid.run.run_id if wire.can_stream(grid) else 0
-        self._gateway = GatewayLine.from_environment(run_id)
-        self._shelf = Shelf(self._gateway, run_id)
+        self._gateway = GatewayClient.from_environment(run_id)
+        self._blob_store = ServerBlobStore(self._gateway, run_id)
 
     def amend(self, agreed: Mapping[str, Any]) -> None:
         """See ``fl.protocol.port.Amendable``."""
@@ -144,7 +144,7 @@ class GridSites:
 
     def close(self) -> None:
         """Remove the run's files from the gateway."""
-        self._shelf.close()
+        self._blob_store.close()
 
     def _send(self, sites: Sequence[str], sent: _SentRequest, model: ArrayFile | None) -> None:
         self.online()
@@ -152,18 +152,22 @@ class GridSites:
         for site in sites:
             sent.times[site] = sent.times.get(site, 0) + 1
         reachable = [site for site in sites if site in self._nodes]
-        takers = self._shelf.takers([self._nodes[site] for site in reachable]) if wire.can_stream(self.grid) else ()
+        takers = (
+            self._blob_store.file_capable_nodes([self._nodes[site] for site in reachable])
+            if wire.can_stream(self.grid)
+            else ()
+        )
         by_file = {site for site in reachable if self._nodes[site] in takers}
         packed, digest = None, ""
         group = str(request.round)
         if model is not None and by_file:
             in_use = {self._models[it] for it in self._outstanding if it in self._models}
-            digest = self._shelf.offer(model, in_use, self._digest_of(model.path))
+            digest = self._blob_store.offer(model, in_use, self._digest_of(model.path))
             down_bytes, up_bytes = self._sizes(request, model, reachable[0])
             group = with_file(with_sizes(group, down_bytes, up_bytes), digest)
             if up_bytes:
-                room.check_bound(request.round, up_bytes, self._gateway.most_bytes)
-                room.check_disk(request.round, model, len(reachable), self._shelf.place)
+                capacity.check_reply_size(request.round, up_bytes, self._gateway.most_bytes)
+                capacity.check_disk(request.round, model, len(reachable), self._blob_store.place)
         if model is not None and len(by_file) < len(reachable):
             # Release the mapped pages after each pack, so that only one copy is in memory.
             packed = records.pack(model.arrays(), model.release)
@@ -211,7 +215,7 @@ class GridSites:
                 for reply in self._poll_once():
                     found = True
                     yield reply
-                self._poll_at = time.monotonic() + TOLD_S
+                self._poll_at = time.monotonic() + NOTIFIED_POLL_S
             left_s = end - time.monotonic()
             if found or left_s <= 0:
                 return
@@ -231,15 +235,15 @@ class GridSites:
             yield from self._pull_one_by_one()
             return
         if unseen := self._outstanding.keys() - {it.reply_to for it in self._received}:
-            self._received += wire.landed(self.grid, list(unseen))
-        self._gateway.whole.intersection_update(self._outstanding)
-        if must_verify := not self._gateway.whole or time.monotonic() >= self._verify_at:
-            self._verify_at = time.monotonic() + TOLD_S
+            self._received += wire.pull_replies(self.grid, list(unseen))
+        self._gateway.complete_replies.intersection_update(self._outstanding)
+        if must_verify := not self._gateway.complete_replies or time.monotonic() >= self._verify_at:
+            self._verify_at = time.monotonic() + NOTIFIED_POLL_S
         for remote in list(self._received):
-            if remote.error or remote.reply_to in self._gateway.whole or (must_verify and remote.is_whole()):
+            if remote.error or remote.reply_to in self._gateway.complete_replies or (must_verify and remote.is_whole()):
                 self._received.remove(remote)
                 self._models.pop(remote.reply_to, None)
-                file = None if remote.error else self._shelf.find(remote.reply_to, remote.file)
+                file = None if remote.error else self._blob_store.find(remote.reply_to, remote.file)
                 reply = self._read(remote, file, *self._outstanding.pop(remote.reply_to))
                 try:
                     if not self._resend_if_lost(reply):
@@ -255,14 +259,14 @@ class GridSites:
         sent = self._sent
         if reply.failure is None or reply.failure.code not in LOST or sent is None or sent.request != reply.request:
             return False
-        if sent.times.get(reply.site, 1) >= MOST_ASKED:  # the record may cover only a later batch of sites
+        if sent.times.get(reply.site, 1) >= MAX_SENDS:  # the record may cover only a later batch of sites
             return False
         log.warning("resending the request to %s: %s", reply.site, reply.failure.reason)
         with ArrayFile(sent.model) if sent.model else contextlib.nullcontext() as model:
             self._send([reply.site], sent, model)
         return True
 
-    def _read(self, remote: wire.Landed, file: Path | None, site: str, request: Request) -> Reply:
+    def _read(self, remote: wire.RemoteReply, file: Path | None, site: str, request: Request) -> Reply:
         """Decode a reply. Its arrays are memory-mapped, or pulled lazily from SuperLink one at a time."""
         if remote.error:
             return _failed(site, request, *remote.error)
@@ -275,15 +279,15 @@ class GridSites:
                     site,
                     request,
                     content,
-                    update=update_in(file, remote.file) if kind == UPDATE else None,
-                    vector=pieces_of(file) if kind == VECTOR else None,
+                    update=read_update(file, remote.file) if kind == UPDATE else None,
+                    vector=read_chunks(file) if kind == VECTOR else None,
                 )
             update, vector = arrays.get("update"), arrays.get("vector")
             return records.decode_reply(
                 site,
                 request,
                 content,
-                update=_lazy(update, records.layout_in(content, "reply")) if update else None,
+                update=_lazy(update, records.read_layout(content, "reply")) if update else None,
                 vector=_pieces(vector) if vector else None,
             )
         except wire.ReplyLostError as err:
@@ -311,7 +315,7 @@ def _push(grid: Grid, messages: Sequence[Message]) -> Iterable[str | None]:
     return grid.push_messages(messages)
 
 
-def _lazy(arrays: wire.LandedArrays, layout: Layout | None) -> LazyArrays:
+def _lazy(arrays: wire.RemoteArrays, layout: Layout | None) -> LazyArrays:
     """Return arrays that are pulled on access, one pack at a time, caching the last pack."""
 
     def fetch(name: str) -> F32:
@@ -342,7 +346,7 @@ def _lazy(arrays: wire.LandedArrays, layout: Layout | None) -> LazyArrays:
     return LazyArrays(layout, unpack)
 
 
-def _pieces(arrays: wire.LandedArrays) -> Iterator[bytes]:
+def _pieces(arrays: wire.RemoteArrays) -> Iterator[bytes]:
     """Yield a masked vector in chunks of a few megabytes."""
     try:
         yield from records.without_header(arrays.pieces("vector"))
@@ -356,5 +360,5 @@ def _failed(site: str, request: Request, code: int, reason: str | None) -> Reply
     failure_code = FAILURES.get(code, "flower_error")
     text, until_s = " ".join(str(reason or failure_code).split()), None
     if code == REFUSED:
-        text, until_s = until(text)
+        text, until_s = split_retry_time(text)
     return Reply(site=site, request=request, failure=Failure(code=failure_code, reason=text[:256], until_s=until_s))

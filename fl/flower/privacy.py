@@ -31,7 +31,7 @@ from fl.flower import records
 from fl.flower.node import site_of
 from fl.flower.secagg import mod
 from fl.flower.secagg.wire import RECORD, TERMS, is_training, model_of
-from fl.privacy.noise import cut
+from fl.privacy.noise import clip_to_unit_norm
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import Terms
 from fl.protocol.port import Failure, Reply
@@ -103,19 +103,19 @@ def privacy_mod(message: Message, context: Context, call_next: ClientAppCallable
         terms, run, ledger = privacy.accept(json.loads(str(stage_record[TERMS])), secure.directory)
         if terms.turns or terms.limits:
             raise ConfigError("a Flower app supports neither taking records in turns nor private metrics", public=True)
-        charge = privacy.payment(terms, run, request, os.urandom(16))
+        charge = privacy.charge_for(terms, run, request, os.urandom(16))
         if request.stage == "advertise":
             ledger.check(charge)
 
         def compute_and_charge(arrays: Arrays) -> LocalUpdate:
             bounded = _site_level_update if terms.protects == "site" else _record_level_sum
             summed = bounded(terms, arrays, lambda: _unpack_reply(call_next(message, context)))
-            ledger.pay(charge)
+            ledger.charge(charge)
             return summed
 
         reply = answer_securely(site, secure, request, payload, arrays, compute_and_charge, terms=terms)
     except Exception as err:  # an app may raise anything, and Flower would send the unredacted message
-        failure = privacy.failure_of(err, Failure(code="task_failed", reason=disclosure.tell(err)), site)
+        failure = privacy.redact_failure(err, Failure(code="task_failed", reason=disclosure.redact_error(err)), site)
         reply = Reply(site=site, request=request, failure=failure)
     return Message(mod.content_of(reply), reply_to=message)
 
@@ -144,7 +144,7 @@ def _record_level_sum(terms: Terms, arrays: Arrays, app: _App) -> LocalUpdate:
     if other := next((name for name in sums if name not in arrays or sums[name].size != arrays[name].size), None):
         raise TaskError(f"the app trains {other}, which the received model does not have", public=True)
     names = [name for name in arrays if name in sums]
-    return privacy.laid_out(arrays, names, np.concatenate([sums[name] for name in names]), int(facts["count"]))
+    return privacy.expand_to_layout(arrays, names, np.concatenate([sums[name] for name in names]), int(facts["count"]))
 
 
 def _site_level_update(terms: Terms, arrays: Arrays, app: _App) -> LocalUpdate:
@@ -156,8 +156,8 @@ def _site_level_update(terms: Terms, arrays: Arrays, app: _App) -> LocalUpdate:
         parts = [
             (after[name].reshape(before.shape) - before.astype(np.float64)).ravel() for name, before in arrays.items()
         ]
-        vector = cut(np.concatenate(parts), terms.clip)
+        vector = clip_to_unit_norm(np.concatenate(parts), terms.clip)
     except Exception as err:  # an app may raise anything
-        disclosure.tell(err)
+        disclosure.redact_error(err)
         vector = np.zeros(sum(array.size for array in arrays.values()))
     return LocalUpdate(vector_P=vector, num_examples=1)

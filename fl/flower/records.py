@@ -105,19 +105,19 @@ def decode_job(content: RecordDict) -> tuple[Job, Arrays | None, bytes]:
     try:
         fields = json.loads(str(content.config_records["request"]["job"]))
         job = Job(request=Request(**fields["request"]), task=fields["task"], training=fields["training"])
-        layout = layout_in(content, "request")
+        layout = read_layout(content, "request")
     except (KeyError, TypeError, ValueError) as err:
         raise MalformedRecordError(f"not a request of fedfleet: {err!r}") from err
     model = content.array_records.get("model")
     return job, None if model is None else _arrays(model, layout), _payload(content)
 
 
-def split_in(content: RecordDict) -> Literal["hash", "position"]:
+def read_split(content: RecordDict) -> Literal["hash", "position"]:
     """The split method that a request asks for; a centre of an earlier release names none."""
     return "hash" if content.config_records["request"].get(SPLIT) == "hash" else "position"
 
 
-def rounding_in(content: RecordDict) -> Rounding | None:
+def read_rounding(content: RecordDict) -> Rounding | None:
     """Return the requested rounding of the update, or ``None`` if it is absent or unsupported."""
     try:
         return load(Rounding, json.loads(str(content.config_records["request"][ROUNDING])))
@@ -125,14 +125,14 @@ def rounding_in(content: RecordDict) -> Rounding | None:
         return None
 
 
-def put_inside(content: RecordDict, model: Packed) -> None:
+def embed_model(content: RecordDict, model: Packed) -> None:
     """Embed the attached model in a request, for a task process that does not support files."""
     request = content.config_records["request"]
     request.pop(FILES, None)
     request[LAYOUT], content["model"] = model.layout, model.packs
 
 
-def takes_files(content: RecordDict) -> bool:
+def accepts_files(content: RecordDict) -> bool:
     """Return whether the centre that sent a request accepts arrays as files."""
     request = content.config_records.get("request")
     return bool(request is not None and request.get(FILES))
@@ -140,7 +140,7 @@ def takes_files(content: RecordDict) -> bool:
 
 def wants_brief(content: RecordDict) -> bool:
     """Return whether the centre that sent a request accepts a single-record reply."""
-    return takes_files(content) and BRIEF in content.config_records["request"]
+    return accepts_files(content) and BRIEF in content.config_records["request"]
 
 
 def encode_reply(reply: Reply, file: str = "", *, brief: bool = False) -> RecordDict:
@@ -210,7 +210,7 @@ def decode_reply(
         advertised, fingerprint, warned = json.loads(str(fields[DATA])) if DATA in fields else ([], "", [])
         capabilities, warnings = CAPABILITIES & set(advertised), tuple(map(_one_line, warned))
         if update is None and (record := content.array_records.get("update")) is not None:
-            update = _arrays(record, layout_in(content, "reply"))
+            update = _arrays(record, read_layout(content, "reply"))
         if vector is None and (record := content.array_records.get("vector")) is not None:
             vector = without_header([record["vector"].data])
         failure = None
@@ -310,7 +310,7 @@ def unpack(layout: Layout, names: Sequence[str], flat_n: F32) -> dict[str, F32]:
     return part.split(flat_n)
 
 
-def layout_in(content: RecordDict, record: str) -> Layout | None:
+def read_layout(content: RecordDict, record: str) -> Layout | None:
     """Return the layout in a request or reply, or ``None`` if it has none.
 
     Raises:

@@ -18,10 +18,10 @@ from flwr.serverapp import Grid, ServerApp
 
 from fl.aggregation.encoding import rounding_for
 from fl.aggregation.secure import Credentials
-from fl.config.plugins import KEPT
+from fl.config.plugins import MODULES_DIRECTORY
 from fl.errors import BudgetError, InputError, RunError
-from fl.flower.folding import folding_for
 from fl.flower.grid import GridSites
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal import checkpoint, events
 from fl.journal.event_log import Journal, load_config
 from fl.runfile import RunConfig
@@ -37,7 +37,7 @@ def main(grid: Grid, context: Context) -> None:
     """Run or resume the journal named in the run config."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(levelname)s %(message)s")
     directory = Path(str(context.run_config["journal"]))
-    plugin_directory = directory / KEPT
+    plugin_directory = directory / MODULES_DIRECTORY
     with Journal(directory) as journal, _record_failure(journal), _complete_if_budget_spent():
         config = RunConfig.from_dict(load_config(directory))
         tables = config.to_dict()
@@ -52,7 +52,7 @@ def main(grid: Grid, context: Context) -> None:
             journal,
             config,
             sites,
-            folding_for(config.strategy, plugin_directory if plugin_directory.is_dir() else None),
+            create_aggregator(config.strategy, plugin_directory if plugin_directory.is_dir() else None),
             evaluate_centre=centre_evaluation(config, private_log=directory / PRIVATE_LOG),
             credentials=_credentials(config, str(context.run_config.get("secagg", ""))),
         ).run()

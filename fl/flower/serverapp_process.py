@@ -24,7 +24,7 @@ from fl.flower.wire.serverapp import Run, run_process
 VARIABLE = "FEDFLEET_RUN_FOLDERS"
 """Environment variable with the parent of the run directories, which are named by Flower's run id."""
 
-OURS = "fl.flower.server_app:app"
+RUN_FILE_APP = "fl.flower.server_app:app"
 """The ServerApp of every run file, which has a journal."""
 
 LINK_WITHIN_S = 10.0
@@ -39,7 +39,7 @@ def main() -> None:
 
 
 def _run(inner: Run, grid: Grid, context: Context, reference: str) -> Context:
-    if reference == OURS:
+    if reference == RUN_FILE_APP:
         return inner(grid, context, reference)
     os.chdir(_folder(context.run_id))
     replies = _ReplyCounter(grid)

@@ -28,14 +28,14 @@ from fl.flower import records
 from fl.flower.wire.messages import ensure_identity
 from fl.strategies.averaging import example_shares
 from fl.strategies.base import Strategy, Update
-from fl.strategies.fold import FoldedBlock
-from fl.strategies.statistics import averaged, statistics
+from fl.strategies.blockwise import AggregatedBlock
+from fl.strategies.statistics import find_running_statistics, next_running_statistics
 
 OPTIMISERS = (FedAdagrad, FedAdam, FedAvgM, FedYogi)
 """Strategies with a server optimiser. Batch normalisation statistics are averaged instead of optimised."""
 
 
-class FlowerFolding:
+class FlowerAggregator:
     """A Flower strategy behind the engine's interface. Holds all updates of a round in memory.
 
     Args:
@@ -60,7 +60,7 @@ class FlowerFolding:
 
     def fold(
         self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
-    ) -> Iterator[FoldedBlock]:
+    ) -> Iterator[AggregatedBlock]:
         """Let the strategy aggregate the round's replies.
 
         Raises:
@@ -82,14 +82,14 @@ class FlowerFolding:
         if difference := layout.difference(Layout.of(model)):
             raise RunError(f"round {round}: the model of {type(self.strategy).__name__}: {difference}")
         next_P = _flat(model.values())
-        if isinstance(self.strategy, OPTIMISERS) and (found := statistics(layout)):
+        if isinstance(self.strategy, OPTIMISERS) and (found := find_running_statistics(layout)):
             mean_P = np.zeros_like(model_P)
             for update, share in zip(updates, example_shares(updates), strict=True):
                 for statistic in found:
                     mean_P[statistic.where] += np.float32(share) * update.vector_P[statistic.where]
-            for where, values in averaged(found, slice(0, len(model_P)), model_P, mean_P):
+            for where, values in next_running_statistics(found, slice(0, len(model_P)), model_P, mean_P):
                 next_P[where] = values
-        yield FoldedBlock(0, next_P, _capture_state(self.strategy, layout))
+        yield AggregatedBlock(0, next_P, _capture_state(self.strategy, layout))
 
     def _configure(self, layout: Layout, model_P: F32, nodes: int, round: int) -> None:
         """Call ``configure_train`` with the round's model, as Flower's loop does, and discard the messages."""

@@ -18,14 +18,14 @@ from fl.journal import events, spool
 from fl.journal.event_log import Journal, round_directory
 from fl.metrics import weighted_mean
 from fl.strategies.base import Strategy, Update
-from fl.strategies.fold import FoldedBlock, fold
-from fl.strategies.statistics import statistics
+from fl.strategies.blockwise import AggregatedBlock, aggregate
+from fl.strategies.statistics import find_running_statistics
 from fl.system.digests import is_intact
 
 MODEL = "model.safetensors"
 
 
-class Folding(Protocol):
+class BlockAggregator(Protocol):
     """The interface through which the training workflow uses a strategy."""
 
     @property
@@ -43,12 +43,12 @@ class Folding(Protocol):
 
     def fold(
         self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
-    ) -> Iterator[FoldedBlock]:
+    ) -> Iterator[AggregatedBlock]:
         """Yield the next model and state in consecutive blocks; every block has the same state vector names."""
         ...
 
 
-class Streaming:
+class StreamingAggregator:
     """Applies a ``Strategy`` block by block, so that memory use does not grow with the number of sites."""
 
     def __init__(self, strategy: Strategy) -> None:
@@ -59,12 +59,16 @@ class Streaming:
 
     def fold(
         self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
-    ) -> Iterator[FoldedBlock]:
+    ) -> Iterator[AggregatedBlock]:
         """See ``fl.strategies.aggregate``."""
-        return fold(self.strategy, model_P, updates, state, round=round, statistics=statistics(layout))
+        return aggregate(
+            self.strategy, model_P, updates, state, round=round, statistics=find_running_statistics(layout)
+        )
 
 
-def commit(journal: Journal, number: int, strategy: Folding, metrics: Mapping[str, float] | None = None) -> None:
+def commit(
+    journal: Journal, number: int, strategy: BlockAggregator, metrics: Mapping[str, float] | None = None
+) -> None:
     """Aggregate the updates of a closed round's survivors and commit the new model.
 
     The commit is atomic: afterwards either ``round_committed`` and all its files are on disk, or the round is not
@@ -158,7 +162,7 @@ def verify(journal: Journal) -> None:
             )
 
 
-def tidy(
+def prune(
     journal: Journal, *, keep_updates: bool, keep_models: int, whole: bool = False, keep: int | None = None
 ) -> None:
     """Remove what the configuration does not ask to keep: updates of committed rounds, old models and states.

@@ -21,7 +21,7 @@ from fl.journal.event_log import Journal, round_directory
 from fl.protocol.port import EVALUATION, Failure
 from fl.strategies.base import Update
 from fl.system.digests import Algorithm, is_intact
-from fl.updates.halves import HalfArrays
+from fl.updates.half_precision import HalfArrays
 
 CHECK_BLOCK = 1 << 18
 """Elements checked for NaN and infinity at a time; a block stays in the CPU cache until it is written."""
@@ -82,7 +82,7 @@ def spool(
     )
 
 
-def land(journal: Journal, number: int, site: str, arrays: Arrays, layout: Layout) -> str:
+def store_update(journal: Journal, number: int, site: str, arrays: Arrays, layout: Layout) -> str:
     """Store a site's update until its round is committed: on disk, or in memory within ``held_limit_bytes``.
 
     Returns:
@@ -130,7 +130,7 @@ def discard_sums(journal: Journal) -> None:
         shutil.rmtree(directory)
 
 
-def drop_unnamed(journal: Journal) -> None:
+def remove_orphans(journal: Journal) -> None:
     """Delete partial files, and updates that no event refers to, after a crash."""
     for path in (journal.directory / "rounds").rglob("*.part"):
         path.unlink()
@@ -141,7 +141,7 @@ def drop_unnamed(journal: Journal) -> None:
             path.unlink()
 
 
-def damaged(journal: Journal, number: int) -> Iterator[tuple[Landed, str]]:
+def damaged(journal: Journal, number: int) -> Iterator[tuple[StoredUpdate, str]]:
     """Yield each received update of a round whose file is missing or corrupt, with the reason."""
     for update in _updates(journal, number):
         path = update_path(journal.directory, number, update.site)
@@ -156,7 +156,7 @@ def damaged(journal: Journal, number: int) -> Iterator[tuple[Landed, str]]:
             yield update, err.message
 
 
-def survivors(journal: Journal, number: int) -> list[Landed]:
+def survivors(journal: Journal, number: int) -> list[StoredUpdate]:
     """Return the updates that a closed round aggregates, in site order, or the single securely aggregated sum."""
     entry = journal.state.round(number)
     assert entry.closed is not None
@@ -164,7 +164,9 @@ def survivors(journal: Journal, number: int) -> list[Landed]:
     return [update for update in _updates(journal, number) if update.site in sites]
 
 
-def open_updates(journal: Journal, number: int, updates: Sequence[Landed], stack: contextlib.ExitStack) -> list[Update]:
+def open_updates(
+    journal: Journal, number: int, updates: Sequence[StoredUpdate], stack: contextlib.ExitStack
+) -> list[Update]:
     """Open updates for aggregation: memory-mapped files, which ``stack`` closes, or arrays held in memory."""
     opened = []
     for update in updates:
@@ -180,7 +182,7 @@ def open_updates(journal: Journal, number: int, updates: Sequence[Landed], stack
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Landed:
+class StoredUpdate:
     """A stored update: one site's, or the securely aggregated mean of all survivors."""
 
     site: str
@@ -189,15 +191,15 @@ class Landed:
     metrics: Mapping[str, float]
 
 
-def _updates(journal: Journal, number: int) -> list[Landed]:
+def _updates(journal: Journal, number: int) -> list[StoredUpdate]:
     entry = journal.state.round(number)
     found = [
-        Landed(site, landed.digest, landed.num_examples, landed.metrics)
+        StoredUpdate(site, landed.digest, landed.num_examples, landed.metrics)
         for site, landed in sorted(entry.landed.items())
     ]
     if entry.sum:
         metrics = {name: value for name, value in entry.sum.metrics.items() if not name.startswith(EVALUATION)}
-        found.append(Landed(SUM, entry.sum.digest, entry.sum.num_examples, metrics))
+        found.append(StoredUpdate(SUM, entry.sum.digest, entry.sum.num_examples, metrics))
     return found
 
 

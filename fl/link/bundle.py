@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from fl.errors import RefusedError
-from fl.link.identity import Who, spki, who
+from fl.link.identity import Subject, certificate_subject, spki
 
 SECRET_TEXTS = (b"PRIVATE KEY-----", b"fl1.")
 CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\s*", re.DOTALL)
@@ -45,8 +45,8 @@ def check_certificates(chain: bytes, authorities: bytes, *, site: str, public: b
     check_no_secrets({"certificate": chain, "authorities": authorities})
     leaves, roots = _certificates("certificate", chain), _certificates("authorities", authorities)
     leaf = leaves[0]
-    named = who(leaf.public_bytes(serialization.Encoding.DER))
-    if named != Who("site", site):
+    named = certificate_subject(leaf.public_bytes(serialization.Encoding.DER))
+    if named != Subject("site", site):
         raise RefusedError(f"the certificate is for {named.name!r}, this site is {site!r}")
     key = leaf.public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey) or spki(key) != public:

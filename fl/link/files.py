@@ -21,7 +21,7 @@ from fl.system.files import storage_error, sync_directory
 PIECE_BYTES = 1 << 20
 """Maximum chunk size of a transfer."""
 READ_BYTES = 1 << 20
-BEHIND_BYTES = 8 << 20
+WRITEBACK_BYTES = 8 << 20
 
 DIGEST = re.compile(r"[0-9a-f]{64}")
 """SHA-256 in hexadecimal."""
@@ -33,7 +33,7 @@ DAMAGED = 409
 """Status code for a complete file that does not match its digest, and must be sent again from the start."""
 
 
-class OvertakenError(Exception):
+class SupersededError(Exception):
     """A newer transfer has taken over this file."""
 
 
@@ -54,7 +54,7 @@ def size_of(path: Path) -> tuple[int, bool]:
     return 0, False
 
 
-class GrowingFile:
+class PartialFile:
     """A file that is being received. Its methods block on disk I/O, so an event loop must call them in threads.
 
     Args:
@@ -85,7 +85,7 @@ class GrowingFile:
         """Append a chunk.
 
         Raises:
-            OvertakenError: If it was closed.
+            SupersededError: If it was closed.
         """
         with self._lock:
             view = memoryview(piece)
@@ -95,7 +95,7 @@ class GrowingFile:
                     self._hash.update(view[:written])
                     self.size_bytes += written
                     view = view[written:]
-                if self._writes_behind and self.size_bytes - self._behind_bytes >= BEHIND_BYTES:
+                if self._writes_behind and self.size_bytes - self._behind_bytes >= WRITEBACK_BYTES:
                     # This makes Linux start writeback. The pages stay cached, because they are still dirty.
                     os.posix_fadvise(self._descriptor(), self._behind_bytes, 0, os.POSIX_FADV_DONTNEED)
                     self._behind_bytes = self.size_bytes
@@ -134,7 +134,7 @@ class GrowingFile:
 
         Raises:
             DamagedError: If it does not match its digest.
-            OvertakenError: If it was closed.
+            SupersededError: If it was closed.
         """
         with self._lock:
             descriptor = self._descriptor()
@@ -161,5 +161,5 @@ class GrowingFile:
 
     def _descriptor(self) -> int:
         if self._file is None:
-            raise OvertakenError
+            raise SupersededError
         return self._file

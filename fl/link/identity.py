@@ -37,7 +37,7 @@ CSR_BYTES, NODE_KEY_BYTES = 4096, 1024
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Who:
+class Subject:
     """The subject of a certificate: a site or a join token."""
 
     kind: str
@@ -69,7 +69,7 @@ class PublicKeys:
         return b"fedfleet join v1\0" + b"".join(map(_digest, parts))
 
 
-def who(certificate: bytes) -> Who:
+def certificate_subject(certificate: bytes) -> Subject:
     """Return the subject of a DER certificate. The signature is not checked, because TLS has verified it.
 
     Raises:
@@ -84,7 +84,7 @@ def who(certificate: bytes) -> Who:
     for kind, prefix in (("site", SITE), ("enrol", ENROL)):
         if len(uris) == 1 and uris[0].startswith(prefix):
             try:
-                return Who(kind, check_site_name(uris[0].removeprefix(prefix)))
+                return Subject(kind, check_site_name(uris[0].removeprefix(prefix)))
             except ConfigError as err:
                 raise RefusedError(f"this certificate's name: {err.message}") from err
     raise RefusedError("this certificate names no site")
@@ -205,16 +205,16 @@ def public_pem(key: ec.EllipticCurvePublicKey) -> bytes:
     return key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
-def clock_words(difference_s: float) -> str:
+def describe_clock_skew(difference_s: float) -> str:
     """Describe a site's clock skew, or return an empty string if it is within the tolerance.
 
     Args:
         difference_s: The site's clock minus the centre's.
 
     Example:
-        >>> clock_words(-3600)
+        >>> describe_clock_skew(-3600)
         "the site's clock is 1 h 00 min behind the centre's; Flower accepts at most 5 minutes"
-        >>> clock_words(20)
+        >>> describe_clock_skew(20)
         ''
     """
     if abs(difference_s) <= CLOCK_TOLERANCE_S:

@@ -12,7 +12,7 @@ from typing import Any
 
 VERSION = 1
 LONGEST_BYTES = 64 * 1024
-FAR_S = 1e11
+MAX_UNIX_TIME_S = 1e11
 """Upper bound for plausible Unix times."""
 RUN_OVER = "the run is over"
 """The reason for abandoning a reply whose run has finished, which is not the site's fault."""
@@ -90,7 +90,7 @@ def from_json(text: str) -> SiteReport:
         values["given_up"] = tuple(map(str, values.get("given_up", ())))
         if values.get("hours") is not None:
             values["hours"] = tuple((float(begins_s), float(ends_s)) for begins_s, ends_s in values["hours"])
-            if not all(0 <= moment_s < FAR_S for span in values["hours"] for moment_s in span):
+            if not all(0 <= moment_s < MAX_UNIX_TIME_S for span in values["hours"] for moment_s in span):
                 raise ValueError("hours are out of range")
         return SiteReport(**values)
     except (TypeError, AttributeError, ValueError, OverflowError) as err:

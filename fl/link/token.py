@@ -26,7 +26,7 @@ from fl.config import check_site_name
 from fl.errors import ConfigError, InputError
 from fl.link.address import ADDRESS as ADDRESS
 from fl.link.address import check_address as check_address
-from fl.link.identity import Who, certificate_fingerprint, spki, who
+from fl.link.identity import Subject, certificate_fingerprint, certificate_subject, spki
 from fl.link.link_pb2 import JoinToken as Message
 
 PREFIX = "fl1."
@@ -157,7 +157,7 @@ def _check_parts(token: JoinToken) -> None:
     public = certificate.public_key()
     if not isinstance(public, ec.EllipticCurvePublicKey) or spki(public) != spki(token.private_key.public_key()):
         raise ValueError("another key")
-    if who(token.certificate) != Who("enrol", token.id):
+    if certificate_subject(token.certificate) != Subject("enrol", token.id):
         raise ValueError("another token")
     if not token.gateways or len(token.roster_authority) != 32:
         raise ValueError("no gateway or no authority")

@@ -25,7 +25,7 @@ from fl.arrays import F64, I64
 from fl.config import unknown
 from fl.errors import ConfigError, TaskError
 
-OF_CLASSES, OF_NUMBERS = ("balanced_accuracy", "f1", "auroc", "auprc"), ("rmse", "r2")
+CLASSIFICATION_METRICS, REGRESSION_METRICS = ("balanced_accuracy", "f1", "auroc", "auprc"), ("rmse", "r2")
 """The classification and regression metrics that a run file can request."""
 
 Sums = Mapping[str, float]
@@ -34,7 +34,7 @@ Sums = Mapping[str, float]
 BAD = "bad"
 """The name of the sum that counts examples with non-finite model outputs."""
 
-PLACES, PLACES_A_UNIT = 2048, 128
+BINS, BINS_PER_UNIT = 2048, 128
 """Histogram bins in total, and per unit of ``asinh(log odds)``. A bin is 1/128 wide near even odds, and 1/27 at odds of
 1 to 100. The areas are accurate to about 0.0003 for a trained model, and to 0.002 (AUROC) or 0.005 (AUPRC) for a model
 whose scores differ by only 0.05."""
@@ -42,7 +42,7 @@ whose scores differ by only 0.05."""
 DIGITS, BASE, UNIT = 8, 2**11, 2.0**-44
 """An unbounded sum is sent as a multiple of ``UNIT``, written with ``DIGITS`` digits in base ``BASE``."""
 
-MOST_CLASSES = 100
+MAX_CLASSES = 100
 """The maximum number of classes for AUROC and AUPRC, and for class counts under secure aggregation."""
 
 
@@ -50,12 +50,12 @@ OUTPUTS = "outputs"
 """The name of the sum that holds the model's number of classes times the number of examples."""
 
 
-def of_class(number: int) -> str:
+def class_sum_name(number: int) -> str:
     """Return the name of the sum that counts the examples of a class."""
     return f"class{number}"
 
 
-CLASS_SUMS = (OUTPUTS, *map(of_class, range(MOST_CLASSES)))
+CLASS_SUMS = (OUTPUTS, *map(class_sum_name, range(MAX_CLASSES)))
 """The names of all sums in a class count."""
 
 
@@ -69,7 +69,7 @@ def check(names: Sequence[str], task: Mapping[str, Any]) -> None:
     Raises:
         ConfigError: If a metric is unknown or repeated, or does not suit the task (classification or regression).
     """
-    known, is_own = (*OF_CLASSES, *OF_NUMBERS), ":" in str(task.get("name"))
+    known, is_own = (*CLASSIFICATION_METRICS, *REGRESSION_METRICS), ":" in str(task.get("name"))
     if twice := next((name for name in names if names.count(name) > 1), None):
         raise ConfigError(f"evaluation.metrics names {twice} twice")
     for name in names:
@@ -80,8 +80,8 @@ def check(names: Sequence[str], task: Mapping[str, Any]) -> None:
             is_near = error.hint is not None and error.hint.startswith("did you mean")
             if not is_own or is_near or not name.isidentifier():
                 raise error
-        elif not is_own and (name in OF_NUMBERS) != _is_regression(task):
-            fitting = ", ".join(OF_NUMBERS if _is_regression(task) else OF_CLASSES)
+        elif not is_own and (name in REGRESSION_METRICS) != _is_regression(task):
+            fitting = ", ".join(REGRESSION_METRICS if _is_regression(task) else CLASSIFICATION_METRICS)
             what = "a number" if _is_regression(task) else "classes"
             raise ConfigError(f"the task predicts {what}, so {name} does not apply", hint=f"available: {fitting}")
 
@@ -112,7 +112,7 @@ def _is_regression(task: Mapping[str, Any]) -> bool:
     return task.get("name") == "tabular" and not task.get("classes")
 
 
-def sums_of_classes(names: Iterable[str], scores_NC: F64, targets_N: I64) -> dict[str, float]:
+def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) -> dict[str, float]:
     """Compute the sums for classification metrics.
 
     Args:
@@ -139,19 +139,19 @@ def sums_of_classes(names: Iterable[str], scores_NC: F64, targets_N: I64) -> dic
         for key, classes in (("hit", targets_N[predicted_N == targets_N]), ("there", targets_N), ("said", predicted_N)):
             found |= _nonzero_counts(key, np.bincount(classes, minlength=num_classes))
     if wanted & {"auroc", "auprc"}:
-        if num_classes > MOST_CLASSES:
+        if num_classes > MAX_CLASSES:
             raise TaskError(
-                f"auroc and auprc support up to {MOST_CLASSES} classes, but there are {num_classes}", public=True
+                f"auroc and auprc support up to {MAX_CLASSES} classes, but there are {num_classes}", public=True
             )
-        bins_NC = np.floor((np.arcsinh(_log_odds(scores_NC)) * PLACES_A_UNIT) + PLACES / 2)
-        bins_NC = np.clip(bins_NC, 0, PLACES - 1).astype(np.int64)
+        bins_NC = np.floor((np.arcsinh(_log_odds(scores_NC)) * BINS_PER_UNIT) + BINS / 2)
+        bins_NC = np.clip(bins_NC, 0, BINS - 1).astype(np.int64)
         for label in _classes_with_curves(num_classes):
             for key, chosen in (("of", targets_N == label), ("not", targets_N != label)):
-                found |= _nonzero_counts(f"{key}{label}.", np.bincount(bins_NC[chosen, label], minlength=PLACES))
+                found |= _nonzero_counts(f"{key}{label}.", np.bincount(bins_NC[chosen, label], minlength=BINS))
     return found
 
 
-def sums_of_numbers(outputs_N: F64, targets_N: F64) -> dict[str, float]:
+def regression_sums(outputs_N: F64, targets_N: F64) -> dict[str, float]:
     """Compute the sums for regression metrics, in the unit of the targets.
 
     Raises:
@@ -175,7 +175,7 @@ def sums_of_numbers(outputs_N: F64, targets_N: F64) -> dict[str, float]:
     }
 
 
-def added(many: Iterable[Sums]) -> dict[str, float]:
+def add_sums(many: Iterable[Sums]) -> dict[str, float]:
     """Add up the sums of several sets of examples."""
     total: dict[str, float] = defaultdict(float)
     for sums in many:
@@ -193,7 +193,7 @@ def values(names: Iterable[str], sums: Sums) -> dict[str, float]:
 
     Example:
         >>> one, other = {"there0": 8, "hit0": 8}, {"there1": 2, "hit1": 1}
-        >>> values(["balanced_accuracy"], added([one, other]))
+        >>> values(["balanced_accuracy"], add_sums([one, other]))
         {'balanced_accuracy': 0.75}
     """
     return {name: math.nan if sums.get(BAD) else _value(name, sums) for name in names}
@@ -217,7 +217,7 @@ def undefined_causes(names: Iterable[str], sums: Sums) -> dict[str, str]:
 
 
 def _cause(name: str, sums: Sums) -> str:
-    if name not in (*OF_CLASSES, *OF_NUMBERS):
+    if name not in (*CLASSIFICATION_METRICS, *REGRESSION_METRICS):
         return "its denominator is 0 on the evaluation set"
     curves = _histograms(sums) if name in ("auroc", "auprc") else {}
     if len(curves) > 1:
@@ -241,7 +241,7 @@ def _value(name: str, sums: Sums) -> float:
         curves = _histograms(sums)
         area = _auroc if name == "auroc" else _average_precision
         return _mean(area(*curves[label]) for label in sorted(curves) if all(part.any() for part in curves[label]))
-    if name in OF_NUMBERS:
+    if name in REGRESSION_METRICS:
         number, error2 = sums.get("examples", 0), sums.get("error2", 0.0)
         if not number:
             return math.nan
@@ -312,7 +312,7 @@ def _by_class(sums: Sums, key: str) -> dict[int, float]:
 
 def _histograms(sums: Sums) -> dict[int, tuple[F64, F64]]:
     """Return each class's score histograms of positive and negative examples."""
-    found: dict[int, tuple[F64, F64]] = defaultdict(lambda: (np.zeros(PLACES), np.zeros(PLACES)))
+    found: dict[int, tuple[F64, F64]] = defaultdict(lambda: (np.zeros(BINS), np.zeros(BINS)))
     for name, value in sums.items():
         key, dot, place = name.partition(".")
         for part, begins in enumerate(("of", "not")):
@@ -340,14 +340,14 @@ def _masked_names(names: Sequence[str], classes: int) -> Iterator[str]:
         yield from (f"{key}{one}" for key in ("hit", "there", "said") for one in range(classes))
     if {"auroc", "auprc"} & {*names}:
         for one in _classes_with_curves(classes):
-            yield from (f"{key}{one}.{place}" for key in ("of", "not") for place in range(PLACES))
+            yield from (f"{key}{one}.{place}" for key in ("of", "not") for place in range(BINS))
     yield from (f"{key}~{digit}" for key in _unbounded(names) for digit in range(DIGITS))
 
 
 def _unbounded(names: Sequence[str]) -> list[str]:
     """Return the names of the sums that are not counts."""
-    own = [name for name in names if name not in (*OF_CLASSES, *OF_NUMBERS)]
-    of_numbers = ["examples", "error2", "target", "target2"] if {*names} & {*OF_NUMBERS} else []
+    own = [name for name in names if name not in (*CLASSIFICATION_METRICS, *REGRESSION_METRICS)]
+    of_numbers = ["examples", "error2", "target", "target2"] if {*names} & {*REGRESSION_METRICS} else []
     return [*of_numbers, *(f"{name}/{part}" for name in own for part in ("above", "below"))]
 
 

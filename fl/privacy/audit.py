@@ -54,17 +54,17 @@ class Audit:
         )
 
     @property
-    def most_mu(self) -> float:
+    def max_mu(self) -> float:
         """The largest μ that passes."""
         return self.allowed_mu - statistics.NormalDist().inv_cdf(FALSE_ALARM) * self.error
 
     @property
     def passed(self) -> bool:
         """Whether the measured μ is within sampling error of the allowed μ."""
-        return self.mu <= self.most_mu
+        return self.mu <= self.max_mu
 
     @property
-    def least_epsilon(self) -> float:
+    def epsilon_lower_bound(self) -> float:
         """The lower bound on ε: the guesses rule out any smaller value."""
         low, high = 0.0, 20.0
         for _ in range(40):

@@ -15,7 +15,7 @@ import statistics
 ROUNDING_SHARE = 0.001
 """The fraction of δ reserved for stochastic rounding that exceeds the sensitivity; see ``fl.privacy.quantisation``."""
 
-UNLUCKY = 1e-30
+MAX_BETA = 1e-30
 """Upper limit of β per answer. The ledger only adds ρ, at the owner's δ, so β must stay negligible over any number of
 runs with any δ. This costs 0.04 % more noise with ten sites."""
 
@@ -59,7 +59,7 @@ class Cost:
     @property
     def beta(self) -> float:
         """β: the probability that rounding one answer exceeds the assumed sensitivity."""
-        return min(UNLUCKY, ROUNDING_SHARE * self.delta / self.answers)
+        return min(MAX_BETA, ROUNDING_SHARE * self.delta / self.answers)
 
 
 @functools.lru_cache(maxsize=256)
@@ -117,7 +117,7 @@ def rho_of(epsilon: float, delta: float) -> float:
     return low
 
 
-def found_of_100(rho: float) -> float:
+def attack_tpr_percent(rho: float) -> float:
     """Return the true positive rate, in percent, of the best membership inference attack at 1 % false positives.
 
     Without noise it can be 100; random guessing achieves 1.
@@ -126,7 +126,7 @@ def found_of_100(rho: float) -> float:
         rho: The total zCDP cost of all releases, assuming Gaussian noise.
 
     Example:
-        >>> [round(found_of_100(rho_of(epsilon, 1e-5))) for epsilon in (1, 2, 4, 8)]
+        >>> [round(attack_tpr_percent(rho_of(epsilon, 1e-5))) for epsilon in (1, 2, 4, 8)]
         [2, 3, 7, 22]
     """
     normal = statistics.NormalDist()

@@ -40,7 +40,7 @@ FORMAT = 1
 KEPT_ANSWERS = 8
 """How many recent runs have their last answer stored. An older run that repeats a request is charged again."""
 
-LOST = "this site's privacy ledger is missing or damaged, so the site refuses private runs"
+DAMAGED_MESSAGE = "this site's privacy ledger is missing or damaged, so the site refuses private runs"
 
 
 class BudgetSpentError(RefusedError):
@@ -52,7 +52,7 @@ class NewerLedgerError(RefusedError):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Payment:
+class Charge:
     """The privacy cost of one answer, and the request that it answers."""
 
     run: str
@@ -91,7 +91,7 @@ class Payment:
 
 
 @dataclasses.dataclass(slots=True)
-class RunPaid:
+class RunSpending:
     """The budget that one run has spent so far."""
 
     run: str
@@ -116,13 +116,13 @@ class RunPaid:
 
 
 @dataclasses.dataclass(slots=True)
-class Book:
+class LedgerState:
     """The state obtained by replaying the ledger file."""
 
     data: str = ""
     """The name of the current data set; empty before the first charge."""
 
-    runs: dict[str, RunPaid] = dataclasses.field(default_factory=dict)
+    runs: dict[str, RunSpending] = dataclasses.field(default_factory=dict)
     """Spending on this data set by run id, in the order of the first charge."""
 
     questions: dict[str, str] = dataclasses.field(default_factory=dict)
@@ -146,10 +146,10 @@ class Book:
 
     def rho_of(self, unit: str) -> float:
         """Return the total cost per ``unit``. A run that protected a smaller unit counts at the cost it was charged."""
-        return sum(run.rho * price(run.protects, unit) for run in self.runs.values())
+        return sum(run.rho * unit_cost_factor(run.protects, unit) for run in self.runs.values())
 
 
-def price(protects: str, unit: str) -> int:
+def unit_cost_factor(protects: str, unit: str) -> int:
     """Return the factor on a run's ρ if the run protects ``protects`` and the owner's budget is per ``unit``.
 
     Removing a site changes its update to 0, a distance of 1. Removing one record may reverse the update, a distance of
@@ -179,7 +179,7 @@ class Ledger:
         self._head = path.with_name(HEAD)
         self._answers = path.with_name(f"{path.stem}-answers")
 
-    def read(self) -> Book:
+    def read(self) -> LedgerState:
         """Return the spending so far.
 
         Raises:
@@ -188,7 +188,7 @@ class Ledger:
         with self._locked():
             return self._read()
 
-    def answer_before(self, payment: Payment) -> bytes | None:
+    def stored_answer(self, payment: Charge) -> bytes | None:
         """Return the stored answer to an already charged request, which can be resent for free, or ``None``.
 
         Raises:
@@ -197,7 +197,7 @@ class Ledger:
         with self._locked():
             return self._stored_answer(self._read(), payment)
 
-    def check(self, payment: Payment) -> None:
+    def check(self, payment: Charge) -> None:
         """Raise what ``charge`` would raise, so that the site can refuse before it computes anything.
 
         Raises:
@@ -207,7 +207,7 @@ class Ledger:
         with self._locked():
             self._check(self._read(), payment)
 
-    def pay(self, payment: Payment, answer: bytes | None = None) -> bytes | None:
+    def charge(self, payment: Charge, answer: bytes | None = None) -> bytes | None:
         """Charge an answer to the budget. Call this after adding noise and before sending anything.
 
         Args:
@@ -254,14 +254,14 @@ class Ledger:
             StorageError: If writing fails.
         """
         if not (data.strip() and because.strip()):
-            raise ConfigError("new data needs a name and a reason", hint="fl site privacy new NAME --because TEXT")
+            raise ConfigError("new data needs a name and a reason", hint="fl site privacy new NAME --reason TEXT")
         with self._locked():
             try:
                 state = self._read()
             except NewerLedgerError:
                 raise
             except RefusedError:
-                state = Book()
+                state = LedgerState()
                 if self.path.exists():
                     self.path.rename(self.path.with_name(f"{self.path.stem}-{_now():%Y%m%d-%H%M%S-%f}.jsonl"))
                 write_atomic(self.path, b"", mode=0o600)
@@ -283,10 +283,10 @@ class Ledger:
         finally:
             os.close(descriptor)
 
-    def _read(self) -> Book:
+    def _read(self) -> LedgerState:
         content = self.path.read_bytes() if self.path.exists() else b""
         head = self._head.read_text(encoding="ascii", errors="replace").split() if self._head.exists() else ["0", ""]
-        known, state = {0: ""}, Book()
+        known, state = {0: ""}, LedgerState()
         *lines, _torn = content.split(b"\n")
         for number, line in enumerate(lines):
             fields = decode_line(line, number, state.check)
@@ -303,10 +303,12 @@ class Ledger:
         # Only the last line can be incomplete, and its answer was never sent. The head is written after each line.
         is_whole = state.lines >= len(lines) - 1 and len(head) in (1, 2) and head[0].isdecimal()
         if not is_whole or known.get(int(head[0])) != "".join(head[1:]):
-            raise RefusedError(LOST, hint="restore it from a backup, or: fl site privacy new NAME --because TEXT")
+            raise RefusedError(
+                DAMAGED_MESSAGE, hint="restore it from a backup, or: fl site privacy new NAME --reason TEXT"
+            )
         return state
 
-    def _check(self, state: Book, payment: Payment) -> None:
+    def _check(self, state: LedgerState, payment: Charge) -> None:
         before = state.runs.get(payment.run)
         if before and before.terms != payment.terms:
             raise RefusedError(
@@ -326,7 +328,7 @@ class Ledger:
         if self._epsilon is None:
             return
         more = int(charged == max(before.turns.values())) if before else payment.answers
-        spent, asked = state.rho_of(self._unit), payment.rho * more * price(payment.protects, self._unit)
+        spent, asked = state.rho_of(self._unit), payment.rho * more * unit_cost_factor(payment.protects, self._unit)
         if (would_be := epsilon_of(spent + asked, self._delta)) > self._epsilon * (1 + 1e-9):
             what = "another answer" if before else "this run"
             raise BudgetSpentError(
@@ -335,7 +337,7 @@ class Ledger:
                 hint="ask the site's owner, or lower privacy.epsilon",
             )
 
-    def _append(self, state: Book, fields: dict[str, Any]) -> None:
+    def _append(self, state: LedgerState, fields: dict[str, Any]) -> None:
         line, check = encode_line(
             {"seq": state.lines, "format": FORMAT, "time": _now().isoformat(timespec="seconds"), **fields}, state.check
         )
@@ -357,7 +359,7 @@ class Ledger:
             raise storage_error(self.path, err) from err
         write_atomic(self._head, f"{state.lines + 1} {check}", mode=0o600)
 
-    def _store_answer(self, state: Book, payment: Payment, answer: bytes) -> None:
+    def _store_answer(self, state: LedgerState, payment: Charge, answer: bytes) -> None:
         """Store an answer before it is charged. It is ignored unless the charge follows."""
         runs = [run for run in state.runs if run != payment.run][1 - KEPT_ANSWERS :]
         wanted = {self._file_of(run) for run in [*runs, payment.run]}
@@ -371,7 +373,7 @@ class Ledger:
         head = f"{payment.question} {hashlib.sha256(answer).hexdigest()}\n".encode()
         write_atomic(self._file_of(payment.run), head + answer, mode=0o600)
 
-    def _stored_answer(self, state: Book, payment: Payment) -> bytes | None:
+    def _stored_answer(self, state: LedgerState, payment: Charge) -> bytes | None:
         path = self._file_of(payment.run)
         if state.questions.get(payment.run) != payment.question or not path.exists():
             return None
@@ -383,7 +385,7 @@ class Ledger:
         return self._answers / hashlib.sha256(run.encode()).hexdigest()[:32]
 
 
-def _apply_line(state: Book, fields: dict[str, Any]) -> None:
+def _apply_line(state: LedgerState, fields: dict[str, Any]) -> None:
     """Apply one ledger line to the state."""
     if fields["data"] not in state.names:
         state.names = (*state.names, fields["data"])
@@ -391,7 +393,7 @@ def _apply_line(state: Book, fields: dict[str, Any]) -> None:
     if "rho" not in fields:
         return
     run = state.runs.setdefault(
-        fields["run"], RunPaid(fields["run"], fields["terms"], fields["protects"], first=fields["time"])
+        fields["run"], RunSpending(fields["run"], fields["terms"], fields["protects"], first=fields["time"])
     )
     turn = fields.get("turn", 0)
     charged = run.turns.get(turn, 0)

@@ -23,7 +23,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fl.privacy.grid import Grid
+from fl.privacy.quantisation import Quantisation
 
 U32 = npt.NDArray[np.uint32]
 I64 = npt.NDArray[np.int64]
@@ -40,25 +40,25 @@ A deployed site uses a cipher with a secret key that is used for one vector only
 BLOCK = 1 << 14
 """Elements per block; at eight random bytes each, this is the most that a keystream returns per call."""
 
-WITHIN = 1 - 2**-20
+MAX_NORM = 1 - 2**-20
 """A norm of 1, minus a margin for float64 rounding."""
 
-REACH = 13
+TRUNCATION_SIGMAS = 13
 """Where the noise is truncated, in units of σ; the tail has a probability of 1e-37."""
 
-ALWAYS = 0.75
+MIN_ACCEPTANCE = 0.75
 """Lower bound on the acceptance probability, because a bucket is narrower than σ/64."""
 
 
-def cut(vector: npt.NDArray[np.floating[Any]], clip: float) -> npt.NDArray[np.float64]:
+def clip_to_unit_norm(vector: npt.NDArray[np.floating[Any]], clip: float) -> npt.NDArray[np.float64]:
     """Divide a vector by ``clip`` and clip it to an L2 norm below 1. A non-finite vector becomes zero."""
     wide = vector.astype(np.float64)
     with np.errstate(over="ignore", invalid="ignore"):
         length = float(np.sqrt(np.square(wide).sum()))
-    return wide * (WITHIN / max(length, clip)) if np.isfinite(length) else np.zeros(wide.shape)
+    return wide * (MAX_NORM / max(length, clip)) if np.isfinite(length) else np.zeros(wide.shape)
 
 
-def encode(vector: npt.NDArray[np.floating[Any]], grid: Grid, stream: Keystream) -> U32:
+def encode(vector: npt.NDArray[np.floating[Any]], grid: Quantisation, stream: Keystream) -> U32:
     """Quantise a site's vector with stochastic rounding, and add this site's noise.
 
     Args:
@@ -87,7 +87,7 @@ def encode(vector: npt.NDArray[np.floating[Any]], grid: Grid, stream: Keystream)
     return out
 
 
-def decode(total: U32, grid: Grid) -> npt.NDArray[np.float32]:
+def decode(total: U32, grid: Quantisation) -> npt.NDArray[np.float32]:
     """Convert the sum of the sites' ``encode`` results to the noised sum of their vectors.
 
     Args:
@@ -110,7 +110,7 @@ class DiscreteGaussian:
         self._sigma = sigma
         self._width_bits = max(0, int(sigma / 64).bit_length() - 1)
         width = 1 << self._width_bits
-        half = int(REACH * sigma) // width + 1
+        half = int(TRUNCATION_SIGMAS * sigma) // width + 1
         first = np.arange(-half, half, dtype=np.int64) * width
         self._first = first
         self._nearest = np.where(first < 0, first + width - 1, first)
@@ -144,7 +144,7 @@ class DiscreteGaussian:
         x, nearest = value[to_test].astype(np.float64), self._nearest[bucket[to_test]].astype(np.float64)
         likelihood = np.exp((nearest - x) * (nearest + x) / (2 * self._sigma**2))
         uniform = (_random(stream, to_test.size, np.uint64) >> np.uint64(11)) * 2.0**-53
-        value[to_test[ALWAYS + (1 - ALWAYS) * uniform >= likelihood]] = _REJECTED
+        value[to_test[MIN_ACCEPTANCE + (1 - MIN_ACCEPTANCE) * uniform >= likelihood]] = _REJECTED
         return value
 
     def _bucket(self, number: npt.NDArray[np.uint64], stream: Keystream) -> I64:

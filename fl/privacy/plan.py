@@ -12,7 +12,7 @@ import dataclasses
 import math
 
 from fl.privacy.cost import Cost
-from fl.privacy.grid import ALIGNED_RECORDS, Grid
+from fl.privacy.quantisation import ALIGNED_RECORDS, Quantisation
 
 GOOD_RATIO = 0.3
 """Up to this R, the noise costs at most one percentage point of accuracy."""
@@ -75,7 +75,7 @@ class Plan:
         Raises:
             ConfigError: If there are too many sites and parameters to quantise.
         """
-        grid = Grid.of(
+        grid = Quantisation.of(
             sites=1 if in_clear else sites,
             elements=parameters + metrics,
             noise_multiplier=cost.noise_multiplier,
@@ -94,14 +94,14 @@ class Plan:
         )
 
     @property
-    def over_centre(self) -> float:
+    def noise_vs_central_dp(self) -> float:
         """The noise on a sum relative to central DP, where a trusted server adds it."""
         return math.sqrt(self.sites / self.noisy_sites) * self.rounding
 
     @property
     def noise(self) -> float:
         """Standard deviation of the noise on a sum, in records."""
-        return self.cost.noise_multiplier * self.over_centre
+        return self.cost.noise_multiplier * self.noise_vs_central_dp
 
     @property
     def ratio(self) -> float:

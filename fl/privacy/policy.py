@@ -9,7 +9,7 @@ from fl.config import check_range, load, unknown
 from fl.config.toml import read_toml
 from fl.errors import RefusedError
 from fl.privacy.cost import Cost, epsilon_of
-from fl.privacy.ledger import Ledger, price
+from fl.privacy.ledger import Ledger, unit_cost_factor
 from fl.privacy.terms import UNITS, Unit
 
 MODES = ("distributed", "local")
@@ -68,7 +68,7 @@ class PrivacyPolicy:
         """Open the site's ledger with the owner's budget."""
         return Ledger(path, epsilon=self.epsilon, delta=self.delta, unit=self.protects)
 
-    def check_plain(self) -> None:
+    def check_non_private(self) -> None:
         """Refuse to train without differential privacy, if the owner requires it.
 
         Raises:
@@ -103,7 +103,10 @@ class PrivacyPolicy:
             "the run identifies patients differently",
             "change task.group",
         )
-        would_be, limit = epsilon_of(cost.rho * price(protects, self.protects), self.delta), self.epsilon_per_run
+        would_be, limit = (
+            epsilon_of(cost.rho * unit_cost_factor(protects, self.protects), self.delta),
+            self.epsilon_per_run,
+        )
         self._require(
             limit is None or would_be <= limit * (1 + 1e-9),
             f"epsilon_per_run = {limit}",

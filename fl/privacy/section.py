@@ -57,7 +57,7 @@ class PrivacySection:
                 raise ConfigError(f"privacy.metric_limits.{name} is {limit!r}, must be a number")
             check_range(f"privacy.metric_limits.{name}", limit, above=0)
         check_range("privacy.rounds_each", self.rounds_each, at_least=1)
-        check_range("privacy.question_epsilon", self.question_epsilon, above=0, at_most=50)
+        check_range("privacy.query_epsilon", self.question_epsilon, above=0, at_most=50)
 
     def terms(self, rounds: int) -> Terms:
         """Return the terms of a training run with this many rounds."""
@@ -79,7 +79,7 @@ class PrivacySection:
             turns=turns,
         )
 
-    def question_terms(self, answers: int) -> Terms:
+    def query_terms(self, answers: int) -> Terms:
         """Return the terms of a query run with this many answers."""
         epsilon = float(self.question_epsilon or min(1.0, self.epsilon))
         return dataclasses.replace(self.terms(1), epsilon=epsilon, answers=answers, limits={})

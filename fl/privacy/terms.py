@@ -11,7 +11,7 @@ from typing import Any, Literal
 from fl.config import check_range, to_dict
 from fl.errors import ConfigError
 from fl.privacy.cost import Cost, epsilon_of
-from fl.privacy.grid import ALIGNED_RECORDS, Grid
+from fl.privacy.quantisation import ALIGNED_RECORDS, Quantisation
 
 Unit = Literal["record", "patient", "site"]
 UNITS: tuple[Unit, ...] = ("record", "patient", "site")
@@ -86,7 +86,7 @@ class Terms:
         """The largest absolute value of one element of a site's sum."""
         return 1 if self.protects == "site" else ALIGNED_RECORDS
 
-    def grid(self, elements: int, *, sites: int, noisy_sites: int = 1) -> Grid:
+    def grid(self, elements: int, *, sites: int, noisy_sites: int = 1) -> Quantisation:
         """Return the quantisation of a round.
 
         Args:
@@ -97,7 +97,7 @@ class Terms:
         Raises:
             ConfigError: If there are too many sites and parameters to quantise.
         """
-        return Grid.of(
+        return Quantisation.of(
             sites=sites,
             elements=elements,
             noise_multiplier=self.cost.noise_multiplier,

@@ -9,7 +9,7 @@ Spans = tuple[tuple[float, float], ...]
 """Training windows as (start, end) in Unix time, ascending."""
 
 
-def first_together(
+def first_overlap_s(
     hours: Mapping[str, Spans | None], sites: Iterable[str], needed: int, *, least_s: float, now_s: float
 ) -> float | None:
     """Return the earliest time from ``now_s`` at which ``needed`` sites are all available for ``least_s`` seconds.

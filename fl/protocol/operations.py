@@ -20,7 +20,7 @@ BASE, FROZEN, COUNT, QUESTION, NUMBERS, KNOWN = "base", "frozen", "count", "ques
 
 NOT_TRAINING = (EVALUATE, CLASSES, WORK, EFFORT, QUESTION, KNOWN, NUMBERS, PRIVACY)
 
-LEAST_EFFORT, MOST_EFFORT = 0.1, 4.0
+MIN_EFFORT, MAX_EFFORT = 0.1, 4.0
 """A site clamps ``Train.effort`` to this range, so that the centre cannot make one site dominate a masked sum."""
 
 

@@ -105,7 +105,7 @@ class Reply:
 
 
 @runtime_checkable
-class KnowsHours(Protocol):
+class ReportsTrainingWindows(Protocol):
     """A transport that knows the sites' training windows before any request is sent."""
 
     def hours(self) -> Mapping[str, Spans | None]:
@@ -114,7 +114,7 @@ class KnowsHours(Protocol):
 
 
 @runtime_checkable
-class HearsOwners(Protocol):
+class ReportsWindowChanges(Protocol):
     """A transport that can detect changes to the sites' training windows."""
 
     def allowing(self, sites: Collection[str], now_s: float) -> Collection[str]:

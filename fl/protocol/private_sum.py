@@ -14,7 +14,7 @@ from fl.protocol.port import EVALUATION
 EVALUATED = "evaluated"
 """Side value of a masked sum: a site's number of evaluation records divided by its number of training records."""
 
-STILL = "still "
+UNTRAINED_PREFIX = "still "
 """Prefix of a side value per tensor index: 1 if the tensor is sent but not trained, so that its sum is pure noise."""
 
 BUDGET_SPENT = "budget_spent"
@@ -23,7 +23,7 @@ BUDGET_SPENT = "budget_spent"
 
 def side_names(layout: Layout) -> tuple[str, ...]:
     """Return the names of the side values. They get no noise, because none depends on a record's content."""
-    return (EVALUATED, *(f"{STILL}{place}" for place in range(len(layout.entries))))
+    return (EVALUATED, *(f"{UNTRAINED_PREFIX}{place}" for place in range(len(layout.entries))))
 
 
 def read(
@@ -41,7 +41,7 @@ def read(
     """
     update_P = step(total[: layout.size], num_examples, -terms.clip if terms.protects == "site" else learning_rate)
     for place, part in enumerate(layout.split(update_P).values()):
-        if side.get(f"{STILL}{place}", 0.0) > 0.5:
+        if side.get(f"{UNTRAINED_PREFIX}{place}", 0.0) > 0.5:
             part[...] = 0
     return update_P, metrics_of(terms, total[layout.size :], side.get(EVALUATED, 0.0) * num_examples)
 

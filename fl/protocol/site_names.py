@@ -8,7 +8,7 @@ from typing import overload
 PREFIX = "site-"
 
 
-class Numbered(Sequence[str]):
+class NumberedSiteNames(Sequence[str]):
     """``site-01``, ``site-02``, …, zero-padded to the width of the largest number so that they sort in order.
 
     Args:
@@ -18,7 +18,7 @@ class Numbered(Sequence[str]):
         Every operation takes the same time and memory whatever the count. Sequences of the same count are equal.
 
     Example:
-        >>> names = Numbered(1_000_000)
+        >>> names = NumberedSiteNames(1_000_000)
         >>> names[0], names[-1], names.index("site-0000042"), "site-42" in names
         ('site-0000001', 'site-1000000', 41, False)
     """
@@ -64,10 +64,10 @@ class Numbered(Sequence[str]):
         return int(name in self)
 
     def __eq__(self, other: object) -> bool:
-        return self._count == other._count if isinstance(other, Numbered) else NotImplemented
+        return self._count == other._count if isinstance(other, NumberedSiteNames) else NotImplemented
 
     def __hash__(self) -> int:
-        return hash((Numbered, self._count))
+        return hash((NumberedSiteNames, self._count))
 
     def __repr__(self) -> str:
         return f"Numbered({self._count})"

@@ -5,10 +5,10 @@ all sites' integers. A query does not depend on whether that sum is masked; see 
 """
 
 from fl.queries import legacy  # noqa: F401  # registers the queries of version 1
-from fl.queries.base import Question, question_of
+from fl.queries.base import Query, query_of
 from fl.queries.evaluation import Evaluation, ExactEvaluation
 from fl.queries.readiness import Readiness
 from fl.queries.statistics import Moments, Statistics
 from fl.queries.vote import Vote
 
-__all__ = ["Evaluation", "ExactEvaluation", "Moments", "Question", "Readiness", "Statistics", "Vote", "question_of"]
+__all__ = ["Evaluation", "ExactEvaluation", "Moments", "Query", "Readiness", "Statistics", "Vote", "query_of"]

@@ -20,12 +20,12 @@ KIND, HEAD = "kind", 2 * COUNT
 VERSION = "version"
 """The key of a query's wire format version; 1 if it is missing. Version 2 needs the capability ``exact-queries``."""
 
-QUERIES: dict[tuple[str, int], type[Question]] = {}
+QUERIES: dict[tuple[str, int], type[Query]] = {}
 """The registry of queries by kind and version. Defining a subclass of ``Query`` registers it."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Question(abc.ABC):
+class Query(abc.ABC):
     """A query that each site answers with a vector of integers; the sum of the vectors is the federation's answer.
 
     A subclass is a frozen dataclass with plain data fields, so that it can be serialised and sent to the sites.
@@ -51,7 +51,7 @@ class Question(abc.ABC):
             QUERIES.setdefault((cls.kind, getattr(cls, VERSION, 1)), cls)
 
     @property
-    def follows(self) -> Question | None:
+    def follows(self) -> Query | None:
         """The first pass, if this query is a second pass."""
         return None
 
@@ -77,7 +77,7 @@ class Question(abc.ABC):
     def read(self, sum_P: I64) -> dict[str, Any]:
         """Decode the sum of the sites' answers into plain data."""
 
-    def under(self, policy: Path | None) -> Question:
+    def under(self, policy: Path | None) -> Query:
         """Return the query with the settings of a site's policy file applied."""
         return self
 
@@ -109,7 +109,7 @@ class Question(abc.ABC):
         return {KIND: self.kind, **to_dict(self)}
 
 
-def question_of(options: Mapping[str, Any]) -> Question:
+def query_of(options: Mapping[str, Any]) -> Query:
     """Deserialise the query of a request.
 
     Raises:

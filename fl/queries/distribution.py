@@ -166,17 +166,19 @@ def as_facts(
     located: dict[str, Any] = {} if mean is None else {"mean": mean}
     if quantiles:
         located["quantiles"] = {f"{share:g}": value for share, value in quantiles.items()}
-    facts = {} if mean is None else {"mean": shown(column, mean)}
+    facts = {} if mean is None else {"mean": display_value(column, mean)}
     if deviation is not None:
         facts["deviation"] = deviation
     if quantiles:
-        facts["quantiles"] = {share: shown(column, value) for share, value in located["quantiles"].items()}
+        facts["quantiles"] = {share: display_value(column, value) for share, value in located["quantiles"].items()}
     if bins:
-        facts["histogram"] = [[shown(column, low), shown(column, high), count] for low, high, count in bins]
+        facts["histogram"] = [
+            [display_value(column, low), display_value(column, high), count] for low, high, count in bins
+        ]
     return facts | ({"days": located} if located and column.kind == "date" else {})
 
 
-def shown(column: Column, value: float) -> Any:
+def display_value(column: Column, value: float) -> Any:
     """A value as it appears in a result: a number, or an ISO date."""
     if column.kind != "date":
         return float(value)

@@ -13,7 +13,7 @@ import numpy as np
 from fl.arrays import I64, Arrays, vector_of
 from fl.errors import RunError, TaskError
 from fl.metrics import pooled
-from fl.queries.base import HEAD, Question
+from fl.queries.base import HEAD, Query
 from fl.queries.limbs import COUNT, FLOAT_SUM, FLOAT_UNIT, digits_of, fixed_point, number_of
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site, Task
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Evaluation(Question):
+class Evaluation(Query):
     """The loss and metrics of one model, in the format that sites of all releases answer.
 
     Its sums have a limited range, beyond which a site refuses. ``ExactEvaluation`` has no such limit.
@@ -72,7 +72,7 @@ class Evaluation(Question):
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        found = evaluated(task, site, training, model, digest=self.model, asked=self.asked)
+        found = evaluate_model(task, site, training, model, digest=self.model, asked=self.asked)
         number = found.num_examples
         numbers = self.head(number, None)
         for name in self.metrics:
@@ -158,7 +158,7 @@ def _quotient(total: int, divisor: int, name: str) -> float:
         raise RunError(f"overflow: the sum of {name} over all sites is beyond the range of float64") from err
 
 
-def evaluated(
+def evaluate_model(
     task: Task, site: Site, training: TrainingConfig, model: Arrays | None, *, digest: str, asked: Sequence[str]
 ) -> EvaluationResult:
     """Evaluate a model on a site's evaluation set, with the task's metrics and the ``asked`` ones.

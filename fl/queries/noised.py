@@ -19,9 +19,9 @@ import numpy as np
 from fl.arrays import F32, F64, I64, Arrays, vector_of
 from fl.config import check_range, load, unknown
 from fl.errors import ConfigError, TaskError
-from fl.privacy.noise import WITHIN
-from fl.queries.base import KIND, Question
-from fl.queries.distribution import BINS, ENDS, QUANTILES, as_facts, shown
+from fl.privacy.noise import MAX_NORM
+from fl.queries.base import KIND, Query
+from fl.queries.distribution import BINS, ENDS, QUANTILES, as_facts, display_value
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site, Task
 from fl.tasks.survey import Column
@@ -30,18 +30,18 @@ from fl.tasks.training import TrainingConfig
 UNIT = 2**12
 """A noised sum is represented in units of 1 / ``UNIT`` records."""
 
-SURE, LIKELY = 4.5, 1.0
+SIGNIFICANT_SIGMAS, NEIGHBOUR_SIGMAS = 4.5, 1.0
 """In standard deviations of the noise: the threshold for a significant count, and the lower one for its neighbours."""
 
 COARSEST = 1.25
 """Widest spacing of knots, in standard deviations, at which the standard deviation is still known to about 10 %."""
 
-LEAST_KEPT = 0.8
+MIN_KEPT_FRACTION = 0.8
 """Smallest fraction of a column's values that must be in significant counts for its statistics to be reported."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Noised(Question):
+class Noised(Query):
     """A query that is only answered with noise. The first number of an answer counts its records or patients."""
 
     kind: ClassVar[str] = "noised"
@@ -110,7 +110,7 @@ class NoisedEvaluation(Noised):
             dict(zip(self.metrics, self.limits, strict=True)),
         )
         found = sum_metrics(task, model, site, training, limits=limits, seed=seed, records=records)
-        return found.vector * (WITHIN / math.sqrt(len(limits))), len(records), len(records.owners_N)
+        return found.vector * (MAX_NORM / math.sqrt(len(limits))), len(records), len(records.owners_N)
 
     def read(self, sum_P: I64, noise: float = 0.0) -> dict[str, Any]:
         """Return the metrics with their standard deviations, given the standard deviation ``noise`` of the sum."""
@@ -164,7 +164,7 @@ class NoisedStatistics(Noised):
         if protects == "patient":
             owners_N = np.unique(np.asarray(survey.groups), return_inverse=True)[1]
         rows_of = np.bincount(owners_N)
-        weights_N = WITHIN / math.sqrt(max(1, len(self.columns))) / rows_of[owners_N]
+        weights_N = MAX_NORM / math.sqrt(max(1, len(self.columns))) / rows_of[owners_N]
         parts = [_histogram(self._knots(column), survey.values[column.name], weights_N) for column in self.columns]
         return np.concatenate([np.zeros(0), *parts]), len(rows_of), survey.rows
 
@@ -201,7 +201,7 @@ class NoisedStatistics(Noised):
         return np.concatenate([-positive[::-1], [0.0], positive])
 
 
-def noised_question(options: Mapping[str, Any]) -> Noised:
+def noised_query_of(options: Mapping[str, Any]) -> Noised:
     """Deserialise the query of a private request.
 
     Raises:
@@ -226,9 +226,9 @@ def _histogram(knots_K: F64, values_N: F64, weights_N: F64) -> F64:
 
 def _above_noise(counts_K: F64, noise: float) -> F64:
     """Zero the counts that may be pure noise, because one at a distant knot would dominate the mean."""
-    is_likely = counts_K > LIKELY * noise
+    is_likely = counts_K > NEIGHBOUR_SIGMAS * noise
     stretch_K = np.cumsum(~is_likely)
-    return np.where(is_likely & np.isin(stretch_K, stretch_K[counts_K > SURE * noise]), counts_K, 0.0)
+    return np.where(is_likely & np.isin(stretch_K, stretch_K[counts_K > SIGNIFICANT_SIGMAS * noise]), counts_K, 0.0)
 
 
 def _distribution(column: Column, knots_K: F64, noisy_K: F64, noise: float, count: int) -> dict[str, Any]:
@@ -239,7 +239,7 @@ def _distribution(column: Column, knots_K: F64, noisy_K: F64, noise: float, coun
     """
     counts_K = _above_noise(noisy_K, noise)
     total = float(counts_K.sum())
-    if not total or total < LEAST_KEPT * count - SURE * noise:
+    if not total or total < MIN_KEPT_FRACTION * count - SIGNIFICANT_SIGMAS * noise:
         return {"omitted": "noise"} if count > 0 else {}
     mean = float(np.average(knots_K, weights=counts_K / total))
     borders = np.concatenate([knots_K[:1], (knots_K[1:] + knots_K[:-1]) / 2, knots_K[-1:]])
@@ -258,16 +258,18 @@ def _distribution(column: Column, knots_K: F64, noisy_K: F64, noise: float, coun
     # Sharing a value between two knots adds a sixth of their squared distance to the variance, on average.
     deviation = unit * math.sqrt(max(0.0, variance - (spacing / unit) ** 2 / 6))
     is_coarse = spacing > COARSEST * deviation
-    clipped_below, clipped_above = (noisy_K[end] > SURE * noise for end in (0, -1))
+    clipped_below, clipped_above = (noisy_K[end] > SIGNIFICANT_SIGMAS * noise for end in (0, -1))
     if clipped_below or clipped_above:
         least, most = knots_K[1] if clipped_below else -math.inf, knots_K[-2] if clipped_above else math.inf
         inside = {share: quantile(share) for share in QUANTILES if least < quantile(share) < most}
         is_resolved = len(inside) == len(QUANTILES) and inside[0.75] - inside[0.25] > spacing
-        limits = [shown(column, knots_K[end]) for end in (0, -1)]
+        limits = [display_value(column, knots_K[end]) for end in (0, -1)]
         return as_facts(column, quantiles=inside if is_resolved else None) | {"omitted": "clipped", "range": limits}
     if is_coarse:
         first, last = np.flatnonzero(counts_K)[[0, -1]]
-        limits = [shown(column, knots_K[place]) for place in (max(first - 1, 0), min(last + 1, len(knots_K) - 1))]
+        limits = [
+            display_value(column, knots_K[place]) for place in (max(first - 1, 0), min(last + 1, len(knots_K) - 1))
+        ]
         return as_facts(column, mean=mean if abs(mean) > spacing else None) | {"omitted": "coarse", "range": limits}
     edges = np.linspace(quantile(ENDS[0]), quantile(ENDS[1]), BINS + 1)
     counts = np.diff([0.0, *np.interp(edges[1:-1], borders, cumulative), total])

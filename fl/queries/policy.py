@@ -19,7 +19,7 @@ from fl.secagg.errors import PolicyError
 
 if TYPE_CHECKING:
     from fl.arrays import I64
-    from fl.queries.base import Question
+    from fl.queries.base import Query
 
 CREDIT, FOLLOW_UP = "credit ", "follow-up "
 """Prefixes of ledger entries that do not count as queries: a second pass that is due, and one that was answered."""
@@ -45,7 +45,7 @@ class DataPolicy:
     def __post_init__(self) -> None:
         check_range("data.min_rows", self.min_rows, at_least=1)
         check_range("data.min_people", self.min_people, at_least=0)
-        check_range("data.questions_per_day", self.questions_per_day, at_least=0)
+        check_range("data.queries_per_day", self.questions_per_day, at_least=0)
 
     @classmethod
     def from_file(cls, path: Path) -> DataPolicy:
@@ -75,7 +75,7 @@ class DataPolicy:
             cause = "the run file sets no task.group" if people is None else "the site has fewer people"
             raise PolicyError(f"data.min_people = {self.min_people} in the site's policy, but {cause}")
 
-    def check_clear(self) -> None:
+    def check_unmasked(self) -> None:
         """Refuse to answer unmasked, if the owner forbids it.
 
         Raises:
@@ -87,7 +87,7 @@ class DataPolicy:
                 hint="repeat the command with --secagg",
             )
 
-    def count(self, question: Question, numbers_P: I64, ledger: Path, *, now_s: float | None = None) -> None:
+    def count(self, question: Query, numbers_P: I64, ledger: Path, *, now_s: float | None = None) -> None:
         """Count an answer against the daily limit before it is sent. An answer that was already sent today is free.
 
         A counted query with a second pass leaves a credit in the ledger, which covers exactly one such pass.
@@ -97,12 +97,12 @@ class DataPolicy:
         """
         if self.questions_per_day is None:
             return
-        from fl.secagg.driver import ledger_turn  # slow import that other readers of the policy avoid
+        from fl.secagg.driver import lock_ledger  # slow import that other readers of the policy avoid
         from fl.secagg.storage import load_ledger, save_ledger
 
         answer = _digest(question, numbers_P.tobytes())
         day = time.strftime("%Y-%m-%d", time.gmtime(now_s))
-        with ledger_turn(ledger):
+        with lock_ledger(ledger):
             state = load_ledger(ledger)
             entries = state.answers.get(day, [])
             if answer in entries or FOLLOW_UP + answer in entries:
@@ -113,12 +113,12 @@ class DataPolicy:
                 entries += [answer, CREDIT + _digest(question)] if question.has_follow_up else [answer]
             else:
                 raise PolicyError(
-                    f"the site's daily query limit is reached (data.questions_per_day = {self.questions_per_day})",
+                    f"the site's daily query limit is reached (data.queries_per_day = {self.questions_per_day})",
                     hint="try again tomorrow, or repeat one of today's queries",
                 )
             state.answers = {day: entries}
             save_ledger(ledger, state)
 
 
-def _digest(question: Question, answer: bytes = b"") -> str:
+def _digest(question: Query, answer: bytes = b"") -> str:
     return hashlib.sha256(json.dumps(question.to_options(), sort_keys=True).encode() + answer).hexdigest()

@@ -18,7 +18,7 @@ import numpy as np
 from fl.arrays import F64, I64, Arrays
 from fl.errors import ConfigError, TaskError
 from fl.queries import moments
-from fl.queries.base import HEAD, Question
+from fl.queries.base import HEAD, Query
 from fl.queries.distribution import Distribution
 from fl.queries.limbs import COUNT, FLOAT_SQUARES, FLOAT_SUM, digit_array, digits_of, number_of
 from fl.queries.log_histogram import Grid, LinearGrid, LogGrid
@@ -51,7 +51,7 @@ class Description:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Statistics(Question):
+class Statistics(Query):
     """Counts, moments and a histogram of each column."""
 
     columns: tuple[Column, ...]
@@ -167,7 +167,7 @@ class Window:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Refinement(Question):
+class Refinement(Query):
     """The second pass of ``Statistics``: finer histograms of some columns.
 
     The answer repeats each column's count and sum, so that the centre detects data that changed between the passes.
@@ -196,7 +196,7 @@ class Refinement(Question):
         return tuple(window.column for window in self.windows)
 
     @property
-    def follows(self) -> Question:
+    def follows(self) -> Query:
         """The first pass."""
         return Statistics(columns=self.columns)
 

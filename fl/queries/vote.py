@@ -15,8 +15,8 @@ from fl.config.toml import read_toml
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.metrics.thresholds import bounds_of
-from fl.queries.base import HEAD, Question
-from fl.queries.evaluation import evaluated
+from fl.queries.base import HEAD, Query
+from fl.queries.evaluation import evaluate_model
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
 
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Vote(Question):
+class Vote(Query):
     """One vote per site. The thresholds, the metrics and the number of rows do not leave the site."""
 
     model: str
@@ -54,9 +54,9 @@ class Vote(Question):
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``. A threshold on a metric that the model does not have is not met."""
         bounds = bounds_of(self.bounds, "vote")
-        known = pooled.OF_CLASSES if getattr(task, "classes", True) else ()
-        asked = [name for name in bounds if name in (*(known or pooled.OF_NUMBERS), *(training.metrics or ()))]
-        found = evaluated(task, site, training, model, digest=self.model, asked=asked)
+        known = pooled.CLASSIFICATION_METRICS if getattr(task, "classes", True) else ()
+        asked = [name for name in bounds if name in (*(known or pooled.REGRESSION_METRICS), *(training.metrics or ()))]
+        found = evaluate_model(task, site, training, model, digest=self.model, asked=asked)
         if not found.num_examples:
             raise TaskError(f"site {site.id} has no examples for evaluation", public=True)
         missed = [

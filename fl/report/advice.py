@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from typing import Literal
 
 from fl.report.facts import Facts
-from fl.report.summary import KEEP_BEST, MOST_MESSAGES, RunSummary, undefined_hint
-from fl.report.words import PLACES, is_better_higher, labelled, metric, names, plural, size, undefined_phrases
+from fl.report.formatting import PLACES, is_better_higher, labelled, metric, names, plural, size, undefined_phrases
+from fl.report.summary import KEEP_BEST, MAX_MESSAGES, RunSummary, undefined_hint
 
 WORSE_BY = 0.05
 """A note is shown if the last evaluation is worse than the best round's by more than this fraction."""
@@ -104,14 +104,14 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
         yield Concern(level="error", what=what, why=cause, do=undefined_hint(summary.undefined))
     for warning in summary.run_warnings:
         yield Concern(level="warning", what="Warning about the run", why=warning)
-    for group in summary.data_warnings[:MOST_MESSAGES]:
+    for group in summary.data_warnings[:MAX_MESSAGES]:
         yield Concern(
             level="warning",
             what=f"Data warning from {names(group.sites)}",
             why=group.message,
             do="Run fl task check at the site to see the values",
         )
-    if (more := len(summary.data_warnings) - MOST_MESSAGES) > 0:
+    if (more := len(summary.data_warnings) - MAX_MESSAGES) > 0:
         yield Concern(level="warning", what=plural(more, "more data warning"), why="fl run show --json lists all")
     if summary.scaling_warning:
         yield Concern(level="warning", what="Sites use different feature scales", why=summary.scaling_warning)

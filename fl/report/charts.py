@@ -11,19 +11,19 @@ import math
 from collections.abc import Callable, Sequence
 from typing import TypeGuard
 
-from fl.report import words
+from fl.report import formatting
 
 WIDTH, HEIGHT = 400, 220
 LEFT, RIGHT, TOP, BOTTOM = 62, 20, 10, 26
 """Margins for the axis labels."""
 
-MOST_POINTS = 1000
+MAX_POINTS = 1000
 """A line with more points than this is downsampled to every n-th point."""
 
-MOST_BARS = 160
+MAX_BARS = 160
 """With more rounds than this, each bar shows the mean of several rounds."""
 
-MOST_DOTS = 40
+MAX_DOTS = 40
 """A line with more points than this has no dots."""
 
 
@@ -85,7 +85,7 @@ class Series:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Along:
+class XAxis:
     """The horizontal axis of a line chart.
 
     Attributes:
@@ -103,7 +103,7 @@ class Along:
     units: Sequence[float] = ()
 
 
-ROUNDS = Along("round", lambda number: f"round {number:g}", lambda number: f"in round {number:g}", words.count)
+ROUNDS = XAxis("round", lambda number: f"round {number:g}", lambda number: f"in round {number:g}", formatting.count)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -151,7 +151,7 @@ def lines(
     series: Sequence[Series],
     text: Callable[[float | None], str],
     *,
-    along: Along = ROUNDS,
+    along: XAxis = ROUNDS,
 ) -> Chart:
     """Lay out a line chart with bands, by round or along another axis.
 
@@ -162,7 +162,7 @@ def lines(
         text: Formats a value for display.
         along: The horizontal axis.
     """
-    stride = -(-len(columns) // MOST_POINTS)
+    stride = -(-len(columns) // MAX_POINTS)
     kept = sorted({*range(0, len(columns), stride), len(columns) - 1}) if stride > 1 else list(range(len(columns)))
     columns = [columns[i] for i in kept]
     series = [_select_columns(one, kept) for one in series]
@@ -174,7 +174,7 @@ def lines(
     shapes = [Shape("band", one.key, _band(xs, band, y)) for one in series for band in one.bands]
     for one in series:
         dots = tuple((at, y(v)) for at, v in zip(xs, one.values, strict=True) if _is_number(v))
-        shapes.append(Shape("line", one.key, _line(xs, one.values, y), dots if len(dots) <= MOST_DOTS else ()))
+        shapes.append(Shape("line", one.key, _line(xs, one.values, y), dots if len(dots) <= MAX_DOTS else ()))
     return Chart(
         title=title,
         summary=f"{title} by {along.name}. " + " ".join(_trend(one, columns, text, along) for one in series),
@@ -206,7 +206,7 @@ def bars(
         units: Sizes of the units that ``text`` switches between, so that ticks are round numbers in each unit.
         whole: Whether ticks must be integers.
     """
-    width = -(-len(rounds) // MOST_BARS)
+    width = -(-len(rounds) // MAX_BARS)
     groups = [range(i, min(i + width, len(rounds))) for i in range(0, len(rounds), width)]
     heads = [
         f"round {rounds[group[0]]}" if width == 1 else f"rounds {rounds[group[0]]}–{rounds[group[-1]]}, mean"
@@ -297,10 +297,10 @@ def _round_ticks(first: int, last: int, x: _Axis) -> tuple[Tick, ...]:
         return (Tick(x(first), str(first)),)
     step = max(1, round(_step(last - first)))
     inner = [n for n in range(-(-first // step) * step, last + 1, step) if 0.4 * step <= min(n - first, last - n)]
-    return tuple(Tick(x(n), words.count(n)) for n in [first, *inner, last])
+    return tuple(Tick(x(n), formatting.count(n)) for n in [first, *inner, last])
 
 
-def _ticks(last: float, x: _Axis, along: Along) -> tuple[Tick, ...]:
+def _ticks(last: float, x: _Axis, along: XAxis) -> tuple[Tick, ...]:
     """Return ticks from zero at round numbers in a suitable unit."""
     unit = max((unit for unit in along.units if unit <= last), default=min(along.units))
     step = unit * _step(last / unit if last > 0 else 1.0)
@@ -330,7 +330,7 @@ def _band(xs: Sequence[float], band: Band, y: _Axis) -> str:
     return f"M{there}L{back}z" if len(ends) > 1 else ""
 
 
-def _trend(series: Series, columns: Sequence[float], text: Callable[[float | None], str], along: Along) -> str:
+def _trend(series: Series, columns: Sequence[float], text: Callable[[float | None], str], along: XAxis) -> str:
     points = [(number, v) for number, v in zip(columns, series.values, strict=True) if v is not None]
     if not points:
         return f"{series.name}: no data."

@@ -12,7 +12,7 @@ from markupsafe import Markup
 
 from fl import __version__
 
-MOST_VALUES = 12
+MAX_VALUES = 12
 """Maximum number of values of a categorical column that are listed individually."""
 
 FEW_DAYS = 10
@@ -45,7 +45,7 @@ def render(found: Mapping[str, Any], title: str) -> str:
             style=Markup(style),  # noqa: S704  # packaged file, not run data
             policy=page.policy("", style),
             version=__version__,
-            how=how(found),
+            how=describe_aggregation(found),
             counts=counts,
             number=number,
             figures=figures,
@@ -55,7 +55,7 @@ def render(found: Mapping[str, Any], title: str) -> str:
     )
 
 
-def how(found: Mapping[str, Any]) -> str:
+def describe_aggregation(found: Mapping[str, Any]) -> str:
     """Describe how the sites' results were aggregated."""
     return "with secure aggregation: no individual site's values were seen" if found["secure"] else "each unmasked"
 
@@ -64,8 +64,8 @@ def counts(column: Mapping[str, Any]) -> list[tuple[str, int]]:
     """Return row counts by label: the bins of a histogram, or the most frequent values of a categorical column."""
     if "values" in column:
         values = sorted(column["values"].items(), key=lambda item: -item[1])
-        others = column.get("other", 0) + sum(count for _, count in values[MOST_VALUES:])
-        return [*values[:MOST_VALUES], *([("any other", others)] if others else [])]
+        others = column.get("other", 0) + sum(count for _, count in values[MAX_VALUES:])
+        return [*values[:MAX_VALUES], *([("any other", others)] if others else [])]
     bins = column.get("histogram", [])
     if len(bins) < 2:
         return [(f"about {number(low, column.get('deviation'))}", count) for low, _, count in bins]
@@ -94,7 +94,7 @@ def omission(column: Mapping[str, Any]) -> str:
     """Explain why statistics of a column are omitted, and how to get them; empty if none are."""
     cause = column.get("omitted")
     if cause == "noise":
-        return "too few counts exceed the noise; raise privacy.question_epsilon"
+        return "too few counts exceed the noise; raise privacy.query_epsilon"
     if cause in ("clipped", "coarse"):
         low, high = column["range"]
         spread = None if isinstance(low, str) else high - low

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from fl import __version__
-from fl.report import picture, view, words
+from fl.report import formatting, plot, view
 from fl.report.facts import Answer, Facts, Format, Round
 from fl.report.measured import SIMULATED
 from fl.system.files import write_atomic
@@ -45,11 +45,11 @@ def write_files(
         "html": [("", _html)],
         "json": [("", as_json)],
         "csv": [("-rounds", rounds_csv), ("-sites", sites_csv)],
-        "png": [("", picture.draw)],
+        "png": [("", plot.draw)],
     }
     assert file is None or len(formats) == 1
     if "png" in formats:
-        picture.require_matplotlib()
+        plot.require_matplotlib()
     written: list[tuple[Format, Path]] = []
     for name in formats:
         path = file or directory / f"report.{name}"
@@ -72,7 +72,7 @@ def as_json(facts: Facts) -> str:
 
 def rounds_csv(facts: Facts) -> str:
     """Return CSV with one row per round. Metric columns are named ``<place>_<metric>``, e.g. ``centre_loss``."""
-    metrics = [(place, name) for place in words.PLACES for name in view.metric_names(facts.rounds)]
+    metrics = [(place, name) for place in formatting.PLACES for name in view.metric_names(facts.rounds)]
     metrics = [key for key in metrics if any(entry.metric(*key) is not None for entry in facts.rounds)]
     plain = [field.name for field in dataclasses.fields(Round) if field.name not in ("attempts", "measured", "answers")]
     last = ("online", "wanted", "quorum", "deadline_s", "because")

@@ -12,9 +12,9 @@ import dataclasses
 import datetime
 from typing import Any, Literal
 
+from fl.report.formatting import Place as Place
 from fl.report.prices import NO_PRICES, Prices
 from fl.report.summary import RunSummary
-from fl.report.words import Place as Place
 
 Format = Literal["html", "json", "csv", "png"]
 """The output formats of a report."""

@@ -19,7 +19,7 @@ from fl.journal.checkpoint import model_path
 from fl.journal.event_log import read
 from fl.journal.state import Record, RunState
 from fl.report.facts import Answer, Facts, Outcome, Place, Reason, Round, Run, Session, SiteSummary
-from fl.report.history import History, final_outcomes, on_one_clock
+from fl.report.history import History, final_outcomes, with_run_time
 from fl.report.prices import GPUS, NO_PRICES, Prices
 from fl.report.summary import summarise
 
@@ -42,7 +42,7 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
             f"{directory} contains no run yet: its journal is empty", hint="wait until the run has started"
         )
     config = _config(directory, created)
-    state, history, timed = RunState(), History(), list(on_one_clock(records))
+    state, history, timed = RunState(), History(), list(with_run_time(records))
     for at_s, record in timed:
         state.apply(record)
         history.take(at_s, record)
@@ -176,7 +176,7 @@ def _site(name: str, answers: Sequence[Answer], outcomes: dict[int, Outcome]) ->
     memory = [answer.peak_memory_bytes for answer in trained if answer.peak_memory_bytes is not None]
     cpu_times = [answer.cpu_s for answer in trained if answer.cpu_s is not None]
     energy = [answer.energy_j for answer in trained if answer.energy_j is not None]
-    failure_reasons = [answer.reason for answer in answers if is_trouble(answer)]
+    failure_reasons = [answer.reason for answer in answers if is_failure(answer)]
     return SiteSummary(
         name=name,
         outcomes=outcomes,
@@ -186,7 +186,7 @@ def _site(name: str, answers: Sequence[Answer], outcomes: dict[int, Outcome]) ->
         late=counts["late"],
         silent=counts["silent"],
         spare=counts["spare"],
-        failed_evaluations=sum(answer.phase == "evaluate" for answer in answers if is_trouble(answer)),
+        failed_evaluations=sum(answer.phase == "evaluate" for answer in answers if is_failure(answer)),
         num_examples=trained[-1].num_examples if trained else None,
         median_wait_s=statistics.median(waits) if waits else None,
         metrics=newest,
@@ -202,7 +202,7 @@ def _site(name: str, answers: Sequence[Answer], outcomes: dict[int, Outcome]) ->
     )
 
 
-def is_trouble(answer: Answer) -> bool:
+def is_failure(answer: Answer) -> bool:
     """Return whether an expected reply is missing or unusable."""
     return answer.outcome in ("failed", "late", "silent", "dropped")
 
@@ -210,7 +210,7 @@ def is_trouble(answer: Answer) -> bool:
 def _reasons(answers: Iterable[Answer]) -> tuple[Reason, ...]:
     groups: dict[tuple[str, str, str], list[Answer]] = {}
     for answer in answers:
-        if is_trouble(answer):
+        if is_failure(answer):
             groups.setdefault((answer.phase, answer.code or answer.outcome, answer.reason or ""), []).append(answer)
     reasons = [
         Reason(

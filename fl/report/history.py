@@ -20,7 +20,7 @@ BYTES_PER_PARAMETER = 4
 """Models are sent as float32."""
 
 
-def on_one_clock(records: Iterable[Record]) -> Iterator[tuple[float, Record]]:
+def with_run_time(records: Iterable[Record]) -> Iterator[tuple[float, Record]]:
     """Yield each record with the seconds elapsed since the first one, excluding server downtime.
 
     ``clock_s`` restarts with each process and the wall clock may jump, so only differences within a process count.

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from fl.report.charts import Series
 
 
-def evened(series: Sequence[Series]) -> list[Series]:
+def moving_average(series: Sequence[Series]) -> list[Series]:
     """Return the five-round trailing moving average of the ``sites`` series, if there is one."""
     return [Series("folding", "mean of five rounds", _means(it.values)) for it in series if it.key == "sites"]
 

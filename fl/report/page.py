@@ -17,10 +17,10 @@ import jinja2
 from markupsafe import Markup, escape
 
 from fl import __version__
-from fl.report import advice, timeline, view, words
+from fl.report import advice, formatting, timeline, view
 from fl.report.facts import Facts
 
-MOST_REASONS = 100
+MAX_REASONS = 100
 """Maximum number of rows in the table of missing replies."""
 
 
@@ -45,35 +45,40 @@ def render(facts: Facts) -> str:
         site_metrics=view.site_metrics(sites),
         outcomes=view.outcomes_seen(facts),
         letters={letter: (outcome, view.OUTCOMES[outcome]) for outcome, letter in view.LETTERS.items()},
-        strip_width=-(-len(facts.rounds) // view.MOST_COLUMNS),
-        reasons=facts.reasons[:MOST_REASONS],
+        strip_width=-(-len(facts.rounds) // view.MAX_COLUMNS),
+        reasons=facts.reasons[:MAX_REASONS],
         timelines=timelines,
         round_table=view.round_table(facts),
         config_tables=view.config_tables(facts),
-        left_out=left_out(facts, len(timelines)),
+        left_out=truncation_notes(facts, len(timelines)),
     )
     return html.lstrip()  # the macro definitions leave blank lines
 
 
-def left_out(facts: Facts, num_timelines: int) -> dict[str, str]:
+def truncation_notes(facts: Facts, num_timelines: int) -> dict[str, str]:
     """Return a note for each section of the page that is truncated."""
     found = {}
     num_rounds, num_sites = len(facts.rounds), len(facts.sites)
     if num_timelines < num_rounds:
-        found["timelines"] = f"Showing the latest {words.count(num_timelines)} of {words.count(num_rounds)} rounds."
-    if num_rounds > view.MOST_ROUNDS:
-        found["rounds"] = f"Showing the latest {words.count(view.MOST_ROUNDS)} of {words.count(num_rounds)} rounds."
-    if num_sites > view.MOST_SITES:
-        found["sites"] = (
-            f"Showing the {words.count(view.MOST_SITES)} of {words.count(num_sites)} sites with the most problems."
+        found["timelines"] = (
+            f"Showing the latest {formatting.count(num_timelines)} of {formatting.count(num_rounds)} rounds."
         )
-    if len(facts.reasons) > MOST_REASONS:
+    if num_rounds > view.MAX_ROUNDS:
+        found["rounds"] = (
+            f"Showing the latest {formatting.count(view.MAX_ROUNDS)} of {formatting.count(num_rounds)} rounds."
+        )
+    if num_sites > view.MAX_SITES:
+        found["sites"] = (
+            f"Showing the {formatting.count(view.MAX_SITES)} of {formatting.count(num_sites)} sites "
+            "with the most problems."
+        )
+    if len(facts.reasons) > MAX_REASONS:
         found["reasons"] = (
-            f"Showing the {MOST_REASONS} most frequent of {words.count(len(facts.reasons))} different reasons."
+            f"Showing the {MAX_REASONS} most frequent of {formatting.count(len(facts.reasons))} different reasons."
         )
     metrics = view.metric_names(facts.rounds)
-    if len(metrics) > view.MOST_METRICS:
-        found["metrics"] = f"Showing the first {view.MOST_METRICS} of {len(metrics)} metrics."
+    if len(metrics) > view.MAX_METRICS:
+        found["metrics"] = f"Showing the first {view.MAX_METRICS} of {len(metrics)} metrics."
     return found
 
 
@@ -87,16 +92,16 @@ def environment(package: str = "fl.report") -> jinja2.Environment:
         loader=jinja2.FunctionLoader(lambda name: asset(name, "fl.report" if name == "parts.html" else package)),
     )
     environment.filters |= {
-        "seconds": words.seconds,
-        "size": words.size,
-        "count": words.count,
-        "energy": words.energy,
-        "moment": words.moment,
-        "names": words.names,
+        "seconds": formatting.seconds,
+        "size": formatting.size,
+        "count": formatting.count,
+        "energy": formatting.energy,
+        "moment": formatting.moment,
+        "names": formatting.names,
         "advice": advice.advice,
         "prose": _prose,
     }
-    environment.globals |= {"metric": words.metric, "plural": words.plural, "slug": _slug}
+    environment.globals |= {"metric": formatting.metric, "plural": formatting.plural, "slug": _slug}
     return environment
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from fl.arrays import ArrayFile
 from fl.errors import FLError
-from fl.report.words import names
-from fl.workflows import shared_scaling
+from fl.report.formatting import names
+from fl.workflows import standardisation
 
 
 def scaling_warning(config: Mapping[str, Any]) -> str | None:
@@ -41,7 +41,7 @@ def _scale_of(model: str | None) -> Mapping[str, Any]:
         return {}
     try:
         with ArrayFile(Path(model)) as file:
-            scale: Mapping[str, Any] = shared_scaling.of_model(file).get("scale", {})
+            scale: Mapping[str, Any] = standardisation.of_model(file).get("scale", {})
     except (FLError, OSError):  # the run itself reports a model that cannot be read
         return {}
     return scale

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any
 
 from fl import console
 from fl.errors import RunError
-from fl.report import words
+from fl.report import formatting
 
 if TYPE_CHECKING:
     from fl.journal.state import RunState
 
 KEEP_BEST = "set journal.keep_best = true to keep it"
 
-MOST_MESSAGES = 10
+MAX_MESSAGES = 10
 """Distinct data warnings, and distinct failure reasons, that are shown; JSON has all of them."""
 
 
@@ -40,7 +40,7 @@ class BestRound:
     """The model's file, relative to the journal."""
 
     def __str__(self) -> str:
-        return f"{self.metric} {words.metric(self.metric, self.value)} at the {self.where}"
+        return f"{self.metric} {formatting.metric(self.metric, self.value)} at the {self.where}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class SiteMessage:
     sites: tuple[str, ...]
 
     def __str__(self) -> str:
-        return f"{words.names(self.sites)}: {self.message}"
+        return f"{formatting.names(self.sites)}: {self.message}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,7 +81,7 @@ class RunSummary:
     def format_metric(self, name: str, value: float | None) -> str:
         """Format a metric like ``formatting.metric``, but show an undefined metric as ``undefined``."""
         is_undefined = value is not None and not math.isfinite(value) and name in self.undefined_in_any_round
-        return words.UNDEFINED if is_undefined else words.metric(name, value)
+        return formatting.UNDEFINED if is_undefined else formatting.metric(name, value)
 
     def rows(self, journal: Path | None) -> list[tuple[str, str]]:
         """Return rows for a table of results; ``journal`` is the run's directory, if it is on this machine."""
@@ -91,14 +91,16 @@ class RunSummary:
             rows += [("best round", f"{best.round}: {best}")]
             rows += [("best model", kept if best.kept else f"not kept; {KEEP_BEST}")]
         if self.never_trained:
-            rows.append(("never trained", words.names(self.never_trained, 20)))
+            rows.append(("never trained", formatting.names(self.never_trained, 20)))
         if sites := sorted({site for group in self.data_warnings for site in group.sites}):
-            rows.append(("data warnings", f"{len(self.data_warnings)}, from {words.names(sites)}"))
+            rows.append(("data warnings", f"{len(self.data_warnings)}, from {formatting.names(sites)}"))
         return rows
 
     def failure_lines(self) -> list[str]:
         """Return one line for each reason why sites never trained."""
-        lines = [f"{words.names(group.sites)} never trained: {group.message}" for group in self.never_trained_reasons]
+        lines = [
+            f"{formatting.names(group.sites)} never trained: {group.message}" for group in self.never_trained_reasons
+        ]
         return _first(lines, "reasons")
 
     def warning_lines(self) -> list[str]:
@@ -118,7 +120,7 @@ class RunSummary:
 
             raise typer.Exit(RunError.exit_status)
         if self.undefined:
-            phrases = "; ".join(words.undefined_phrases(self.undefined))
+            phrases = "; ".join(formatting.undefined_phrases(self.undefined))
             raise RunError(f"run {run} has all its rounds, but {phrases}", hint=undefined_hint(self.undefined))
 
 
@@ -134,9 +136,9 @@ class NewWarnings:
         for group in groups:
             if group.message not in self._seen:
                 self._seen.add(group.message)
-                if len(self._seen) <= MOST_MESSAGES:
+                if len(self._seen) <= MAX_MESSAGES:
                     lines.append(str(group))
-                elif len(self._seen) == MOST_MESSAGES + 1:
+                elif len(self._seen) == MAX_MESSAGES + 1:
                     lines.append("more data warnings are not shown; --json lists all")
         return lines
 
@@ -195,7 +197,7 @@ def group_by_message(messages: Mapping[str, Iterable[str]]) -> tuple[SiteMessage
 
 def undefined_hint(metrics: Iterable[str]) -> str:
     """Return the suggested fix for undefined metrics."""
-    return f"evaluate on more examples or sites, or remove {words.names(sorted(metrics))} from evaluation.metrics"
+    return f"evaluate on more examples or sites, or remove {formatting.names(sorted(metrics))} from evaluation.metrics"
 
 
 def split_warning(methods: Mapping[str, str | None]) -> str | None:
@@ -207,10 +209,10 @@ def split_warning(methods: Mapping[str, str | None]) -> str | None:
     groups = group_by_message({run: [method] for run, method in methods.items() if method})
     if len(groups) < 2:
         return None
-    listed = "; ".join(f"{group.message}: {words.names(group.sites, 3)}" for group in groups)
+    listed = "; ".join(f"{group.message}: {formatting.names(group.sites, 3)}" for group in groups)
     return f"the runs use different train/evaluation split methods ({listed}), so their evaluation sets differ"
 
 
 def _first(lines: Sequence[str], what: str) -> list[str]:
-    more = len(lines) - MOST_MESSAGES
-    return [*lines[:MOST_MESSAGES], *([f"{more} more {what}; --json lists all"] if more > 0 else [])]
+    more = len(lines) - MAX_MESSAGES
+    return [*lines[:MAX_MESSAGES], *([f"{more} more {what}; --json lists all"] if more > 0 else [])]

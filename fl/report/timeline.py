@@ -6,19 +6,19 @@ import dataclasses
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from fl.report import words
+from fl.report import formatting
 from fl.report.facts import SEVERITY, Answer, Facts, Place, Round
 
-MOST_LANES = 2500
+MAX_LANES = 2500
 """Maximum number of lanes (sites × rounds) on the whole page."""
 
-MOST_LANES_A_ROUND = 1000
+MAX_LANES_PER_ROUND = 1000
 """Maximum number of lanes in one round."""
 
 SCALE = 1000
 """Length of the time axis in SVG units."""
 
-NARROWEST = 4.0
+MIN_BAR_WIDTH = 4.0
 """Minimum bar width in SVG units, so that short events remain visible."""
 
 
@@ -86,8 +86,8 @@ def timelines(facts: Facts) -> list[Timeline]:
     found: list[Timeline] = []
     lanes = 0
     for entry in reversed(facts.rounds):
-        lanes += min(len({answer.site for answer in entry.answers}), MOST_LANES_A_ROUND)
-        if found and lanes > MOST_LANES:
+        lanes += min(len({answer.site for answer in entry.answers}), MAX_LANES_PER_ROUND)
+        if found and lanes > MAX_LANES:
             break
         found.append(timeline(entry))
     return found
@@ -96,19 +96,19 @@ def timelines(facts: Facts) -> list[Timeline]:
 def timeline(entry: Round) -> Timeline:
     """Build the timeline of one round."""
     axis = _Axis(entry.opened_s, entry.ended_s)
-    took = words.seconds(axis.span_s)
+    took = formatting.seconds(axis.span_s)
     lanes = [_lane(entry, site, list(answers), axis) for site, answers in groupby(entry.answers, lambda a: a.site)]
-    if len(lanes) > MOST_LANES_A_ROUND:
+    if len(lanes) > MAX_LANES_PER_ROUND:
         lanes.sort(key=lambda lane: (lane.worst in ("answered", "spare"), lane.site))
-    shown = lanes[:MOST_LANES_A_ROUND]
+    shown = lanes[:MAX_LANES_PER_ROUND]
     missing = [f"{getattr(entry, key)} {key}" for key in ("failed", "silent", "late") if getattr(entry, key)]
     if len(entry.attempts) > 1:
         missing.append(f"{len(entry.attempts)} attempts")
     return Timeline(
         number=entry.number,
-        headline=f"{words.count(entry.survivors)} of {words.plural(entry.cohort, 'site')} in {took}",
+        headline=f"{formatting.count(entry.survivors)} of {formatting.plural(entry.cohort, 'site')} in {took}",
         problems=", ".join(missing),
-        ticks=tuple(words.seconds(share * axis.span_s) if share else "0 s" for share in (0, 0.5, 1)),
+        ticks=tuple(formatting.seconds(share * axis.span_s) if share else "0 s" for share in (0, 0.5, 1)),
         server=tuple(_server(entry, axis)),
         attempts=tuple(_attempts(entry)),
         lanes=tuple(shown),
@@ -125,7 +125,7 @@ class _Axis:
     def bar(self, key: str, start_s: float, stop_s: float) -> Bar:
         """Return a bar, clipped to the round so that a late reply ends at the edge."""
         at, end = (SCALE * min(max(0.0, (value_s - self.start_s) / self.span_s), 1.0) for value_s in (start_s, stop_s))
-        width = max(end - at, NARROWEST)
+        width = max(end - at, MIN_BAR_WIDTH)
         return Bar(key, round(min(at, SCALE - width), 1), round(width, 1))
 
 
@@ -144,13 +144,13 @@ def _server(entry: Round, axis: _Axis) -> Iterator[Bar]:
 def _attempts(entry: Round) -> Iterator[str]:
     for attempt in entry.attempts:
         asked = (
-            f"{words.count(attempt.online)} sites were online, {words.count(attempt.cohort)} in the cohort, "
-            f"{words.count(attempt.wanted)} replies wanted, quorum {words.count(attempt.quorum)}, "
-            f"deadline {words.seconds(attempt.deadline_s)}"
+            f"{formatting.count(attempt.online)} sites were online, {formatting.count(attempt.cohort)} in the cohort, "
+            f"{formatting.count(attempt.wanted)} replies wanted, quorum {formatting.count(attempt.quorum)}, "
+            f"deadline {formatting.seconds(attempt.deadline_s)}"
         )
         number = f"attempt {attempt.number}: " if len(entry.attempts) > 1 else ""
         if attempt.abandoned:
-            end = f"abandoned with {words.plural(attempt.landed, 'update')}: {attempt.because}"
+            end = f"abandoned with {formatting.plural(attempt.landed, 'update')}: {attempt.because}"
         else:
             end = f"closed when {attempt.because}" if attempt.because else "in progress"
         yield f"{number}{asked}; {end}"

@@ -13,25 +13,25 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, get_args, get_type_hints
 
-from fl.aggregation.private import promise
+from fl.aggregation.private import describe_guarantee
 from fl.config import field_docs
-from fl.report import charts, words
+from fl.report import charts, formatting
 from fl.report.charts import Band, Chart, Series
 from fl.report.facts import SEVERITY, Facts, Outcome, Place, Round, SiteSummary
-from fl.report.noise import evened
+from fl.report.noise import moving_average
 from fl.report.prices import Prices
 from fl.runfile import RunConfig
 
-MOST_METRICS = 9
+MAX_METRICS = 9
 """Maximum number of metric charts."""
 
-MOST_COLUMNS = 500
+MAX_COLUMNS = 500
 """Maximum number of cells in a site's strip. With more rounds, a cell shows the worst outcome of several."""
 
-MOST_ROUNDS = 1000
+MAX_ROUNDS = 1000
 """Maximum number of rows in the table of rounds."""
 
-MOST_SITES = 500
+MAX_SITES = 500
 """Maximum number of rows in the table of sites."""
 
 OUTCOMES: dict[Outcome, str] = {
@@ -108,8 +108,8 @@ def tiles(facts: Facts) -> list[Tile]:
     found = [
         Tile(
             "rounds",
-            f"{words.count(run.rounds_committed)} of {words.count(run.rounds_planned)}",
-            f"median {words.seconds(statistics.median(took))} per round" if took else "",
+            f"{formatting.count(run.rounds_committed)} of {formatting.count(run.rounds_planned)}",
+            f"median {formatting.seconds(statistics.median(took))} per round" if took else "",
         ),
         *headlines(facts),
         *_best(facts),
@@ -118,31 +118,37 @@ def tiles(facts: Facts) -> list[Tile]:
     asked = sum(entry.cohort for entry in facts.rounds)
     survivors = sum(entry.survivors for entry in facts.rounds)
     share = f"{100 * survivors / asked:.0f} % of requests answered" if asked else ""
-    found.append(Tile("sites", words.count(len(facts.sites)), share))
+    found.append(Tile("sites", formatting.count(len(facts.sites)), share))
     if never := facts.summary.never_trained:
-        found.append(Tile("never trained", words.plural(len(never), "site"), words.names(never)))
+        found.append(Tile("never trained", formatting.plural(len(never), "site"), formatting.names(never)))
     examples = [entry.num_examples for entry in facts.rounds if entry.num_examples is not None]
     if examples:
-        found.append(Tile("examples", words.count(examples[-1]), "in the latest round"))
+        found.append(Tile("examples", formatting.count(examples[-1]), "in the latest round"))
     pauses = len(run.sessions) - 1
     found.append(
-        Tile("time", words.seconds(run.active_s), f"excluding {words.plural(pauses, 'pause')}" if pauses > 0 else "")
+        Tile(
+            "time",
+            formatting.seconds(run.active_s),
+            f"excluding {formatting.plural(pauses, 'pause')}" if pauses > 0 else "",
+        )
     )
     sent = sum(entry.sent_bytes for entry in facts.rounds)
     received = sum(entry.received_bytes for entry in facts.rounds)
     found.append(
         Tile(
             "sent to sites",
-            words.size(sent),
-            f"received {words.size(received)}, model size {words.size(run.model_bytes)}",
+            formatting.size(sent),
+            f"received {formatting.size(received)}, model size {formatting.size(run.model_bytes)}",
         )
     )
     cores = [site.cpu_s for site in facts.sites if site.cpu_s is not None]
     if cores:
-        found.append(Tile("training CPU time", words.seconds(sum(cores)), f"at {words.plural(len(cores), 'site')}"))
+        found.append(
+            Tile("training CPU time", formatting.seconds(sum(cores)), f"at {formatting.plural(len(cores), 'site')}")
+        )
     energy = [site.energy_j for site in facts.sites if site.energy_j is not None]
     if energy:
-        found.append(Tile("GPU energy", words.energy(sum(energy)), f"at {words.plural(len(energy), 'site')}"))
+        found.append(Tile("GPU energy", formatting.energy(sum(energy)), f"at {formatting.plural(len(energy), 'site')}"))
     if facts.cost is not None:
         found.append(Tile("cost", f"{facts.cost:.2f} {facts.prices.currency}", _prices(facts.prices)))
     return found
@@ -157,7 +163,9 @@ def _best(facts: Facts) -> list[Tile]:
 
 def _privacy(facts: Facts) -> list[Tile]:
     epsilon = max((entry.metric("training", "epsilon") or 0.0 for entry in facts.rounds), default=0.0)
-    return [Tile("privacy", f"ε = {epsilon:.2f}", f"of {budget}")] if (budget := promise(facts.config)) else []
+    return (
+        [Tile("privacy", f"ε = {epsilon:.2f}", f"of {budget}")] if (budget := describe_guarantee(facts.config)) else []
+    )
 
 
 def _prices(prices: Prices) -> str:
@@ -169,13 +177,13 @@ def headlines(facts: Facts) -> list[Tile]:
     """Return the latest accuracy and loss, preferring the centre's evaluation, then the sites', then training."""
     found = []
     for name in ("accuracy", "loss"):
-        for place in reversed(words.PLACES):
+        for place in reversed(formatting.PLACES):
             values = [(entry.number, v) for entry in facts.rounds if (v := entry.metric(place, name)) is not None]
             if values:
                 number, value = values[-1]
                 at = {"centre": "at the centre", "sites": "at the sites", "training": "while training"}[place]
-                label = words.labelled(name, is_training=place == "training")
-                found.append(Tile(label, words.metric(name, value), f"{at}, after round {number}"))
+                label = formatting.labelled(name, is_training=place == "training")
+                found.append(Tile(label, formatting.metric(name, value), f"{at}, after round {number}"))
                 break
     return found
 
@@ -190,16 +198,16 @@ def curves(facts: Facts) -> list[Chart]:
     """Return one chart per metric, with one line per source."""
     numbers = [entry.number for entry in facts.rounds]
     found = []
-    for name in metric_names(facts.rounds)[:MOST_METRICS]:
+    for name in metric_names(facts.rounds)[:MAX_METRICS]:
         series = []
-        for place, title in words.PLACES.items():
+        for place, title in formatting.PLACES.items():
             values = [entry.metric(place, name) for entry in facts.rounds]
             if any(value is not None for value in values):
                 ends = [_ends(entry, place, name) for entry in facts.rounds]
                 band = Band([low for low, _ in ends], [high for _, high in ends])
                 series.append(Series(place, title, values, [band] if band.lowest != band.highest else []))
-        series += evened(series) if facts.config.get("privacy") else []
-        unit = " (per cent of examples)" if words.is_share(name) else ""
+        series += moving_average(series) if facts.config.get("privacy") else []
+        unit = " (per cent of examples)" if formatting.is_share(name) else ""
         found.append(charts.lines(name + unit, numbers, series, partial(facts.summary.format_metric, name)))
     return found
 
@@ -226,9 +234,9 @@ def round_charts(facts: Facts) -> list[Chart]:
     ]
     sizes = [1024.0**power for power in range(5)]
     return [
-        charts.bars("sites selected", numbers, participation, words.count, whole=True),
-        charts.bars("time", numbers, durations, words.seconds, units=(0.001, 1.0, 60.0, 3600.0)),
-        charts.bars("traffic", numbers, traffic, words.size, units=sizes),
+        charts.bars("sites selected", numbers, participation, formatting.count, whole=True),
+        charts.bars("time", numbers, durations, formatting.seconds, units=(0.001, 1.0, 60.0, 3600.0)),
+        charts.bars("traffic", numbers, traffic, formatting.size, units=sizes),
     ]
 
 
@@ -240,7 +248,7 @@ def outcomes_seen(facts: Facts) -> dict[Outcome, str]:
 
 def strip(site: SiteSummary, rounds: Sequence[Round]) -> Strip:
     """Build the strip that shows a site's outcome in each round."""
-    width = -(-len(rounds) // MOST_COLUMNS)
+    width = -(-len(rounds) // MAX_COLUMNS)
     cells: list[Outcome | None] = []
     for start in range(0, len(rounds), width):
         numbers = [entry.number for entry in rounds[start : start + width]]
@@ -265,8 +273,8 @@ def round_table(facts: Facts) -> Table:
     """Build the table of the latest rounds."""
     measured: list[tuple[Place, str]] = [
         (place, name)
-        for name in metric_names(facts.rounds)[:MOST_METRICS]
-        for place in words.PLACES
+        for name in metric_names(facts.rounds)[:MAX_METRICS]
+        for place in formatting.PLACES
         if any(entry.metric(place, name) is not None for entry in facts.rounds)
     ]
     shorter = {"training": "training", "sites": "at sites", "centre": "at centre"}
@@ -288,30 +296,30 @@ def round_table(facts: Facts) -> Table:
         (
             str(entry.number),
             entry.state,
-            f"{words.count(entry.survivors)} of {words.count(entry.cohort)}",
+            f"{formatting.count(entry.survivors)} of {formatting.count(entry.cohort)}",
             _missing(entry),
             str(entry.attempts[-1].quorum),
             *(facts.summary.format_metric(name, entry.metric(place, name)) for place, name in measured),
-            words.count(entry.num_examples),
-            words.seconds(entry.training_s),
-            words.seconds(entry.folding_s),
-            words.seconds(entry.evaluation_s),
-            words.size(entry.sent_bytes),
-            words.size(entry.received_bytes),
+            formatting.count(entry.num_examples),
+            formatting.seconds(entry.training_s),
+            formatting.seconds(entry.folding_s),
+            formatting.seconds(entry.evaluation_s),
+            formatting.size(entry.sent_bytes),
+            formatting.size(entry.received_bytes),
             str(len(entry.attempts)),
-            entry.attempts[-1].because or words.NOTHING,
+            entry.attempts[-1].because or formatting.NOTHING,
         )
-        for entry in reversed(facts.rounds[-MOST_ROUNDS:])
+        for entry in reversed(facts.rounds[-MAX_ROUNDS:])
     )
     return Table(columns, rows)
 
 
 def sites_shown(facts: Facts) -> tuple[SiteSummary, ...]:
     """Return the sites for the table: all of them, or those with the most problems if there are too many."""
-    if len(facts.sites) <= MOST_SITES:
+    if len(facts.sites) <= MAX_SITES:
         return facts.sites
     worst = sorted(facts.sites, key=lambda site: (site.answered - site.asked, -site.failed_evaluations, site.name))
-    return tuple(sorted(worst[:MOST_SITES], key=lambda site: site.name))
+    return tuple(sorted(worst[:MAX_SITES], key=lambda site: site.name))
 
 
 def site_metrics(sites: Sequence[SiteSummary]) -> list[tuple[Place, str]]:
@@ -361,4 +369,4 @@ def _ends(entry: Round, place: Place, name: str) -> tuple[float | None, float | 
 
 def _missing(entry: Round) -> str:
     counts = [f"{getattr(entry, key)} {key}" for key in ("failed", "silent", "late", "spare") if getattr(entry, key)]
-    return ", ".join(counts) or words.NOTHING
+    return ", ".join(counts) or formatting.NOTHING

@@ -34,8 +34,8 @@ from fl.secagg.messages import (
     SharesHeader,
     Survivors,
     agreement_context,
+    cache_public,
     ordered_names,
-    remembered,
 )
 from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import Vector
@@ -177,7 +177,7 @@ class Attempt:
         if model.terms != config.terms:
             raise PolicyError("the request's privacy terms differ from those announced to all sites")
         state.headers, state.model = request.headers, request.model
-        self.ledger.concern(config, model.subjects)
+        self.ledger.set_subjects(config, model.subjects)
         masked, side = self._masked(cohort, neighbours, model.train(), model.noise_key)
         message = MaskedInput(site=site, digest=vector_digest(masked), side=side, sharers=sharers_hash(sharers)).signed(
             self.identity, session_model_id(cohort.sid, state.model)
@@ -245,7 +245,7 @@ class Attempt:
         if request.model != state.model:
             raise ModelMismatchError("the server names a different model than this site trained from")
         self.policy.check_survivors(frozenset(survivors), self.ledger.last_survivors(config.run_id))
-        self.ledger.check_company(config, survivors)
+        self.ledger.check_differencing(config, survivors)
         state.survivors = survivors
         message = Agreement(site=self.identity.name).signed(self.identity, self._agreement(cohort))
         return Reply(payload=message.encode())
@@ -330,11 +330,11 @@ class Attempt:
         )
 
 
-@remembered(1)
+@cache_public(1)
 def _roster_in(data: bytes, authority: bytes) -> Roster:
     return read_roster(data, authority=authority)
 
 
-@remembered(1)
+@cache_public(1)
 def _cohort_in(config: bytes, roster: bytes, authority: bytes, messages: tuple[bytes, ...], check: bool) -> Cohort:
     return read_cohort(decode_config(config), config_hash(config), _roster_in(roster, authority), messages, check=check)

@@ -19,10 +19,10 @@ from fl.secagg.parameters import MIN_SITES, Thresholds, thresholds
 from fl.secagg.profiles import AES_SUITE, SUITES, Profile, profile_named
 
 MAX_BYTES = 4 << 20
-MOST_METRICS = 1 << 17
+MAX_METRICS = 1 << 17
 """Maximum number of metrics per round; a histogram has one per bin."""
 
-OWN_APP = "flower app"
+CUSTOM_APP = "flower app"
 """The ``task`` of a private round whose sites run a custom Flower app."""
 
 
@@ -111,8 +111,8 @@ class RoundConfig:
             raise ConfigError(f"the model has {self.parameters} parameters, at least one is needed")
         for clip in self.clips:
             check_range("clips", clip, above=0, at_most=1e30)
-        if len(set(self.metrics)) != len(self.metrics) or len(self.metrics) > MOST_METRICS:
-            raise ConfigError(f"metrics must be at most {MOST_METRICS} different names")
+        if len(set(self.metrics)) != len(self.metrics) or len(self.metrics) > MAX_METRICS:
+            raise ConfigError(f"metrics must be at most {MAX_METRICS} different names")
         if self.privacy not in ((self.terms.protects,) if self.terms else ("none", "site")):
             raise ConfigError(f"privacy is {self.privacy}, which does not match the privacy terms")
         if self.terms and (self.weight_cap or self.l2_clip or self.ring.ring_bits != 32):

@@ -37,10 +37,10 @@ Checkpoint = Callable[[str, bytes, Vector | None], None]
 """Stores ``(stage, dump, sum_vector)`` before the messages of a stage are sent: see ``fl.secagg.replay``."""
 
 
-class Course:
+class SessionCallbacks:
     """The server's callbacks during a session. The default logs each excluded site with the reason."""
 
-    def heard(self, site: str, fault: Fault | None) -> None:
+    def on_reply(self, site: str, fault: Fault | None) -> None:
         """Called for each reply; ``fault`` is set if it was rejected and the site is excluded."""
         if fault:
             log.warning("secure aggregation, stage %s: %s is excluded: %s", fault.stage, site, fault.reason)
@@ -58,7 +58,7 @@ def drive(
     exchange: Exchange,
     checkpoint: Checkpoint | None = None,
     *,
-    course: Course | None = None,
+    course: SessionCallbacks | None = None,
 ) -> RoundSum:
     """Run a session's remaining stages, sending requests only to sites that have not replied yet.
 
@@ -75,7 +75,7 @@ def drive(
         RestartError: If the sparse graph needs an attempt without the sites that it names.
         UnmaskError: If the sum cannot be unmasked.
     """
-    course = course or Course()
+    course = course or SessionCallbacks()
     while (stage := session.stage) != "over":
         if checkpoint:
             checkpoint(stage, session.dump(), session.sum_vector)
@@ -86,10 +86,10 @@ def drive(
     return session.result()
 
 
-def _run_stage(session: AggregatorSession, exchange: Exchange, course: Course) -> None:
+def _run_stage(session: AggregatorSession, exchange: Exchange, course: SessionCallbacks) -> None:
     requests = {site: session.request_for(site) for site in session.waiting}
     for site, payload, vector in exchange(session.stage, requests):
-        course.heard(site, _receive(session, site, payload, vector))
+        course.on_reply(site, _receive(session, site, payload, vector))
 
 
 def _receive(session: AggregatorSession, site: str, payload: bytes, vector: Pieces | None) -> Fault | None:
@@ -154,7 +154,7 @@ def answer(
         StorageError: If the ledger cannot be stored; nothing may be sent then.
         BusyError: If another message holds the ledger for longer than ``LEDGER_WAIT_S``.
     """
-    with ledger_turn(files.ledger) as end_turn:
+    with lock_ledger(files.ledger) as end_turn:
         ledger = load_ledger(files.ledger)
 
         trained = False
@@ -184,7 +184,7 @@ def answer(
 
 
 @contextlib.contextmanager
-def ledger_turn(ledger: Path) -> Iterator[Callable[[], None]]:
+def lock_ledger(ledger: Path) -> Iterator[Callable[[], None]]:
     """Lock a ledger, and yield a function that releases the lock early."""
     lock = Lock(ledger.with_name(ledger.name + ".lock"), hint="check why that process is still running")
     until = time.monotonic() + LEDGER_WAIT_S

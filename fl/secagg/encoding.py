@@ -58,7 +58,7 @@ def dec(data: bytes) -> list[bytes]:
     return fields
 
 
-def whole(data: bytes) -> int:
+def complete_prefix_length(data: bytes) -> int:
     """Return the length of the longest prefix that consists of complete fields."""
     position, end = 0, len(data)
     while True:

@@ -88,11 +88,11 @@ class Ledger:
             )
         entry.stage = stage
 
-    def concern(self, config: RoundConfig, subjects: tuple[str, ...]) -> None:
+    def set_subjects(self, config: RoundConfig, subjects: tuple[str, ...]) -> None:
         """Record the subjects of an attempt's sum."""
         self.runs[config.run_id].subjects = subjects
 
-    def check_company(self, config: RoundConfig, survivors: tuple[str, ...]) -> None:
+    def check_differencing(self, config: RoundConfig, survivors: tuple[str, ...]) -> None:
         """Prevent a differencing attack: refuse a cohort that differs by one site from an earlier one on a subject.
 
         Raises:

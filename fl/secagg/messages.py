@@ -38,7 +38,7 @@ STAGES = ("advertise", "share", "mask", "agree", "unmask")
 MAX_BYTES = 64 << 20
 """Largest message: 4096 sites' shares with room to spare. The masked vector is not part of one."""
 
-REMEMBERED = 3 * 4096
+PUBLIC_CACHE_SIZE = 3 * 4096
 """Cache size: the number of public messages in the largest session."""
 
 
@@ -151,7 +151,7 @@ class PublicMessage(SignedMessage):
 _cache_clearers: list[Callable[[], None]] = []
 
 
-def remembered(maxsize: int) -> Callable[[Callable[..., T]], functools._lru_cache_wrapper[T]]:
+def cache_public(maxsize: int) -> Callable[[Callable[..., T]], functools._lru_cache_wrapper[T]]:
     """Cache this many results of a function of public bytes, until ``clear_public_caches``."""
 
     def decorate(function: Callable[..., T]) -> functools._lru_cache_wrapper[T]:
@@ -162,15 +162,15 @@ def remembered(maxsize: int) -> Callable[[Callable[..., T]], functools._lru_cach
     return decorate
 
 
-@remembered(REMEMBERED)
+@cache_public(PUBLIC_CACHE_SIZE)
 def _decoded(cls: type[PublicMessage], data: bytes) -> PublicMessage:
     return super(PublicMessage, cls).decode(data)
 
 
-_checked = remembered(REMEMBERED)(SignedMessage.check)
+_checked = cache_public(PUBLIC_CACHE_SIZE)(SignedMessage.check)
 
 
-def forget_public() -> None:
+def clear_public_caches() -> None:
     """Clear the caches, so that the next site in this process verifies everything itself, as a deployed site does."""
     for clear in _cache_clearers:
         clear()

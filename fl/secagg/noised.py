@@ -9,12 +9,12 @@ import numpy as np
 
 from fl.arrays import F32
 from fl.privacy import noise
-from fl.privacy.grid import Grid
+from fl.privacy.quantisation import Quantisation
 from fl.privacy.terms import Terms
 from fl.secagg.ciphers import cipher, fill
 from fl.secagg.parameters import Thresholds
 from fl.secagg.profiles import AES_SUITE
-from fl.updates import LocalUpdate, Step, UnfitUpdateError
+from fl.updates import InvalidUpdateError, LocalUpdate, Step
 from fl.updates.base import Vector
 
 
@@ -22,7 +22,7 @@ from fl.updates.base import Vector
 class Noise(Step):
     """Quantises a sum over records, and adds noise. All sites have the same weight."""
 
-    grid: Grid
+    grid: Quantisation
     """The round's quantisation."""
 
     behind: int = 0
@@ -38,7 +38,7 @@ class Noise(Step):
             InvalidUpdateError: If it has the wrong size.
         """
         if update.vector_P.shape != (self.grid.elements,):
-            raise UnfitUpdateError(f"the sum has {update.vector_P.size} elements, expected {self.grid.elements}")
+            raise InvalidUpdateError(f"the sum has {update.vector_P.size} elements, expected {self.grid.elements}")
         sent = np.zeros(self.grid.elements + self.behind, np.uint32)
         sent[: self.grid.elements] = noised(update.vector_P, self.grid, self.key or b"")
         return dataclasses.replace(update, vector_P=sent, weight=1.0, clipped=0)
@@ -48,7 +48,7 @@ class Noise(Step):
         return noise.decode(sum_P[: self.grid.elements], self.grid)
 
 
-def noised(vector: Vector, grid: Grid, key: bytes) -> noise.U32:
+def noised(vector: Vector, grid: Quantisation, key: bytes) -> noise.U32:
     """Quantise a site's vector and add noise generated from ``key``, 32 secret bytes that are used only once."""
     stream = cipher(key, 0, AES_SUITE, length_bytes=noise.keystream_bytes(grid.elements))
     return noise.encode(vector, grid, partial(fill, stream))

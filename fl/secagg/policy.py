@@ -24,7 +24,7 @@ POLICY = "policy.toml"
 TABLES = ("secagg", "apps", "hours", "limits", "data", "privacy", "vote")
 """The valid tables of a site's policy file. Only the first is read here; see also ``edge.policy``."""
 
-WHOLE = "restore the file, or delete it to allow everything"
+TRUNCATED_HINT = "restore the file, or delete it to allow everything"
 """The hint for a truncated policy file."""
 
 
@@ -101,12 +101,12 @@ class SitePolicy:
             if table not in TABLES:  # a misspelt table would otherwise disable its restrictions
                 raise unknown("table", table, TABLES)
         if is_blank(text):
-            raise ConfigError(f"{path} is empty, so the site's restrictions are unknown", hint=WHOLE)
+            raise ConfigError(f"{path} is empty, so the site's restrictions are unknown", hint=TRUNCATED_HINT)
         found = load(cls, tables.get("secagg", {}), table="secagg")
         is_required_by_alias = tables.get("privacy", {}).get("required", False)
         return dataclasses.replace(found, privacy_required=True) if is_required_by_alias else found
 
-    def check_clear(self, phase: str) -> None:
+    def check_unmasked(self, phase: str) -> None:
         """Refuse to ``train`` or ``evaluate`` unmasked, if the site requires secure aggregation.
 
         Raises:

@@ -15,7 +15,7 @@ from fl.secagg.errors import UnmaskError, UpdateError
 from fl.secagg.noised import Noise, noisy_sites
 from fl.secagg.parameters import Thresholds
 from fl.secagg.profiles import AES_SUITE, CANARY, Profile, Vector
-from fl.updates import ClipNorm, LocalUpdate, Quantise, Step, UnfitUpdateError, Weigh, at_site
+from fl.updates import ClipNorm, InvalidUpdateError, LocalUpdate, Quantise, Step, Weigh, at_site
 from fl.updates.quantise import BLOCK
 
 __all__ = ["BLOCK", "Quantised", "check_trailer", "decode_mean", "masked_form", "quantise", "steps_of"]
@@ -60,7 +60,7 @@ def masked_form(steps: Sequence[Step], update: LocalUpdate, profile: Profile, n_
     """
     try:
         sent = at_site(steps, update)
-    except UnfitUpdateError as err:
+    except InvalidUpdateError as err:
         raise UpdateError(err.message, hint=err.hint) from err
     canaries = [CANARY * (1 + k) for k in range(profile.canaries)]
     trailer = [max(1, round(sent.weight * profile.q_max(n_max))), 1, *canaries]

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fl.config import to_dict
-from fl.secagg.config import OWN_APP, RoundConfig, config_hash, decode_config
+from fl.secagg.config import CUSTOM_APP, RoundConfig, config_hash, decode_config
 from fl.secagg.documents import sign_document, text_of, verify_document
 from fl.secagg.errors import ConsistencyError, MessageError
 from fl.secagg.identity import Identity, fingerprint
@@ -73,7 +73,7 @@ class Findings:
         ]
         if terms := config.terms:
             sentences.append(f"Proved: these sites agreed to noise for {terms.in_words()}, over the whole run.")
-            if config.task == OWN_APP and terms.protects != "site":
+            if config.task == CUSTOM_APP and terms.protects != "site":
                 sentences.append(
                     f"Not proved: that their app passed each {terms.protects} to clipped_sum only once, as required."
                 )

@@ -20,7 +20,7 @@ COEFFICIENT_BYTES = 48
 REDUCE_EVERY = 16
 """Horner steps between reductions: x has at most 13 bits, so numbers stay below 500 bits."""
 
-MANY = 64
+TABULATE_ABOVE = 64
 """Above this threshold, shares are computed faster by forward differences. The test vectors use powers of x."""
 
 Random = Callable[[int], bytes]
@@ -47,7 +47,7 @@ def split(secret: bytes, threshold: int, count: int, random: Random) -> list[byt
         for start in range(0, len(noise), COEFFICIENT_BYTES)
     ]
     coefficients.append(int.from_bytes(secret, "big"))
-    if threshold > MANY:
+    if threshold > TABULATE_ABOVE:
         values = tabulate(coefficients, count, PRIME)
     else:
         values = [evaluate(coefficients, x, PRIME) for x in range(1, count + 1)]
@@ -63,7 +63,7 @@ def tabulate(differences: Sequence[int], count: int, prime: int) -> list[int]:
     column = [0] * (count + 1 - len(differences))
     for step, difference in enumerate(differences, start=1):
         column = list(itertools.accumulate(column, initial=difference))
-        if step % MANY == 0:
+        if step % TABULATE_ABOVE == 0:
             column = [value % prime for value in column]
     return [value % prime for value in column[1:]]
 

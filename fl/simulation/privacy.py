@@ -1,5 +1,5 @@
-"""Public API for simulating and auditing private runs, as in ``fl privacy plan --try`` and ``fl privacy audit``."""
+"""Simulates and audits private runs: the API behind ``fl privacy plan --simulate`` and ``fl privacy audit``."""
 
-from simulations.privacy.audit import audit, try_out
+from simulations.privacy.audit import audit, simulate_noise_impact
 
-__all__ = ["audit", "try_out"]
+__all__ = ["audit", "simulate_noise_impact"]

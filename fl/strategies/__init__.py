@@ -2,7 +2,7 @@
 
 from fl.strategies.averaging import FedAvg, WeightedSum
 from fl.strategies.base import Strategy, Update
-from fl.strategies.fold import FoldedBlock, fold
+from fl.strategies.blockwise import AggregatedBlock, aggregate
 from fl.strategies.registry import available, create
 
-__all__ = ["FedAvg", "FoldedBlock", "Strategy", "Update", "WeightedSum", "available", "create", "fold"]
+__all__ = ["AggregatedBlock", "FedAvg", "Strategy", "Update", "WeightedSum", "aggregate", "available", "create"]

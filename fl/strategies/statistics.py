@@ -21,31 +21,33 @@ MEAN, VARIANCE = "running_mean", "running_var"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Statistic:
+class RunningStatistic:
     """The position of a running statistic in the flat parameter vector."""
 
     where: slice
     is_variance: bool
 
 
-def statistics(layout: Layout) -> tuple[Statistic, ...]:
+def find_running_statistics(layout: Layout) -> tuple[RunningStatistic, ...]:
     """Find the running statistics in a model's layout, in order.
 
     Example:
         >>> layout = Layout((("0.weight", (2, 2)), ("1.running_mean", (2,)), ("1.running_var", (2,))))
-        >>> [(it.where.start, it.where.stop, it.is_variance) for it in statistics(layout)]
+        >>> [(it.where.start, it.where.stop, it.is_variance) for it in find_running_statistics(layout)]
         [(4, 6, False), (6, 8, True)]
     """
     ends = list(itertools.accumulate((math.prod(shape) for _, shape in layout.entries), initial=0))
     named = zip(layout.entries, itertools.pairwise(ends), strict=True)
     return tuple(
-        Statistic(slice(*place), last == VARIANCE)
+        RunningStatistic(slice(*place), last == VARIANCE)
         for (name, _), place in named
         if (last := name.rpartition(".")[2]) in (MEAN, VARIANCE)
     )
 
 
-def averaged(found: Sequence[Statistic], tile: slice, model_T: F32, update_T: F32) -> Iterator[tuple[slice, F32]]:
+def next_running_statistics(
+    found: Sequence[RunningStatistic], tile: slice, model_T: F32, update_T: F32
+) -> Iterator[tuple[slice, F32]]:
     """Yield the position within a tile and the next value (old value plus update) of each running statistic.
 
     Args:

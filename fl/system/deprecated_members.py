@@ -93,12 +93,13 @@ def _rename_member(base: type, old: str, new: str, warn: Warn) -> None:
             setattr(cls, new, nearest[old])
         elif old not in vars(cls) and (cls is base or new in vars(cls)):
             setattr(cls, old, _Alias(cls, old, new, warn))
-        for subclass in cls.__subclasses__():
+        subclasses: list[type] = cls.__subclasses__()
+        for subclass in subclasses:
             adapt(subclass)
 
     previous = vars(base).get("__init_subclass__")
 
-    def init_subclass(cls: Any, **options: Any) -> None:
+    def init_subclass(cls: Any, /, **options: Any) -> None:
         (previous.__get__(None, cls) if previous else super(base, cls).__init_subclass__)(**options)  # type: ignore[arg-type]
         adapt(cls)
 

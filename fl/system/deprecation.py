@@ -113,6 +113,13 @@ class _MovedModule(ModuleType):
         else:
             setattr(importlib.import_module(MOVED_MODULES[self.__name__]), name, value)
 
+    def __call__(self, *arguments: Any, **options: Any) -> Any:
+        """Call the parent package's old function of the same name, which importing this module has shadowed."""
+        package, _, name = self.__name__.rpartition(".")
+        if name not in MOVED_NAMES.get(package, ()):
+            raise TypeError("'module' object is not callable")
+        return _resolve(package, name)(*arguments, **options)
+
     def __delattr__(self, name: str) -> None:
         delattr(importlib.import_module(MOVED_MODULES[self.__name__]), name)
 

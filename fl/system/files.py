@@ -90,7 +90,7 @@ def storage_error(path: Path, err: OSError) -> StorageError:
     )
 
 
-def dated(parent: Path, name: str) -> Path:
+def timestamped_path(parent: Path, name: str) -> Path:
     """Return an unused directory path that starts with the current UTC time and ends with ``name``.
 
     A long name is truncated to 100 bytes in total, so that it fits file systems, URLs and tables.

@@ -25,10 +25,10 @@ import weakref
 from collections.abc import Iterator, Mapping, Sequence
 
 VARIABLE = "FEDFLEET_FORK_SOCKET"
-LONGEST_BYTES = 1 << 20
+MAX_REQUEST_BYTES = 1 << 20
 
 
-def shared(argv: Sequence[str], env: Mapping[str, str] = os.environ) -> list[str]:
+def forked_command(argv: Sequence[str], env: Mapping[str, str] = os.environ) -> list[str]:
     """Wrap a script or ``processes.python(…)`` command to run as a fork; unchanged if there is no fork server."""
     return [sys.executable, "-I", "-S", __file__, "as", *argv] if VARIABLE in env else list(argv)
 
@@ -38,7 +38,7 @@ def server(modules: Sequence[str]) -> list[str]:
     return [sys.executable, "-P", __file__, "serve", *modules]
 
 
-def spare_exit() -> None:
+def skip_torch_finalizers() -> None:
     """Skip torch's deregistration of its operators at exit, which takes longer than a small task."""
     for finalizer in list(getattr(weakref.finalize, "_registry", ())):
         if (held := finalizer.peek()) and getattr(held[1], "__module__", "") == "torch.library":
@@ -92,7 +92,7 @@ def _serve(modules: list[str]) -> socket.socket:
         for name in modules:
             with contextlib.suppress(ImportError):  # a program that needs the module reports the error
                 importlib.import_module(name)
-        spare_exit()
+        skip_torch_finalizers()
         gc.freeze()
         gc.enable()
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the supervisors
@@ -106,7 +106,7 @@ def _serve(modules: list[str]) -> socket.socket:
 
 def _supervise(connection: socket.socket) -> list[str]:
     """Fork the program and report its exit status. Returns only in the program, with its command."""
-    request, streams, _, _ = socket.recv_fds(connection, LONGEST_BYTES, 3)
+    request, streams, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, 3)
     argv, environment, directory, group = json.loads(request)
     os.setpgid(0, group)
     os.chdir(directory)

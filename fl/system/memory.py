@@ -3,18 +3,18 @@
 import atexit
 import gc
 
-YOUNG = 20_000
+GC_THRESHOLD = 20_000
 """Allocations between two collections. With Python's default of 700, large imports trigger many full scans."""
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
 """Parameters of glibc's ``mallopt(3)``."""
 
 
-def collect_seldom() -> None:
+def raise_gc_threshold() -> None:
     """Collect garbage less often. Call it before large imports, but not where models train: they could pile up."""
-    gc.set_threshold(YOUNG)
+    gc.set_threshold(GC_THRESHOLD)
 
 
-def leave_at_exit() -> None:
+def skip_gc_at_exit() -> None:
     """Skip garbage collection at exit. Not for processes that run user code, whose open files would not be flushed."""
     atexit.register(gc.freeze)
 

@@ -25,7 +25,7 @@ from types import TracebackType
 from fl.errors import ProcessError
 from fl.system import watchdog
 
-LONGEST_LOG_BYTES = 32 * 1024 * 1024
+MAX_LOG_BYTES = 32 * 1024 * 1024
 TAIL_BYTES = 8192
 
 
@@ -353,7 +353,7 @@ def program(name: str, *, hint: str = "install fedfleet with its dependencies") 
 def _rotate_log(log: Path) -> None:
     """Truncate a log that has grown too large, and keep its content in one ``.1`` file."""
     try:
-        if log.stat().st_size > LONGEST_LOG_BYTES:
+        if log.stat().st_size > MAX_LOG_BYTES:
             earlier = log.with_suffix(log.suffix + ".1")
             shutil.copyfile(log, earlier)
             earlier.chmod(0o600)
@@ -363,7 +363,7 @@ def _rotate_log(log: Path) -> None:
 
 
 @contextlib.contextmanager
-def ending_politely() -> Iterator[None]:
+def interrupt_on_signals() -> Iterator[None]:
     """Raise ``KeyboardInterrupt`` on SIGINT, SIGTERM and SIGHUP, so that cleanup code runs.
 
     SIGINT is included because shell scripts start background jobs with it ignored. SIGHUP stays ignored under

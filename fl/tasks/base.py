@@ -108,11 +108,11 @@ class Task(abc.ABC):
         """Return the held-out dataset for centralised evaluation; by default ``None``, as the centre has no data."""
         return None
 
-    def amended(self, options: Mapping[str, Any]) -> Task:
+    def with_options(self, options: Mapping[str, Any]) -> Task:
         """Return a copy of the task with some options replaced, such as ``scale`` after global standardisation."""
         return load(type(self), {**to_dict(self), **options}, table="task")
 
-    def travels(self, name: str, tensor: Tensor) -> bool:
+    def is_shared(self, name: str, tensor: Tensor) -> bool:
         """Whether a tensor is uploaded and aggregated; by default parameters that require a gradient, and buffers.
 
         The other tensors form the model's frozen base. Each site builds it with ``model()`` from the run's seed, and
@@ -237,7 +237,7 @@ class Task(abc.ABC):
         """
         return outputs, targets
 
-    def quotients(self, outputs: Any, targets: Any) -> Mapping[str, tuple[float, float]]:
+    def ratio_metrics(self, outputs: Any, targets: Any) -> Mapping[str, tuple[float, float]]:
         """Return custom metrics that are ratios, each as a numerator and a denominator summed over a batch.
 
         Both are added over all batches and sites before dividing. For a Dice score, return twice the overlap and the
@@ -306,14 +306,14 @@ class Task(abc.ABC):
         )
 
 
-def has_own(task: Task, method: str) -> bool:
+def overrides(task: Task, method: str) -> bool:
     """Whether a task, or the task that it wraps, overrides a method of ``Task``."""
     return getattr(getattr(task, method), "__func__", None) is not getattr(Task, method)
 
 
 def has_fit(task: Task) -> bool:
     """Whether a task overrides ``fit``; an option or a helper that happens to be called ``fit`` does not count."""
-    return has_own(task, "fit") and inspect.ismethod(task.fit) and len(inspect.signature(task.fit).parameters) == 4
+    return overrides(task, "fit") and inspect.ismethod(task.fit) and len(inspect.signature(task.fit).parameters) == 4
 
 
 def weighted_cross_entropy(outputs: Tensor, targets: Tensor, weights: Tensor) -> Tensor:

@@ -85,7 +85,7 @@ def _digest(dataset: Any) -> str:
     import torch
     from torch.utils.data import TensorDataset
 
-    from fl.tasks.trainer.determinism import repeatable
+    from fl.tasks.trainer.determinism import deterministic
 
     size = len(dataset)
     digest = hashlib.sha256(str(size).encode())
@@ -105,7 +105,7 @@ def _digest(dataset: Any) -> str:
     if type(dataset) is TensorDataset:
         add(dataset.tensors)
     else:
-        with repeatable(0, torch.device("cpu"), cpu_threads=1):  # random transforms give the same examples each time
+        with deterministic(0, torch.device("cpu"), cpu_threads=1):  # random transforms give the same examples each time
             for index in range(0, size, -(-size // SAMPLED) or 1):
                 add(dataset[index])
     return digest.hexdigest()

@@ -44,7 +44,7 @@ def base_of(names: Iterable[str]) -> FrozenBase | None:
     return FrozenBase(found[1], int(found[2]), int(found[3])) if found else None
 
 
-class OtherBaseError(TaskError):
+class BaseMismatchError(TaskError):
     """The local frozen base differs from the one that the run was trained on."""
 
     def __init__(self, here: str, wanted: str) -> None:

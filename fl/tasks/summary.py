@@ -76,7 +76,7 @@ def summarise(task: DataSource, site: Site) -> DataSummary:
             for label in _labels(dataset):
                 classes[names.get(label, str(label))] += 1
         except Exception as err:  # a researcher's task may raise anything
-            refused.append(told(err))
+            refused.append(format_error(err))
         counts.append(number)
     training, evaluation = counts
     return DataSummary(
@@ -87,7 +87,7 @@ def summarise(task: DataSource, site: Site) -> DataSummary:
     )
 
 
-def told(err: Exception) -> str:
+def format_error(err: Exception) -> str:
     """Format an error and its hint as one line."""
     if isinstance(err, FLError):
         return f"{err.message}; {err.hint}" if err.hint else err.message

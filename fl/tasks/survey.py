@@ -67,7 +67,7 @@ def survey(task: DataSource, site: Site) -> Survey:
             dataset = read(site)
             rows += batches.count(dataset, f"site {site.id}", purpose, may_be_empty=purpose == "evaluation")
         except Exception as err:  # a researcher's task may raise anything
-            refused.append(disclosure.tell(err))
+            refused.append(disclosure.redact_error(err))
             continue
         if not len(dataset):
             continue

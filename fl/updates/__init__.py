@@ -16,9 +16,9 @@ Steps use no protocol, file or clock. Callers pass in the randomness, a cipher's
 unpredictable. ``docs/notation.md`` defines the notation.
 """
 
-from fl.updates.base import LocalUpdate, Step, UnfitUpdateError, at_server, at_site
+from fl.updates.base import InvalidUpdateError, LocalUpdate, Step, at_server, at_site
 from fl.updates.clip import ClipNorm
 from fl.updates.quantise import Quantise
 from fl.updates.weigh import Weigh
 
-__all__ = ["ClipNorm", "LocalUpdate", "Quantise", "Step", "UnfitUpdateError", "Weigh", "at_server", "at_site"]
+__all__ = ["ClipNorm", "InvalidUpdateError", "LocalUpdate", "Quantise", "Step", "Weigh", "at_server", "at_site"]

@@ -13,7 +13,7 @@ from fl.errors import InputError
 Vector = npt.NDArray[Any]
 
 
-class UnfitUpdateError(InputError):
+class InvalidUpdateError(InputError):
     """An update is invalid: it contains NaN or infinity, or its size differs from the model's."""
 
     is_public = True

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F32
-from fl.updates.base import LocalUpdate, Step, UnfitUpdateError, Vector
+from fl.updates.base import InvalidUpdateError, LocalUpdate, Step, Vector
 
 BLOCK = 1 << 15
 """Elements per block, chosen so that two float64 scratch blocks and the dither fit in the L2 cache."""
@@ -63,9 +63,9 @@ class Quantise(Step):
         """
         vector_P, size = update.vector_P, sum(self.sizes_T)
         if not vector_P.size or vector_P.shape != (size,):
-            raise UnfitUpdateError(f"the update has {vector_P.size} parameters, but the model has {size}")
+            raise InvalidUpdateError(f"the update has {vector_P.size} parameters, but the model has {size}")
         if not 0 < update.weight <= 1:
-            raise UnfitUpdateError(f"the update's weight is {update.weight:g}, must be above 0 and at most 1")
+            raise InvalidUpdateError(f"the update's weight is {update.weight:g}, must be above 0 and at most 1")
         out = np.empty(size + self.behind, self.dtype) if self.out is None else self.out
         if out.shape != (size + self.behind,) or out.dtype != self.dtype:
             raise ValueError(f"out has {out.size} {out.dtype}, {size + self.behind} are needed")
@@ -117,7 +117,7 @@ class _Quantiser:
         scaled *= self._limit / clip
         if not (update_B.max() <= clip and update_B.min() >= -clip):  # true for NaN too
             if not np.isfinite(update_B).all():
-                raise UnfitUpdateError(
+                raise InvalidUpdateError(
                     "the update contains NaN or infinity",
                     hint="lower training.learning_rate, or check the site's data",
                 )

@@ -12,7 +12,7 @@ from fl.config import load, to_dict
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.protocol import operations
-from fl.protocol.operations import LEAST_EFFORT, MOST_EFFORT, Train, operation_of
+from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
 from fl.protocol.port import EVALUATION, NOT_FINITE, Request
 from fl.queries import Readiness
 from fl.tasks.trainer.class_counts import count_classes
@@ -22,7 +22,7 @@ from fl.tasks.training import TrainingConfig
 from fl.worker import policy
 from fl.worker.job import Job, Result
 
-UNFIT = "the site's data does not match the run file; its owner can run `fl task check` for details"
+DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl task check` for details"
 
 
 def training_in(request: Request, training: TrainingConfig, site: str = "") -> TrainingConfig:
@@ -66,7 +66,7 @@ def _check_data(job: Job, with_counts: bool) -> Result:
     check = Readiness(with_numbers=with_counts and policy.allows_counts(job))
     report = check.answer(job.task, job.site, job.data_policy)
     if policy.hides_records(job):  # only whether the data fits, because the reason could name a row
-        report |= {key: [UNFIT] * bool(report[key]) for key in ("unreadable", "refused")}
+        report |= {key: [DATA_MISMATCH] * bool(report[key]) for key in ("unreadable", "refused")}
     return Result(report=report)
 
 
@@ -90,7 +90,7 @@ def _train(job: Job, operation: Train) -> Result:
     evaluates = operation.evaluate and job.is_masked
     evaluated = evaluate_at_site(job.task, job.model, job.site, job.training) if evaluates else None
     training = training_in(job.request, job.training, job.site.id)
-    effort = min(MOST_EFFORT, max(LEAST_EFFORT, float(operation.effort.get(job.site.id, 1.0))))
+    effort = min(MAX_EFFORT, max(MIN_EFFORT, float(operation.effort.get(job.site.id, 1.0))))
     seed = seeding.derive(job.request.seed, job.site.id)
     trained = train(job.task, job.model, job.site, training, seed=seed, effort=effort)
     metrics = dict(trained.metrics)

@@ -26,7 +26,7 @@ from fl.errors import JournalError
 from fl.protocol.rounding import Rounding
 from fl.system.files import storage_error
 from fl.updates import LocalUpdate
-from fl.updates.halves import HalfArrays, narrow, widen
+from fl.updates.half_precision import HalfArrays, narrow, widen
 
 DIRECTORY = "rounding"
 KEPT_S = 8 * 86_400.0
@@ -40,7 +40,7 @@ def sweep(directory: Path) -> None:
             shutil.rmtree(run, ignore_errors=True)
 
 
-class Rounder:
+class ErrorFeedback:
     """Applies error feedback to one site's update in one round.
 
     Args:
@@ -58,7 +58,7 @@ class Rounder:
             run / f"{number}.safetensors" for number in (rounding.round - 1, rounding.round)
         )
 
-    def halved(self, update: Arrays) -> Arrays:
+    def compress(self, update: Arrays) -> Arrays:
         """Round an unmasked update to 16 bits, and store the rounding error."""
         kind, layout = self._rounding.encoding, Layout.of(update)
         if kind == "packed16":
@@ -76,7 +76,7 @@ class Rounder:
             errors.finish()
         return HalfArrays(layout, bits_P, kind)
 
-    def fed_back(self, update: LocalUpdate) -> LocalUpdate:
+    def apply_error_feedback(self, update: LocalUpdate) -> LocalUpdate:
         """Add the previous error to an update that will be masked; quantisation then stores the new error."""
         previous = self._previous_error(update.vector_P.size)
         vector_P = update.vector_P + previous.vector_P if previous else update.vector_P

@@ -12,10 +12,10 @@ import numpy.typing as npt
 
 from fl.arrays import Arrays
 from fl.errors import ConfigError
-from fl.privacy.ledger import Payment
+from fl.privacy.ledger import Charge
 from fl.protocol.operations import Operation, RunQuery
 from fl.protocol.port import Request
-from fl.queries import Question, question_of
+from fl.queries import Query, query_of
 from fl.queries.policy import DataPolicy
 from fl.secagg.policy import POLICY
 from fl.tasks.base import Site, Task
@@ -60,12 +60,12 @@ class Job:
         return self.arrays
 
     @functools.cached_property
-    def query(self) -> Question:
+    def query(self) -> Query:
         """The query of a ``RunQuery``, with the owner's settings applied."""
         assert isinstance(self.operation, RunQuery)
         if self.private:
             return self.private.query(self.operation)
-        return question_of(self.operation.query).under(self.directory / POLICY if self.directory else None)
+        return query_of(self.operation.query).under(self.directory / POLICY if self.directory else None)
 
     @functools.cached_property
     def data_policy(self) -> DataPolicy:
@@ -73,15 +73,15 @@ class Job:
         return DataPolicy.from_file(self.directory / POLICY) if self.directory else DataPolicy()
 
     @functools.cached_property
-    def payment(self) -> Payment:
+    def payment(self) -> Charge:
         """What the result of a private job costs."""
         assert self.private
         return self.private.payment(self.request, self.operation, self.arrays)
 
     @functools.cached_property
-    def paid_answer(self) -> bytes | None:
+    def stored_answer(self) -> bytes | None:
         """The stored answer, if the same private request was already answered unmasked."""
-        return self.private.ledger.answer_before(self.payment) if self.private and not self.is_masked else None
+        return self.private.ledger.stored_answer(self.payment) if self.private and not self.is_masked else None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -67,7 +67,7 @@ def authorise(job: Job) -> Rule:
         return rule
     if not job.is_masked:
         _authorise_unmasked(job, rule)
-    if job.private and (job.request.stage == "advertise" or not (job.is_masked or job.paid_answer)):
+    if job.private and (job.request.stage == "advertise" or not (job.is_masked or job.stored_answer)):
         job.private.ledger.check(job.payment)
     return rule
 
@@ -96,10 +96,10 @@ def allows_counts(job: Job) -> bool:
 
 def _authorise_unmasked(job: Job, rule: Rule) -> None:
     if job.secure:
-        job.secure.check_clear(rule.releases, is_private=job.private is not None)
+        job.secure.check_unmasked(rule.releases, is_private=job.private is not None)
         if rule.is_update:
             job.secure.policy().check_cohort(job.request.cohort)
     if rule.is_query:
-        job.data_policy.check_clear()
+        job.data_policy.check_unmasked()
     if job.private and job.private.terms.mode != "local":
         raise ConfigError("distributed noise requires secure aggregation: one site's share is too small", public=True)

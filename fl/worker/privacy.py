@@ -26,14 +26,14 @@ from fl.arrays import F64, Arrays, Layout, vector_of
 from fl.config import load, to_dict
 from fl.errors import ConfigError, RefusedError, TaskError
 from fl.privacy import noise
-from fl.privacy.ledger import FILE, BudgetSpentError, Ledger, Payment
+from fl.privacy.ledger import FILE, BudgetSpentError, Charge, Ledger
 from fl.privacy.policy import PrivacyPolicy
 from fl.privacy.terms import Terms
 from fl.protocol import private_sum
 from fl.protocol.operations import Operation, RunQuery, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
-from fl.queries import Question
-from fl.queries.noised import Noised, noised_question
+from fl.queries import Query
+from fl.queries.noised import Noised, noised_query_of
 from fl.secagg.errors import PolicyError
 from fl.secagg.noised import noised
 from fl.secagg.policy import POLICY
@@ -83,7 +83,7 @@ class PrivateSite:
         terms, run, ledger = accept(privacy_terms(request) or {}, home, getattr(task, "group", None))
         return cls(task, training, dataclasses.replace(site, secret=cls._secret(home)), terms, run, ledger)
 
-    def payment(self, request: Request, operation: Operation, arrays: Arrays | None) -> Payment:
+    def payment(self, request: Request, operation: Operation, arrays: Arrays | None) -> Charge:
         """Return the cost of a result. Each masked attempt is charged; an unmasked request is charged only once."""
         if request.phase == "secagg":
             asked = os.urandom(16)
@@ -91,7 +91,7 @@ class PrivateSite:
             asked = json.dumps(operation.query, sort_keys=True).encode()
         else:
             asked = vector_of(arrays or {}).tobytes()
-        return payment(self.terms, self.run, request, asked)
+        return charge_for(self.terms, self.run, request, asked)
 
     def query(self, operation: RunQuery) -> Noised:
         """Decode a private query.
@@ -101,9 +101,9 @@ class PrivateSite:
         """
         if self.terms.turns or self.terms.protects == "site" or self.terms.limits:
             raise ConfigError("these privacy terms are for training, and do not cover queries", public=True)
-        return noised_question(operation.query)
+        return noised_query_of(operation.query)
 
-    def sum_query(self, request: Request, query: Question, arrays: Arrays | None) -> tuple[F64, int, int]:
+    def sum_query(self, request: Request, query: Query, arrays: Arrays | None) -> tuple[F64, int, int]:
         """Return a query's clipped answer without noise, its number of records or patients, and its number of rows."""
         assert isinstance(query, Noised)
         seed = self._seed(request)
@@ -116,10 +116,10 @@ class PrivateSite:
 
         task, terms, site, seed = self.task, self.terms, self.site, self._seed(request)
         if terms.protects == "site":
-            update = per_example.cut_update(task, arrays, site, self.training, clip=terms.clip, seed=seed)
-            return laid_out(arrays, update.names, update.vector, 1), ""
+            update = per_example.clipped_update(task, arrays, site, self.training, clip=terms.clip, seed=seed)
+            return expand_to_layout(arrays, update.names, update.vector, 1), ""
         trained, evaluated, division = records_in(task, site, terms, request.round)
-        return summed_over(task, arrays, site, self.training, terms, (trained, evaluated), seed), division
+        return sum_records(task, arrays, site, self.training, terms, (trained, evaluated), seed), division
 
     def noise_key(self, request: Request) -> bytes:
         """Return the secret key from which a request's noise is generated."""
@@ -178,9 +178,9 @@ def accept(asked: Mapping[str, Any], home: Path, group: str | None = None) -> tu
     return terms, str(asked["run"]), policy.ledger(home / FILE)
 
 
-def payment(terms: Terms, run: str, request: Request, question: bytes, division: str = "") -> Payment:
+def charge_for(terms: Terms, run: str, request: Request, question: bytes, division: str = "") -> Charge:
     """Return the charge for one answer."""
-    return Payment(
+    return Charge(
         run=run,
         round=request.round,
         attempt=request.attempt,
@@ -219,7 +219,7 @@ def records_in(task: Task, site: Site, terms: Terms, number: int) -> tuple[Recor
     return trained.in_turn(*turn), evaluated.in_turn(*turn), f"{division:x}"
 
 
-def summed_over(
+def sum_records(
     task: Task, arrays: Arrays, site: Site, training: TrainingConfig, terms: Terms, parts: Sequence[Records], seed: int
 ) -> LocalUpdate:
     """Return the sum of the training records' gradients, followed by the sum of the evaluation records' metrics."""
@@ -228,23 +228,23 @@ def summed_over(
     where, limits = (task, arrays, site, training), {name: terms.limits[name] for name in terms.metrics}
     gradients = per_example.sum_gradients(*where, clip=terms.clip, seed=seed, records=parts[0])
     metrics = per_example.sum_metrics(*where, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1])
-    summed = laid_out(arrays, gradients.names, gradients.vector, gradients.num_examples)
-    metrics_M = metrics.vector * (noise.WITHIN / math.sqrt(max(1, len(limits))))
+    summed = expand_to_layout(arrays, gradients.names, gradients.vector, gradients.num_examples)
+    metrics_M = metrics.vector * (noise.MAX_NORM / math.sqrt(max(1, len(limits))))
     side = {**summed.metrics, private_sum.EVALUATED: metrics.num_examples / gradients.num_examples}
     return dataclasses.replace(summed, vector_P=np.concatenate([summed.vector_P, metrics_M]), metrics=side)
 
 
-def laid_out(arrays: Arrays, names: Sequence[str], vector: F64, num_examples: int) -> LocalUpdate:
+def expand_to_layout(arrays: Arrays, names: Sequence[str], vector: F64, num_examples: int) -> LocalUpdate:
     """Expand a sum over the named tensors to the model's layout; other tensors are 0 and flagged as untrained."""
     is_trained = [name in names for name in arrays]
     places = np.repeat(is_trained, [array.size for array in arrays.values()])
     whole = np.zeros(places.size)
     whole[places] = vector
-    side = {f"{private_sum.STILL}{place}": float(not it) for place, it in enumerate(is_trained)}
+    side = {f"{private_sum.UNTRAINED_PREFIX}{place}": float(not it) for place, it in enumerate(is_trained)}
     return LocalUpdate(vector_P=whole, num_examples=num_examples, metrics=side)
 
 
-def failure_of(err: Exception, failure: Failure, site: str) -> Failure:
+def redact_failure(err: Exception, failure: Failure, site: str) -> Failure:
     """Redact a failure in a private run, keeping only the text of refusals and of errors in the run file.
 
     Any other text could depend on a record.

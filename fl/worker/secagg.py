@@ -73,16 +73,16 @@ class SecureSite:
         """
         return PrivacyPolicy.from_file(self.directory / POLICY)
 
-    def check_clear(self, phase: str, *, is_private: bool = False) -> None:
+    def check_unmasked(self, phase: str, *, is_private: bool = False) -> None:
         """Refuse to ``train``, ``evaluate`` or ``answer queries`` unmasked or without noise, if the owner forbids it.
 
         Raises:
             PolicyError: Naming the key.
         """
-        self.policy().check_clear(phase)
+        self.policy().check_unmasked(phase)
         if not is_private:
             try:
-                self.privacy_policy().check_plain()
+                self.privacy_policy().check_non_private()
             except RefusedError as err:
                 raise PolicyError(err.message, hint=err.hint) from err
 

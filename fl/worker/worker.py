@@ -29,7 +29,7 @@ from fl.queries.base import HEAD
 from fl.secagg.errors import PolicyError
 from fl.tasks import fingerprints
 from fl.tasks.base import Site, Task
-from fl.tasks.frozen import OTHER_BASE, OtherBaseError
+from fl.tasks.frozen import OTHER_BASE, BaseMismatchError
 from fl.tasks.training import TrainingConfig
 from fl.updates import LocalUpdate, Step, at_site
 from fl.worker import policy
@@ -38,7 +38,7 @@ from fl.worker.job import Job, Result
 from fl.worker.policy import Rule
 
 if TYPE_CHECKING:
-    from fl.worker.error_feedback import Rounder
+    from fl.worker.error_feedback import ErrorFeedback
     from fl.worker.privacy import PrivateSite
     from fl.worker.secagg import SecureSite
 
@@ -64,7 +64,7 @@ class Worker:
     secure: SecureSite | None = None
     steps: tuple[Step, ...] = ()
     home: Path | None = None
-    rounder: Callable[[Request], Rounder | None] = lambda request: None
+    rounder: Callable[[Request], ErrorFeedback | None] = lambda request: None
     fingerprint_key: Callable[[], bytes] | None = None
 
     def answer(self, request: Request, arrays: Arrays | None, payload: bytes = b"") -> Reply:
@@ -113,8 +113,8 @@ class Worker:
 
     def _release(self, job: Job, rule: Rule) -> Result:
         """The result that may leave the site. A private answer that was already charged is not computed again."""
-        if rule.releases and job.paid_answer:
-            return Result(noised=job.paid_answer)
+        if rule.releases and job.stored_answer:
+            return Result(noised=job.stored_answer)
         result = compute(job)
         policy.check_result(job, rule, result)
         return _charge(job, rule, result, self._post_process(job, rule, result))
@@ -141,7 +141,7 @@ class Worker:
             update = LocalUpdate(vector_P=vector_of(arrays), num_examples=result.num_examples)
             arrays = Layout.of(arrays).split(at_site(self.steps, update).vector_P)
         rounder = self.rounder(job.request)
-        return dataclasses.replace(result, arrays=rounder.halved(arrays) if rounder else arrays)
+        return dataclasses.replace(result, arrays=rounder.compress(arrays) if rounder else arrays)
 
     def _mask(self, job: Job, rule: Rule, payload: bytes) -> Reply:
         """Answer one stage of secure aggregation."""
@@ -152,7 +152,7 @@ class Worker:
             if rule.is_query and not job.private:
                 return dataclasses.replace(update, vector_P=update.vector_P.astype(np.float32))
             rounder = self.rounder(job.request) if rule.is_update and not job.private else None
-            return rounder.fed_back(update) if rounder else update
+            return rounder.apply_error_feedback(update) if rounder else update
 
         assert job.secure
         request, arrays, subjects = job.request, job.arrays, tuple[str, ...]()
@@ -164,12 +164,14 @@ class Worker:
 
     def _failure(self, request: Request, err: Exception) -> Failure:
         code = "refused" if isinstance(err, PolicyError) else "task_failed"
-        failure = Failure(code=OTHER_BASE if isinstance(err, OtherBaseError) else code, reason=disclosure.tell(err))
+        failure = Failure(
+            code=OTHER_BASE if isinstance(err, BaseMismatchError) else code, reason=disclosure.redact_error(err)
+        )
         if privacy_terms(request) is None:
             return failure
-        from fl.worker.privacy import failure_of
+        from fl.worker.privacy import redact_failure
 
-        return failure_of(err, failure, self.site.id)
+        return redact_failure(err, failure, self.site.id)
 
     def _with_findings(
         self,
@@ -208,7 +210,7 @@ def _charge(job: Job, rule: Rule, exact: Result, result: Result) -> Result:
         )
     if not (job.private and rule.releases):
         return result
-    stored = job.private.ledger.pay(dataclasses.replace(job.payment, division=result.division), result.noised)
+    stored = job.private.ledger.charge(dataclasses.replace(job.payment, division=result.division), result.noised)
     return result if job.is_masked else Result(noised=stored)
 
 

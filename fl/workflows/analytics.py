@@ -27,14 +27,14 @@ from fl.journal import events
 from fl.metrics import pooled
 from fl.protocol.operations import CheckData, Ping
 from fl.protocol.port import EXACT_QUERIES, Failure
-from fl.queries import Evaluation, ExactEvaluation, Moments, Question, Readiness, Statistics, Vote
+from fl.queries import Evaluation, ExactEvaluation, Moments, Query, Readiness, Statistics, Vote
 from fl.queries.legacy import MomentsV1
 from fl.queries.noised import NoisedEvaluation, NoisedStatistics
 from fl.runfile import RunConfig
 from fl.secagg.vectors import vector_digest
 from fl.system.files import write_atomic
 from fl.tasks.survey import Column
-from fl.workflows import complete_model, shared_scaling
+from fl.workflows import complete_model, standardisation
 from fl.workflows.queries import Describe, EvaluateModels, SingleQuery
 from fl.workflows.workflow import Result, Runner, Step, Workflow
 
@@ -77,7 +77,7 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     """
     section = config.measure
     assert section
-    measuring, answers = Measuring(exchange, config, credentials), Answers()
+    measuring, answers = Analytics(exchange, config, credentials), Answers()
     measuring.runner.await_sites()
     needs: dict[str, Needs] = {"readiness": "refused", "statistics": "unreadable"}
     asked = measuring.draw(exchange.online(), section.cohort or 1.0)
@@ -97,14 +97,14 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     return measuring.write(section.question, result, answers)
 
 
-def agree(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
+def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
     """Compute the statistics that ``[data]`` needs. As for a round, wait for sites and their training windows.
 
     Raises:
         RunError: If fewer than the quorum answer in ``round.attempts`` attempts, or fewer than two classes occur.
     """
     assert config.data
-    measuring = Measuring(exchange, config, credentials, linger_s=config.round.linger_s)
+    measuring = Analytics(exchange, config, credentials, linger_s=config.round.linger_s)
     purpose, cohort_size = "computing data statistics", config.data.cohort
 
     def draw() -> Sequence[str]:
@@ -120,7 +120,7 @@ def agree(exchange: Exchange, config: RunConfig, credentials: Credentials | None
         return measuring.run(SingleQuery(Step(query)), answers).value, answers
 
     result, answers = measuring.runner.retry(purpose, draw, attempt)
-    result["agreed"] = shared_scaling.from_moments(config.data, config.task, result["columns"])
+    result["agreed"] = standardisation.from_moments(config.data, config.task, result["columns"])
     log.info(
         "computed statistics of %d rows at %d sites%s",
         result["rows"],
@@ -130,7 +130,7 @@ def agree(exchange: Exchange, config: RunConfig, credentials: Credentials | None
     return measuring.write(Moments.kind, result, answers)
 
 
-class Measuring:
+class Analytics:
     """Finds the sites that are ready, and runs the built-in workflows on them. The arguments are ``Aggregator``'s."""
 
     def __init__(
@@ -256,14 +256,18 @@ class Measuring:
 
     def _evaluation_query(
         self, metrics: Sequence[str], classes: int, outdated: set[str], file: Path, last: Sum | None
-    ) -> Question:
+    ) -> Query:
         digest = self._prepare_model(file)
         if self._config.privacy:
             limits = self._config.privacy.metric_limits
             return NoisedEvaluation(model=digest, metrics=tuple(limits), limits=tuple(limits.values()))
         named = {**self._config.task, **self._exchange.agreed}.get("classes")
         classes = classes or (len(named) if isinstance(named, (list, tuple)) else 0)
-        asked = [name for name in self._config.evaluation.metrics or () if classes or name not in pooled.OF_CLASSES]
+        asked = [
+            name
+            for name in self._config.evaluation.metrics or ()
+            if classes or name not in pooled.CLASSIFICATION_METRICS
+        ]
         version = Evaluation if outdated.intersection(last.survivors if last else outdated) else ExactEvaluation
         return version(model=digest, metrics=tuple(metrics), asked=tuple(asked), classes=classes)
 
@@ -281,7 +285,7 @@ class Measuring:
     def _prepare_model(self, file: Path) -> str:
         """Apply a model's standardisation and split method at the sites, and return the digest of its parameters."""
         with ArrayFile(file) as model:
-            self._exchange.amend(shared_scaling.of_model(model))
+            self._exchange.amend(standardisation.of_model(model))
             if self._config.measure:  # a run that evaluates its own model has chosen the split already
                 trained = data_checks.method_of(model)
                 method = data_checks.effective(trained, is_private=bool(self._config.privacy))

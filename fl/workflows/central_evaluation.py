@@ -68,7 +68,7 @@ class _AtCentre:
     def amend(self, agreed: Mapping[str, Any]) -> None:
         """See ``fl.protocol.port.Amendable``."""
         with self._guard():
-            self._read(self._task.amended(agreed))
+            self._read(self._task.with_options(agreed))
 
     def __call__(self, arrays: Arrays) -> tuple[int, dict[str, float]]:
         from fl.tasks.trainer.loop import evaluate

@@ -28,7 +28,7 @@ PURPOSE = "counting the classes"
 
 def are_needed(config: RunConfig) -> bool:
     """Return whether a run needs class counts: for class weights, or to name the masked per-class metrics."""
-    per_class = {*(config.evaluation.metrics or ())} & {*pooled.OF_CLASSES}
+    per_class = {*(config.evaluation.metrics or ())} & {*pooled.CLASSIFICATION_METRICS}
     return config.training.class_weights == "balanced" or bool(config.secagg and per_class)
 
 
@@ -54,7 +54,7 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
         hint="the journal records each site's error",
     )
     num_classes = round(total.sums.get(pooled.OUTPUTS, 0) / max(1, total.num_examples))
-    counts = tuple(round(total.sums.get(pooled.of_class(label), 0)) for label in range(num_classes))
+    counts = tuple(round(total.sums.get(pooled.class_sum_name(label), 0)) for label in range(num_classes))
     exchange.journal.append(
         events.ClassesCounted(sites=total.num_sites, num_examples=total.num_examples, counts=counts)
     )

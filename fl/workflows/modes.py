@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 from fl.aggregation import cohort, data_checks, private
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.overrides import site_options
-from fl.aggregation.plain import Collecting, PlainCollecting
+from fl.aggregation.plain import Collector, PlainCollector
 from fl.errors import BudgetError
 from fl.journal import events
-from fl.journal.checkpoint import Folding
+from fl.journal.checkpoint import BlockAggregator
 from fl.journal.state import RoundState
 from fl.metrics import weighted_mean
 from fl.protocol import private_sum
@@ -39,11 +39,11 @@ class Mode:
         self.exchange, self.config, self.credentials = exchange, config, credentials
         self.journal, self.terms = exchange.journal, private.terms_of(config)
 
-    def collector(self, strategy: Folding) -> Collecting:
+    def collector(self, strategy: BlockAggregator) -> Collector:
         """Create the collector of each round's updates."""
         privacy = private.run_option(self.terms, self.journal.state)
         options = partial(site_options, self.config, self.journal.state)
-        return PlainCollecting(self.exchange, strategy, options, privacy)
+        return PlainCollector(self.exchange, strategy, options, privacy)
 
     def split(self, wanted: str) -> str:
         """Return the train/evaluation split method that sites use when this one is requested."""
@@ -54,7 +54,7 @@ class Mode:
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
         """Return the sites that skip a round, with the reasons."""
-        return private.resting(self.terms, number, sites)
+        return private.skipped_sites(self.terms, number, sites)
 
     def equal_time(self, before: Iterable[RoundState], sites: Collection[str]) -> dict[str, Any]:
         """Return the field of ``RoundOpened`` that scales each site's work so that all take the same time."""
@@ -77,13 +77,13 @@ class SecureMode(Mode):
 
     evaluates_separately, evaluates_last_model = False, True
 
-    def collector(self, strategy: Folding) -> Collecting:  # noqa: D102
-        from fl.aggregation.secure import SecureCollecting  # imports cryptography
+    def collector(self, strategy: BlockAggregator) -> Collector:  # noqa: D102
+        from fl.aggregation.secure import SecureCollector  # imports cryptography
 
-        return SecureCollecting(self.exchange, strategy, self.config, self.credentials)
+        return SecureCollector(self.exchange, strategy, self.config, self.credentials)
 
     def await_cohort(self, number: int, deadline_s: float, left_out: LeftOut) -> None:  # noqa: D102
-        self.exchange.await_together(number, deadline_s, left_out)
+        self.exchange.await_window_overlap(number, deadline_s, left_out)
 
     def equal_time(self, before: Iterable[RoundState], sites: Collection[str]) -> dict[str, Any]:  # noqa: D102
         return {"effort": cohort.equal_effort(before, sites)}
@@ -96,7 +96,7 @@ class PrivateMode(Mode):
 
     def charge(self, opened: events.RoundOpened) -> None:  # noqa: D102
         assert self.terms
-        self.journal.append(private.paid(self.terms, self.journal.state, opened))
+        self.journal.append(private.charge_event(self.terms, self.journal.state, opened))
 
     def close(self, number: int, record: RecordEvaluation) -> dict[str, float] | None:
         """See ``Mode``; the noisy metrics are those of the model that the round began with."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from fl.aggregation.aggregator import Sum
 from fl.errors import TooFewSitesError
-from fl.queries import Question, Statistics
+from fl.queries import Query, Statistics
 from fl.queries.noised import NoisedEvaluation, NoisedStatistics
 from fl.queries.statistics import Description, Refinement
 from fl.workflows.workflow import Result, Step, Workflow
@@ -35,7 +35,7 @@ class SingleQuery(Workflow[Sum | None]):
 class _Passes:
     """The state of ``Describe``: the next query, the latest first pass, and the failures of the second pass."""
 
-    pending: Question | None
+    pending: Query | None
     first: tuple[Sum, Description] | None = None
     failures: int = 0
     cause: str = ""
@@ -89,7 +89,7 @@ class _Evaluations:
 
     models: list[dict[str, Any]] = dataclasses.field(default_factory=list)
     last: Sum | None = None
-    query: Question | None = None
+    query: Query | None = None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -102,7 +102,7 @@ class EvaluateModels(Workflow[_Evaluations]):
     """
 
     files: Sequence[Path]
-    prepare: Callable[[Path, Sum | None], Question]
+    prepare: Callable[[Path, Sum | None], Query]
 
     def start(self) -> _Evaluations:  # noqa: D102
         return _Evaluations()
@@ -124,7 +124,7 @@ class EvaluateModels(Workflow[_Evaluations]):
         return _Evaluations([*state.models, model], total)
 
 
-def _read(query: Question, total: Sum) -> dict[str, Any]:
+def _read(query: Query, total: Sum) -> dict[str, Any]:
     if isinstance(query, NoisedEvaluation | NoisedStatistics):
         return query.read(total.vector_P, total.noise)
     return query.read(total.vector_P)

@@ -38,7 +38,7 @@ from fl.config import share_or_count
 from fl.errors import RunError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
 from fl.journal.best_round import best_round
-from fl.journal.checkpoint import Folding
+from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RoundState, RunState
 from fl.metrics import pooled, undefined_in, weighted_mean
@@ -46,7 +46,7 @@ from fl.protocol.operations import Evaluate, Initialise
 from fl.protocol.port import Amendable, Reply, Sites
 from fl.runfile import RunConfig
 from fl.tasks.frozen import base_of
-from fl.workflows import analytics, class_counts, complete_model, shared_scaling
+from fl.workflows import analytics, class_counts, complete_model, standardisation
 from fl.workflows.modes import mode_for
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-MOST_BASES = 5
+MAX_BASE_CANDIDATES = 5
 """If this many sites each report a different frozen base model, the run uses the last one."""
 
 CentreEvaluation = Callable[[Arrays], tuple[int, Mapping[str, float]]]
@@ -81,12 +81,12 @@ class Engine:
         journal: Journal,
         config: RunConfig,
         sites: Sites,
-        strategy: Folding,
+        strategy: BlockAggregator,
         *,
         evaluate_centre: CentreEvaluation | None = None,
         credentials: Credentials | None = None,
     ) -> None:
-        self.journal, self.config, self.folding = journal, config, strategy
+        self.journal, self.config, self.strategy = journal, config, strategy
         self.evaluate_centre = evaluate_centre
         self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
         self.mode = mode_for(self.exchange, config, credentials)
@@ -110,7 +110,7 @@ class Engine:
         """
         if self.state.status == "completed":
             return self.state
-        spool.drop_unnamed(self.journal)
+        spool.remove_orphans(self.journal)
         complete_model.install_pending(self.journal)
         checkpoint.verify(self.journal)
         self._drop_damaged(self.state.committed_rounds + 1)
@@ -181,9 +181,11 @@ class Engine:
         if self.state.initialised or self.config.run.initial_model:
             newest = checkpoint.model_path(self.journal.directory, self.state.committed_rounds)
             with ArrayFile(newest if self.state.initialised else Path(str(self.config.run.initial_model))) as model:
-                found = shared_scaling.of_model(model)
+                found = standardisation.of_model(model)
         if not found and self.config.data and self.config.data.asks:
-            found = (self.state.measured or analytics.agree(self.exchange, self.config, self.credentials)).agreed
+            found = (
+                self.state.measured or analytics.compute_standardisation(self.exchange, self.config, self.credentials)
+            ).agreed
         self.exchange.amend(found)
         centre: object = self.evaluate_centre
         if found and isinstance(centre, Amendable):
@@ -213,7 +215,7 @@ class Engine:
         self.journal.append(event)
 
     def _spool_model(self, path: Path, arrays: Arrays) -> tuple[Layout, str]:
-        header = shared_scaling.as_header(self.exchange.agreed) | data_checks.as_header(self.exchange.split)
+        header = standardisation.as_header(self.exchange.agreed) | data_checks.as_header(self.exchange.split)
         return spool.spool(path, arrays, None, metadata=header)
 
     def _fetch_initial_model(self, path: Path) -> tuple[Layout, str, str]:
@@ -243,7 +245,7 @@ class Engine:
                 if spooled:
                     is_agreed = any(spooled[0] == layout for layout, _, _ in candidates)
                     candidates.append((*spooled, f"site {site}"))
-                    if is_agreed or len(candidates) == MOST_BASES or not base_of(dict(spooled[0].entries)):
+                    if is_agreed or len(candidates) == MAX_BASE_CANDIDATES or not base_of(dict(spooled[0].entries)):
                         return candidates[-1]
             if site not in self.exchange.closed() or not patience.left_s:
                 refused.add(site)
@@ -255,7 +257,7 @@ class Engine:
             return
         if not self.state.round(number).closed:
             self._collect_updates(number)
-        checkpoint.commit(self.journal, number, self.folding, self.mode.close(number, self._record_evaluation))
+        checkpoint.commit(self.journal, number, self.strategy, self.mode.close(number, self._record_evaluation))
         committed = self.state.round(number).committed
         assert committed
         log.info("round %d committed: %s", number, _format_metrics(committed.metrics))
@@ -407,7 +409,7 @@ class Engine:
         metrics = weighted_mean((entry.num_examples, entry.metrics) for entry in landed)
         num_examples, undefined = sum(entry.num_examples for entry in landed), {}
         if (names := self.config.evaluation.metrics) and num_examples:
-            sums = pooled.added(entry.sums for entry in landed)
+            sums = pooled.add_sums(entry.sums for entry in landed)
             metrics |= pooled.values(names, sums)
             undefined = pooled.undefined_causes(names, sums)
         if landed and not num_examples:
@@ -417,7 +419,7 @@ class Engine:
     def _evaluate_last(self, number: int) -> None:
         """Evaluate the last model with a masked query, because no further round carries its metrics."""
         assert self.config.secagg
-        measuring, answers = analytics.Measuring(self.exchange, self.config, self.credentials), analytics.Answers()
+        measuring, answers = analytics.Analytics(self.exchange, self.config, self.credentials), analytics.Answers()
         classes = len(self.state.classes.counts) if self.state.classes else 0
         file, names = checkpoint.model_path(self.journal.directory, number), self.config.secagg.metrics
         try:
@@ -480,7 +482,7 @@ class Engine:
         keep, best = self.config.journal, self._best_to_keep()
         whole |= best != self._kept_best  # the previous best model may be anywhere
         self._kept_best = best
-        checkpoint.tidy(
+        checkpoint.prune(
             self.journal, keep_updates=keep.keep_updates, keep_models=keep.keep_models, whole=whole, keep=best
         )
 

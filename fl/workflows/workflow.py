@@ -22,7 +22,7 @@ from fl.aggregation.aggregator import Aggregator, Sum, digest_of
 from fl.errors import TooFewSitesError
 from fl.journal import events
 from fl.journal.spool import SUMS
-from fl.queries import Question
+from fl.queries import Query
 from fl.system.files import write_atomic
 from fl.workflows import complete_model
 
@@ -34,7 +34,7 @@ T = TypeVar("T")
 class Step:
     """A query whose sum a workflow needs, with the file of the model that the query is about, if any."""
 
-    query: Question
+    query: Query
     model: Path | None = None
 
 

@@ -22,7 +22,7 @@ from fl.config.toml import parse_toml
 from fl.errors import BusyError, ConfigError, JournalError
 from fl.journal.event_log import load_config
 from fl.runfile import RunConfig
-from fl.system.files import dated, storage_error, write_atomic
+from fl.system.files import storage_error, timestamped_path, write_atomic
 from server import journals
 from server.actions.authorisation import Permissions, RunAuthoriser, permissions_of, resolve, run_of_model
 from server.actions.context import ActionContext
@@ -74,7 +74,7 @@ class RunActions:
         """
         check_project(project)
         config = self._authorised(actor, project, RunConfig.from_dict(_tables(wanted)))
-        config = journals.checked(config, beside or self._context.home.path.resolve())
+        config = journals.validate_config(config, beside or self._context.home.path.resolve())
         if sites:
             chosen = dataclasses.replace(config.round, sites=self._sites_with_labels(sites, config.round.sites))
             config = dataclasses.replace(config, round=chosen)
@@ -88,8 +88,9 @@ class RunActions:
             )
         journal = journals.create(self._runs_dir(), config)
         with _removed_on_failure(journal):
-            plugins.keep(
-                {**files, **plugins.files_beside(str(config.strategy["name"]), beside)}, journal / plugins.KEPT
+            plugins.write_files(
+                {**files, **plugins.local_module_files(str(config.strategy["name"]), beside)},
+                journal / plugins.MODULES_DIRECTORY,
             )
             row = Run(
                 name=journal.name,
@@ -134,7 +135,7 @@ class RunActions:
         """
         check_project(project)
         app, title, config = fab.prepared(directory, changes, secagg=self._context.home.secagg)
-        folder = dated(self._runs_dir(), title.rpartition("/")[2][:64])
+        folder = timestamped_path(self._runs_dir(), title.rpartition("/")[2][:64])
         with _removed_on_failure(folder):
             folder.mkdir(parents=True)
             write_atomic(folder / BUNDLE, app)
@@ -236,7 +237,7 @@ class RunActions:
         """The directory with the custom task of the run that produced a model, if it has one."""
         with self._context.store.read() as session:
             run = run_of_model(session, self._context.home, model)
-            kept = self._context.home.runs.resolve() / run.name / plugins.KEPT if run else None
+            kept = self._context.home.runs.resolve() / run.name / plugins.MODULES_DIRECTORY if run else None
         return kept if kept and kept.is_dir() else None
 
     def _authorised(self, actor: Actor, project: str, config: RunConfig) -> RunConfig:

@@ -38,7 +38,7 @@ class ServerActions:
                 session, actor, "server.rotate_ca", f"authority {successor.number}", before=before, after=facts
             )
         self._registrar.refresh()
-        self._context.home.tell_gateway()
+        self._context.home.notify_gateway()
         return successor
 
     def install_roster(self, actor: Actor, data: bytes) -> tuple[Roster, list[str]]:

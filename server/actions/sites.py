@@ -138,8 +138,8 @@ class SiteActions:
             row = find(session, site)
             before = json.loads(row.labels)
             merged = {key: value for key, value in {**before, **labels}.items() if value is not None}
-            if len(merged) > max(names.MOST_LABELS, len(before)):
-                raise ConfigError(f"{site} would have {len(merged)} labels, but the limit is {names.MOST_LABELS}")
+            if len(merged) > max(names.MAX_LABELS, len(before)):
+                raise ConfigError(f"{site} would have {len(merged)} labels, but the limit is {names.MAX_LABELS}")
             row.labels, row.holds_until_s = json.dumps(merged, sort_keys=True), 0.0
             audit.append(session, actor, "site.label", site, before={"labels": before}, after={"labels": merged})
         self._context.publish("site", site)

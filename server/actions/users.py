@@ -28,7 +28,7 @@ from server.views.models import NewToken
 
 TOKEN_PREFIX = "fl_"  # noqa: S105  # a fixed prefix, so that secret scanners recognise leaked tokens
 TOKEN_DAYS = 90.0
-MOST_TOKEN_DAYS = 730.0
+MAX_TOKEN_DAYS = 730.0
 LOCAL = "local"
 """Reserved user name of the local operator on the centre's host."""
 
@@ -156,7 +156,7 @@ class UserActions:
         Raises:
             ConfigError: If there is no such user, or it is disabled.
         """
-        check_range("days", days, above=0, at_most=MOST_TOKEN_DAYS)
+        check_range("days", days, above=0, at_most=MAX_TOKEN_DAYS)
         secret, now_s = TOKEN_PREFIX + secrets.token_urlsafe(32), self.now()
         expires_s = now_s + days * DAY_S
         with self.store.write() as session:

@@ -28,7 +28,7 @@ SIGN_IN_HINT = "sign in, or send Authorization: Bearer TOKEN with a token from f
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Current:
+class CurrentUser:
     """The user who makes a request."""
 
     name: str
@@ -96,7 +96,7 @@ class Current:
             raise NotFoundError(f"no project {project[:63]}", hint=f"your projects: {known}")
 
 
-def current_user(request: Request) -> Current:
+def current_user(request: Request) -> CurrentUser:
     """Authenticate a request and apply the rate limit for changes.
 
     Raises:
@@ -111,7 +111,7 @@ def current_user(request: Request) -> Current:
     return found
 
 
-def signed_in(request: Request) -> Current | None:
+def signed_in(request: Request) -> CurrentUser | None:
     """Return the requesting user, or ``None`` if not signed in. Use only for ``GET``: forms need a CSRF check."""
     try:
         return _authenticate(request, context_of(request))
@@ -119,7 +119,7 @@ def signed_in(request: Request) -> Current | None:
         return None
 
 
-def check_csrf(request: Request, current: Current, given: str) -> None:
+def check_csrf(request: Request, current: CurrentUser, given: str) -> None:
     """Reject a browser's change that does not originate from the dashboard.
 
     Args:
@@ -147,26 +147,26 @@ def check_origin(request: Request) -> None:
         raise ForbiddenError(f"cross-origin request from {origin[:80]} is not allowed")
 
 
-def needs(role: Role) -> Callable[[Current], Current]:
+def needs(role: Role) -> Callable[[CurrentUser], CurrentUser]:
     """Return a dependency that yields the requesting user and requires a role."""
 
-    def dependency(current: Annotated[Current, Depends(current_user)]) -> Current:
+    def dependency(current: Annotated[CurrentUser, Depends(current_user)]) -> CurrentUser:
         current.check(role)
         return current
 
     return dependency
 
 
-def needs_sites(current: Annotated[Current, Depends(current_user)]) -> Current:
+def needs_sites(current: Annotated[CurrentUser, Depends(current_user)]) -> CurrentUser:
     """Return the requesting user, who must be allowed to manage sites (a dependency)."""
     current.check_sites()
     return current
 
 
-Viewer = Annotated[Current, Depends(needs("viewer"))]
-Operator = Annotated[Current, Depends(needs("operator"))]
-Admin = Annotated[Current, Depends(needs("admin"))]
-SiteKeeper = Annotated[Current, Depends(needs_sites)]
+Viewer = Annotated[CurrentUser, Depends(needs("viewer"))]
+Operator = Annotated[CurrentUser, Depends(needs("operator"))]
+Admin = Annotated[CurrentUser, Depends(needs("admin"))]
+SiteOperator = Annotated[CurrentUser, Depends(needs_sites)]
 
 
 def cookie_name(context: Context) -> str:
@@ -185,7 +185,7 @@ def bearer_of(request: Request) -> str | None:
     return secret.strip() if scheme.lower() == "bearer" else None
 
 
-def find_token(context: Context, secret: str, address: str) -> Current | None:
+def find_token(context: Context, secret: str, address: str) -> CurrentUser | None:
     """Return the owner of an access token, or ``None``. Invalid tokens are rate-limited per address.
 
     Raises:
@@ -193,7 +193,7 @@ def find_token(context: Context, secret: str, address: str) -> Current | None:
     """
     context.sign_ins.check_only(address, what=f"invalid tokens from {address}")
     if context.local_token and hmac.compare_digest(digest(secret), context.local_token):
-        return Current(name=LOCAL, role="admin", visible=None, via="cli", address=address)
+        return CurrentUser(name=LOCAL, role="admin", visible=None, via="cli", address=address)
     person = context.actions.users.find_token(secret)
     if person is None:
         context.sign_ins.count(address)
@@ -201,9 +201,9 @@ def find_token(context: Context, secret: str, address: str) -> Current | None:
     return of_person(person, via="api", address=address)
 
 
-def of_person(person: Person, *, via: Via, address: str, csrf: str = "") -> Current:
+def of_person(person: Person, *, via: Via, address: str, csrf: str = "") -> CurrentUser:
     """Convert an authenticated user to the requesting user."""
-    return Current(
+    return CurrentUser(
         name=person.name,
         role=person.role,
         visible=person.projects,
@@ -214,7 +214,7 @@ def of_person(person: Person, *, via: Via, address: str, csrf: str = "") -> Curr
     )
 
 
-def _authenticate(request: Request, context: Context) -> Current:
+def _authenticate(request: Request, context: Context) -> CurrentUser:
     address = address_of(request)
     if (secret := bearer_of(request)) is not None:
         found = find_token(context, secret, address)
@@ -233,5 +233,5 @@ def _authenticate(request: Request, context: Context) -> Current:
         if not context.access.anonymous_view:
             raise SignInError("the session has expired", hint="sign in again")
     if context.access.anonymous_view:
-        return Current(name="anonymous", role="viewer", visible=None, via="web", address=address, is_anonymous=True)
+        return CurrentUser(name="anonymous", role="viewer", visible=None, via="web", address=address, is_anonymous=True)
     raise SignInError("not signed in", hint=SIGN_IN_HINT)

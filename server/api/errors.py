@@ -34,7 +34,7 @@ class ForbiddenError(RefusedError):
     """The user is authenticated but lacks permission."""
 
 
-class TooOftenError(RefusedError):
+class RateLimitError(RefusedError):
     """A rate limit was exceeded.
 
     Args:
@@ -51,7 +51,7 @@ STATUSES: tuple[tuple[type[FLError], int], ...] = (
     (SignInError, 401),
     (ForbiddenError, 403),
     (NotFoundError, 404),
-    (TooOftenError, 429),
+    (RateLimitError, 429),
     (BusyError, 409),
     (RefusedError, 409),
     (InputError, 422),
@@ -78,7 +78,7 @@ def problem(request: Request, error: FLError) -> Response:
     headers = {}
     if status == 401:
         headers["WWW-Authenticate"] = 'Bearer realm="fedfleet"'
-    if isinstance(error, TooOftenError):
+    if isinstance(error, RateLimitError):
         headers["Retry-After"] = f"{max(1, round(error.again_after_s))}"
     elif status == 503:
         headers["Retry-After"] = "5"

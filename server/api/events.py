@@ -11,17 +11,17 @@ from fastapi.responses import StreamingResponse
 from starlette.concurrency import run_in_threadpool
 
 from fl.errors import InputError
-from server.api.auth import Current, current_user, signed_in
+from server.api.auth import CurrentUser, current_user, signed_in
 from server.api.context import Context, context_of
-from server.api.errors import TooOftenError
+from server.api.errors import RateLimitError
 from server.events.hub import Batch, Change, as_event
 from server.views.page import find_run
 
 router = APIRouter(tags=["events"])
 
 TOPICS = ("run", "round", "reply", "metric", "site", "model", "queue", "audit", "user")
-OF_RUNS = frozenset({"run", "round", "reply", "metric", "model"})
-OF_ADMINS = frozenset({"audit", "user"})
+RUN_TOPICS = frozenset({"run", "round", "reply", "metric", "model"})
+ADMIN_TOPICS = frozenset({"audit", "user"})
 CHECK_EVERY_S = 60.0
 """Interval between permission checks of an open stream."""
 
@@ -50,11 +50,11 @@ async def events(
         raise InputError(f"no topic {sorted(unknown)[0][:40]}", hint=f"one of {', '.join(TOPICS)}")
     name = await run_in_threadpool(_name, context, current, run) if run else ""
     if context.live.watching >= context.access.viewers:
-        raise TooOftenError(f"{context.live.watching} live views are open, which is the limit", again_after_s=30)
+        raise RateLimitError(f"{context.live.watching} live views are open, which is the limit", again_after_s=30)
     topics = frozenset(topic or TOPICS)
 
     def wants(change: Change) -> bool:
-        if change.topic not in topics or (name and (change.topic not in OF_RUNS or change.name != name)):
+        if change.topic not in topics or (name and (change.topic not in RUN_TOPICS or change.name != name)):
             return False
         return may_see(current, change)
 
@@ -63,14 +63,14 @@ async def events(
     )
 
 
-def may_see(current: Current, change: Change) -> bool:
+def may_see(current: CurrentUser, change: Change) -> bool:
     """Return whether a user may receive a change event."""
-    if change.topic in OF_ADMINS:
+    if change.topic in ADMIN_TOPICS:
         return current.may("admin")
-    return current.visible is None or change.topic not in OF_RUNS or change.project in current.visible
+    return current.visible is None or change.topic not in RUN_TOPICS or change.project in current.visible
 
 
-async def _stream(request: Request, current: Current, batches: AsyncIterator[Batch]) -> AsyncIterator[bytes]:
+async def _stream(request: Request, current: CurrentUser, batches: AsyncIterator[Batch]) -> AsyncIterator[bytes]:
     """Encode the batches. The stream ends within about a minute after the user's role or projects change."""
     checked = time.monotonic()
     async for batch in batches:
@@ -82,6 +82,6 @@ async def _stream(request: Request, current: Current, batches: AsyncIterator[Bat
         yield as_event(batch)
 
 
-def _name(context: Context, current: Current, run: str) -> str:
+def _name(context: Context, current: CurrentUser, run: str) -> str:
     with context.store.read() as session:
         return find_run(session, run, current.visible).name

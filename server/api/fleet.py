@@ -8,7 +8,7 @@ from fastapi import APIRouter, Request
 from fastapi import Path as InPath
 from pydantic import BaseModel, ConfigDict, Field
 
-from server.api.auth import SiteKeeper
+from server.api.auth import SiteOperator
 from server.api.context import context_of
 
 router = APIRouter(tags=["sites"])
@@ -33,7 +33,7 @@ class RolloutNote(BaseModel):
 
 
 @router.post("/fleets/{fleet}/rollouts", status_code=204)
-def note_rollout(request: Request, current: SiteKeeper, fleet: Fleet, note: RolloutNote) -> None:
+def note_rollout(request: Request, current: SiteOperator, fleet: Fleet, note: RolloutNote) -> None:
     """Record that a rollout started, completed a wave, or ended."""
     facts = note.model_dump(exclude={"rollout", "what"}, exclude_defaults=True)
     context_of(request).actions.server.note_rollout(current.actor, f"{fleet}/{note.rollout}", note.what, facts)

@@ -6,9 +6,9 @@ import threading
 import time
 from collections.abc import Callable
 
-from server.api.errors import TooOftenError
+from server.api.errors import RateLimitError
 
-MOST_BUCKETS = 10_000
+MAX_BUCKETS = 10_000
 """Maximum number of buckets; the least recently used is evicted first."""
 
 
@@ -29,24 +29,24 @@ class Limit:
         """Consume one token, or reject the request.
 
         Raises:
-            TooOftenError: If the bucket is empty.
+            RateLimitError: If the bucket is empty.
         """
         with self._lock:
             left = self._left(who)
             if left < 1:
-                raise TooOftenError(f"too many {what}", again_after_s=(1 - left) / self._per_s)
+                raise RateLimitError(f"too many {what}", again_after_s=(1 - left) / self._per_s)
             self._put(who, left - 1)
 
     def check_only(self, who: str, *, what: str) -> None:
         """Reject the request if the bucket is empty, without consuming a token.
 
         Raises:
-            TooOftenError: If the bucket is empty.
+            RateLimitError: If the bucket is empty.
         """
         with self._lock:
             left = self._left(who)
         if left < 1:
-            raise TooOftenError(f"too many {what}", again_after_s=(1 - left) / self._per_s)
+            raise RateLimitError(f"too many {what}", again_after_s=(1 - left) / self._per_s)
 
     def count(self, who: str) -> None:
         """Consume one token without rejecting the request."""
@@ -60,5 +60,5 @@ class Limit:
     def _put(self, who: str, left: float) -> None:
         self._buckets.pop(who, None)
         self._buckets[who] = (left, self._now())
-        while len(self._buckets) > MOST_BUCKETS:
+        while len(self._buckets) > MAX_BUCKETS:
             del self._buckets[next(iter(self._buckets))]

@@ -1,6 +1,6 @@
 """``/metrics`` for Prometheus, read from the store at each scrape so that it matches the dashboard.
 
-Label cardinality is bounded: sites are counted by condition, only sites with a problem are named (``MOST_NAMED``), and
+Label cardinality is bounded: sites are counted by condition, only sites with a problem are named (``MAX_NAMED``), and
 only active runs have their own series. Totals that grow with history (rounds, replies, durations) are cached, so a
 scrape does not read completed rounds again.
 """
@@ -47,9 +47,9 @@ from server.views.fleet import problems
 from server.views.waits import waits
 
 LOOPBACK = frozenset({"127.0.0.1", "::1", "::ffff:127.0.0.1"})
-MOST_NAMED = 50
+MAX_NAMED = 50
 """Maximum number of problem sites, active runs, projects and error codes that get their own series."""
-MOST_METRICS = 20
+MAX_METRICS = 20
 """Maximum number of model metrics per run."""
 SOON_S = 2 * 86_400.0
 BUCKETS_S = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0, 10_000.0)
@@ -204,10 +204,10 @@ def _families(histories: list[_History]) -> Iterator[Family]:
         family.add_metric([phase, outcome], count)
     yield family
     family = CounterMetricFamily("fedfleet_reply_errors", "Replies that could not be used.", labels=["code"])
-    for code, count in codes.most_common(MOST_NAMED):
+    for code, count in codes.most_common(MAX_NAMED):
         family.add_metric([code], count)
-    if len(codes) > MOST_NAMED:
-        family.add_metric(["other"], sum(codes.values()) - sum(n for _, n in codes.most_common(MOST_NAMED)))
+    if len(codes) > MAX_NAMED:
+        family.add_metric(["other"], sum(codes.values()) - sum(n for _, n in codes.most_common(MAX_NAMED)))
     yield family
     steps = HistogramMetricFamily("fedfleet_step_seconds", "Duration of each step of a round.", labels=["step"])
     for step in STEPS:
@@ -220,14 +220,14 @@ def _families(histories: list[_History]) -> Iterator[Family]:
 
 
 def _sites(session: Session, now_s: float) -> Iterator[Family]:
-    conditions, named = problems(session, now_s, most=MOST_NAMED)
+    conditions, named = problems(session, now_s, most=MAX_NAMED)
     family = GaugeMetricFamily("fedfleet_sites", "Sites by current condition.", labels=["condition"])
     for condition in get_args(Condition):
         family.add_metric([condition], conditions.get(condition, 0))
     yield family
     family = GaugeMetricFamily(
         "fedfleet_site_problem",
-        f"1 for each of up to {MOST_NAMED} sites that need attention.",
+        f"1 for each of up to {MAX_NAMED} sites that need attention.",
         labels=["site", "condition"],
     )
     for site, condition in named:
@@ -270,13 +270,13 @@ def _runs(session: Session, now_s: float) -> Iterator[Family]:
         select(Run.project, func.count(), func.min(Run.changed_s)).where(due).group_by(Run.project)
     ).all()
     family = GaugeMetricFamily("fedfleet_queue_runs", "Queued runs that are due to start.", labels=["project"])
-    for project, count, _ in sorted(queued, key=lambda row: -row[1])[:MOST_NAMED]:
+    for project, count, _ in sorted(queued, key=lambda row: -row[1])[:MAX_NAMED]:
         family.add_metric([project], count)
     yield family
     oldest = min((row[2] for row in queued), default=now_s)
     yield _gauge("queue_oldest_seconds", "How long the oldest queued run has waited.", now_s - oldest)
     active = session.scalars(
-        select(Run).where(Run.state.in_(sorted(ACTIVE))).order_by(Run.number.desc()).limit(MOST_NAMED)
+        select(Run).where(Run.state.in_(sorted(ACTIVE))).order_by(Run.number.desc()).limit(MAX_NAMED)
     ).all()
     yield from _active(session, now_s, active)
 
@@ -333,7 +333,7 @@ def _active(session: Session, now_s: float, active: Any) -> Iterator[Family]:
             select(Metric).where(Metric.run == run.number, Metric.round >= run.rounds_done - 1).order_by(Metric.round)
         ):
             found[metric.place, metric.name] = metric.value
-        for (place, name), value in sorted(found.items())[:MOST_METRICS]:
+        for (place, name), value in sorted(found.items())[:MAX_METRICS]:
             values.add_metric([*names, place, name], value)
     yield from families.values()
     yield values

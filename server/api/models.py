@@ -11,10 +11,10 @@ from fastapi.responses import FileResponse
 from pydantic import BaseModel, ConfigDict, Field
 
 from fl.errors import ConfigError
-from server.api.auth import Current, Operator, Viewer
+from server.api.auth import CurrentUser, Operator, Viewer
 from server.api.context import context_of
 from server.views import models as views
-from server.views.page import MOST, NotFoundError, Page
+from server.views.page import MAX_PAGE_SIZE, NotFoundError, Page
 
 router = APIRouter(tags=["models"])
 
@@ -41,7 +41,7 @@ def list_models(
     request: Request,
     current: Viewer,
     run: Annotated[str, Query(max_length=128)] = "",
-    limit: Annotated[int, Query(ge=1, le=MOST)] = 50,
+    limit: Annotated[int, Query(ge=1, le=MAX_PAGE_SIZE)] = 50,
     after: Annotated[str, Query(max_length=64, description="`next` of the previous page.")] = "",
 ) -> Page[views.ModelRow]:
     """List the stored models with their lineage, newest first."""
@@ -98,13 +98,13 @@ def roll_back_alias(request: Request, current: Operator, name: AliasName) -> Non
     context_of(request).actions.models.roll_back_alias(current.actor, name)
 
 
-def _model(request: Request, current: Current, reference: str) -> views.ModelRow:
+def _model(request: Request, current: CurrentUser, reference: str) -> views.ModelRow:
     context = context_of(request)
     with context.store.read() as session:
         return views.model(session, context.home, reference, visible=current.visible)
 
 
-def check_alias(request: Request, current: Current, name: str, *, must_exist: bool = False) -> None:
+def check_alias(request: Request, current: CurrentUser, name: str, *, must_exist: bool = False) -> None:
     """Refuse to move an alias away from a model that the user cannot see, or, with ``must_exist``, back to one."""
     with context_of(request).store.read() as session:
         exists = any(alias.name == name for alias in views.aliases(session))

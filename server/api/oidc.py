@@ -44,11 +44,11 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 START, CALLBACK = "/api/v1/oidc/start", "/api/v1/oidc/callback"
-WITHIN_S = 600.0
+SIGN_IN_TIMEOUT_S = 600.0
 """How long a sign-in at the provider may take."""
-KEPT_S = 3600.0
+CACHE_TTL_S = 3600.0
 """How long the provider's discovery document and keys are cached."""
-AGAIN_S = 1.0
+MIN_KEY_REFRESH_S = 1.0
 """Minimum interval between key fetches, so that invalid tokens cannot flood the provider."""
 TIMEOUT_S = 10.0
 LEEWAY_S = 60
@@ -108,7 +108,7 @@ class Provider:
             UnreachableError: If the provider is unreachable or reports a different issuer than configured.
         """
         with self._lock:
-            if self._found is None or time.monotonic() - self._found[0] > KEPT_S:
+            if self._found is None or time.monotonic() - self._found[0] > CACHE_TTL_S:
                 where = self.config.issuer.rstrip("/") + "/.well-known/openid-configuration"
                 found = self._json("GET", where)
                 if found.get("issuer") != self.config.issuer:
@@ -211,8 +211,8 @@ class Provider:
     def _key_set(self, *, fresh: bool) -> KeySet:
         where = str(self.addresses()["jwks_uri"])
         with self._lock:
-            age = time.monotonic() - self._keys[0] if self._keys else KEPT_S
-            if self._keys is None or age >= KEPT_S or (fresh and age > AGAIN_S):
+            age = time.monotonic() - self._keys[0] if self._keys else CACHE_TTL_S
+            if self._keys is None or age >= CACHE_TTL_S or (fresh and age > MIN_KEY_REFRESH_S):
                 self._keys = (time.monotonic(), key_set(self._json("GET", where).get("keys")))
             return self._keys[1]
 
@@ -285,8 +285,8 @@ def install(app: FastAPI, config: OidcConfig) -> None:
         response = RedirectResponse(target, 303)
         response.set_cookie(
             _cookie(context),
-            str(Pending(state, nonce, verifier, local_path(to), time.time() + WITHIN_S)),
-            max_age=int(WITHIN_S),
+            str(Pending(state, nonce, verifier, local_path(to), time.time() + SIGN_IN_TIMEOUT_S)),
+            max_age=int(SIGN_IN_TIMEOUT_S),
             path="/",
             secure=context.is_secure,
             httponly=True,
@@ -322,7 +322,7 @@ def install(app: FastAPI, config: OidcConfig) -> None:
         if not role:
             shown = ", ".join(groups[:10]) or "none"
             why = ": too many for the token, configure the provider to send only this application's groups"
-            message = f"{name} has no role here; groups: {shown}{why if has_left_out(config, claims) else ''}"
+            message = f"{name} has no role here; groups: {shown}{why if has_groups_overage(config, claims) else ''}"
             raise SignInError(message[:300], hint="ask an admin to set [oidc] roles")
         projects = projects_of(config, groups) if role != "admin" else ["*"]
         if not projects:
@@ -353,7 +353,7 @@ def groups_of(config: OidcConfig, claims: Mapping[str, Any]) -> list[str]:
     return groups + ([str(claims["email"])] if claims.get("email") and claims.get("email_verified") is True else [])
 
 
-def has_left_out(config: OidcConfig, claims: Mapping[str, Any]) -> bool:
+def has_groups_overage(config: OidcConfig, claims: Mapping[str, Any]) -> bool:
     """Return whether the provider omitted the list of groups, as Entra ID does for more than 200."""
     elsewhere = claims.get("_claim_names")
     return claims.get("hasgroups") is True or (isinstance(elsewhere, dict) and config.groups_claim in elsewhere)

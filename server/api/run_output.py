@@ -44,7 +44,7 @@ def read(home: Home, name: str, flower_run: str | None, *, after: float = 0.0) -
         return "", after, bool(run and run.is_finished)
 
 
-def from_control_room(home: Home, url: str) -> Reader:
+def from_control_plane(home: Home, url: str) -> Reader:
     """Return a reader for API replicas: it calls the main control plane, because only that can reach SuperLink.
 
     Args:

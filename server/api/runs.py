@@ -13,19 +13,19 @@ from pydantic import BaseModel, ConfigDict, Field
 from fl.errors import InputError
 from server import journals
 from server.actions.users import LOCAL, check_project
-from server.api.auth import Current, Operator, Viewer
+from server.api.auth import CurrentUser, Operator, Viewer
 from server.api.context import context_of
 from server.api.errors import ForbiddenError
 from server.views import queue as queues
 from server.views import runs as views
 from server.views import usage as usages
-from server.views.page import MOST, Page, find_run
+from server.views.page import MAX_PAGE_SIZE, Page, find_run
 from server.views.rounds import RoundRow, Timeline, rounds, timeline
 
 router = APIRouter(tags=["runs"])
 
 Name = Annotated[str, InPath(max_length=128, description="A run's name or number.")]
-Limit = Annotated[int, Query(ge=1, le=MOST, description="Page size.")]
+Limit = Annotated[int, Query(ge=1, le=MAX_PAGE_SIZE, description="Page size.")]
 After = Annotated[str, Query(max_length=64, description="`next` of the previous page.")]
 Number = Annotated[int | None, Query(ge=0, le=2**31 - 1)]
 
@@ -187,7 +187,7 @@ def show_measured(request: Request, current: Viewer, name: Name) -> dict[str, An
     context = context_of(request)
     with context.store.read() as session:
         run = find_run(session, name, current.visible)
-    return journals.measured(context.home.runs / run.name)
+    return journals.read_query_result(context.home.runs / run.name)
 
 
 @router.post("/runs/{name}/pause", status_code=202)
@@ -251,7 +251,7 @@ def show_usage(
         )
 
 
-def _visible_run_name(request: Request, current: Current, name: str) -> str:
+def _visible_run_name(request: Request, current: CurrentUser, name: str) -> str:
     """Resolve a run's name or number to its name, if the user may see the run."""
     with context_of(request).store.read() as session:
         return find_run(session, name, current.visible).name

@@ -32,7 +32,7 @@ SECURE: tuple[tuple[bytes, bytes], ...] = ((b"strict-transport-security", b"max-
 PRIVATE = (b"cache-control", b"no-store")
 """The default for responses without their own cache policy, because they are specific to the user."""
 
-LONGEST_BODY = 2 * 1024 * 1024
+MAX_BODY_BYTES = 2 * 1024 * 1024
 
 
 class Security:
@@ -60,7 +60,7 @@ class Security:
             message = await receive()
             if message["type"] == "http.request":
                 received_bytes += len(message.get("body", b""))
-                if received_bytes > LONGEST_BODY:
+                if received_bytes > MAX_BODY_BYTES:
                     is_refused = True
                     return {"type": "http.disconnect"}
             return message
@@ -75,7 +75,7 @@ class Security:
             await send(message)
 
         length = dict(scope["headers"]).get(b"content-length", b"0")
-        if not length.isdigit() or int(length) > LONGEST_BODY:
+        if not length.isdigit() or int(length) > MAX_BODY_BYTES:
             await _too_long(send_with_headers)
             return
         try:

@@ -11,10 +11,10 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from fl.errors import InputError
 from fl.link.token import JoinToken
-from server.api.auth import SiteKeeper, Viewer
+from server.api.auth import SiteOperator, Viewer
 from server.api.context import context_of
 from server.views import fleet as views
-from server.views.page import MOST
+from server.views.page import MAX_PAGE_SIZE
 
 router = APIRouter(tags=["sites"])
 
@@ -80,7 +80,7 @@ def list_sites(
     text: Annotated[str, Query(max_length=128, description="Part of an id, status text or label.")] = "",
     state: Annotated[str, Query(max_length=16, description="A condition, a level or a state.")] = "",
     label: Annotated[list[str] | None, Query(max_length=20, description="`key=value`; all must match.")] = None,
-    limit: Annotated[int, Query(ge=1, le=MOST)] = MOST,
+    limit: Annotated[int, Query(ge=1, le=MAX_PAGE_SIZE)] = MAX_PAGE_SIZE,
     after: Annotated[str, Query(max_length=63, description="`next` of the previous page.")] = "",
 ) -> views.Fleet:
     """List sites by id, each with its condition and a suggested command."""
@@ -106,55 +106,55 @@ def show_site(request: Request, current: Viewer, id: Id) -> views.SiteDetail:
 
 
 @router.post("/sites", status_code=201)
-def add_site(request: Request, current: SiteKeeper, wanted: NewSite) -> Invitation:
+def add_site(request: Request, current: SiteOperator, wanted: NewSite) -> Invitation:
     """Invite a site. The response contains its join token, which is shown only once."""
     return _invitation(context_of(request).actions.sites.invite(current.actor, wanted.id, hours=wanted.hours))
 
 
 @router.post("/sites/{id}/approve", status_code=204)
-def approve_site(request: Request, current: SiteKeeper, id: Id, given: Approval) -> None:
+def approve_site(request: Request, current: SiteOperator, id: Id, given: Approval) -> None:
     """Approve a pending site."""
     _require_site(request, current, id)
     context_of(request).actions.sites.approve(current.actor, id, given.fingerprint)
 
 
 @router.post("/sites/{id}/refuse", status_code=204)
-def refuse_site(request: Request, current: SiteKeeper, id: Id, given: Because) -> None:
+def refuse_site(request: Request, current: SiteOperator, id: Id, given: Because) -> None:
     """Reject a pending site; its join token cannot be used again."""
     _require_site(request, current, id)
     context_of(request).actions.sites.refuse(current.actor, id, given.reason)
 
 
 @router.post("/sites/{id}/quarantine", status_code=204)
-def quarantine_site(request: Request, current: SiteKeeper, id: Id, given: Because) -> None:
+def quarantine_site(request: Request, current: SiteOperator, id: Id, given: Because) -> None:
     """Quarantine a site: it stays connected but receives no work."""
     _require_site(request, current, id)
     context_of(request).actions.sites.quarantine(current.actor, id, given.reason)
 
 
 @router.post("/sites/{id}/release", status_code=204)
-def release_site(request: Request, current: SiteKeeper, id: Id) -> None:
+def release_site(request: Request, current: SiteOperator, id: Id) -> None:
     """Release a site from quarantine."""
     _require_site(request, current, id)
     context_of(request).actions.sites.release(current.actor, id)
 
 
 @router.post("/sites/{id}/revoke", status_code=204)
-def revoke_site(request: Request, current: SiteKeeper, id: Id, given: Because) -> None:
+def revoke_site(request: Request, current: SiteOperator, id: Id, given: Because) -> None:
     """Revoke a site, effective from its next message. Its keys are never accepted again."""
     _require_site(request, current, id)
     context_of(request).actions.sites.revoke(current.actor, id, given.reason)
 
 
 @router.post("/sites/{id}/rejoin")
-def rejoin_site(request: Request, current: SiteKeeper, id: Id, given: Again) -> Invitation:
+def rejoin_site(request: Request, current: SiteOperator, id: Id, given: Again) -> Invitation:
     """Issue a new join token, shown once, for a site with lost keys, an expired certificate or revoked access."""
     _require_site(request, current, id)
     return _invitation(context_of(request).actions.sites.reinvite(current.actor, id, hours=given.hours))
 
 
 @router.post("/sites/{id}/rename")
-def rename_site(request: Request, current: SiteKeeper, id: Id, given: NewId) -> Invitation:
+def rename_site(request: Request, current: SiteOperator, id: Id, given: NewId) -> Invitation:
     """Change a site's id. The site must enrol again with the returned join token."""
     _require_site(request, current, id)
     token, _ = context_of(request).actions.sites.rename(current.actor, id, given.id)
@@ -162,7 +162,7 @@ def rename_site(request: Request, current: SiteKeeper, id: Id, given: NewId) -> 
 
 
 @router.patch("/sites/{id}/labels", status_code=204)
-def label_site(request: Request, current: SiteKeeper, id: Id, given: Labels) -> None:
+def label_site(request: Request, current: SiteOperator, id: Id, given: Labels) -> None:
     """Set or remove the labels by which runs select a site."""
     _require_site(request, current, id)
     context_of(request).actions.sites.label(current.actor, id, given.labels)
@@ -187,7 +187,7 @@ def labels_from(given: list[str] | tuple[str, ...]) -> dict[str, str]:
     return labels
 
 
-def _require_site(request: Request, current: SiteKeeper, id: str) -> None:
+def _require_site(request: Request, current: SiteOperator, id: str) -> None:
     """Raise ``NotFoundError`` if the site does not exist."""
     with context_of(request).store.read() as session:
         views.site(session, time.time(), id, visible=current.visible)

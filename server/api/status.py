@@ -8,13 +8,13 @@ from fastapi import APIRouter, Request
 
 from server.api.auth import Viewer
 from server.api.context import context_of
-from server.views import troubles
+from server.views import health
 
 router = APIRouter(tags=["status"])
 
 
 @router.get("/status")
-def show_status(request: Request, current: Viewer) -> troubles.Status:
+def show_status(request: Request, current: Viewer) -> health.Status:
     """Get the overall health: a summary, the problems in order of severity, and the active runs."""
     with context_of(request).store.read() as session:
-        return troubles.status(session, time.time(), visible=current.visible)
+        return health.status(session, time.time(), visible=current.visible)

@@ -12,7 +12,7 @@ from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
 from fl.errors import FLError
-from server.actions.users import LOCAL, MOST_TOKEN_DAYS, TOKEN_DAYS, NewSession, Person
+from server.actions.users import LOCAL, MAX_TOKEN_DAYS, TOKEN_DAYS, NewSession, Person
 from server.api.auth import (
     Admin,
     Viewer,
@@ -26,7 +26,7 @@ from server.api.errors import ForbiddenError, SignInError
 from server.store import audit
 from server.store.audit import Actor
 from server.views import models as views
-from server.views.page import MOST, Page
+from server.views.page import MAX_PAGE_SIZE, Page
 
 router = APIRouter(tags=["people"])
 
@@ -75,7 +75,7 @@ class WantedToken(_Strict):
     """An access token to create."""
 
     name: Annotated[str, Field(max_length=64, description="The token's purpose.")] = ""
-    days: Annotated[float, Field(gt=0, le=MOST_TOKEN_DAYS)] = TOKEN_DAYS
+    days: Annotated[float, Field(gt=0, le=MAX_TOKEN_DAYS)] = TOKEN_DAYS
 
 
 class Token(BaseModel):
@@ -191,7 +191,7 @@ def list_audit(
     who: Annotated[str, Query(max_length=64)] = "",
     action: Annotated[str, Query(max_length=64, description="Such as `run.stop`, or `run` for all run actions.")] = "",
     subject: Annotated[str, Query(max_length=128)] = "",
-    limit: Annotated[int, Query(ge=1, le=MOST)] = 100,
+    limit: Annotated[int, Query(ge=1, le=MAX_PAGE_SIZE)] = 100,
     after: Annotated[str, Query(max_length=64, description="`next` of the previous page.")] = "",
 ) -> Page[views.AuditRow]:
     """List audit log entries, newest first."""

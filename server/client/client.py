@@ -31,8 +31,8 @@ from pydantic import TypeAdapter
 from fl.errors import ConfigError, InputError, UnreachableError
 from fl.system.files import read_secret
 from server import views
-from server.client.errors import errors_of, refusal
-from server.client.events import Event, events_of
+from server.client.errors import error_from_response, translated_errors
+from server.client.events import Event, parse_events
 
 T = TypeVar("T")
 
@@ -40,10 +40,10 @@ CONTROL = "control.json"
 """Written (0600) to the state directory while the control plane runs: ``url``, ``ca`` and the local ``token``."""
 
 TIMEOUT_S = 30.0
-SILENCE_S = 40.0
+STREAM_TIMEOUT_S = 40.0
 """Read timeout of an event stream; the server sends a keep-alive every 15 s."""
-AGAIN_S = 1.0
-PATIENCE_S = 600.0
+RECONNECT_DELAY_S = 1.0
+RECONNECT_TIMEOUT_S = 600.0
 """How long to wait for a restarting control plane; an upgrade on a busy node takes minutes."""
 
 
@@ -172,9 +172,9 @@ class Client:
         """Return the authenticated user."""
         return self._get(Me, "/me")
 
-    def status(self) -> views.troubles.Status:
+    def status(self) -> views.health.Status:
         """Return the health summary and the problems in order of severity."""
-        return self._get(views.troubles.Status, "/status")
+        return self._get(views.health.Status, "/status")
 
     def fleet(self, **wanted: Any) -> views.fleet.Fleet:
         """Return one page of sites; keyword arguments are the query parameters of ``/sites``."""
@@ -274,24 +274,24 @@ class Client:
         last_id, last_event_at, is_unreachable = "", time.monotonic(), False
         while True:
             headers = {"Last-Event-ID": last_id} if last_id else {}
-            timeout = httpx.Timeout(TIMEOUT_S, read=SILENCE_S)
+            timeout = httpx.Timeout(TIMEOUT_S, read=STREAM_TIMEOUT_S)
             try:
                 with (
                     self._errors(),
                     self._http.stream("GET", "/events", params=wanted, headers=headers, timeout=timeout) as response,
                 ):
                     self._check(response)
-                    for number, event in events_of(response.iter_lines()):
+                    for number, event in parse_events(response.iter_lines()):
                         last_id, is_unreachable = number or last_id, False
                         yield event
                         last_event_at = time.monotonic()  # after the yield, so that the caller's time is not counted
             except UnreachableError:
-                if time.monotonic() - last_event_at > PATIENCE_S:
+                if time.monotonic() - last_event_at > RECONNECT_TIMEOUT_S:
                     raise
                 if not is_unreachable:
                     is_unreachable = True
                     yield Event("away", {})
-            time.sleep(AGAIN_S)
+            time.sleep(RECONNECT_DELAY_S)
 
     # ---- changes ----
 
@@ -362,10 +362,10 @@ class Client:
         if response.is_success:
             return response
         response.read()
-        raise refusal(self.url, response)
+        raise error_from_response(self.url, response)
 
     def _errors(self) -> AbstractContextManager[None]:
-        return errors_of(self.url)
+        return translated_errors(self.url)
 
 
 @functools.cache

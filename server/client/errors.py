@@ -24,7 +24,7 @@ BY_STATUS: dict[int, type[FLError]] = {
 
 
 @contextlib.contextmanager
-def errors_of(url: str) -> Iterator[None]:
+def translated_errors(url: str) -> Iterator[None]:
     """Convert transport and validation errors to ``UnreachableError``.
 
     Raises:
@@ -43,7 +43,7 @@ def errors_of(url: str) -> Iterator[None]:
         raise UnreachableError(f"{url} sent a response that this release cannot parse", hint=hint) from err
 
 
-def refusal(url: str, answer: httpx.Response) -> FLError:
+def error_from_response(url: str, answer: httpx.Response) -> FLError:
     """Return the exception for an error response whose body has been read."""
     try:
         facts = answer.json()

@@ -17,7 +17,7 @@ class Event:
     facts: Mapping[str, Any]
 
 
-def events_of(lines: Iterator[str]) -> Iterator[tuple[str, Event]]:
+def parse_events(lines: Iterator[str]) -> Iterator[tuple[str, Event]]:
     """Parse lines into pairs of id and event; an event without data is a keep-alive."""
     number, topic, data = "", "message", ""
     for line in lines:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from fl.errors import ConfigError
-from fl.system.processes import ending_politely
+from fl.system.processes import interrupt_on_signals
 from server.commands.server import HomeOption
 from server.home import choose
 
@@ -35,7 +35,7 @@ def api(
     """
     if not beside.startswith(("https://", "http://")):
         raise ConfigError(f"--control-plane is {beside[:100]!r}, which is not a URL", hint="https://HOST:8444")
-    from server.control_room.process import run_api
+    from server.control_plane.process import run_api
 
-    with ending_politely(), contextlib.suppress(KeyboardInterrupt):
+    with interrupt_on_signals(), contextlib.suppress(KeyboardInterrupt):
         run_api(choose(home), beside, listen)

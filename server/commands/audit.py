@@ -11,14 +11,14 @@ import typer
 
 from fl import console
 from fl.errors import StorageError
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, choose_home, maybe
+from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, choose_home, optional_client
 
 if TYPE_CHECKING:
     from server.store import Store
 
 app = typer.Typer(help="List, verify and export the tamper-evident audit log.")
 
-BY_HAND = "record the last chain hash outside the centre, and check it later with fl audit verify --expect"
+VERIFY_HINT = "record the last chain hash outside the centre, and check it later with fl audit verify --expect"
 
 
 @app.command("list")
@@ -39,7 +39,7 @@ def list_rows(
     from server.views import models
 
     wanted = {"who": who, "action": action, "subject": subject}
-    with maybe(choose_home(home), server, token_file, ca) as client:
+    with optional_client(choose_home(home), server, token_file, ca) as client:
         if client is not None:
             found = client.audit(limit=limit, **wanted)
         else:
@@ -78,7 +78,7 @@ def verify(
     """
     from server.store import audit
 
-    with maybe(choose_home(home), server, token_file, ca) as client:
+    with optional_client(choose_home(home), server, token_file, ca) as client:
         if client is not None:
             result = client.verify_audit(expect)
             if not result.holds:
@@ -90,7 +90,7 @@ def verify(
     if as_json:
         console.print_json({"holds": True, "rows": rows, "chain": chain})
         return
-    console.say(f"{rows} rows verified; {BY_HAND}")
+    console.say(f"{rows} rows verified; {VERIFY_HINT}")
     console.out.print(chain, markup=False, soft_wrap=True)
 
 
@@ -104,7 +104,7 @@ def export(
     ca: CaFile = None,
 ) -> None:
     """Export the audit log as JSON Lines, with chain hashes."""
-    with maybe(choose_home(home), server, token_file, ca) as client:
+    with optional_client(choose_home(home), server, token_file, ca) as client:
         lines = client.export_audit(after) if client is not None else _lines(home, after)
         if out is None:
             for line in lines:

@@ -57,13 +57,15 @@ def choose_home(option: Path | None) -> Path:
     return DEFAULT if not (here / discovery.FEDERATION).exists() and (DEFAULT / "server.toml").exists() else here
 
 
-def is_of_up(home: Path) -> bool:
+def is_local_federation(home: Path) -> bool:
     """Return whether a state directory belongs to a running ``fl up``, and so contains the centre's."""
     return not (home / CONTROL).exists() and (home / CENTRE / CONTROL).exists()
 
 
 @contextlib.contextmanager
-def maybe(home: Path, server: str | None, token_file: Path | None, ca: Path | None) -> Iterator[Client | None]:
+def optional_client(
+    home: Path, server: str | None, token_file: Path | None, ca: Path | None
+) -> Iterator[Client | None]:
     """Yield a client for the selected control plane, or ``None`` if no local one is running.
 
     Raises:
@@ -71,7 +73,7 @@ def maybe(home: Path, server: str | None, token_file: Path | None, ca: Path | No
     """
     check_exists(token_file, ca)
     url = server or os.environ.get(SERVER_VARIABLE)
-    centre = home / CENTRE if is_of_up(home) else home
+    centre = home / CENTRE if is_local_federation(home) else home
     if url is None and not _is_listening(centre / CONTROL):
         yield None
         return
@@ -91,14 +93,16 @@ def maybe(home: Path, server: str | None, token_file: Path | None, ca: Path | No
 
 
 @contextlib.contextmanager
-def needed(home: Path | None, server: str | None, token_file: Path | None, ca: Path | None) -> Iterator[Client]:
+def required_client(
+    home: Path | None, server: str | None, token_file: Path | None, ca: Path | None
+) -> Iterator[Client]:
     """Yield a client for the selected control plane.
 
     Raises:
         UnreachableError: If none is running.
     """
     where = choose_home(home)
-    with maybe(where, server, token_file, ca) as client:
+    with optional_client(where, server, token_file, ca) as client:
         if client is None:
             begin = "fl server up" if (where / "server.toml").exists() else "fl up"
             missing = ": no such directory" if home is not None and not home.exists() else ""

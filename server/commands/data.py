@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from fl.system import memory
-from server.commands.connect import AsJson, CaFile, Home, Server, Sites, TokenFile, needed
+from server.commands.connect import AsJson, CaFile, Home, Server, Sites, TokenFile, required_client
 
 app = typer.Typer(help="Validate site data and compute federated statistics.", no_args_is_help=True)
 
@@ -23,8 +23,8 @@ RunFile = Annotated[Path, typer.Argument(metavar="RUN.toml", help="The run file,
 
 @app.callback()
 def _before() -> None:
-    memory.collect_seldom()
-    memory.leave_at_exit()
+    memory.raise_gc_threshold()
+    memory.skip_gc_at_exit()
 
 
 @app.command()
@@ -43,8 +43,8 @@ def check(
     """
     from server.commands import data_client
 
-    config = data_client.question(file, "readiness", sites=sites)
-    with needed(home, server, token_file, ca) as client:
+    config = data_client.query_config(file, "readiness", sites=sites)
+    with required_client(home, server, token_file, ca) as client:
         data_client.check(client, file, config, as_json=as_json)
 
 
@@ -68,8 +68,8 @@ def describe(
     """
     from server.commands import data_client
 
-    config = data_client.question(file, "statistics", sites=sites, secagg=secagg)
-    with needed(home, server, token_file, ca) as client:
+    config = data_client.query_config(file, "statistics", sites=sites, secagg=secagg)
+    with required_client(home, server, token_file, ca) as client:
         data_client.describe(client, file, config, as_json=as_json, html=html)
 
 
@@ -89,6 +89,6 @@ def scale(
     """
     from server.commands import data_client
 
-    config = data_client.question(file, "statistics", sites=sites, secagg=secagg)
-    with needed(home, server, token_file, ca) as client:
+    config = data_client.query_config(file, "statistics", sites=sites, secagg=secagg)
+    with required_client(home, server, token_file, ca) as client:
         data_client.scale(client, file, config)

@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 WAIT_S = 30.0
 """How long to wait for offline sites; short, because the command is interactive."""
-SOONER = 100
+QUERY_PRIORITY = 100
 """Queue priority of a query: it takes only seconds, so it goes ahead of the project's other runs."""
 
 
-def question(
+def query_config(
     file: Path, what: Literal["readiness", "statistics"], *, sites: str = "", secagg: bool = False
 ) -> RunConfig:
     """Turn a run file into a query of its sites, or of the comma-separated ``sites``.
@@ -59,7 +59,7 @@ def check(client: Client, file: Path, config: RunConfig, *, as_json: bool) -> No
     Raises:
         SitesError: If a site is not ready.
     """
-    found = ask(client, config, beside=file.resolve().parent)
+    found = run_query(client, config, beside=file.resolve().parent)
     ready, without = found["ready"], found["without"]
     if as_json:
         console.print_json(found)
@@ -67,7 +67,7 @@ def check(client: Client, file: Path, config: RunConfig, *, as_json: bool) -> No
         rows = [(site, "ready", _ready(facts)) for site, facts in ready.items()]
         rows += [(site, "not ready", reason) for site, reason in without.items()]
         console.print_table(["site", "", ""], sorted(rows))
-    say_warnings(found)
+    print_warnings(found)
     if without:
         raise SitesError(
             f"{len(without)} of {len(ready) + len(without)} sites are not ready",
@@ -85,16 +85,16 @@ def describe(client: Client, file: Path, config: RunConfig, *, as_json: bool, ht
         raise ConfigError(
             f"--html {html} is a directory, or its parent directory does not exist", hint="--html data.html"
         )
-    found = ask(client, config, beside=file.resolve().parent)
+    found = run_query(client, config, beside=file.resolve().parent)
     if html:
         write_atomic(html, data.render(found, config.run.name.removeprefix("statistics-")))
         console.say(f"wrote {html}")
     if as_json:
         console.print_json(found)
-        say_warnings(found)
+        print_warnings(found)
         return
     people = f" of {found['people']:,} people" if found["people"] else ""
-    how = data.how(found)
+    how = data.describe_aggregation(found)
     console.print_table(["", ""], [("rows", f"{found['rows']:,}{people}"), ("sites", f"{len(found['sites'])}, {how}")])
     if numbers := [column for column in found["columns"] if "values" not in column]:
         keys = ["mean", "deviation", *(f"{share:g}" for share in QUANTILES)]
@@ -111,10 +111,10 @@ def describe(client: Client, file: Path, config: RunConfig, *, as_json: bool, ht
         console.print_table(["column", "values", "missing", "mean", "deviation", *shares], rows)
     if lines := [line for column in found["columns"] if "values" in column for line in _values(column, found["rows"])]:
         console.print_table(["column", "value", "rows", "share"], lines)
-    say_without(found)
+    print_notes(found)
 
 
-def say_without(found: Mapping[str, Any]) -> None:
+def print_notes(found: Mapping[str, Any]) -> None:
     """Print the privacy cost, omitted statistics, excluded sites and warnings of a result."""
     if promise := found.get("privacy"):
         off = f", each with noise of about {found['noise']:.0f}" if "noise" in found else ""
@@ -124,10 +124,10 @@ def say_without(found: Mapping[str, Any]) -> None:
             console.say(f"some statistics of {column['name']} are omitted: {omission}")
     for site, reason in found["without"].items():
         console.say(f"without {site}: {reason}")
-    say_warnings(found)
+    print_warnings(found)
 
 
-def say_warnings(found: Mapping[str, Any]) -> None:
+def print_warnings(found: Mapping[str, Any]) -> None:
     """Print the warnings of a result on stderr."""
     for warning in found.get("warnings", ()):
         console.warn(warning)
@@ -141,7 +141,7 @@ def scale(client: Client, file: Path, config: RunConfig) -> None:
     """
     if config.task["name"] != "tabular":
         raise ConfigError(f"task.name is {config.task['name']}, but only the tabular task supports standardisation")
-    found, lines = ask(client, config, beside=file.resolve().parent), ["[task.scale]"]
+    found, lines = run_query(client, config, beside=file.resolve().parent), ["[task.scale]"]
     for column in found["columns"]:
         if column["name"] == config.task["target"] or not column.get("deviation"):
             continue
@@ -155,11 +155,11 @@ def scale(client: Client, file: Path, config: RunConfig) -> None:
         # The mean needs the decimal places of the deviation, however many digits precede them.
         digits = 7 + max(0, math.floor(math.log10(max(abs(mean) / deviation, 1))))
         lines.append(f"{key} = [{float(f'{mean:.{digits}g}')!r}, {deviation:.7g}]")
-    say_without(found)
+    print_notes(found)
     console.out.file.write("\n".join([*lines, ""]))
 
 
-def ask(client: Client, config: RunConfig, *, beside: Path | None = None) -> dict[str, Any]:
+def run_query(client: Client, config: RunConfig, *, beside: Path | None = None) -> dict[str, Any]:
     """Submit a query, wait for it to finish, and return its result.
 
     Args:
@@ -171,7 +171,9 @@ def ask(client: Client, config: RunConfig, *, beside: Path | None = None) -> dic
         RunError: If the run does not complete.
     """
     is_here = beside is not None and client.me().name == "local"
-    name = client.start_run(config=config.to_dict(), priority=SOONER, **({"beside": str(beside)} if is_here else {}))
+    name = client.start_run(
+        config=config.to_dict(), priority=QUERY_PRIORITY, **({"beside": str(beside)} if is_here else {})
+    )
     with console.busy("querying the sites"):
         row = last_state(client, name)
     if row.state != "completed":

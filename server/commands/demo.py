@@ -31,12 +31,12 @@ def demo(
     """
     home = choose_home(home)
     console.say(f"starting a SuperLink and {sites} sites in {home}")
-    memory.collect_seldom()
+    memory.raise_gc_threshold()
     with console.busy("importing Flower and torch"):
         from server.commands.demo_run import run_demo
     result = run_demo(sites=sites, rounds=rounds, seed=seed, home=home, secagg=not no_secagg)
-    memory.leave_at_exit()
-    fork_server.spare_exit()
+    memory.skip_gc_at_exit()
+    fork_server.skip_torch_finalizers()
     if as_json:
         console.print_json(result)
     else:

@@ -24,7 +24,7 @@ from fl.journal.state import Record, RunState
 from fl.report.gather import gather
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
-from fl.system.processes import ending_politely
+from fl.system.processes import interrupt_on_signals
 from server.client import Client
 from server.commands import progress
 from server.commands.federation import site_table
@@ -54,7 +54,7 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
     config = run_config(sites=sites, rounds=rounds, seed=seed, secagg=secagg)
     data = ShardsConfig(task=TASK, split=SPLIT, seed=seed)
     federation_config = FederationConfig(home=home, sites=sites, data=data, shares_imports=True)
-    with ending_politely(), _background_baseline(config) as central:
+    with interrupt_on_signals(), _background_baseline(config) as central:
         with contextlib.ExitStack() as ends:
             with console.busy("starting the federation") as progress:
                 federation = ends.enter_context(LocalFederation(federation_config, say=console.say, progress=progress))
@@ -106,12 +106,12 @@ def _background_baseline(config: RunConfig) -> Iterator[Callable[[], Future[Mapp
 
     with ThreadPoolExecutor(1) as thread:
         try:
-            yield lambda: thread.submit(centrally, config, check_cancelled)
+            yield lambda: thread.submit(train_centralised, config, check_cancelled)
         finally:
             is_over.set()
 
 
-def centrally(config: RunConfig, on_progress: Callable[[int, int], None] | None = None) -> Mapping[str, float]:
+def train_centralised(config: RunConfig, on_progress: Callable[[int, int], None] | None = None) -> Mapping[str, float]:
     """Train the same model on the pooled data for the same number of epochs, and return its held-out metrics."""
     from fl.tasks import registry
     from fl.tasks.trainer.loop import centralised

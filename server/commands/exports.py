@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from fl import __version__, console
 from fl.errors import ConfigError
-from fl.report import boards
+from fl.report import trackers
 from fl.report.export import table_csv
-from fl.report.words import plural
+from fl.report.formatting import plural
 from fl.system.files import write_atomic
 from server.views.runs import flatten
 
@@ -32,7 +32,7 @@ def check(to: str, out: Path | None) -> None:
         ConfigError: If a package is missing, or ``out`` does not suit the format.
     """
     if to != "csv":
-        boards.require(to)
+        trackers.require(to)
     if to == "mlflow" and out is not None:
         raise ConfigError("--out cannot be used with --to mlflow", hint="set the destination with MLFLOW_TRACKING_URI")
     if to == "csv" and out is not None and out.is_dir():
@@ -41,7 +41,7 @@ def check(to: str, out: Path | None) -> None:
         raise ConfigError(f"{out} is a file, but TensorBoard needs a directory")
 
 
-def drawn(client: Client, reference: str) -> boards.Drawn:
+def fetch_run(client: Client, reference: str) -> trackers.ExportedRun:
     """Fetch a run in the form that the exporters take. Timestamps are the commit times of the rounds."""
     detail = client.run(reference)
     row = detail.row
@@ -52,10 +52,10 @@ def drawn(client: Client, reference: str) -> boards.Drawn:
         place, _, metric = key.partition("/")
         for number, value in points:
             at_s = _time(rounds[number]) if number in rounds else began_s
-            scalars.append(boards.Scalar(number, at_s, f"{metric}/{place}", math.nan if value is None else value))
+            scalars.append(trackers.Scalar(number, at_s, f"{metric}/{place}", math.nan if value is None else value))
     last = max(rounds, default=0)
     scalars += _of_usage(detail.usage, last, _time(rounds[last]) if rounds else began_s)
-    return boards.Drawn(
+    return trackers.ExportedRun(
         name=row.name,
         id=row.name,
         began_s=began_s,
@@ -66,10 +66,10 @@ def drawn(client: Client, reference: str) -> boards.Drawn:
     )
 
 
-def write(runs: Sequence[boards.Drawn], to: str, out: Path | None, experiment: str, *, as_json: bool) -> None:
+def write(runs: Sequence[trackers.ExportedRun], to: str, out: Path | None, experiment: str, *, as_json: bool) -> None:
     """Export runs and print their destination."""
     if to == "mlflow":
-        ids = boards.to_mlflow(runs, experiment)
+        ids = trackers.to_mlflow(runs, experiment)
         if as_json:
             console.print_json({"experiment": experiment, "mlflow_runs": ids})
         else:
@@ -80,20 +80,20 @@ def write(runs: Sequence[boards.Drawn], to: str, out: Path | None, experiment: s
         write_atomic(path, table_csv(COLUMNS, (row for run in runs for row in _rows(run))))
     else:
         for run in runs:
-            boards.to_tensorboard(run, path / run.name)
+            trackers.to_tensorboard(run, path / run.name)
     if as_json:
         console.print_json({"path": str(path), "runs": [run.name for run in runs]})
     else:
         console.out.print(str(path), markup=False, soft_wrap=True)
 
 
-def _rows(run: boards.Drawn) -> Iterator[tuple[object, ...]]:
+def _rows(run: trackers.ExportedRun) -> Iterator[tuple[object, ...]]:
     for one in sorted(run.scalars, key=lambda scalar: (scalar.round, scalar.tag)):
         metric, _, place = one.tag.rpartition("/")
         yield run.name, one.round, one.at_s, place, metric, one.value
 
 
-def _of_round(entry: RoundRow) -> Iterator[boards.Scalar]:
+def _of_round(entry: RoundRow) -> Iterator[trackers.Scalar]:
     facts = {
         "took_s": entry.took_s,
         "fold_s": entry.fold_s,
@@ -103,14 +103,14 @@ def _of_round(entry: RoundRow) -> Iterator[boards.Scalar]:
     }
     for name, value in facts.items():
         if value is not None:
-            yield boards.Scalar(entry.number, _time(entry), f"{name}/round", value)
+            yield trackers.Scalar(entry.number, _time(entry), f"{name}/round", value)
 
 
-def _of_usage(used: Amount, round: int, at_s: float) -> Iterator[boards.Scalar]:
+def _of_usage(used: Amount, round: int, at_s: float) -> Iterator[trackers.Scalar]:
     facts = {"energy_j": used.energy_j, "cpu_s": used.cpu_s, "gpu_s": used.gpu_s, f"cost_{used.currency}": used.cost}
     for name, value in facts.items():
         if value is not None:
-            yield boards.Scalar(round, at_s, f"{name}/used", value)
+            yield trackers.Scalar(round, at_s, f"{name}/used", value)
 
 
 def _number(entry: RoundRow) -> int:

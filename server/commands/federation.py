@@ -19,7 +19,7 @@ from rich.table import Table
 from fl import console
 from fl.errors import UnreachableError
 from fl.system.files import check_exists
-from fl.system.processes import ending_politely
+from fl.system.processes import interrupt_on_signals
 from server.processes.discovery import choose_home
 
 if TYPE_CHECKING:
@@ -75,12 +75,12 @@ def up(
         )
     overrides = parse_overrides([node_config]) if node_config else {}
     config = FederationConfig(home=home, sites=sites, port=port, data=shards, node_config=overrides)
-    with ending_politely(), contextlib.ExitStack() as ends:
+    with interrupt_on_signals(), contextlib.ExitStack() as ends:
         with console.busy("starting the federation") as progress:
             federation = ends.enter_context(LocalFederation(config, say=console.say, progress=progress))
         if as_json:
             console.print_json(federation.as_dict())
-        console.say(f"the control plane is at {federation.control_room}")
+        console.say(f"the control plane is at {federation.control_plane_url}")
         console.say(f"ready at {federation.control.address}; press Ctrl-C to stop")
         try:
             _watch(federation)

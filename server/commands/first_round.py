@@ -11,19 +11,19 @@ from fl import console
 from fl.aggregation import cohort
 from fl.aggregation.exchange import OFFLINE_S
 from fl.errors import ConfigError
-from fl.protocol.hours import Spans, first_together, next_s
+from fl.protocol.hours import Spans, first_overlap_s, next_s
 
 if TYPE_CHECKING:
     from fl.runfile import RunConfig
     from server.client import Client
 
-MOST_SHOWN = 20
+MAX_SHOWN = 20
 """Maximum number of sites in the table."""
-LEAST_S = 60.0
+MIN_OVERLAP_S = 60.0
 """Minimum overlap of the sites' training windows for a run without secure aggregation."""
 
 
-def tell(client: Client, config: RunConfig, labels: Mapping[str, str], *, start_s: float = 0.0) -> None:
+def announce(client: Client, config: RunConfig, labels: Mapping[str, str], *, start_s: float = 0.0) -> None:
     """Print the training windows and the earliest start of round 1, unless all sites are available at the start.
 
     Args:
@@ -36,7 +36,7 @@ def tell(client: Client, config: RunConfig, labels: Mapping[str, str], *, start_
         ConfigError: If too few training windows overlap in the next days.
     """
     hours = dict(hours_by_site(client, config, labels))
-    now_s, least_s, minimum = max(time.time(), start_s), LEAST_S, 1
+    now_s, least_s, minimum = max(time.time(), start_s), MIN_OVERLAP_S, 1
     if config.secagg:
         from fl.secagg.parameters import MIN_SITES
 
@@ -48,7 +48,7 @@ def tell(client: Client, config: RunConfig, labels: Mapping[str, str], *, start_
     if not later or len(hours) < needed:
         return
     _show(hours, later, now_s)
-    opens_s = first_together(hours, hours, needed, least_s=least_s, now_s=now_s)
+    opens_s = first_overlap_s(hours, hours, needed, least_s=least_s, now_s=now_s)
     if opens_s is None:
         raise ConfigError(
             f"no {needed} sites have training windows that overlap for {least_s / 60:.0f} min in the next days",
@@ -83,7 +83,7 @@ def hours_by_site(client: Client, config: RunConfig, labels: Mapping[str, str]) 
 
 
 def _show(hours: Mapping[str, Spans | None], later: Mapping[str, float], now_s: float) -> None:
-    shown = sorted(hours, key=lambda site: (site not in later, site))[:MOST_SHOWN]
+    shown = sorted(hours, key=lambda site: (site not in later, site))[:MAX_SHOWN]
     width = max(map(len, shown))
     for site in shown:
         spans = hours[site]

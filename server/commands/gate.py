@@ -12,7 +12,7 @@ from fl.config import check_share_or_count, load, share_or_count
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, RefusedError
 from fl.metrics.thresholds import Bound, bounds_of
-from fl.report import words
+from fl.report import formatting
 from server.commands import model_client
 
 if TYPE_CHECKING:
@@ -87,7 +87,9 @@ def read(file: Path) -> Gate:
     return gate
 
 
-def judge(client: Client, reference: str, gate: Gate, *, against: str | None, secagg: bool = False) -> list[Verdict]:
+def check_gate(
+    client: Client, reference: str, gate: Gate, *, against: str | None, secagg: bool = False
+) -> list[Verdict]:
     """Evaluate the model at the sites and check each threshold.
 
     Args:
@@ -157,7 +159,7 @@ def _votes_verdict(votes: Votes, found: Mapping[str, Any]) -> Verdict:
 
 def _verdict(model: ModelRow, models: list[Mapping[str, Any]], where: str, name: str, bound: Bound) -> Verdict:
     def verdict(value: float | None, suffix: str = "", *, holds: bool | None = None) -> Verdict:
-        text = suffix if holds else words.decimals(value) + suffix
+        text = suffix if holds else formatting.decimals(value) + suffix
         is_within = bound.holds(value) if holds is None else holds
         return Verdict(where=where, metric=name, wanted=bound.in_words(), found=value, holds=is_within, words=text)
 

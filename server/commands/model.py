@@ -9,7 +9,7 @@ import typer
 
 from fl import console
 from fl.errors import ConfigError, StorageError
-from server.commands.connect import AsJson, CaFile, Home, Server, Sites, TokenFile, needed
+from server.commands.connect import AsJson, CaFile, Home, Server, Sites, TokenFile, required_client
 
 app = typer.Typer(help="Evaluate, promote and download registered models.", no_args_is_help=True)
 
@@ -37,7 +37,7 @@ def list_models(
     from fl.secagg.roster import iso
     from server.commands.run_client import as_plain
 
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         found = client.models(limit=limit, **({"run": run} if run else {}))
     if as_json:
         console.print_json(as_plain(found))
@@ -70,11 +70,11 @@ def show(
 
     Includes the run and round that produced it, and the digests of its file, data schema and app.
     """
-    from fl.report import words
+    from fl.report import formatting
     from fl.secagg.roster import iso
     from server.commands.run_client import as_plain
 
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         model = client.model(reference)
     if as_json:
         console.print_json(as_plain(model))
@@ -93,7 +93,7 @@ def show(
             ("app", model.app_digest or "built-in"),
             ("created", iso(model.created_s)),
             *(
-                (f"{name}, {place}", words.reported(name, values))
+                (f"{name}, {place}", formatting.reported(name, values))
                 for place, values in model.metrics.items()
                 for name in sorted(values)
             ),
@@ -114,7 +114,7 @@ def download(
     from fl.system.digests import is_intact
     from fl.system.files import storage_error
 
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         model = client.model(reference)
         part = out.with_name(f".{out.name}.part")
         if out.exists():
@@ -151,7 +151,7 @@ def evaluate(
     """Evaluate a model on the sites' current data."""
     from server.commands import data_client, model_client
 
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         models, found = model_client.evaluate(
             client, [reference, *([beside] if beside else [])], sites=data_client.named(sites), secagg=secagg
         )
@@ -178,7 +178,7 @@ def vote(
     """
     from server.commands import data_client, model_client
 
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         found = model_client.vote(client, reference, sites=data_client.named(sites), secagg=secagg)
     if as_json:
         console.print_json(found)
@@ -205,8 +205,8 @@ def gate(
     from server.commands import gate as gates
 
     wanted = gates.read(file)
-    with needed(home, server, token_file, ca) as client:
-        verdicts = gates.judge(client, reference, wanted, against=against, secagg=secagg)
+    with required_client(home, server, token_file, ca) as client:
+        verdicts = gates.check_gate(client, reference, wanted, against=against, secagg=secagg)
     gates.enforce(verdicts, reference, as_json=as_json)
 
 
@@ -233,11 +233,11 @@ def promote(
     from server.commands import gate as gates
 
     wanted = gates.read(gate_file) if gate_file else None
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         model = client.model(reference)
         if wanted:
             now = next((str(row.model) for row in client.aliases() if row.name == alias), None)
-            verdicts = gates.judge(client, str(model.number), wanted, against=now, secagg=secagg)
+            verdicts = gates.check_gate(client, str(model.number), wanted, against=now, secagg=secagg)
             gates.enforce(verdicts, str(model.number), as_json=False)
         client.set_alias(alias, model.number)
     console.say(f"{alias} is model {model.number} now, of run {model.run}, round {model.round}")
@@ -248,7 +248,7 @@ def rollback(
     alias: Alias, home: Home = None, server: Server = None, token_file: TokenFile = None, ca: CaFile = None
 ) -> None:
     """Point an alias at its previous model."""
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         client.roll_back_alias(alias)
         model = client.model(alias)
     console.say(f"{alias} is model {model.number} again, of run {model.run}, round {model.round}")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from fl import console
 from fl.errors import ConfigError, RunError
 from fl.journal.checkpoint import model_path
-from fl.report import words
+from fl.report import formatting
 from fl.runfile import MeasureSection, RunConfig, SecAggSection
 from server.commands import data_client
 from server.views.models import ModelRow
@@ -111,7 +111,7 @@ def _ask(
         simulation=None,
         strategy={"name": "fedavg"},  # unused, and a custom strategy's module is not available here
     )
-    return data_client.ask(client, config)
+    return data_client.run_query(client, config)
 
 
 def show(models: Sequence[ModelRow], found: Mapping[str, Any]) -> None:
@@ -136,7 +136,7 @@ def show(models: Sequence[ModelRow], found: Mapping[str, Any]) -> None:
         name: it for result in found["models"] for name, it in result.get("undefined", {}).items()
     }.items():
         console.say(f"{name} is undefined: {cause}")
-    data_client.say_without(found)
+    data_client.print_notes(found)
 
 
 def show_vote(found: Mapping[str, Any]) -> None:
@@ -145,7 +145,7 @@ def show_vote(found: Mapping[str, Any]) -> None:
     console.print_table(["site", "vote"], [*rows, ("all", f"{found['yes']} of {len(found['sites'])} vote yes")])
     how = "with secure aggregation" if found["secure"] else "unmasked"
     console.say(f"{how}; recorded in the audit log under {found['run']}")
-    data_client.say_without(found)
+    data_client.print_notes(found)
 
 
 def worst_site(name: str, sites: Mapping[str, Mapping[str, Any]]) -> tuple[str, float | None]:
@@ -166,12 +166,12 @@ def _worst_first(name: str, sites: Mapping[str, Mapping[str, Any]]) -> list[tupl
         for site, result in sites.items()
         if name in result["metrics"] and name not in result.get("undefined", ())
     ]
-    sign = 1 if words.is_better_higher(name) else -1
+    sign = 1 if formatting.is_better_higher(name) else -1
     return sorted(values, key=lambda item: -math.inf if item[1] is None else sign * item[1])
 
 
 def _in_words(value: float | None) -> str:
-    return "not finite" if value is None else words.decimals(value)
+    return "not finite" if value is None else formatting.decimals(value)
 
 
 def _is_share(metrics: Mapping[str, float | None]) -> bool:

@@ -24,7 +24,7 @@ def list_runs(home: Path, *, state: str, project: str, limit: int, as_json: bool
 
     if project:
         raise InputError("--project needs the control plane, which is not running", hint="fl up, or fl server up")
-    found = journals.listed(home.resolve() / "runs", status=states.named(state) if state else None, limit=limit)
+    found = journals.listed(home.resolve() / "runs", status=states.states_named(state) if state else None, limit=limit)
     if as_json:
         console.print_json([journals.as_dict(run) for run in found])
         return

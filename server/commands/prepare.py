@@ -16,7 +16,7 @@ from fl.system.files import write_atomic
 from server.commands.server import HomeOption
 from server.home import choose
 from server.registry.registrar import init_home
-from server.settings.control_room import ControlRoomConfig
+from server.settings.control_plane import ControlPlaneConfig
 from server.settings.server import ServerConfig
 
 app = typer.Typer()
@@ -45,7 +45,7 @@ def prepare(
             f"{settings} is missing or empty", hint="pass a server.toml; see docs/reference/server-file.md"
         )
     config = configs.load(ServerConfig, parse_toml(text, str(settings)))
-    ControlRoomConfig.of(config)  # validates the control plane's tables too
+    ControlPlaneConfig.of(config)  # validates the control plane's tables too
     if not where.config_file.exists():
         if (roster_authority is None) == (not roster_key_here):
             raise ConfigError("either --roster-authority KEY or --roster-key-here is needed", hint="fl roster init")

@@ -9,7 +9,7 @@ from rich.table import Table
 from fl import console
 from fl.journal import events
 from fl.journal.state import Record, RoundState, RunState
-from fl.report import words
+from fl.report import formatting
 from fl.report.summary import RunSummary
 
 AFTER_STAGE = {
@@ -65,10 +65,10 @@ def table(state: RunState, *, title: str | None = None) -> Table:
             str(number),
             f"{facts['survivors']}/{facts['cohort']}",
             _STATE_LABELS.get(facts["state"], facts["state"]),
-            "" if facts["loss"] is None else words.decimals(facts["loss"]) + notes.get("loss", ""),
+            "" if facts["loss"] is None else formatting.decimals(facts["loss"]) + notes.get("loss", ""),
             ""
             if facts["accuracy"] is None
-            else words.metric("accuracy", facts["accuracy"]) + notes.get("accuracy", ""),
+            else formatting.metric("accuracy", facts["accuracy"]) + notes.get("accuracy", ""),
             console.human_bytes(facts["received_bytes"]),
         )
     return rounds
@@ -123,4 +123,4 @@ def _place(event: events.Evaluated) -> str:
 
 
 def _words(metrics: dict[str, float]) -> str:
-    return ", ".join(f"{name} {words.decimals(value)}" for name, value in sorted(metrics.items()))
+    return ", ".join(f"{name} {formatting.decimals(value)}" for name, value in sorted(metrics.items()))

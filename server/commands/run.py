@@ -28,9 +28,9 @@ from server.commands.connect import (
     Server,
     TokenFile,
     choose_home,
-    is_of_up,
-    maybe,
-    needed,
+    is_local_federation,
+    optional_client,
+    required_client,
 )
 
 app = typer.Typer(help="Submit, follow, list, compare, pause, stop and resume runs.", no_args_is_help=True)
@@ -99,7 +99,7 @@ def start(
 
     config = journals.read_run_file(file) if file is not None else None  # validate before connecting
     parse_overrides(options)
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         if app_directory is not None:
             name = run_client.start_app(client, app_directory, options, project=project, priority=priority, at=at)
         else:
@@ -136,7 +136,7 @@ def resume(
     """Resume a run from where it ended."""
     from server.commands import run_client
 
-    with needed(home, server, token_file, ca) as client, _compatible_exit_status(home, server):
+    with required_client(home, server, token_file, ca) as client, _compatible_exit_status(home, server):
         name = run_client.resume(client, Path(reference).name)
         run_client.follow(client, name, _journals(home, server), follow=follow, as_json=as_json)
 
@@ -153,7 +153,7 @@ def pause(
     """Pause a run until fl run resume."""
     from server.commands import run_client
 
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         run_client.change(client, reference, "pause", as_json=as_json)
 
 
@@ -169,7 +169,7 @@ def stop(
     """Stop a run; a run with a journal can be resumed."""
     from server.commands import run_client
 
-    with needed(home, server, token_file, ca) as client, _compatible_exit_status(home, server):
+    with required_client(home, server, token_file, ca) as client, _compatible_exit_status(home, server):
         run_client.change(client, Path(reference).name, "stop", as_json=as_json)
 
 
@@ -192,7 +192,7 @@ def list_runs(
         raise InputError(f"--limit is {limit}, must be at least 1")
     where = choose_home(home)
     wanted: dict[str, Any] = {"state": state, "project": project, "limit": limit}
-    with maybe(where, server, token_file, ca) as client:
+    with optional_client(where, server, token_file, ca) as client:
         if client is None:
             if home is not None and not home.exists():  # only a warning: scripts poll before fl up creates it
                 console.warn(f"no such directory: {home}")
@@ -214,7 +214,7 @@ def show(
 ) -> None:
     """Show a run's rounds, sites, metrics and resource usage."""
     where = choose_home(home)
-    with maybe(where, server, token_file, ca) as client:
+    with optional_client(where, server, token_file, ca) as client:
         if client is None:
             check_exists(home)
             offline.show(where, reference, as_json=as_json)
@@ -242,7 +242,7 @@ def log(
     from server.commands import run_client
 
     everything = bool(click.get_current_context().find_root().params.get("verbose"))
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         run_client.log(client, Path(reference).name, follow=follow, everything=everything)
 
 
@@ -258,7 +258,7 @@ def compare(
     """Compare the settings, metrics and usage of runs."""
     from server.commands import run_client
 
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         run_client.compare(client, references, as_json=as_json)
 
 
@@ -294,13 +294,13 @@ def export(
     from server.commands import exports
 
     exports.check(to.value, out)
-    with needed(home, server, token_file, ca) as client:
-        runs = [exports.drawn(client, reference) for reference in references]
+    with required_client(home, server, token_file, ca) as client:
+        runs = [exports.fetch_run(client, reference) for reference in references]
     exports.write(runs, to.value, out, experiment, as_json=as_json)
 
 
 def _is_local_federation(home: Path | None, server: str | None) -> bool:
-    return server is None and SERVER_VARIABLE not in os.environ and is_of_up(choose_home(home))
+    return server is None and SERVER_VARIABLE not in os.environ and is_local_federation(choose_home(home))
 
 
 def _journals(home: Path | None, server: str | None) -> Path | None:

@@ -15,7 +15,7 @@ from pydantic import TypeAdapter
 from fl import console
 from fl.errors import BusyError, ConfigError, RunError, UnreachableError
 from fl.metrics import last_not_finite, not_finite
-from fl.report import words
+from fl.report import formatting
 from fl.report.scaling import scaling_warning
 from fl.report.summary import NewWarnings, RunSummary, summarise
 from server.commands import first_round, progress
@@ -30,17 +30,17 @@ if TYPE_CHECKING:
     from server.views.usage import Amount
 
 ENDED = FINISHED | {"paused"}
-GOES_ON = frozenset({"queued", "starting", "running", "interrupted"})
+CONTINUING_STATES = frozenset({"queued", "starting", "running", "interrupted"})
 LOG_EVERY_S = 1.0
 LONG_S = 5.0
 """A run that is queued for less than this gets no progress line."""
-PATIENCE_S = 600.0
+RECONNECT_TIMEOUT_S = 600.0
 """How long to wait for a restarting SuperLink or control plane; the same as in ``server.client``."""
 SILENCE_S = 10.0
 """Delay before the user is notified that the control plane is unreachable."""
 
 T = TypeVar("T")
-Snapshot = TypeVar("Look", "RunRow", "RunState")
+Snapshot = TypeVar("Snapshot", "RunRow", "RunState")
 
 
 def start(
@@ -55,7 +55,7 @@ def start(
 ) -> str:
     """Submit a run file and return the run's name."""
     here, labels, start_s = client.me().name == "local", _labels(sites), _parse_start_time(at) if at else 0.0
-    first_round.tell(client, config, labels, start_s=start_s)
+    first_round.announce(client, config, labels, start_s=start_s)
     name = client.start_run(
         config=config.to_dict(),
         project=project or "default",
@@ -159,8 +159,12 @@ def _summary(run: RunDetail, journals: Path | None) -> RunSummary:
 
 def _reported(summary: RunSummary | None, name: str, values: Mapping[str, float | None]) -> str:
     """As ``words.reported``, but an undefined metric is called undefined."""
-    text = words.reported(name, values)
-    return words.UNDEFINED if text == words.NOT_FINITE and summary and name in summary.undefined_in_any_round else text
+    text = formatting.reported(name, values)
+    return (
+        formatting.UNDEFINED
+        if text == formatting.NOT_FINITE and summary and name in summary.undefined_in_any_round
+        else text
+    )
 
 
 def resume(client: Client, reference: str) -> str:
@@ -176,7 +180,7 @@ def resume(client: Client, reference: str) -> str:
         return client.change_run(reference, "resume")
     except BusyError:
         row = client.run(reference).row
-        if row.state not in GOES_ON:
+        if row.state not in CONTINUING_STATES:
             raise
         console.say(f"run {row.name} is already active and continues automatically")
         return row.name
@@ -254,7 +258,7 @@ def show(
         *([("files", str(files))] if files else []),
     ]
     console.print_table(["", ""], [*facts, *([("next", run.row.advice)] if run.row.advice else [])])
-    names = [(place, name) for place in words.PLACES for name in run.places.get(place, ())]
+    names = [(place, name) for place in formatting.PLACES for name in run.places.get(place, ())]
     shown = [key for key in names if key[1] in ("loss", "accuracy")] or names[:2]
     columns = ["round", "sites", "state", "took", "received", *(f"{name}, {place}" for place, name in shown)]
     columns += ["without"] if any(entry.why for entry in found) else []
@@ -263,8 +267,8 @@ def show(
             str(entry.number),
             f"{entry.survivors}/{entry.cohort}",
             entry.state,
-            words.seconds(entry.took_s),
-            words.size(entry.received_bytes),
+            formatting.seconds(entry.took_s),
+            formatting.size(entry.received_bytes),
             *(_reported(summary, name, entry.metrics.get(place, {})) for place, name in shown),
             *([entry.why] if "without" in columns else []),
         )
@@ -298,10 +302,10 @@ def compare(client: Client, references: list[str], *, as_json: bool) -> None:
     findings = [dict(summary.rows(None) if summary else ()) for summary in summaries]
     for key in ("best round", "never trained"):
         if any(key in one for one in findings):
-            rows.append((key, *(one.get(key, words.NOTHING) for one in findings)))
+            rows.append((key, *(one.get(key, formatting.NOTHING) for one in findings)))
     used = [dict(_usage_rows(amount)) for amount in found.usage]
     for key in dict.fromkeys(key for one in used for key in one):
-        rows.append((key, *(one.get(key, words.NOTHING) for one in used)))
+        rows.append((key, *(one.get(key, formatting.NOTHING) for one in used)))
     console.print_table(columns, rows)
 
 
@@ -329,7 +333,7 @@ def _print_log(client: Client, name: str, write: Callable[[str], object]) -> Run
                 chunk = client.log(name, after=after)
                 text, after, last_read_at = chunk.text, chunk.after, time.monotonic()
             except UnreachableError:
-                if row.state in ENDED or time.monotonic() - last_read_at > PATIENCE_S:
+                if row.state in ENDED or time.monotonic() - last_read_at > RECONNECT_TIMEOUT_S:
                     raise
         write(text)
         sys.stdout.flush()
@@ -347,7 +351,7 @@ def _retrying(call: Callable[[], T]) -> T:
             return call()
         except UnreachableError:
             unreachable_s = time.monotonic() - since
-            if unreachable_s > PATIENCE_S:
+            if unreachable_s > RECONNECT_TIMEOUT_S:
                 raise
             if unreachable_s > SILENCE_S and not has_warned:
                 has_warned = True
@@ -432,7 +436,7 @@ def _round_lines(entry: RoundRow, summary: RunSummary) -> Iterator[str]:
     for place in ("sites", "centre"):
         if found := entry.metrics.get(place):
             shown = ", ".join(
-                f"{name} {_reported(summary, name, found) if value is None else words.decimals(value)}"
+                f"{name} {_reported(summary, name, found) if value is None else formatting.decimals(value)}"
                 for name, value in sorted(found.items())
             )
             yield f"round {entry.number}: {shown} at the {place}"
@@ -441,25 +445,25 @@ def _round_lines(entry: RoundRow, summary: RunSummary) -> Iterator[str]:
 def _privacy(config: Mapping[str, Any], newest: Mapping[str, Mapping[str, float | None]]) -> list[tuple[str, str]]:
     if not config.get("privacy"):
         return []
-    from fl.aggregation.private import promise
+    from fl.aggregation.private import describe_guarantee
 
     epsilon = newest.get("training", {}).get("epsilon")
-    return [("privacy", promise(config) + (f"; {epsilon:.2f} so far" if epsilon else ""))]
+    return [("privacy", describe_guarantee(config) + (f"; {epsilon:.2f} so far" if epsilon else ""))]
 
 
 def _usage_rows(amount: Amount) -> list[tuple[str, str]]:
-    rows = [("received", words.size(amount.up_bytes)), ("time at sites", words.seconds(amount.wall_s))]
+    rows = [("received", formatting.size(amount.up_bytes)), ("time at sites", formatting.seconds(amount.wall_s))]
     if amount.gpu_s:
-        rows.append(("GPU time", words.seconds(amount.gpu_s)))
+        rows.append(("GPU time", formatting.seconds(amount.gpu_s)))
     if amount.cpu_s is not None:
-        rows.append(("CPU time", words.seconds(amount.cpu_s)))
+        rows.append(("CPU time", formatting.seconds(amount.cpu_s)))
     if amount.energy_j is not None:
         part = (
             ""
             if amount.measured == amount.trainings
             else f", measured in {amount.measured} of {amount.trainings} trainings"
         )
-        rows.append(("energy", words.energy(amount.energy_j) + part))
+        rows.append(("energy", formatting.energy(amount.energy_j) + part))
     if amount.cost is not None:
         rows.append(("cost", f"{amount.cost:.2f} {amount.currency}"))
     return rows

@@ -17,7 +17,7 @@ from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
 from fl.secagg.storage import read_public_key, read_roster_file
 from fl.system.files import check_exists
-from server.commands.acting import acting
+from server.commands.local_actions import open_actions
 from server.home import choose
 from server.registry.ca import TransportCA
 from server.registry.registrar import Registrar, init_home
@@ -149,7 +149,7 @@ def roster(
     Sites receive it with their next request.
     """
     check_exists(file)
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         signed, lines = actions.server.install_roster(actor, read_roster_file(file))
         console.say(
             f"the roster has version {signed.version}, {len(signed.active())} sites, until {iso(signed.expires_s)}"
@@ -175,7 +175,7 @@ def rotate_ca(
 
     Sites receive the new CA when they renew their certificates, so none has to enrol again.
     """
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         new_ca = actions.server.rotate_authority(actor, at_once=at_once)
         records = actions.registrar.registry.all()
     console.say(f"created CA {new_ca.number}: {new_ca.fingerprint}")
@@ -200,7 +200,7 @@ def backup(
 
     where = choose(home)
     journals = backups.write(where, file)
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         actions.server.note(actor, "server.backup", str(file))
     if as_json:
         console.print_json({"file": str(file), "journals": [one.name for one in journals]})
@@ -224,7 +224,7 @@ def restore(
 
     where = choose(home)
     journals = backups.restore(file, where)
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         actions.server.note(actor, "server.restore", str(file))
     if as_json:
         console.print_json({"home": str(where.path), "journals": [one.name for one in journals]})
@@ -246,10 +246,10 @@ def notify(
 
     Lists each recipient with its undelivered notifications.
     """
-    from server.notifications import trial
+    from server.notifications import delivery_status
 
     where = choose(home)
-    rows = trial.recipients(where, is_trial=is_trial)
+    rows = delivery_status.recipients(where, is_trial=is_trial)
     if as_json:
         console.print_json([dataclasses.asdict(row) for row in rows])
     elif is_trial:

@@ -16,7 +16,7 @@ from fl.link.token import JoinToken
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
 from fl.system.files import write_atomic
-from server.commands.acting import acting
+from server.commands.local_actions import open_actions
 from server.commands.server import AsJson, HomeOption, age
 from server.home import choose
 from server.registry import enrolment
@@ -39,7 +39,7 @@ def site() -> None:
 @app.command()
 def add(site: Site, hours: Hours = None, out: Out = None, home: HomeOption = None, as_json: AsJson = False) -> None:
     """Invite a new site and print its single-use join token."""
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         _output_token(actions.sites.invite(actor, site, hours=hours), out, as_json)
 
 
@@ -49,7 +49,7 @@ def rejoin(site: Site, hours: Hours = None, out: Out = None, home: HomeOption = 
 
     Use it if the site lost its keys, was offline until its certificate expired, or was revoked.
     """
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         _output_token(actions.sites.reinvite(actor, site, hours=hours), out, as_json)
 
 
@@ -71,7 +71,7 @@ def approve(
 
     Approve only if the fingerprint matches the one that the site's owner sees.
     """
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         known = enrolment.waiting(actions.registrar.enrolment)
         if site is None:
             _list_waiting(known, as_json)
@@ -165,7 +165,7 @@ def quarantine(
 
     From its next message on, a quarantined site receives no work, but it stays connected.
     """
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         if release:
             _print_lines(f"{site} is active again", actions.sites.release(actor, site))
         else:
@@ -178,7 +178,7 @@ def revoke(site: Site, reason: Reason = "", home: HomeOption = None) -> None:
 
     Takes effect with its next message, even during a run. Its keys are never accepted again.
     """
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         _print_lines(f"{site} is revoked", actions.sites.revoke(actor, site, reason))
 
 
@@ -198,7 +198,7 @@ def label(
         if not key or not equals:
             raise ConfigError(f"{text[:80]} is not a valid label", hint=f"fl site label {site} region=north")
         given[key] = value or None
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         actions.sites.label(actor, site, given)
     console.say(f"{site} is labelled {', '.join(labels)}")
 
@@ -215,7 +215,7 @@ def rename(
 
     Its history is kept. The site must enrol again with the join token that this command prints.
     """
-    with acting(home) as (actions, actor):
+    with open_actions(home) as (actions, actor):
         token, lines = actions.sites.rename(actor, site, new)
         _print_lines(f"{site} is now {new}, and cannot connect until it joins again", lines)
         _output_token(token, out, as_json)

@@ -9,10 +9,10 @@ import typer
 
 from fl import console
 from fl.errors import UnreachableError
-from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, needed
+from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, required_client
 
 if TYPE_CHECKING:
-    from server.views.troubles import Status
+    from server.views.health import Status
 
 LOOK_EVERY_S = 1.0
 SHOWN = 20
@@ -32,7 +32,7 @@ def status(
     Prints a summary, then the problems in order of severity with suggested commands. Times are UTC.
     """
     shown: Status | None = None
-    with needed(home, server, token_file, ca) as client:
+    with required_client(home, server, token_file, ca) as client:
         while True:
             try:
                 found = client.status()

@@ -12,7 +12,7 @@ import typer
 from fl import console
 from fl.config import unknown
 from fl.errors import FLError
-from fl.system.processes import Group, ending_politely
+from fl.system.processes import Group, interrupt_on_signals
 from server.commands.server import AsJson, HomeOption
 from server.home import choose
 from server.processes import discovery
@@ -37,17 +37,17 @@ def up(home: HomeOption = None, log: Log = "auto", as_json: AsJson = False) -> N
     Sites enrol with a join token from fl site add.
     """
     from server.processes import supervisor
-    from server.settings.control_room import ControlRoomConfig
+    from server.settings.control_plane import ControlPlaneConfig
 
     if log not in LOGS:
         raise unknown("value of --log", log, LOGS)
     where = choose(home)
-    config = ControlRoomConfig.of(where.config())  # validate everything before any process starts
+    config = ControlPlaneConfig.of(where.config())  # validate everything before any process starts
     for recipient in config.notify:
         recipient.check_secret()
     combined_log = CombinedLog(_write, as_json=log == "json" or (log == "auto" and not sys.stderr.isatty()))
-    with ending_politely(), contextlib.ExitStack() as stack:
-        lock = discovery.take(where.path / "lock", hint="another fl server up is using this state directory")
+    with interrupt_on_signals(), contextlib.ExitStack() as stack:
+        lock = discovery.acquire_lock(where.path / "lock", hint="another fl server up is using this state directory")
         stack.callback(lock.release)
         group = stack.enter_context(Group(grace_s=discovery.GRACE_S, hold=[lock.fileno()]))
         group.erase(where.path / discovery.FEDERATION)
@@ -57,8 +57,8 @@ def up(home: HomeOption = None, log: Log = "auto", as_json: AsJson = False) -> N
         control = stack.enter_context(supervisor.start(group, where, say=combined_log.say))
         where.runs.mkdir(exist_ok=True)
         facts = discovery.write_facts(where.path, control.address, where)
-        supervisor.start_control_room(group, where)
-        facts["control"] = supervisor.wait_for_control_room(group, where, say=combined_log.say)
+        supervisor.start_control_plane(group, where)
+        facts["control"] = supervisor.wait_for_control_plane(group, where, say=combined_log.say)
         combined_log.say(f"the control plane is at {facts['control']}")
         if as_json:
             console.print_json(facts)

@@ -21,10 +21,10 @@ from typing import Any, Literal
 
 Topic = Literal["run", "round", "reply", "metric", "site", "model", "queue", "audit", "user"]
 
-KEPT = 20_000
+BUFFER_SIZE = 20_000
 """Size of the ring buffer, and so the number of changes that a reconnecting watcher can catch up on."""
 
-TOGETHER_S = 0.25
+BATCH_WINDOW_S = 0.25
 """Changes within this interval are delivered as one batch, so that a watcher does not wake up for each."""
 
 
@@ -64,7 +64,7 @@ class EventHub:
         kept: Size of the ring buffer.
     """
 
-    def __init__(self, *, kept: int = KEPT) -> None:
+    def __init__(self, *, kept: int = BUFFER_SIZE) -> None:
         self._instance_id = secrets.token_hex(4)
         self._ring: collections.deque[Change] = collections.deque(maxlen=kept)
         self._lock = threading.Lock()
@@ -74,16 +74,16 @@ class EventHub:
         self._closed = False
         self.watching = 0
         """Current number of watchers."""
-        self.told: Callable[[Change], None] = lambda change: None
+        self.on_publish: Callable[[Change], None] = lambda change: None
         """Called with each change that this process published; see ``server.events.relay``."""
 
     def publish(self, topic: Topic, name: str, *, project: str = "", **facts: Any) -> None:
         """Publish a change from any thread. This takes microseconds, and no watcher can make it block or fail."""
         now_s = time.time()
         text = json.dumps({"topic": topic, "name": name, "at_s": round(now_s, 3), **facts}, separators=(",", ":"))
-        self.told(self.hear(topic, name, project, now_s, text))
+        self.on_publish(self.append_change(topic, name, project, now_s, text))
 
-    def hear(self, topic: Topic, name: str, project: str, at_s: float, text: str) -> Change:
+    def append_change(self, topic: Topic, name: str, project: str, at_s: float, text: str) -> Change:
         """Deliver a change to local watchers only, for example one that another process published."""
         with self._lock:
             self._newest += 1
@@ -136,7 +136,7 @@ class EventHub:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(event.wait(), heartbeat_s)
                     await asyncio.sleep(max(0.0, again_at - time.monotonic()))  # no delay after an idle period
-                    again_at = time.monotonic() + TOGETHER_S
+                    again_at = time.monotonic() + BATCH_WINDOW_S
                     event = self._join(asyncio.get_running_loop())
                     continue
                 yield Batch(self._id(seen), ())
@@ -200,6 +200,6 @@ def as_event(batch: Batch) -> bytes:
     return "".join(lines).encode()
 
 
-def facts_of(change: Change) -> Mapping[str, Any]:
+def payload_of(change: Change) -> Mapping[str, Any]:
     """Return the decoded payload of a change."""
     return dict(json.loads(change.text))

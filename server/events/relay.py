@@ -25,12 +25,12 @@ from server.store import Store
 log = logging.getLogger(__name__)
 
 CHANNEL = "fedfleet_live"
-MOST_BYTES = 7_900
+MAX_PAYLOAD_BYTES = 7_900
 """PostgreSQL limits a notification's payload to less than 8,000 bytes."""
-TICK_S, AGAIN_S = 0.5, 1.0
-TOGETHER = 500
+TICK_S, RETRY_S = 0.5, 1.0
+BATCH_SIZE = 500
 """Maximum number of notifications sent in one batch."""
-MOST_WAITING = 20_000
+MAX_QUEUED = 20_000
 """Maximum number of changes queued for sending."""
 
 
@@ -64,7 +64,7 @@ class Relay:
         return self._waiting.qsize()
 
     def __enter__(self) -> Relay:
-        self._live.told = self._enqueue
+        self._live.on_publish = self._enqueue
         for thread in self._threads:
             thread.start()
         return self
@@ -79,7 +79,7 @@ class Relay:
 
     def _enqueue(self, change: Change) -> None:
         """Queue a change. If the queue is full after a long outage, record only that changes were lost."""
-        if self._waiting.qsize() < MOST_WAITING:
+        if self._waiting.qsize() < MAX_QUEUED:
             self._waiting.put(change)
         else:
             self._lost.set()
@@ -92,7 +92,7 @@ class Relay:
             except (SQLAlchemyError, OSError) as err:
                 self.listening.clear()
                 self._log_state(what, f"live event relay ({what}) paused: {str(err).strip().partition(chr(10))[0]}")
-                self._ended.wait(AGAIN_S)
+                self._ended.wait(RETRY_S)
 
     def _send(self) -> None:
         notify = sqlalchemy.text(f"SELECT pg_notify('{CHANNEL}', :payload)")
@@ -110,7 +110,7 @@ class Relay:
     def _next(self) -> Iterator[Change]:
         """Block until a change is queued, then yield up to one batch of changes."""
         change = self._waiting.get()
-        for left in reversed(range(TOGETHER)):
+        for left in reversed(range(BATCH_SIZE)):
             if change is None:
                 return
             yield change
@@ -137,7 +137,7 @@ class Relay:
     def _payload(self, change: Change) -> str:
         facts = [self._instance_id, change.topic, change.name, change.project, change.at_s, change.text]
         text = json.dumps(facts, separators=(",", ":"))
-        return text if len(text.encode()) <= MOST_BYTES else self._missed
+        return text if len(text.encode()) <= MAX_PAYLOAD_BYTES else self._missed
 
     def _receive(self, facts: list[Any]) -> None:
         if facts[0] == self._instance_id:
@@ -146,7 +146,7 @@ class Relay:
             self._live.missed()
             return
         _, topic, name, project, at_s, text = facts
-        self._on_receive(self._live.hear(topic, name, project, at_s, text))
+        self._on_receive(self._live.append_change(topic, name, project, at_s, text))
 
     def _log_state(self, activity: str, message: str) -> None:
         """Log a problem once; with an empty message, log that it is resolved."""

@@ -19,15 +19,15 @@ from fl.journal.state import Record
 from fl.system.files import Lock
 from server import journals
 from server.flower import fab
-from server.flower.runs import JOURNAL_KEY, app_of, hand_over
+from server.flower.runs import JOURNAL_KEY, build_app, submit_run
 from server.journals import Listed
 
 if TYPE_CHECKING:
     from fl.flower.wire.control import Control, FlowerRun
 
-PATIENCE_S = 90.0
+UNAVAILABLE_TIMEOUT_S = 90.0
 """How long SuperLink may be unavailable, for example while it restarts."""
-LOOK_EVERY_S = 1.0
+POLL_INTERVAL_S = 1.0
 TICK_S = 0.2
 STOP_WITHIN_S = 60.0
 
@@ -49,8 +49,8 @@ def submit_app(control: Control, directory: Path, options: list[str], *, secagg:
 
 def submit(control: Control, journal: Path, *, secagg: Path | None = None, beside: Path | None = None) -> Submitted:
     """Start or resume a journal's run; ``beside`` is the directory of a custom task's module."""
-    app, lines = app_of(journal, beside), len(read(journal))
-    return Submitted(hand_over(control, journal, app, secagg=secagg), journal, lines)
+    app, lines = build_app(journal, beside), len(read(journal))
+    return Submitted(submit_run(control, journal, app, secagg=secagg), journal, lines)
 
 
 def resume(control: Control, journal: Path, *, secagg: Path | None = None) -> Submitted:
@@ -93,7 +93,7 @@ def follow_log(control: Control, run_id: int, write: Callable[[str], object]) ->
             for text, after in control.log(run_id, after=after):  # noqa: B007, B020
                 write(text)
         except UnreachableError:
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_INTERVAL_S)
         if (run := next(states)) and run.is_finished:
             return run
 
@@ -138,14 +138,14 @@ def find(reference: str, runs: Path, control: Control | None) -> Listed:
 
 
 def _poll(control: Control, run_id: int) -> Iterator[FlowerRun | None]:
-    """Yield the run's last known state, asking SuperLink at most every ``LOOK_EVERY_S``."""
+    """Yield the run's last known state, asking SuperLink at most every ``POLL_INTERVAL_S``."""
     run, asked, answered = None, float("-inf"), time.monotonic()
     while True:
-        if (now := time.monotonic()) - asked >= LOOK_EVERY_S:
+        if (now := time.monotonic()) - asked >= POLL_INTERVAL_S:
             try:
                 run, answered = control.run(run_id), now
             except FLError:  # SuperLink is restarting, or its database is locked
-                if now - answered > PATIENCE_S:
+                if now - answered > UNAVAILABLE_TIMEOUT_S:
                     raise
             asked = time.monotonic()
         yield run

@@ -21,7 +21,7 @@ from fl.flower.wire.database import Released, opened, release
 from fl.system.processes import python
 
 
-def known(ledger: Path) -> set[str]:
+def delivered_ids(ledger: Path) -> set[str]:
     """Return the IDs of the messages in the gateway's delivery ledger.
 
     Raises:
@@ -40,7 +40,7 @@ def main(arguments: Sequence[str]) -> None:
     """Requeue lost messages, then execute a program. The arguments are: database, ledger, program and its options."""
     database, ledger, *program = arguments
     try:
-        released = release(Path(database), known(Path(ledger)), replies=True)
+        released = release(Path(database), delivered_ids(Path(ledger)), replies=True)
     except StorageError as err:  # not fatal: SuperLink reports a broken database itself
         sys.stderr.write(f"could not requeue lost messages: {err.message}\n")
     else:

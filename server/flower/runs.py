@@ -42,7 +42,7 @@ secagg = ""
 JOURNAL_KEY = "journal"
 
 
-def app_of(journal: Path, beside: Path | None = None) -> bytes:
+def build_app(journal: Path, beside: Path | None = None) -> bytes:
     """Build a run's Flower app bundle, and copy custom modules into the journal so that the run can be resumed.
 
     A custom task is sent to the sites in the bundle. A custom strategy stays at the centre.
@@ -50,18 +50,18 @@ def app_of(journal: Path, beside: Path | None = None) -> bytes:
     Raises:
         ConfigError: If the task's module is not found.
     """
-    tables, kept = load_config(journal), journal / plugins.KEPT
+    tables, kept = load_config(journal), journal / plugins.MODULES_DIRECTORY
     task, strategy = str(tables["task"]["name"]), str(tables["strategy"]["name"])
     source = kept if kept.is_dir() else beside
     files = {"pyproject.toml": PYPROJECT.encode()}
     if ":" in task:
         files |= plugins.module_files(task, source)
-        plugins.keep(files, kept)
-    plugins.keep(plugins.files_beside(strategy, source), kept)
+        plugins.write_files(files, kept)
+    plugins.write_files(plugins.local_module_files(strategy, source), kept)
     return fab.from_files(files)
 
 
-def hand_over(control: Control, journal: Path, app: bytes, *, secagg: Path | None = None) -> int:
+def submit_run(control: Control, journal: Path, app: bytes, *, secagg: Path | None = None) -> int:
     """Submit a journal's app to SuperLink and return the new Flower run ID."""
     places = {JOURNAL_KEY: str(journal.resolve()), fab.SECAGG_KEY: str(secagg.resolve()) if secagg else ""}
     return control.start_run(app, places)

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 Context = aio.ServicerContext[Any, Any]
 
-TROUBLE = "the centre has an internal error"
+INTERNAL_ERROR = "the centre has an internal error"
 
 
 class Admission:
@@ -76,7 +76,7 @@ class Admission:
             await abort(context, grpc.StatusCode.PERMISSION_DENIED, err.message)
         except FLError as err:  # without the store, revocations cannot be checked, so all sites must retry
             self._log(err.message)
-            await abort(context, grpc.StatusCode.UNAVAILABLE, TROUBLE)
+            await abort(context, grpc.StatusCode.UNAVAILABLE, INTERNAL_ERROR)
         self._last_error = ""
         try:
             delay_s = limits.enter()
@@ -96,7 +96,7 @@ class Admission:
             await abort(context, grpc.StatusCode.PERMISSION_DENIED, err.message)
         except FLError as err:
             self._log(err.message)
-            await abort(context, grpc.StatusCode.UNAVAILABLE, TROUBLE)
+            await abort(context, grpc.StatusCode.UNAVAILABLE, INTERNAL_ERROR)
         finally:
             limits.leave()
             node.calls -= 1

@@ -46,10 +46,10 @@ from server.settings.gateway import GatewayConfig
 
 log = logging.getLogger(__name__)
 
-HOLDS = "fedfleet-holds"
+OUTBOX_HEADER = "fedfleet-holds"
 """Header of an activation: comma-separated IDs of the messages whose replies are still in the link's outbox."""
 
-FILES = 2
+FILES_PROTOCOL = 2
 """The first link protocol version in which sites receive models as files."""
 
 ACTIVATIONS, ALREADY_ONLINE = 3, 412
@@ -61,7 +61,7 @@ class NotReadyError(RefusedError):
     """A call that cannot be served yet; the SuperNode retries it."""
 
 
-PRESENT = ("send-node-heartbeat", "pull-messages")
+KEEPALIVE_METHODS = ("send-node-heartbeat", "pull-messages")
 """Calls that a SuperNode makes continuously. If one names a node ID that is not the site's current ID, the ID came
 from an earlier SuperLink database, for example from before a restore."""
 UNKNOWN_NODE = 401
@@ -120,7 +120,7 @@ class Calls:
             RefusedError: If the node is not allowed to make the call.
         """
         request = self._check(node, call, fleet.METHODS)
-        if call.method in PRESENT and fleet.node_of(request) != node.node_id:
+        if call.method in KEEPALIVE_METHODS and fleet.node_of(request) != node.node_id:
             return UNKNOWN_NODE, b""
         status, body = await self._handlers[call.method](node, call, request)
         check_signature(status, call.signature)
@@ -155,7 +155,7 @@ class Calls:
 
     def _file_transfer_info(self) -> dict[str, object]:
         """Describe file transfer to ServerApps: the directory, which nodes support it, and the size limit."""
-        nodes = {str(node.node_id): node.protocol >= FILES for node in self._nodes if node.protocol}
+        nodes = {str(node.node_id): node.protocol >= FILES_PROTOCOL for node in self._nodes if node.protocol}
         return {"directory": str(self._files.directory.resolve()), "nodes": nodes, "most_bytes": self._files.most_bytes}
 
     def sweep(self) -> None:
@@ -170,7 +170,7 @@ class Calls:
             raise NotReadyError(f"the node of site {node.site} is not registered at SuperLink yet")
         node.sign(call.signature)
         named = fleet.node_of(request)
-        if named not in (None, node.node_id) and call.method not in PRESENT:
+        if named not in (None, node.node_id) and call.method not in KEEPALIVE_METHODS:
             raise RefusedError(f"{call.method} names node {named}, which is not site {node.site}")
         if call.method not in ("activate-node", "send-node-heartbeat", "pull-messages"):
             _check_not_quarantined(node)
@@ -195,7 +195,7 @@ class Calls:
                 break
         if status == 200:
             self.leases.activated(node)
-            kept = set(call.headers.get(HOLDS, "").split(","))
+            kept = set(call.headers.get(OUTBOX_HEADER, "").split(","))
             if not await self._uploads.report_lost(node, kept, call.signature):
                 return 503, b""  # the SuperNode retries, which also retries the report
         return status, body
@@ -206,7 +206,7 @@ class Calls:
 
     async def _heartbeat(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
         """Acknowledge a heartbeat locally; ``leases`` sends the heartbeats that SuperLink sees."""
-        return 200, fleet.heard()
+        return 200, fleet.heartbeat_response()
 
     async def _renew(self, node: Node, interval_s: float) -> bool:
         """Send a node's heartbeat to SuperLink and return whether it was accepted."""
@@ -227,7 +227,7 @@ class Calls:
             delivery.given += 1
             return 200, delivery.body or b""
         polled = await self.polls.wait(node, hold_s)
-        if polled.has_mail and (delivery := node.unconfirmed()):
+        if polled.has_message and (delivery := node.unconfirmed()):
             delivery.given += 1
             self._counters.add(node.site, delivery.run_id, down=len(polled.body))
         return polled.status, polled.body
@@ -237,11 +237,11 @@ class Calls:
         if node.is_quarantined:
             return Polled(200, b"")
         status, body = await self._superlink.call("pull-messages", fleet.pull_messages(node.node_id), node.signature)
-        mail = fleet.mail(body) if status == 200 else None
+        mail = fleet.parse_pending_message(body) if status == 200 else None
         if mail is None:
             return Polled(status, body)
         self._nodes.deliver(node, mail, body)
-        return Polled(status, body, has_mail=True, is_noticed=self.notices.is_noticed(mail.run_id))
+        return Polled(status, body, has_message=True, is_noticed=self.notices.is_noticed(mail.run_id))
 
     async def _confirm(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
         delivery = node.delivery(request.message_object_id)
@@ -258,7 +258,7 @@ class Calls:
         reply = fleet.reply(request)
         status, body = await self._uploads.announce(node, call, reply)
         if status == 200 and not self.notices.is_noticed(reply.run_id):
-            self.polls.quicken(node)
+            self.polls.expect_message(node)
         return status, body
 
 

@@ -13,7 +13,7 @@ from fl.link import link_pb2 as link
 from server.gateway.counters import Counters
 from server.gateway.fleet_client import PIECE_BYTES, FleetClient, check_signature
 from server.gateway.nodes import Node, Nodes
-from server.gateway.object_cache import LONGEST_BYTES, Fetched, ObjectCache
+from server.gateway.object_cache import MAX_OBJECT_BYTES, Fetched, ObjectCache
 
 RUN_IS_OVER = 403
 """SuperLink's status for a request for an object of a run that is not running."""
@@ -77,7 +77,7 @@ class Downloads:
         while True:
             async with self._superlink.pull(call.method, call.body, call.signature, call.headers) as answer:
                 status, size, pieces = answer
-                if size > LONGEST_BYTES:
+                if size > MAX_OBJECT_BYTES:
                     return Fetched(status, None)
                 body = b"".join([piece async for piece in pieces])
             is_early = status == 200 and size <= fleet.NO_CONTENT_BYTES and fleet.is_awaited(body)

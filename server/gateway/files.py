@@ -21,6 +21,7 @@ from pathlib import Path
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import messages
 from fl.link import link_pb2 as link
+from fl.link.chunks import DataPiece, Piece
 from fl.link.files import (
     DAMAGED,
     DIGEST,
@@ -28,12 +29,11 @@ from fl.link.files import (
     PIECE_BYTES,
     UNAVAILABLE,
     DamagedError,
-    GrowingFile,
-    OvertakenError,
+    PartialFile,
+    SupersededError,
     part_of,
     size_of,
 )
-from fl.link.pieces import DataPiece, Piece
 from fl.system.files import storage_error
 from server.gateway.counters import Counters
 from server.gateway.ledger import Delivery
@@ -41,7 +41,7 @@ from server.gateway.nodes import Node
 from server.settings.gateway import MIB, GatewayConfig
 
 SMALLEST_PIECE = 4096
-FORGOTTEN_S = 3600.0
+RETENTION_S = 3600.0
 """How long a run's files are kept after its ServerApp has disconnected."""
 
 
@@ -59,7 +59,7 @@ class Files:
         self.most_bytes = config.reply_mib * MIB
         """Maximum size of an uploaded file."""
         self._config, self._counters = config, counters
-        self._growing: dict[Path, GrowingFile] = {}
+        self._growing: dict[Path, PartialFile] = {}
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     async def give(self, node: Node, ask: link.FileAsk) -> AsyncIterator[Piece]:
@@ -69,7 +69,7 @@ class Files:
             RefusedError: If no message of the site names the file, or the file no longer exists.
         """
         delivery = node.delivery(ask.message_id)
-        if not ask.digest or messages.file_beside(delivery.head) != ask.digest:
+        if not ask.digest or messages.attachment_digest(delivery.head) != ask.digest:
             raise RefusedError(f"file {ask.digest[:16]} belongs to no message of site {node.site}")
         piece_bytes = min(max(ask.piece_bytes, SMALLEST_PIECE), PIECE_BYTES)
         try:
@@ -114,7 +114,7 @@ class Files:
         try:
             path.parent.mkdir(mode=0o700, exist_ok=True)
             self._drop_others(delivery, path)
-            growing = await asyncio.to_thread(GrowingFile, path, ask.digest, writes_behind=True)
+            growing = await asyncio.to_thread(PartialFile, path, ask.digest, writes_behind=True)
             if (before := self._growing.get(path)) is not None:
                 before.close()
             self._growing[path] = growing
@@ -124,7 +124,7 @@ class Files:
                 growing.close()
                 if self._growing.get(path) is growing:
                     del self._growing[path]
-        except OvertakenError:
+        except SupersededError:
             return link.FileState(status=UNAVAILABLE, refusal="another call is uploading this file")
         except DamagedError as err:
             return link.FileState(status=DAMAGED, refusal=err.message)
@@ -140,10 +140,10 @@ class Files:
             other.unlink(missing_ok=True)
 
     async def _append_chunks(
-        self, node: Node, delivery: Delivery, growing: GrowingFile, ask: link.FileAsk, pieces: AsyncIterator[bytes]
+        self, node: Node, delivery: Delivery, growing: PartialFile, ask: link.FileAsk, pieces: AsyncIterator[bytes]
     ) -> None:
         if growing.size_bytes != ask.offset:
-            raise OvertakenError
+            raise SupersededError
         received_bytes = ask.offset
         async with growing.appending(lambda size: self._counters.add(node.site, delivery.run_id, up=size)) as append:
             async for piece in pieces:
@@ -177,7 +177,7 @@ class Files:
         for directory in self.directory.iterdir():
             if directory.name.isdigit() and is_alive(int(directory.name)):
                 os.utime(directory)
-            elif directory.stat().st_mtime < time.time() - FORGOTTEN_S:
+            elif directory.stat().st_mtime < time.time() - RETENTION_S:
                 shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -20,7 +20,7 @@ PIECE_BYTES = 512 * 1024
 TIMEOUT_S = 30.0
 # SuperLink's uvicorn closes a connection after 5 s of inactivity.
 KEEP_ALIVE_S = 4.0
-CALLS_AT_ONCE, OBJECTS_AT_ONCE = 32, 64
+MAX_CALL_CONNECTIONS, MAX_OBJECT_CONNECTIONS = 32, 64
 """Connection limits for small calls and for objects. SuperLink holds each object in transit in memory."""
 VERSIONS = ("flwr-package-name", "flwr-package-version", "flwr-component-name")
 
@@ -46,7 +46,7 @@ class FleetClient:
                 limits=httpx.Limits(max_connections=connections, keepalive_expiry=KEEP_ALIVE_S),
                 trust_env=False,
             )
-            for connections in (CALLS_AT_ONCE, OBJECTS_AT_ONCE)
+            for connections in (MAX_CALL_CONNECTIONS, MAX_OBJECT_CONNECTIONS)
         )
 
     async def call(

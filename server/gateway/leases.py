@@ -11,19 +11,19 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from server.gateway.limits import Bucket
+from server.gateway.limits import TokenBucket
 from server.gateway.nodes import Node, Nodes
 from server.settings.gateway import GatewayConfig
 
 SHORTEST_S, LONGEST_S = 30.0, 900.0
 """Range of the heartbeat interval. Flower accepts 10 to 1800 s, and marks a node offline after two intervals."""
 
-PATIENCE = 2
+LEASE_INTERVALS = 2
 SIGNATURE_S = 290.0
 """How long a signature is reused; Flower accepts it for 300 s."""
 
 TICK_S = 1.0
-AGAIN_S = 3.0
+RETRY_S = 3.0
 
 
 class Leases:
@@ -44,7 +44,7 @@ class Leases:
         end: Callable[[Node], Awaitable[None]],
     ) -> None:
         self._config, self._nodes, self._beat, self._end = config, nodes, beat, end
-        self._bucket = Bucket(config.heartbeats_per_s, 4 * config.heartbeats_per_s)
+        self._bucket = TokenBucket(config.heartbeats_per_s, 4 * config.heartbeats_per_s)
 
     @property
     def interval_s(self) -> float:
@@ -55,7 +55,7 @@ class Leases:
         """Record that SuperLink accepted a node's activation or heartbeat with the current interval."""
         now = time.monotonic()
         node.has_left = False
-        node.online_until = now + PATIENCE * self.interval_s
+        node.online_until = now + LEASE_INTERVALS * self.interval_s
         node.renew_at = now + self.interval_s
 
     async def run(self) -> None:
@@ -84,4 +84,4 @@ class Leases:
             if await self._beat(node, self.interval_s):
                 self.activated(node)
             else:
-                node.renew_at = now + AGAIN_S
+                node.renew_at = now + RETRY_S

@@ -13,11 +13,11 @@ LONGEST_DELAY_S = 5.0
 
 
 @dataclasses.dataclass(slots=True)
-class Bucket:
+class TokenBucket:
     """A token bucket that refills at ``rate_per_s`` up to ``burst`` tokens.
 
     Example:
-        >>> bucket = Bucket(rate_per_s=2.0, burst=1.0, now=0.0)
+        >>> bucket = TokenBucket(rate_per_s=2.0, burst=1.0, now=0.0)
         >>> bucket.take(now=0.0), bucket.take(now=0.0), bucket.take(now=5.0)
         (0.0, 0.5, 0.0)
     """
@@ -62,7 +62,7 @@ class SiteLimits:
 
     def __init__(self, config: GatewayConfig) -> None:
         self._config = config
-        self._calls = Bucket(config.calls_per_s, config.calls_burst)
+        self._calls = TokenBucket(config.calls_per_s, config.calls_burst)
         self._at_once = 0
 
     def enter(self) -> float:

@@ -18,16 +18,16 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Iterable
 
 from fl.errors import RefusedError, StorageError
-from server.gateway.limits import Bucket
+from server.gateway.limits import TokenBucket
 from server.gateway.nodes import Node
 from server.settings.gateway import GatewayConfig
 
 log = logging.getLogger(__name__)
 
-AT_ONCE = 8
+MAX_CONCURRENT_POLLS = 8
 """Maximum number of concurrent polls of SuperLink, which handles them one at a time anyway."""
 
-LOOK_S = 0.1
+CHECK_INTERVAL_S = 0.1
 """Interval between checks for pending messages."""
 
 BUSY_S, IDLE_S, BUSY_FOR_S = 0.25, 2.0, 60.0
@@ -40,7 +40,7 @@ class Polled:
 
     status: int
     body: bytes
-    has_mail: bool = False
+    has_message: bool = False
     is_noticed: bool = False
     """Whether the ServerApp of the message's run notifies the gateway of each message that it sends."""
 
@@ -65,7 +65,7 @@ class LongPolls:
         self._pending: set[int] = set()
         self._polling: set[int] = set()
         self._next_check_at = 0.0
-        self._round_robin = Turns(config)
+        self._round_robin = RoundRobin(config)
         self._last_error = ""
         self._wake = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -103,7 +103,7 @@ class LongPolls:
         self._next_check_at = 0.0
         self._wake.set()
 
-    def quicken(self, node: Node) -> None:
+    def expect_message(self, node: Node) -> None:
         """Poll a node more often after it replied to an app that sends no notifications."""
         self._round_robin.expect(node.node_id)
 
@@ -121,10 +121,10 @@ class LongPolls:
         while True:
             self._wake.clear()
             if time.monotonic() >= self._next_check_at:
-                self._next_check_at = time.monotonic() + LOOK_S
+                self._next_check_at = time.monotonic() + CHECK_INTERVAL_S
                 self._check_pending()
             for node_id in [it for it in self._pending if it in self._waiting and it not in self._polling]:
-                if len(self._polling) < AT_ONCE:  # otherwise woken when a poll finishes
+                if len(self._polling) < MAX_CONCURRENT_POLLS:  # otherwise woken when a poll finishes
                     self._start(node_id)
             try:
                 async with asyncio.timeout(max(0.0, self._next_check_at - time.monotonic())):
@@ -153,12 +153,14 @@ class LongPolls:
         try:
             node, answer = self._waiting[node_id]
             polled = await self._poll(node)
-            if polled.status != 200 or (polled.has_mail and not polled.is_noticed):  # a notification may have been lost
+            if polled.status != 200 or (
+                polled.has_message and not polled.is_noticed
+            ):  # a notification may have been lost
                 self._round_robin.expect(node_id)
             # The waiting call may have been replaced or may have ended by now. The message is already recorded as
             # delivered, so the node's next call receives it.
             _, answer = self._waiting.get(node_id, (node, answer))
-            if (polled.has_mail or polled.status not in (200, 503)) and not answer.done():
+            if (polled.has_message or polled.status not in (200, 503)) and not answer.done():
                 answer.set_result(polled)
         finally:
             self._pending.discard(node_id)
@@ -166,7 +168,7 @@ class LongPolls:
             self._wake.set()
 
 
-class Turns:
+class RoundRobin:
     """Chooses the nodes to poll when SuperLink's database cannot be read.
 
     Nodes that recently had a message come first. While messages arrive without a notification, the higher poll rate
@@ -177,8 +179,8 @@ class Turns:
     """
 
     def __init__(self, config: GatewayConfig) -> None:
-        self._idle = Bucket(config.polls_per_s, max(1.0, config.polls_per_s))
-        self._busy = Bucket(config.busy_polls_per_s, max(1.0, config.busy_polls_per_s / 2))
+        self._idle = TokenBucket(config.polls_per_s, max(1.0, config.polls_per_s))
+        self._busy = TokenBucket(config.busy_polls_per_s, max(1.0, config.busy_polls_per_s / 2))
         self._polled_at: dict[int, float] = {}
         self._busy_until: dict[int, float] = {}
 

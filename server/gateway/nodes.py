@@ -19,7 +19,7 @@ from fl.link import link_pb2 as link
 from server.gateway.ledger import Delivery, Ledger
 from server.registry.sites import Admitted
 
-MOST_GIVEN = 3
+MAX_DELIVERIES = 3
 """How often a message is sent to a node that never confirms it."""
 
 
@@ -74,7 +74,7 @@ class Node:
         now_s = time.time()
         for delivery in self.deliveries.values():
             is_open = not delivery.is_confirmed and not delivery.reply_id
-            if is_open and delivery.given < MOST_GIVEN and delivery.expires_s > now_s:
+            if is_open and delivery.given < MAX_DELIVERIES and delivery.expires_s > now_s:
                 return delivery
         return None
 
@@ -176,7 +176,7 @@ class Nodes:
             self.drop(node, delivery)
         self._nodes.pop(node.site, None)
 
-    def deliver(self, node: Node, mail: fleet.Mail, body: bytes) -> Delivery:
+    def deliver(self, node: Node, mail: fleet.PendingMessage, body: bytes) -> Delivery:
         """Record the delivery of a message to a node. An existing delivery is returned unchanged."""
         if known := node.deliveries.get(mail.message_id):
             return known
@@ -201,7 +201,7 @@ class Nodes:
         delivery.body, delivery.objects = None, ()
         self._ledger.announce(delivery)
 
-    def land(self, node: Node, delivery: Delivery) -> None:
+    def complete(self, node: Node, delivery: Delivery) -> None:
         """Record that the reply is complete."""
         node.landed = (delivery.session_id, frozenset(delivery.announced))
         self.drop(node, delivery)

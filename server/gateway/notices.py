@@ -28,7 +28,7 @@ from fl.system.files import socket_name
 log = logging.getLogger(__name__)
 
 LONGEST_LINE = 1024 * 1024
-MOST_UNREAD = 256 * 1024
+MAX_UNREAD_BYTES = 256 * 1024
 """Unread bytes after which a ServerApp is disconnected; it then falls back to polling."""
 
 
@@ -56,7 +56,7 @@ class Notices:
         """Return whether a run's ServerApp is connected and reports the messages that it sends."""
         return self._runs[run_id] > 0
 
-    def heard_of(self, site: str, hours: Spans | None) -> None:
+    def update_windows(self, site: str, hours: Spans | None) -> None:
         """Store a site's training windows; ``None`` means no restriction."""
         self._hours.pop(site, None)
         if hours is not None:
@@ -67,7 +67,7 @@ class Notices:
         line = json.dumps({"landed": message_id}).encode() + b"\n"
         for writer, run in self._listeners.items():
             if run == run_id:
-                if writer.transport.get_write_buffer_size() > MOST_UNREAD:
+                if writer.transport.get_write_buffer_size() > MAX_UNREAD_BYTES:
                     writer.close()
                 else:
                     writer.write(line)

@@ -15,9 +15,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from fl.flower.wire.fleet import NO_CONTENT_BYTES
 from server.settings.gateway import MIB
 
-LONGEST_BYTES = 8 * MIB
+MAX_OBJECT_BYTES = 8 * MIB
 """Largest object that is cached; Flower splits arrays into 5 MiB. A larger one is streamed to each site separately."""
-ALL_BYTES = 64 * MIB
+CAPACITY_BYTES = 64 * MIB
 """Limit on the cache size, and on the bytes held for slow sites. Beyond the latter, objects are streamed."""
 KEEP_S = 60.0
 
@@ -70,7 +70,7 @@ class ObjectCache:
         if content is not None:
             self._kept.move_to_end(key)
             return Fetched(200, content)
-        if self._sending_bytes > ALL_BYTES:
+        if self._sending_bytes > CAPACITY_BYTES:
             return Fetched(200, None)
         task = self._fetching[key] = asyncio.ensure_future(self._fetch(key, fetch))
         return await asyncio.shield(task)
@@ -87,7 +87,7 @@ class ObjectCache:
     def _keep(self, key: tuple[int, str], content: bytes) -> None:
         self._kept[key] = content
         self._bytes += len(content)
-        while self._bytes > ALL_BYTES:
+        while self._bytes > CAPACITY_BYTES:
             self._drop(next(iter(self._kept)))
         asyncio.get_running_loop().call_later(KEEP_S, self._drop, key)
 

@@ -17,7 +17,7 @@ from grpc import aio
 from fl.errors import BusyError, FLError, RefusedError, StorageError
 from fl.flower.wire.database import Undelivered, release
 from fl.link import link_pb2_grpc
-from fl.link.pieces import PieceInterceptor
+from fl.link.chunks import PieceInterceptor
 from fl.system import memory
 from server.gateway.admission import Admission
 from server.gateway.calls import Calls

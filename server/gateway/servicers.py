@@ -17,10 +17,10 @@ import grpc
 from fl.errors import FLError, RefusedError, StorageError
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc, report
+from fl.link.chunks import Piece
 from fl.link.files import FORBIDDEN, UNAVAILABLE
-from fl.link.pieces import Piece
 from server.gateway import files
-from server.gateway.admission import TROUBLE, Admission, Context, abort, certificate
+from server.gateway.admission import INTERNAL_ERROR, Admission, Context, abort, certificate
 from server.gateway.calls import Calls, NotReadyError
 from server.gateway.counters import Counters
 from server.gateway.site_registry import SiteRegistry
@@ -34,7 +34,7 @@ T = TypeVar("T", link.PushPiece, link.FilePiece)
 PROTOCOL = 2
 """The latest link protocol version. A site with an older one receives models inside Flower's messages."""
 CLOCK_TOLERANCE_S = 60.0
-JOINS_AT_ONCE = 4
+MAX_CONCURRENT_JOINS = 4
 
 
 class LinkService(link_pb2_grpc.LinkServicer):
@@ -160,7 +160,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 self._admission.registry.seen(admitted.site, request.json)
             except RefusedError as err:
                 await abort(context, grpc.StatusCode.INVALID_ARGUMENT, err.message)
-            self._calls.notices.heard_of(admitted.site, report.from_json(request.json).hours)
+            self._calls.notices.update_windows(admitted.site, report.from_json(request.json).hours)
             return link.ReportReply(
                 state=admitted.state,
                 roster_version=self._admission.registry.roster_version(),
@@ -194,7 +194,7 @@ class EnrolmentService(link_pb2_grpc.EnrolmentServicer):
 
     def __init__(self, registry: SiteRegistry, counters: Counters) -> None:
         self._registry, self._counters = registry, counters
-        self._at_once = asyncio.Semaphore(JOINS_AT_ONCE)
+        self._at_once = asyncio.Semaphore(MAX_CONCURRENT_JOINS)
 
     async def Join(self, request: link.JoinRequest, context: Context) -> link.JoinReply:
         """Handle an enrolment request."""
@@ -206,7 +206,7 @@ class EnrolmentService(link_pb2_grpc.EnrolmentServicer):
             await abort(context, grpc.StatusCode.PERMISSION_DENIED, err.message)
         except FLError as err:
             log.error("%s", err.message)
-            await abort(context, grpc.StatusCode.UNAVAILABLE, TROUBLE)
+            await abort(context, grpc.StatusCode.UNAVAILABLE, INTERNAL_ERROR)
 
 
 async def _data(first: T, pieces: AsyncIterator[T]) -> AsyncIterator[bytes]:

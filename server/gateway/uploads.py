@@ -82,7 +82,7 @@ class Uploads:
                 return 503, b""
             if missing:
                 session_id, wanted = delivery.session_id or fleet.ANY_SESSION, missing
-                body = fleet.wanting(reply.message_id, session_id, wanted)
+                body = fleet.request_objects(reply.message_id, session_id, wanted)
         self._nodes.announce(delivery, reply.message_id, session_id, wanted)
         if not wanted:  # SuperLink has the whole reply, or no longer accepts it
             self._complete(node, delivery)
@@ -151,7 +151,7 @@ class Uploads:
 
     def _complete(self, node: Node, delivery: Delivery) -> None:
         """Record a complete reply and notify its ServerApp."""
-        self._nodes.land(node, delivery)
+        self._nodes.complete(node, delivery)
         self._notices.landed(delivery.run_id, delivery.message_id)
 
     async def _missing(

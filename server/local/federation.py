@@ -32,14 +32,14 @@ from fl.console import human_seconds
 from fl.errors import BusyError
 from fl.flower.wire.names import PROGRAMS
 from fl.link.token import JoinToken
-from fl.protocol.site_names import Numbered
+from fl.protocol.site_names import NumberedSiteNames
 from fl.system import fork_server, ports
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart, environment, python
 from server.home import Home
 from server.local import shards
 from server.processes import superlink, supervisor
-from server.processes.discovery import FEDERATION, GRACE_S, TICK_S, take, write_facts
+from server.processes.discovery import FEDERATION, GRACE_S, TICK_S, acquire_lock, write_facts
 from server.registry import flower_nodes, join_tokens
 from server.registry.registrar import Registrar, init_home
 from server.scheduler.recover import stop_unfinished
@@ -122,7 +122,7 @@ class LocalFederation:
         self.config = config
         self.home = config.home.resolve()
         self.control: Control
-        self.control_room: str
+        self.control_plane_url: str
         """URL of the control plane."""
         self.sites: dict[str, int] = {}
         """Node id of each site, by name."""
@@ -193,7 +193,9 @@ class LocalFederation:
 
         home.mkdir(mode=0o700, parents=True, exist_ok=True)
         port = ports.check_port(self.config.port) if self.config.port else ports.free_port()
-        lock = take(home / "lock", hint="another fl up is using this directory; stop it, or pass another with --home")
+        lock = acquire_lock(
+            home / "lock", hint="another fl up is using this directory; stop it, or pass another with --home"
+        )
         ends.callback(lock.release)
         # Both files are removed however a federation ends. Only a machine failure leaves them, and it leaves both.
         if self.server.config_file.exists() and not (home / FEDERATION).exists():
@@ -209,7 +211,7 @@ class LocalFederation:
         self._group.erase(home / FEDERATION)
         if self.config.shares_imports:
             self._start_forks(ends)
-        names = list(Numbered(self.config.sites))
+        names = list(NumberedSiteNames(self.config.sites))
         joining = self._init_centre(f"{supervisor.HOST}:{port}", names)
         for number, name in enumerate(names):
             self._start_site(name, number, joining[name])
@@ -223,12 +225,12 @@ class LocalFederation:
         with contextlib.closing(Registrar(self.server)) as registrar:
             flower_nodes.unregister_unknown(registrar.registry, self.control)
             registrar.apply()  # otherwise sites that enrolled early would wait for the gateway's next sync
-        supervisor.start_control_room(self._group, self.server)
+        supervisor.start_control_plane(self._group, self.server)
         self._progress("waiting for the sites", 2, 4)
         self._wait(lambda: self._all_online(names), "bringing all sites online", tick_s=0.3)
         step("all sites are online")
         self._progress("waiting for the control plane", 3, 4)
-        self.control_room = supervisor.wait_for_control_room(self._group, self.server, say=self._say)
+        self.control_plane_url = supervisor.wait_for_control_plane(self._group, self.server, say=self._say)
         task = self.config.data.task if self.config.data else None
         self._facts = write_facts(home, self.control.address, self.server, task=task, sites=self.sites)
 

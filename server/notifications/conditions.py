@@ -15,7 +15,7 @@ from fl.console import human_bytes, human_seconds
 from server.registry.ca import DAY_S
 from server.settings.notify import Kind
 from server.store.tables import Certificate, RoundReply, Site
-from server.views import troubles
+from server.views import health
 from server.views.condition import OVERDUE, clock
 
 BUDGETS = ("bytes_left", "gpu_left_s")
@@ -40,7 +40,9 @@ class Condition:
     action: str
 
 
-def now(session: Session, now_s: float, certificates: Sequence[tuple[str, Path]] = ()) -> Iterator[Condition]:
+def current_conditions(
+    session: Session, now_s: float, certificates: Sequence[tuple[str, Path]] = ()
+) -> Iterator[Condition]:
     """Yield all current conditions.
 
     Args:
@@ -48,7 +50,7 @@ def now(session: Session, now_s: float, certificates: Sequence[tuple[str, Path]]
         now_s: The current Unix time.
         certificates: Name and path of each of the centre's own certificates.
     """
-    for problem in troubles.status(session, now_s, most=MOST).troubles:
+    for problem in health.status(session, now_s, most=MOST).troubles:
         kind = KINDS.get(problem.kind)
         # Waiting for a training window, or a single failure, needs no attention yet.
         if kind and problem.since_s and problem.level != "idle" and (kind != "site.fails" or problem.level == "bad"):

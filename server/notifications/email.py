@@ -10,9 +10,9 @@ import threading
 from collections.abc import Sequence
 
 from fl.errors import UnreachableError
-from server.notifications.errors import NotTakenError, words
+from server.notifications.errors import DeliveryRejectedError, describe_error
 from server.notifications.messages import Message, as_email, one_line
-from server.notifications.webhook import trusting
+from server.notifications.webhook import client_tls_context
 from server.settings.notify import EmailConfig
 
 TIMEOUT_S = 20.0
@@ -27,10 +27,10 @@ def send(config: EmailConfig, messages: Sequence[Message], centre: str) -> str:
 
     Raises:
         ConfigError: If the password file cannot be used.
-        NotTakenError: If the mail server rejects the e-mail.
+        DeliveryRejectedError: If the mail server rejects the e-mail.
         UnreachableError: If the connection fails or times out, or the server's certificate is not trusted.
     """
-    password, context = config.password(), trusting(config.ca_file)
+    password, context = config.password(), client_tls_context(config.ca_file)
     host = config.place[0]
     try:
         with contextlib.closing(_connected(config, context)) as server:
@@ -40,13 +40,15 @@ def send(config: EmailConfig, messages: Sequence[Message], centre: str) -> str:
             with contextlib.suppress(smtplib.SMTPException, OSError):  # the e-mail is already accepted
                 server.quit()
     except smtplib.SMTPAuthenticationError as err:  # the server's text may echo the credentials
-        raise NotTakenError(f"{host} refuses the user {config.user} or the password ({err.smtp_code})") from None
+        raise DeliveryRejectedError(
+            f"{host} refuses the user {config.user} or the password ({err.smtp_code})"
+        ) from None
     except smtplib.SMTPRecipientsRefused as err:
-        raise NotTakenError(f"{host} refuses {_refusals(err.recipients)}") from err
+        raise DeliveryRejectedError(f"{host} refuses {_refusals(err.recipients)}") from err
     except smtplib.SMTPResponseException as err:
-        raise NotTakenError(f"{host} answered {err.smtp_code} {_words(err.smtp_error)}") from err
+        raise DeliveryRejectedError(f"{host} answered {err.smtp_code} {_words(err.smtp_error)}") from err
     except (smtplib.SMTPException, OSError, ValueError) as err:
-        raise UnreachableError(f"{host}: {words(err)}") from err
+        raise UnreachableError(f"{host}: {describe_error(err)}") from err
     return f"{host} accepted the e-mail" + (f", but refuses {_refusals(refused)}" if refused else "")
 
 

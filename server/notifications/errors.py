@@ -8,15 +8,15 @@ from fl.errors import FLError
 from server.notifications.messages import one_line
 
 
-class NotTakenError(FLError):
+class DeliveryRejectedError(FLError):
     """A webhook or a mail server responded, but rejected the notification."""
 
 
-def words(err: Exception) -> str:
+def describe_error(err: Exception) -> str:
     """Describe a connection error in one line, without the errno and C source location.
 
     Example:
-        >>> words(ConnectionRefusedError(111, "Connection refused"))
+        >>> describe_error(ConnectionRefusedError(111, "Connection refused"))
         'Connection refused'
     """
     text = re.sub(r"\[Errno -?\d+\] | \(_ssl\.c:\d+\)", "", str(err))

@@ -13,8 +13,8 @@ from email.utils import format_datetime
 
 from server.settings.notify import EmailConfig
 
-MOST_LETTERS = 500
-MOST_LISTED = 50
+MAX_LINE_LENGTH = 500
+MAX_LISTED = 50
 """Maximum number of notifications listed in one e-mail."""
 
 
@@ -42,7 +42,7 @@ class Message:
 def one_line(text: str) -> str:
     """Reduce untrusted text to one printable line of bounded length, safe for headers, e-mails and terminals."""
     line = " ".join("".join(letter if letter.isprintable() else " " for letter in text).split())
-    return line if len(line) <= MOST_LETTERS else f"{line[: MOST_LETTERS - 1]}…"
+    return line if len(line) <= MAX_LINE_LENGTH else f"{line[: MAX_LINE_LENGTH - 1]}…"
 
 
 def as_json(message: Message, centre: str) -> bytes:
@@ -79,9 +79,9 @@ def as_email(messages: Sequence[Message], centre: str, config: EmailConfig) -> E
     mail["Auto-Submitted"] = "auto-generated"  # RFC 3834: suppresses automatic replies
     parts = [
         f"{message.time:%Y-%m-%d %H:%M} UTC  {message.summary}" + (f"\n    {message.action}" if message.action else "")
-        for message in messages[:MOST_LISTED]
+        for message in messages[:MAX_LISTED]
     ]
-    if len(messages) > MOST_LISTED:
-        parts.append(f"{len(messages) - MOST_LISTED} more: fl run list, fl site list")
+    if len(messages) > MAX_LISTED:
+        parts.append(f"{len(messages) - MAX_LISTED} more: fl run list, fl site list")
     mail.set_content("\n\n".join(parts) + f"\n\n-- \nfedfleet at {centre}\n")
     return mail

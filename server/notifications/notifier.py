@@ -69,32 +69,32 @@ class Notifier:
         Shutdown does not wait for deliveries in flight: without a recorded response they are retried after the restart.
         """
         for one in self._recipients:
-            argv = (lambda one=one: self.tell(one), ended)
+            argv = (lambda one=one: self.deliver(one), ended)
             threading.Thread(target=_repeat, args=argv, name=f"tell {one.name}", daemon=True).start()
         if self._recipients:
-            _repeat(self.look, ended)
+            _repeat(self.collect, ended)
 
-    def look(self) -> None:
+    def collect(self) -> None:
         """Add notifications for new events and conditions to the outbox."""
-        self.outbox.look()
+        self.outbox.collect()
         if not 0 < self._next_s - self._now() <= AFTER_START_S:  # larger if the clock was set back
             self._next_s = self._now() + CONDITIONS_EVERY_S
             with self._store.read() as session:
-                found = list(conditions.now(session, self._now(), self._certificates))
+                found = list(conditions.current_conditions(session, self._now(), self._certificates))
             self.outbox.note(found)
 
-    def tell(self, recipient: NotifyConfig) -> None:
+    def deliver(self, recipient: NotifyConfig) -> None:
         """Deliver a recipient's due notifications."""
         due = self.outbox.due(recipient.name)
         while due:
             messages = due if recipient.email else due[:1]
             due = due[len(messages) :]
-            pause_s = self.outbox.tried(messages)
+            pause_s = self.outbox.record_attempt(messages)
             try:
                 answer = send(recipient, messages, self._centre)
             except FLError as err:
                 if isinstance(err, UnreachableError) and due:  # the rest would each time out too
-                    self.outbox.tried(due)
+                    self.outbox.record_attempt(due)
                     messages, due = [*messages, *due], []
                 self.outbox.answered(messages, err.message, is_told=False)
                 then = f"retrying in {human_seconds(pause_s)}" if pause_s else "giving up"

@@ -31,13 +31,13 @@ ENDED: tuple[Kind, ...] = ("run.ended", "run.failed")
 SAME_S = 1.0
 """Conditions whose start times differ by less than this are the same occurrence."""
 
-AGAIN_AFTER_S = (5.0, 300.0, 1800.0, 7200.0, 18_000.0, 36_000.0, 50_400.0, 72_000.0, 86_400.0)
+RETRY_DELAYS_S = (5.0, 300.0, 1800.0, 7200.0, 18_000.0, 36_000.0, 50_400.0, 72_000.0, 86_400.0)
 """Retry delays, as Standard Webhooks recommends: ten attempts within four days."""
 
-KEPT_S = 30 * 86_400.0
+RETENTION_S = 30 * 86_400.0
 """Retention of delivered or abandoned notifications, unless their condition persists."""
 
-MOST_AT_ONCE = 500
+BATCH_SIZE = 500
 
 
 class Outbox:
@@ -70,7 +70,7 @@ class Outbox:
             last = session.scalar(select(func.max(Audit.number))) or 0
             session.add_all(Recipient(name=name, audit=last) for name in sorted(set(self._about) - known))
 
-    def look(self) -> int:
+    def collect(self) -> int:
         """Create notifications for the runs that ended since the last call, and return their number."""
         if not self._about:
             return 0
@@ -80,7 +80,7 @@ class Outbox:
                 select(Audit)
                 .where(Audit.number > min(cursors.values()), Audit.action.in_(ENDS))
                 .order_by(Audit.number)
-                .limit(MOST_AT_ONCE)
+                .limit(BATCH_SIZE)
             ).all()
         if not rows:
             return 0
@@ -103,11 +103,11 @@ class Outbox:
         """Create notifications for new conditions that have lasted long enough, and return their number.
 
         Args:
-            conditions: All current conditions. Notifications of other conditions are deleted after ``KEPT_S``.
+            conditions: All current conditions. Notifications of other conditions are deleted after ``RETENTION_S``.
         """
         found = {(one.kind, one.subject): one for one in conditions}
         key_columns = (Notification.recipient, Notification.kind, Notification.subject)
-        is_old = Notification.next_s < self._now() - KEPT_S
+        is_old = Notification.next_s < self._now() - RETENTION_S
         with self._store.read() as session:
             last_notified_s = {
                 (name, kind, subject): at_s
@@ -118,7 +118,7 @@ class Outbox:
                 )
             }
             kept = session.execute(select(Notification.number, Notification.kind, Notification.subject).where(is_old))
-            old = [number for number, *key in kept if tuple(key) not in found][:MOST_AT_ONCE]
+            old = [number for number, *key in kept if tuple(key) not in found][:BATCH_SIZE]
         created = [
             self._notification(name, one.kind, one.subject, one.since_s, one.summary, one.action)
             for name, about in self._about.items()
@@ -141,11 +141,11 @@ class Outbox:
                 .where(
                     Notification.recipient == recipient,
                     Notification.told_s.is_(None),
-                    Notification.tries <= len(AGAIN_AFTER_S),
+                    Notification.tries <= len(RETRY_DELAYS_S),
                     Notification.next_s <= self._now(),
                 )
                 .order_by(Notification.number)
-                .limit(MOST_AT_ONCE)
+                .limit(BATCH_SIZE)
             ).all()
         return [
             Message(
@@ -154,7 +154,7 @@ class Outbox:
             for row in rows
         ]
 
-    def tried(self, messages: Iterable[Message]) -> float | None:
+    def record_attempt(self, messages: Iterable[Message]) -> float | None:
         """Record an attempt before making it, so that it is not repeated at once if a full disk loses the response.
 
         Returns:
@@ -163,8 +163,8 @@ class Outbox:
         pauses = []
         with self._store.write() as session:
             for row in _rows(session, messages):
-                if row.tries < len(AGAIN_AFTER_S):
-                    pauses.append(AGAIN_AFTER_S[row.tries])
+                if row.tries < len(RETRY_DELAYS_S):
+                    pauses.append(RETRY_DELAYS_S[row.tries])
                     row.next_s = self._now() + pauses[-1]
                 row.tries += 1
         return min(pauses, default=None)
@@ -201,7 +201,7 @@ def waiting(store: Store) -> dict[str, tuple[int, str]]:
     found: dict[str, tuple[int, str]] = {}
     for name, told_s, tries, answer in rows:
         number, last = found.get(name, (0, ""))
-        found[name] = number + (told_s is None and tries <= len(AGAIN_AFTER_S)), answer or last
+        found[name] = number + (told_s is None and tries <= len(RETRY_DELAYS_S)), answer or last
     return found
 
 

@@ -13,7 +13,7 @@ import httpx
 
 from fl import __version__
 from fl.errors import ConfigError, UnreachableError
-from server.notifications.errors import NotTakenError, words
+from server.notifications.errors import DeliveryRejectedError, describe_error
 from server.notifications.messages import Message, as_json, one_line
 from server.settings.notify import WebhookConfig
 
@@ -35,7 +35,7 @@ def send(config: WebhookConfig, message: Message, centre: str) -> str:
 
     Raises:
         ConfigError: If the secret cannot be used.
-        NotTakenError: If the server answers with anything but 2xx.
+        DeliveryRejectedError: If the server answers with anything but 2xx.
         UnreachableError: If the connection fails or times out, or the server's certificate is not trusted.
     """
     body, at_s, secret = as_json(message, centre), int(time.time()), config.secret()
@@ -51,27 +51,27 @@ def send(config: WebhookConfig, message: Message, centre: str) -> str:
     except TimeoutError as err:
         raise UnreachableError(f"{config.host} did not answer within {TIMEOUT_S:g} s") from err
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as err:
-        raise UnreachableError(f"{config.host}: {words(err)}") from err
+        raise UnreachableError(f"{config.host}: {describe_error(err)}") from err
 
 
 async def _post(config: WebhookConfig, headers: dict[str, str], body: bytes) -> str:
     # One connection per message, so that surplus response data is not mistaken for the next response.
     async with (
         asyncio.timeout(TIMEOUT_S),
-        httpx.AsyncClient(verify=trusting(config.ca_file), timeout=None) as client,  # noqa: S113  # see the line above
+        httpx.AsyncClient(verify=client_tls_context(config.ca_file), timeout=None) as client,  # noqa: S113  # see the line above
         client.stream("POST", config.url, headers=headers, content=body) as response,
     ):
         status_line = f"{config.host} answered {response.status_code} {one_line(response.reason_phrase)}".strip()
         if response.is_redirect:
-            raise NotTakenError(
+            raise DeliveryRejectedError(
                 f"{status_line}, and redirects are not followed", hint="set webhook.url to the final address"
             )
         if not response.is_success:
-            raise NotTakenError(status_line)
+            raise DeliveryRejectedError(status_line)
         return status_line
 
 
-def trusting(ca_file: object) -> ssl.SSLContext:
+def client_tls_context(ca_file: object) -> ssl.SSLContext:
     """Return a client TLS context that trusts the CAs in a file, or the system's.
 
     Raises:

@@ -21,7 +21,7 @@ COLOUR = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 LINE = re.compile(
     r"(?:\d{4}-\d\d-\d\d[ T][\d:,.]+\S*\s+)?(DEBUG|INFO|WARNING|WARN|ERROR|CRITICAL|EXCEPTION)\b\s*:?\s*(.*)"
 )
-DULL = re.compile(
+ROUTINE_LINE = re.compile(
     r"\[uvicorn\.access\] .* [23]\d\d$|\[Fleet\.\w+\]|ControlServicer\.(?:List|Stream)|\[\w+\.\w+\] HTTP Request:"
 )
 """Matches the lines logged for each successful request. They would flood the stream, so they stay in their file."""
@@ -73,7 +73,7 @@ class CombinedLog:
             for line in _fresh(entry):
                 if line.strip():
                     entry.level, message = parse(line, entry.level)
-                    if entry.level in ("debug", "info") and DULL.match(message):
+                    if entry.level in ("debug", "info") and ROUTINE_LINE.match(message):
                         continue
                     self.say(message, part=entry.part, level=entry.level)
 

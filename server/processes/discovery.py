@@ -99,7 +99,7 @@ def connect(home: Path) -> Control:
     return Control(facts["address"], Path(facts["ca"]))
 
 
-def take(path: Path, *, hint: str) -> Lock:
+def acquire_lock(path: Path, *, hint: str) -> Lock:
     """Acquire a state directory's lock, waiting for the processes of a crashed instance to be cleaned up.
 
     Raises:

@@ -115,7 +115,7 @@ def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Ma
         *("--root-certificates", str(files.ca)),
         *("--superexec-auth-secret-file", str(files.executor_secret)),
     ]
-    group.start(EXECUTOR, fork_server.shared(argv), env=env, log=home / "executor.log", restart=RESTART)
+    group.start(EXECUTOR, fork_server.forked_command(argv), env=env, log=home / "executor.log", restart=RESTART)
 
 
 def _serverapp_launcher_env(home: Path, env: Mapping[str, str]) -> Mapping[str, str]:
@@ -144,7 +144,7 @@ def _write_launcher(home: Path, name: str, env: Mapping[str, str]) -> str:
     program.parent.mkdir(mode=0o700, exist_ok=True)
     write_atomic(
         program,
-        PROGRAM.format(python=shlex.join(fork_server.shared([sys.executable], env)), does=PROGRAMS[name]),
+        PROGRAM.format(python=shlex.join(fork_server.forked_command([sys.executable], env)), does=PROGRAMS[name]),
         mode=0o700,
     )
     return str(program) if os.access(program, os.X_OK) else ""

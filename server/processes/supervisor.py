@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from fl.errors import FLError, InputError
-from fl.flower.mail import VARIABLE as GATEWAY_SOCKET
+from fl.flower.gateway_client import VARIABLE as GATEWAY_SOCKET
 from fl.flower.wire.control import Control
 from fl.system import fork_server, ports, processes
 from fl.system.processes import Group, Restart, python
@@ -28,9 +28,9 @@ from server.processes import superlink
 HOST = superlink.HOST
 READY_WITHIN_S = 300.0
 TICK_S = 0.1
-CONTROL_ROOM = "control plane"
-ROOM_RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s=5)
-LOOK_EVERY_S = 5.0
+CONTROL_PLANE = "control plane"
+CONTROL_PLANE_RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s=5)
+CHECK_INTERVAL_S = 5.0
 STUCK_AFTER_S = 30.0
 """If a run has been pending for this long, the executor is considered hung."""
 
@@ -79,18 +79,24 @@ def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
     return control
 
 
-def start_control_room(group: Group, home: Home) -> None:
+def start_control_plane(group: Group, home: Home) -> None:
     """Start the control plane in a process group, which restarts it at the same address if it exits."""
     home.control.mkdir(mode=0o700, exist_ok=True)
     facts = home.path / "control.json"
     facts.unlink(missing_ok=True)
     group.erase(facts)
-    argv = python("server.control_room", "--home", str(home.path))
+    argv = python("server.control_plane", "--home", str(home.path))
     env = processes.environment(home=home.superlink / "flower")
-    group.start(CONTROL_ROOM, fork_server.shared(argv), env=env, log=logs(home)[CONTROL_ROOM], restart=ROOM_RESTART)
+    group.start(
+        CONTROL_PLANE,
+        fork_server.forked_command(argv),
+        env=env,
+        log=logs(home)[CONTROL_PLANE],
+        restart=CONTROL_PLANE_RESTART,
+    )
 
 
-def wait_for_control_room(group: Group, home: Home, *, say: Callable[[str], None]) -> str:
+def wait_for_control_plane(group: Group, home: Home, *, say: Callable[[str], None]) -> str:
     """Wait until the control plane is ready.
 
     Returns:
@@ -110,7 +116,7 @@ def logs(home: Home) -> dict[str, Path]:
         superlink.SUPERLINK: home.superlink / "superlink.log",
         superlink.EXECUTOR: home.superlink / "executor.log",
         gateway.GATEWAY: home.gateway / "gateway.log",
-        CONTROL_ROOM: home.control / "control.log",
+        CONTROL_PLANE: home.control / "control.log",
     }
 
 
@@ -130,7 +136,7 @@ class ExecutorWatch:
     def look(self) -> list[str]:
         """Check the executor, at most every few seconds. Call this regularly; it returns a message after a kill."""
         now, child = time.monotonic(), self._group.children.get(superlink.EXECUTOR)
-        if now - self._checked_at < LOOK_EVERY_S or child is None:
+        if now - self._checked_at < CHECK_INTERVAL_S or child is None:
             return []
         self._checked_at = now
         try:

@@ -34,10 +34,10 @@ from fl.system.files import Lock, write_atomic
 from server.flower import certificates
 
 DAY_S = 86_400.0
-LIFE_DAYS = 1825
+LIFETIME_DAYS = 1825
 """A CA's lifetime: five years. A successor is created after two thirds of it."""
 
-HERE = ("localhost", "127.0.0.1", "::1")
+LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -175,7 +175,7 @@ class TransportCA:
         now_s = time.time() if now_s is None else now_s
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         key_file, chain = directory / "server.key", directory / "server.crt"
-        names = certificates.server_names((GATEWAY_NAME, *hosts, *HERE))
+        names = certificates.server_names((GATEWAY_NAME, *hosts, *LOOPBACK_HOSTS))
         authority, bundle, known = self.serving(now_s), self.bundle(now_s), directory / "authorities.pem"
         if not known.exists() or known.read_bytes() != bundle:
             write_atomic(known, bundle)
@@ -214,7 +214,7 @@ class TransportCA:
                 raise ConfigError(
                     f"a rotation is in progress: "
                     f"CA {newest.number} takes over at {_time(newest.serves_from_s):%Y-%m-%d %H:%M} UTC",
-                    hint="wait until then, or run fl server rotate-ca --at-once if a key was stolen",
+                    hint="wait until then, or run fl server rotate-ca --immediately if a key was stolen",
                 )
             made = self._make(newest.number + 1, serves_from_s=now_s + overlap_days * DAY_S, now_s=now_s)
             self.tidy(now_s)
@@ -264,7 +264,7 @@ class TransportCA:
             key,
             "fedfleet transport authority",
             since=_time(now_s - BACKDATED_S),
-            until=_time(now_s + LIFE_DAYS * DAY_S),
+            until=_time(now_s + LIFETIME_DAYS * DAY_S),
         )
         write_atomic(self._path(number, ".key"), certificates.private_pem(key), mode=0o600)
         write_atomic(self._path(number, ".crt"), certificates.pem(certificate))

@@ -25,15 +25,15 @@ from fl.link.identity import RENEW_AT, PublicKeys, check_statement, read_request
 from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
 from server.registry.ca import Issued, TransportCA
-from server.registry.sites import Admitted, Registry, check_report, rejoin_words
+from server.registry.sites import Admitted, Registry, check_report, rejoin_hint
 from server.store import audit
 from server.store.audit import Actor
-from server.store.rows import bump, find, live_key, note
+from server.store.rows import bump_revision, find, live_key, record_site_event
 from server.store.tables import Certificate, Event, Key, Request, Site, Token
 
 GATEWAY = Actor(who="fl", via="gateway")
 SOON_S, LATER_S = 2.0, 15.0
-SAME_AGAIN_S = 60.0
+REISSUE_AFTER_S = 60.0
 """Renewing the same key within this time returns the same certificate, so that retries do not fill the store."""
 
 
@@ -101,7 +101,7 @@ def _join(it: Enrolment, session: Session, der: bytes, request: link.JoinRequest
     pending = session.get(Request, token.id)
     keys = PublicKeys(read_request(request.transport_csr, row.id), request.node_public_key, request.identity_public_key)
     check_statement(keys, token.id, request.node_proof, request.identity_proof)
-    rejoin_advice = rejoin_words(row.id)
+    rejoin_advice = rejoin_hint(row.id)
     if pending is not None:
         if (pending.transport, pending.node, pending.identity) != (keys.transport, keys.node, keys.identity):
             raise RefusedError(
@@ -130,7 +130,7 @@ def _join(it: Enrolment, session: Session, der: bytes, request: link.JoinRequest
         with contextlib.suppress(RefusedError):  # an invalid status report does not block enrolment
             check_report(request.report)
             row.report = request.report
-        note(session, row.number, now_s, "asked", f"keys {keys.fingerprint}")
+        record_site_event(session, row.number, now_s, "asked", f"keys {keys.fingerprint}")
         session.flush()
         facts = {"fingerprint": keys.fingerprint, "version": pending.version}
         audit.append(session, GATEWAY, "site.ask", row.id, after=facts)
@@ -147,7 +147,7 @@ def _reply(it: Enrolment, session: Session, row: Site, asked: Request) -> link.J
     if asked.state == "waiting":
         command = f"fl site approve {row.id} --fingerprint {asked.fingerprint}"
         reply.message = f"waiting for an operator's approval: {command}"
-        reply.again_after_s = SOON_S if it.registry.now() - asked.asked_s < 2 * SAME_AGAIN_S else LATER_S
+        reply.again_after_s = SOON_S if it.registry.now() - asked.asked_s < 2 * REISSUE_AFTER_S else LATER_S
     elif asked.state == "approved":
         certificate = session.get_one(Certificate, asked.certificate)
         if certificate.ended_s is not None:
@@ -183,7 +183,7 @@ def _note_refusal(it: Enrolment, der: bytes, message: str) -> None:
             return
         last = session.scalar(select(Event).where(Event.site == token.site).order_by(Event.number.desc()).limit(1))
         if last is None or (last.what, last.words) != ("refused", message):
-            note(session, token.site, it.registry.now(), "refused", message)
+            record_site_event(session, token.site, it.registry.now(), "refused", message)
 
 
 # ---- approval ----
@@ -233,7 +233,7 @@ def refuse(it: Enrolment, site: str, *, reason: str, by: str) -> None:
         row, asked = _waiting(session, site)
         now_s = it.registry.now()
         asked.state, asked.reason, asked.decided_s, asked.decided_by = "refused", reason, now_s, by[:64]
-        note(session, row.number, now_s, "refused", f"by {by}: {reason}")
+        record_site_event(session, row.number, now_s, "refused", f"by {by}: {reason}")
 
 
 def _waiting(session: Session, site: str) -> tuple[Site, Request]:
@@ -261,8 +261,8 @@ def _approve(it: Enrolment, session: Session, row: Site, asked: Request, by: str
     asked.state, asked.decided_s, asked.decided_by = "approved", now_s, by[:64]
     if row.state != "quarantined":  # only an operator can lift a quarantine
         row.state, row.reason, row.changed_s = "active", "", now_s
-    note(session, row.number, now_s, "approved", f"by {by}, keys {asked.fingerprint}")
-    bump(session)
+    record_site_event(session, row.number, now_s, "approved", f"by {by}, keys {asked.fingerprint}")
+    bump_revision(session)
 
 
 def _activate_key(session: Session, row: Site, kind: str, public: bytes, now_s: float) -> None:
@@ -320,7 +320,7 @@ def renew(it: Enrolment, admitted: Admitted, request: link.CertificateRequest) -
         recent = session.scalar(
             select(Certificate)
             .where(
-                Certificate.key == digest, Certificate.ended_s.is_(None), Certificate.issued_s > now_s - SAME_AGAIN_S
+                Certificate.key == digest, Certificate.ended_s.is_(None), Certificate.issued_s > now_s - REISSUE_AFTER_S
             )
             .limit(1)
         )

@@ -14,7 +14,7 @@ from sqlalchemy import select
 
 from fl.errors import InputError
 from server.registry.sites import Registry
-from server.store.rows import bump, note
+from server.store.rows import bump_revision, record_site_event
 from server.store.tables import Key, Site
 
 
@@ -108,5 +108,5 @@ def _set_node(registry: Registry, key: Key, node_id: int | None, message: str) -
         if row.node_id == (None if node_id is None else str(node_id)):
             return  # another process was quicker
         row.node_id = None if node_id is None else str(node_id)
-        note(session, row.site, registry.now(), "node", message)
-        bump(session)
+        record_site_event(session, row.site, registry.now(), "node", message)
+        bump_revision(session)

@@ -14,11 +14,11 @@ from fl.link.token import JoinToken
 from fl.secagg.roster import iso
 from server.registry.ca import DAY_S
 from server.registry.enrolment import Enrolment
-from server.store.rows import find, note
+from server.store.rows import find, record_site_event
 from server.store.tables import Key, Request, Site, Token
 
 HOUR_S = 3600.0
-ASK_LATER_S = 14 * DAY_S
+CERTIFICATE_GRACE_S = 14 * DAY_S
 """A token's certificate outlives the token by this long, so that a late site gets a clear error instead of a failed
 TLS handshake, and so that an operator has time to approve."""
 
@@ -66,7 +66,7 @@ def _token(it: Enrolment, session: Session, row: Site, *, new_keys: bool) -> Joi
         .values(state="refused", reason="a newer token was issued for this site", decided_s=now_s)
     )
     token_id, expires_s = secrets.token_hex(8), int(now_s + it.token_hours * HOUR_S)
-    issued, key = it.ca.issue_enrolment(token_id, until_s=expires_s + ASK_LATER_S, now_s=now_s)
+    issued, key = it.ca.issue_enrolment(token_id, until_s=expires_s + CERTIFICATE_GRACE_S, now_s=now_s)
     digest = hashlib.sha256(issued.der).hexdigest()
     session.add(
         Token(
@@ -78,7 +78,7 @@ def _token(it: Enrolment, session: Session, row: Site, *, new_keys: bool) -> Joi
             new_keys=new_keys,
         )
     )
-    note(session, row.number, now_s, "invited", f"token {token_id}, until {iso(expires_s)}")
+    record_site_event(session, row.number, now_s, "invited", f"token {token_id}, until {iso(expires_s)}")
     return JoinToken(
         id=token_id,
         site=row.id,

@@ -16,7 +16,7 @@ from types import TracebackType
 from fl.errors import ConfigError, FLError, UnreachableError
 from fl.link import link_pb2 as link
 from fl.link.bundle import check_no_secrets
-from fl.link.identity import clock_words
+from fl.link.identity import describe_clock_skew
 from server.home import Home
 from server.registry import enrolment, flower_nodes
 from server.registry.ca import TransportCA
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 FLUSH_EVERY_S, SYNC_EVERY_S, REFRESH_EVERY_S, TIDY_EVERY_S = 2.0, 15.0, 600.0, 86_400.0
 TICK_S = 0.5
-REFRESHES_A_LIFE, DAY_S = 12, 86_400.0
+REFRESHES_PER_LIFETIME, DAY_S = 12, 86_400.0
 
 
 def init_home(home: Home, config: ServerConfig, *, roster_authority: bytes | None) -> None:
@@ -140,7 +140,7 @@ class Registrar:
             )
         reply.roster_authority = self.rosters.authority
         reply.clock_s = time.time()
-        clock_warning = clock_words(request.clock_s - reply.clock_s)
+        clock_warning = describe_clock_skew(request.clock_s - reply.clock_s)
         reply.message = "; ".join(filter(None, (reply.message, clock_warning)))
         return reply
 
@@ -169,7 +169,7 @@ class Registrar:
             except FLError as err:
                 lines.append(f"the roster was not updated: {err.message}")
             lines += self._sync()
-        self.home.tell_gateway()
+        self.home.notify_gateway()
         return lines
 
     def refresh(self) -> None:
@@ -205,7 +205,7 @@ class Registrar:
     def _maintain(self) -> None:
         """Run the periodic maintenance jobs until closed."""
         # Check often enough to renew the gateway's certificate in time, however short its lifetime is.
-        refresh_s = min(REFRESH_EVERY_S, self.config.enrolment.certificate_days * DAY_S / REFRESHES_A_LIFE)
+        refresh_s = min(REFRESH_EVERY_S, self.config.enrolment.certificate_days * DAY_S / REFRESHES_PER_LIFETIME)
         table = [  # job, interval, initial delay
             (self.registry.flush, FLUSH_EVERY_S, 0.0),
             (self._periodic_sync, SYNC_EVERY_S, 0.0),

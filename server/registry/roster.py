@@ -27,7 +27,7 @@ from fl.system.files import Lock, write_atomic
 
 AUTHORITY_KEY, DRAFT = "authority.key", "draft.roster"
 DAY_S = 86_400
-PATIENCE_S = 20.0
+LOCK_TIMEOUT_S = 20.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class Rosters:
     def _locked(self) -> Iterator[None]:
         """Lock the roster, because several sites may enrol at the same time."""
         lock = Lock(self.directory / "lock", hint="another process is changing the roster")
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + LOCK_TIMEOUT_S
         while True:
             try:
                 lock.acquire()

@@ -28,10 +28,10 @@ from fl.link.report import from_json
 from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
 from server.store import Store
-from server.store.rows import bump, find, live_key, note
+from server.store.rows import bump_revision, find, live_key, record_site_event
 from server.store.tables import Certificate, Counter, Event, Key, Request, Site, Tally, Token
 
-KEPT_S = 90 * 86_400.0
+CERTIFICATE_RETENTION_S = 90 * 86_400.0
 """How long a certificate stays in the store after it expires."""
 
 
@@ -124,7 +124,7 @@ class Registry:
             raise RefusedError(found.message)
         if self.now() > found.expires_s:
             raise RefusedError(
-                f"the certificate of {found.site} expired at {iso(found.expires_s)}; {rejoin_words(found.site)}"
+                f"the certificate of {found.site} expired at {iso(found.expires_s)}; {rejoin_hint(found.site)}"
             )
         return found
 
@@ -199,7 +199,7 @@ class Registry:
 
     def tidy(self) -> None:
         """Delete certificates that expired long ago."""
-        old_s = self.now() - KEPT_S
+        old_s = self.now() - CERTIFICATE_RETENTION_S
         with self.store.write() as session:
             wanted = select(Request.certificate).where(Request.certificate.is_not(None))
             session.execute(delete(Certificate).where(Certificate.expires_s < old_s, Certificate.sha256.not_in(wanted)))
@@ -209,7 +209,7 @@ class Registry:
         with self.store.write() as session:
             for table in (Request, Certificate, Token, Key, Counter, Event, Site, Tally):
                 session.execute(delete(table))
-            bump(session)
+            bump_revision(session)
 
     # ---- for operators ----
 
@@ -262,7 +262,7 @@ class Registry:
                 raise ConfigError(f"{site} was revoked at {iso(row.changed_s)}", hint=f"fl site rejoin {site}")
             self._change(session, row, "revoked", reason)
             message = f"{site} was revoked at {iso(self.now())}" + (f": {reason}" if reason else "")
-            self.end_everything(session, row, message)
+            self.revoke_credentials(session, row, message)
 
     def rename(self, site: str, new: str) -> None:
         """Change a site's ID. It must enrol again with new keys, because Flower registers a node key only once.
@@ -275,8 +275,8 @@ class Registry:
             row = find(session, site)
             if session.scalar(select(Site).where(Site.id == new)):
                 raise ConfigError(f"site {new} already exists", hint="fl site list")
-            self.end_everything(session, row, f"{site} was renamed to {new} at {iso(self.now())}")
-            note(session, row.number, self.now(), "renamed", f"from {site} to {new}")
+            self.revoke_credentials(session, row, f"{site} was renamed to {new} at {iso(self.now())}")
+            record_site_event(session, row.number, self.now(), "renamed", f"from {site} to {new}")
             row.id, row.state, row.reason, row.changed_s = new, "invited", "", self.now()
 
     # ---- shared with server.registry.enrolment and server.registry.roster ----
@@ -291,7 +291,7 @@ class Registry:
             )
             return dict(rows.all())
 
-    def end_everything(self, session: Session, row: Site, words: str) -> None:
+    def revoke_credentials(self, session: Session, row: Site, words: str) -> None:
         """Revoke a site's certificates, keys, tokens and pending requests, with a message for its owner."""
         now_s = self.now()
         ended = {"ended_s": now_s, "ended_why": words}
@@ -306,7 +306,7 @@ class Registry:
             .where(Request.site == row.number, Request.state == "waiting")
             .values(state="refused", reason=words, decided_s=now_s)
         )
-        bump(session)
+        bump_revision(session)
 
     def _set_state(self, site: str, allowed: set[str], state: str, reason: str) -> None:
         with self.store.write() as session:
@@ -314,11 +314,11 @@ class Registry:
             if row.state not in allowed:
                 raise ConfigError(f"{site} is {row.state}, not {' or '.join(sorted(allowed))}")
             self._change(session, row, state, reason)
-            bump(session)
+            bump_revision(session)
 
     def _change(self, session: Session, row: Site, state: str, reason: str) -> None:
         row.state, row.reason, row.changed_s = state, reason, self.now()
-        note(session, row.number, self.now(), state, reason)
+        record_site_event(session, row.number, self.now(), state, reason)
 
     def _find(self, digest: bytes) -> Admitted | RefusedError:
         """Look up a certificate's current status, and cache the result if this registry issued it."""
@@ -330,7 +330,7 @@ class Registry:
             found: Admitted | RefusedError
             if certificate.ended_s is not None or row.state not in ("active", "quarantined"):
                 why = certificate.ended_why or f"the site {row.id} is {row.state}"
-                found = RefusedError(f"{why}; {rejoin_words(row.id)}")
+                found = RefusedError(f"{why}; {rejoin_hint(row.id)}")
             else:
                 node = live_key(session, row.number, "node")
                 found = Admitted(
@@ -376,7 +376,7 @@ def _add(session: Session, number: int, run_id: str, up: int, down: int, calls: 
         row.up_bytes, row.down_bytes, row.calls = row.up_bytes + up, row.down_bytes + down, row.calls + calls
 
 
-def rejoin_words(site: str) -> str:
+def rejoin_hint(site: str) -> str:
     """Return the hint that tells a site's owner how to enrol again."""
     return f"ask the operator for a token: fl site rejoin {site}"
 

@@ -28,7 +28,7 @@ class AuditWatch:
         with store.read() as session:
             self._published = session.scalar(select(func.max(Audit.number))) or 0
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Publish the rows added since the last call.
 
         Raises:

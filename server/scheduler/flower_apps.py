@@ -25,7 +25,7 @@ BUNDLE = "app.fab"
 """File name of the app bundle in the run's directory."""
 FILES = "files"
 """Subdirectory of the run's directory in which the ServerApp runs and writes its output."""
-LOOK_EVERY_S = 1.0
+CHECK_INTERVAL_S = 1.0
 
 
 class Apps:
@@ -58,7 +58,7 @@ class Apps:
         Raises:
             UnreachableError: If SuperLink does not respond.
         """
-        if run.state == "interrupted" or self._now() - self._checked_s.get(run.number, 0.0) < LOOK_EVERY_S:
+        if run.state == "interrupted" or self._now() - self._checked_s.get(run.number, 0.0) < CHECK_INTERVAL_S:
             return
         self._checked_s[run.number] = self._now()
         found = self._find_unclaimed(run) if run.flower_run is None else self._flower_run_of(run)

@@ -22,16 +22,16 @@ from fl.journal.event_log import Reader
 from fl.journal.state import Record, RoundState, RunState
 from fl.protocol.port import EVALUATION
 from fl.report.summary import summarise
-from server.store.rows import unsettle
+from server.store.rows import invalidate_standing
 from server.store.tables import Failure, Metric, Round, RoundReply, Run
 
-AT_ONCE = 2000
+BATCH_LINES = 2000
 """Maximum number of journal lines per transaction."""
 
 Key = tuple[int, int, str, str]
 """Round, attempt, phase and site of a reply. Evaluations always have attempt 1."""
 
-NO_ANSWER = frozenset({"site_lost", "session_lost"})
+OFFLINE_CODES = frozenset({"site_lost", "session_lost"})
 """Failure codes that mean that a site is offline. They do not count as task failures."""
 
 COLUMNS = ("outcome", "code", "reason", "at_s", "waited_s", "size_bytes", "num_examples", "report", "until_s")
@@ -132,7 +132,7 @@ class Ingest:
                 self._apply(record)
                 if record.seq >= self.lines:
                     self._waiting.append(record)
-        return self._waiting[:AT_ONCE]
+        return self._waiting[:BATCH_LINES]
 
     def write(self, session: Session, records: Sequence[Record]) -> None:
         """Write records from ``more`` in this transaction. Then call ``done`` on commit, or ``forget`` on rollback."""
@@ -145,7 +145,7 @@ class Ingest:
             self._handle_event(session, run, replies, record)
         self._write_replies(session, replies)
         self._write_streaks(session)
-        unsettle(session, {site for _, _, _, site in self._changed})
+        invalidate_standing(session, {site for _, _, _, site in self._changed})
         for (place, name, number), value in self._metrics.items():
             kept = math.inf if math.isnan(value) else value  # SQLite has no NaN; both are shown as "not finite"
             session.merge(Metric(run=self.run, place=place, name=name, round=number, value=kept))
@@ -202,7 +202,7 @@ class Ingest:
                 self._set(
                     key, at_s, outcome="failed", code=event.code[:32], reason=event.reason, waited_s=event.waited_s
                 )
-                if event.code not in NO_ANSWER:
+                if event.code not in OFFLINE_CODES:
                     self._streak(event.site, event.phase).add(event, at_s)
             case events.SiteWaits() as event:
                 key = (event.round, event.attempt, event.phase, event.site)

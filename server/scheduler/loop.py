@@ -59,11 +59,11 @@ from server.store.tables import Run
 
 log = logging.getLogger(__name__)
 
-TICK_S, GLANCE_S = 0.3, 0.02
-LOOK_EVERY_S = 1.0
+TICK_S, RESULT_POLL_S = 0.3, 0.02
+CHECK_INTERVAL_S = 1.0
 KILL_AFTER_S = 30.0
 """How long a ServerApp that should exit may keep the journal's lock before it is killed."""
-MOST_DEATHS = 6
+MAX_CRASHES = 6
 """A run fails after this many crashes without a completed round in between."""
 FIRST_DELAY_S, LONGEST_DELAY_S = 1.0, 60.0
 
@@ -149,9 +149,9 @@ class Controller:
         """Sleep until the next tick, a ``poke``, or the result of a query, for which a user is waiting."""
         awaited = [it.answer for it in self._watched.values() if it.answer and not os.path.exists(it.answer)]
         until = time.monotonic() + TICK_S
-        while not self._poked.wait(GLANCE_S if awaited else TICK_S) and time.monotonic() < until:
+        while not self._poked.wait(RESULT_POLL_S if awaited else TICK_S) and time.monotonic() < until:
             if any(map(os.path.exists, awaited)):
-                self._poked.wait(GLANCE_S)  # the journal's last lines are written just after the result
+                self._poked.wait(RESULT_POLL_S)  # the journal's last lines are written just after the result
                 return
 
     def tick(self) -> None:
@@ -161,7 +161,7 @@ class Controller:
             UnreachableError: If SuperLink does not respond. Journals are still ingested.
             StorageError: If the store cannot be written.
         """
-        self._audit_watch.look()
+        self._audit_watch.poll()
         with self.store.read() as session:
             active = session.scalars(select(Run).where(Run.state.in_(ACTIVE)).order_by(Run.number)).all()
         for number in self._watched.keys() - {run.number for run in active}:
@@ -205,7 +205,7 @@ class Controller:
             has_begun = seen.started_line >= run.from_line
             if has_begun and run.state == "starting":
                 self.transitions.move(run, "began")
-            if self.now() - watched.checked_s >= LOOK_EVERY_S:
+            if self.now() - watched.checked_s >= CHECK_INTERVAL_S:
                 watched.checked_s = self.now()
                 self._check_alive(run, watched, has_begun)
 
@@ -241,7 +241,7 @@ class Controller:
         done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
         watched.crashes = 1 if done > watched.rounds else watched.crashes + 1
         watched.rounds = done
-        if watched.crashes >= MOST_DEATHS:
+        if watched.crashes >= MAX_CRASHES:
             self.transitions.move(
                 run, "fail", f"crashed {watched.crashes} times in round {done + 1}, last cause: {why}"
             )
@@ -288,7 +288,7 @@ class Controller:
             waiting = {run.name: run for run in session.scalars(select(Run).where(Run.state == "queued"))}
             used = queue.decayed(queue.uses(session, now_s), now_s) if waiting else {}
         free = max(0, self._runs_at_once - len(active))
-        ordered = queue.order(queue.asked(waiting.values()), used, now_s, weights=self._weights)
+        ordered = queue.order(queue.queue_entries(waiting.values()), used, now_s, weights=self._weights)
         wanted = [run for run in active if run.state == "interrupted"]
         wanted += [waiting[entry.run] for entry in ordered[:free]]
         for run in wanted:
@@ -322,8 +322,8 @@ class Controller:
         if not self.transitions.move(run, "start", lives=run.lives + 1, from_line=lines, flower_run=None):
             return
         try:
-            app = runs.app_of(journal)
-            started = runs.hand_over(control, journal, app, secagg=self.home.secagg)
+            app = runs.build_app(journal)
+            started = runs.submit_run(control, journal, app, secagg=self.home.secagg)
         except UnreachableError as err:
             self._disconnect()
             self._handle_crash(run, watched, err.message)

@@ -72,7 +72,7 @@ def audit_vote(session: Session, run: Run, journal: Path) -> None:
     if json.loads(run.config).get("measure", {}).get("question") != "vote":
         return
     try:
-        found = journals.measured(journal)
+        found = journals.read_query_result(journal)
         details: dict[str, object] = {
             key: found[key] for key in ("model", "yes", "sites", "votes", "receipt", "warnings") if key in found
         }

@@ -100,7 +100,7 @@ def order(
     return ordered
 
 
-def asked(runs: Iterable[Run]) -> list[QueuedRun]:
+def queue_entries(runs: Iterable[Run]) -> list[QueuedRun]:
     """Convert run rows to queue entries."""
     return [
         QueuedRun(

@@ -12,7 +12,7 @@ from fl.journal.event_log import load_config, load_state
 from server.scheduler.ingest import Ingest
 from server.scheduler.models import register
 from server.scheduler.states import ACTIVE
-from server.scheduler.transitions import BY_ITSELF
+from server.scheduler.transitions import CONTROLLER_ACTOR
 from server.store import Store, audit
 from server.store.tables import Run
 
@@ -49,7 +49,7 @@ def adopt(store: Store, folder: Path) -> list[str]:
                 state=status,
                 reason=state.ended.reason if state.ended else "its journal was imported from the runs directory",
                 config=json.dumps(config, sort_keys=True),
-                submitted_by=BY_ITSELF.who,
+                submitted_by=CONTROLLER_ACTOR.who,
                 submitted_s=state.created_at.timestamp(),
                 start_s=0.0,
                 changed_s=ended_s or state.created_at.timestamp(),
@@ -58,7 +58,7 @@ def adopt(store: Store, folder: Path) -> list[str]:
                 rounds_done=state.committed_rounds,
             )
             session.add(row)
-            audit.append(session, BY_ITSELF, "run.found", directory.name, after={"state": status})
+            audit.append(session, CONTROLLER_ACTOR, "run.found", directory.name, after={"state": status})
         _fill(store, row, directory)
         found.append(directory.name)
     return found
@@ -72,7 +72,7 @@ def stop_unfinished(store: Store, reason: str, *, now_s: float) -> None:
     with store.write() as session:
         for run in session.scalars(select(Run).where(Run.state.in_(ACTIVE | {"queued"}))):
             audit.append(
-                session, BY_ITSELF, "run.stop", run.name, before={"state": run.state}, after={"state": "stopped"}
+                session, CONTROLLER_ACTOR, "run.stop", run.name, before={"state": run.state}, after={"state": "stopped"}
             )
             run.state, run.reason, run.changed_s, run.finished_s = "stopped", reason, now_s, now_s
 

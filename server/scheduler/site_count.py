@@ -14,7 +14,7 @@ from fl.runfile import RoundConfig
 from server.store.tables import Round, Run, Site
 
 
-def asked(session: Session, runs: Collection[int]) -> Mapping[int, int]:
+def cohort_sizes(session: Session, runs: Collection[int]) -> Mapping[int, int]:
     """Return the cohort size of each run's latest round. Runs without a round are omitted."""
     newest = select(Round.run, func.max(Round.number).label("number")).where(Round.run.in_(runs)).group_by(Round.run)
     of = newest.subquery()

@@ -73,7 +73,7 @@ FINISHED: frozenset[State] = frozenset({"stopped", "failed", "completed"})
 """States that a run leaves only through an operator's action."""
 
 ACTIVE: frozenset[State] = frozenset({"starting", "running", "interrupted", "pausing", "stopping"})
-"""States in which a run occupies one of the ``control.runs_at_once`` slots."""
+"""States in which a run occupies one of the ``control.max_concurrent_runs`` slots."""
 
 GROUPS: dict[str, frozenset[State]] = {
     "active": ACTIVE,
@@ -82,11 +82,11 @@ GROUPS: dict[str, frozenset[State]] = {
 }
 """Names for groups of states, for filters."""
 
-ASKED: dict[Trigger, str] = {"pause": "paused", "stop": "stopped", "resume": "resumed"}
+OPERATOR_TRIGGERS: dict[Trigger, str] = {"pause": "paused", "stop": "stopped", "resume": "resumed"}
 """The triggers available to operators, each with its past participle for messages."""
 
 
-def named(word: str) -> frozenset[State]:
+def states_named(word: str) -> frozenset[State]:
     """Return the states that a filter selects: one state, or a group of states.
 
     Raises:
@@ -117,21 +117,25 @@ def after(state: State, trigger: Trigger, *, run: str) -> State:
     """
     to = TRANSITIONS[state].get(trigger)
     if to is None:
-        participle = ASKED.get(trigger, trigger)
+        participle = OPERATOR_TRIGGERS.get(trigger, trigger)
         raise BusyError(f"run {run} is {state} and cannot be {participle}", hint=_hint(state, run))
     return to
 
 
-def can_be(state: State, *, kind: str = "run") -> list[str]:
+def allowed_actions(state: State, *, kind: str = "run") -> list[str]:
     """Return the operator actions that are allowed in a state: any of ``pause``, ``stop`` and ``resume``.
 
     Args:
         state: The current state.
         kind: ``run`` or ``app``. An app cannot be paused, because without a journal it would restart from scratch.
     """
-    return [trigger for trigger in ASKED if trigger in TRANSITIONS[state] and (kind, trigger) != ("app", "pause")]
+    return [
+        trigger
+        for trigger in OPERATOR_TRIGGERS
+        if trigger in TRANSITIONS[state] and (kind, trigger) != ("app", "pause")
+    ]
 
 
 def _hint(state: State, run: str) -> str:
-    possible = can_be(state)
+    possible = allowed_actions(state)
     return f"fl run {possible[0]} {run}" if possible else f"fl run show {run}"

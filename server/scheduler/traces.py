@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 ENDPOINTS = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
 PROTOCOLS = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL")
-SPOKEN = "http/protobuf"
-NS_A_SECOND = 1_000_000_000
+SUPPORTED_PROTOCOL = "http/protobuf"
+NS_PER_SECOND = 1_000_000_000
 
 log = logging.getLogger(__name__)
 
@@ -142,8 +142,8 @@ class Traces:
             resource=self._resource,
             attributes={f"fl.{name}": value for name, value in span.attributes.items()},
             status=Status(StatusCode.ERROR, span.error) if span.error else Status(StatusCode.OK),
-            start_time=int(span.start_s * NS_A_SECOND),
-            end_time=int(span.end_s * NS_A_SECOND),
+            start_time=int(span.start_s * NS_PER_SECOND),
+            end_time=int(span.end_s * NS_PER_SECOND),
         )
 
 
@@ -156,9 +156,11 @@ def from_environment() -> Traces | None:
     named = next((name for name in ENDPOINTS if os.environ.get(name)), None)
     if named is None or os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true":
         return None
-    protocol = next((os.environ[name] for name in PROTOCOLS if os.environ.get(name)), SPOKEN)
-    if protocol != SPOKEN:
-        log.warning("traces are sent as %s, not as %s: use the collector's HTTP port, 4318", SPOKEN, protocol)
+    protocol = next((os.environ[name] for name in PROTOCOLS if os.environ.get(name)), SUPPORTED_PROTOCOL)
+    if protocol != SUPPORTED_PROTOCOL:
+        log.warning(
+            "traces are sent as %s, not as %s: use the collector's HTTP port, 4318", SUPPORTED_PROTOCOL, protocol
+        )
     try:
         return Traces()
     except ModuleNotFoundError as err:

@@ -14,12 +14,12 @@ from server.scheduler import site_count
 from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger
 from server.store import Store, audit
 from server.store.audit import Actor
-from server.store.rows import unsettle
+from server.store.rows import invalidate_standing
 from server.store.tables import RoundReply, Run, Use
-from server.store.tables.runs import ASKED
+from server.store.tables.runs import OUTSTANDING
 
-BY_ITSELF = Actor(who="fl", via="controller")
-QUIET: frozenset[Trigger] = frozenset({"began"})
+CONTROLLER_ACTOR = Actor(who="fl", via="controller")
+NOT_AUDITED: frozenset[Trigger] = frozenset({"began"})
 """Transitions that are not audited, because the journal already records them."""
 
 
@@ -66,18 +66,20 @@ class Transitions:
             row.finished_s = self.now() if to in FINISHED else None
             for key, value in changes.items():
                 setattr(row, key, value)
-            if trigger not in QUIET:
+            if trigger not in NOT_AUDITED:
                 facts = {"state": to, **({"reason": reason} if reason else {})}
-                audit.append(session, BY_ITSELF, f"run.{trigger}", row.name, before={"state": before}, after=facts)
+                audit.append(
+                    session, CONTROLLER_ACTOR, f"run.{trigger}", row.name, before={"state": before}, after=facts
+                )
             if before in ACTIVE and to not in ACTIVE:  # the sites that the run was waiting for are now idle
-                asked = select(RoundReply.site).where(RoundReply.run == row.number, ASKED)
-                unsettle(session, session.scalars(asked).all())
+                asked = select(RoundReply.site).where(RoundReply.run == row.number, OUTSTANDING)
+                invalidate_standing(session, session.scalars(asked).all())
             then(session, row)
         run.state, run.reason = to, reason
         for key, value in changes.items():
             setattr(run, key, value)
         self.live.publish("run", run.name, project=run.project, state=to, reason=reason)
-        if trigger not in QUIET:
+        if trigger not in NOT_AUDITED:
             self.live.publish("audit", run.name)
         return True
 
@@ -89,7 +91,7 @@ class Transitions:
         with self.store.read() as session:
             active = set(session.scalars(select(Run.number).where(Run.state.in_(ACTIVE))))
             is_open = dict(session.execute(select(Use.run, Use.sites).where(Use.to_s.is_(None))).all())
-            asked = site_count.asked(session, active) if active else {}
+            asked = site_count.cohort_sizes(session, active) if active else {}
         over = {run for run, sites in is_open.items() if run not in active or asked.get(run, sites) != sites}
         begun = {run for run in active if run not in is_open or run in over}
         if not over and not begun:

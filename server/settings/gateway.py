@@ -54,7 +54,7 @@ class GatewayConfig:
         check_range("gateway.hold_s", self.hold_s, at_least=1, at_most=28)
         check_range("gateway.calls_per_s", self.calls_per_s, above=0)
         check_range("gateway.calls_burst", self.calls_burst, at_least=1)
-        check_range("gateway.calls_at_once", self.calls_at_once, at_least=4)
+        check_range("gateway.max_concurrent_calls", self.calls_at_once, at_least=4)
         check_range("gateway.object_mib", self.object_mib, at_least=1)
         check_range("gateway.reply_mib", self.reply_mib, at_least=1)
         check_range("gateway.polls_per_s", self.polls_per_s, above=0)

@@ -181,7 +181,7 @@ class NotifyConfig:
         if (self.webhook is None) == (self.email is None):
             raise ConfigError("notify needs exactly one of webhook and email", hint="use a [[notify]] table for each")
         check_range("notify.run_waits_minutes", self.run_waits_minutes, at_least=1)
-        check_range("notify.site_away_minutes", self.site_away_minutes, at_least=1)
+        check_range("notify.site_offline_minutes", self.site_away_minutes, at_least=1)
         if not self.about:
             raise ConfigError("notify.about is empty", hint=f"list any of {', '.join(KINDS)}, or omit it for all")
         if len(self.name) > 64 or not self.name.isprintable():

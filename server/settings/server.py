@@ -64,7 +64,7 @@ class ControlConfig:
     """Fair-share weight of each project in the run queue. Projects that are not listed have weight 1."""
 
     def __post_init__(self) -> None:
-        check_range("control.runs_at_once", self.runs_at_once, at_least=1, at_most=256)
+        check_range("control.max_concurrent_runs", self.runs_at_once, at_least=1, at_most=256)
         host, _, port = self.listen.rpartition(":")
         if not host or not port.isdigit() or int(port) > 65535:
             raise ConfigError(f"control.listen is {self.listen!r}, must be host:port", hint='listen = "127.0.0.1:8444"')

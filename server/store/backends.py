@@ -38,7 +38,7 @@ class Watch(Protocol):
         """Return the revision counter of site admissions (``server.store.rows.bump_revision``)."""
 
 
-class Place(Protocol):
+class Backend(Protocol):
     """A database backend and its location."""
 
     @property
@@ -68,16 +68,16 @@ class SqliteFile:
 
     @property
     def words(self) -> str:
-        """See ``Place``."""
+        """See ``Backend``."""
         return str(self.path)
 
     @property
     def hint(self) -> str:
-        """See ``Place``."""
+        """See ``Backend``."""
         return "check that its disk is not full"
 
     def engine(self) -> sqlalchemy.Engine:
-        """See ``Place``."""
+        """See ``Backend``."""
         try:
             os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))  # SQLite's own files get the same mode
         except OSError as err:
@@ -88,7 +88,7 @@ class SqliteFile:
         return engine
 
     def watch(self, engine: sqlalchemy.Engine) -> Watch:
-        """See ``Place``."""
+        """See ``Backend``."""
         return _SqliteWatch(self)
 
 
@@ -100,17 +100,17 @@ class Postgres:
 
     @property
     def words(self) -> str:
-        """See ``Place``."""
+        """See ``Backend``."""
         host = self.url.host or self.url.query.get("host") or "this machine"
         return f"PostgreSQL {self.url.database} at {host}{f':{self.url.port}' if self.url.port else ''}"
 
     @property
     def hint(self) -> str:
-        """See ``Place``."""
+        """See ``Backend``."""
         return "check that PostgreSQL is running and that its disk is not full"
 
     def engine(self) -> sqlalchemy.Engine:
-        """See ``Place``."""
+        """See ``Backend``."""
         try:
             engine = sqlalchemy.create_engine(
                 self.url,
@@ -125,11 +125,11 @@ class Postgres:
         return engine
 
     def watch(self, engine: sqlalchemy.Engine) -> Watch:
-        """See ``Place``."""
+        """See ``Backend``."""
         return _PostgresWatch(self, engine)
 
 
-def place_of(path: Path, url_file: Path | None = None) -> Place:
+def select_backend(path: Path, url_file: Path | None = None) -> Backend:
     """Select the backend: ``FEDFLEET_STORE_URL``, else the URL in ``url_file`` (mode 0600), else SQLite at ``path``.
 
     Raises:
@@ -157,7 +157,7 @@ def from_url(text: str, origin: str) -> Postgres:
     return Postgres(url.set(drivername=DRIVER))
 
 
-def unusable(place: Place, err: Exception | None) -> StorageError:
+def unusable(place: Backend, err: Exception | None) -> StorageError:
     """Build the error for a failed database operation."""
     why = str(err).strip().partition("\n")[0]
     return StorageError(f"cannot use {place.words}: {why}", hint=place.hint)
@@ -202,7 +202,7 @@ class _PostgresWatch:
             raise unusable(self._place, err.orig) from err
 
 
-def options(place: Place, *, writes: bool) -> dict[str, Any]:
+def options(place: Backend, *, writes: bool) -> dict[str, Any]:
     """Return the execution options for a read or write transaction."""
     if isinstance(place, Postgres):
         # A writer reads after taking the lock, so it needs READ COMMITTED to see the previous writer's changes.

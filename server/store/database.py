@@ -17,7 +17,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from fl.errors import ConfigError
-from server.store.backends import Place, SqliteFile, Watch, options, unusable
+from server.store.backends import Backend, SqliteFile, Watch, options, unusable
 from server.store.tables import Base
 
 REVISION = "0006"
@@ -38,7 +38,7 @@ class Store:
         StorageError: If it cannot be opened.
     """
 
-    def __init__(self, place: Place | Path, *, upgrade: bool = True) -> None:
+    def __init__(self, place: Backend | Path, *, upgrade: bool = True) -> None:
         self.place = SqliteFile(place) if isinstance(place, Path) else place
         self._thread_state = threading.local()
         self.engine = self.place.engine()

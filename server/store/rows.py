@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 from fl.errors import ConfigError
 from server.store.tables import Event, Key, Revision, Site
 
-AT_ONCE = 1000
+BATCH_SIZE = 1000
 """Maximum number of sites per statement, because databases limit the number of bound parameters."""
 
 
@@ -31,21 +31,21 @@ def live_key(session: Session, number: int, kind: str) -> Key | None:
     return session.scalar(select(Key).where(Key.site == number, Key.kind == kind, Key.until_s.is_(None)))
 
 
-def note(session: Session, number: int, at_s: float, what: str, words: str = "") -> None:
+def record_site_event(session: Session, number: int, at_s: float, what: str, words: str = "") -> None:
     """Add an event to a site's history, and invalidate its cached standing."""
     session.add(Event(site=number, at_s=at_s, what=what, words=words))
     session.execute(update(Site).where(Site.number == number).values(holds_until_s=0.0))
 
 
-def unsettle(session: Session, sites: Collection[str]) -> None:
+def invalidate_standing(session: Session, sites: Collection[str]) -> None:
     """Invalidate the cached standing of these sites, so that it is recomputed."""
     named = list(sites)
-    for first in range(0, len(named), AT_ONCE):
-        some = update(Site).where(Site.id.in_(named[first : first + AT_ONCE])).values(holds_until_s=0.0)
+    for first in range(0, len(named), BATCH_SIZE):
+        some = update(Site).where(Site.id.in_(named[first : first + BATCH_SIZE])).values(holds_until_s=0.0)
         session.execute(some.execution_options(synchronize_session=False))
 
 
-def bump(session: Session) -> None:
+def bump_revision(session: Session) -> None:
     """Increment the admission revision, which makes every gateway drop its certificate cache."""
     row = session.get(Revision, 1)
     if row is None:

@@ -29,7 +29,7 @@ Condition = Literal[
 ]
 """``away``: offline. ``limited``: outside its training window or over budget. ``approve``: pending approval."""
 
-AWAY_AFTER_S = 60.0
+OFFLINE_AFTER_S = 60.0
 """Time without contact after which a site is offline; a healthy link calls every 27 s."""
 
 REFUSED_LATELY_S = 3600.0
@@ -118,9 +118,9 @@ def of(facts: Facts, now_s: float, *, visible: Any = None) -> SiteCondition:
     return dataclasses.replace(current, notes=notes, level=level, advice=advice)
 
 
-def holds_until(facts: Facts, now_s: float) -> float:
+def valid_until(facts: Facts, now_s: float) -> float:
     """Return the next time at which the condition may change without any event; at most a day ahead."""
-    moments = [now_s + DAY_S, (facts.site.seen_s or 0.0) + AWAY_AFTER_S, facts.token_expires_s or 0.0]
+    moments = [now_s + DAY_S, (facts.site.seen_s or 0.0) + OFFLINE_AFTER_S, facts.token_expires_s or 0.0]
     if facts.certificate:
         ends_s, issued_s = facts.certificate
         moments += [ends_s, ends_s - OVERDUE * (ends_s - issued_s)]
@@ -153,7 +153,7 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
         return SiteCondition("expired", "bad", words, f"fl site rejoin {site.id}", since_s=facts.certificate[0])
     if site.seen_s is None:
         return SiteCondition("away", "warn", "approved, but has not connected yet", AT_THE_SITE, since_s=site.changed_s)
-    if now_s - site.seen_s > AWAY_AFTER_S:
+    if now_s - site.seen_s > OFFLINE_AFTER_S:
         words = f"offline since {clock(site.seen_s, now_s)}"
         return SiteCondition("away", "bad", words, AT_THE_SITE, since_s=site.seen_s)
     return None
@@ -234,13 +234,13 @@ def report_of(text: str) -> SiteReport:
         return SiteReport()
 
 
-def gpu_words(gpus: Any) -> str:
+def describe_gpus(gpus: Any) -> str:
     """Describe a list of GPUs.
 
     Example:
-        >>> gpu_words([{"name": "NVIDIA L4"}, {"name": "NVIDIA L4"}])
+        >>> describe_gpus([{"name": "NVIDIA L4"}, {"name": "NVIDIA L4"}])
         '2 × NVIDIA L4'
-        >>> gpu_words([{"name": "nvidia.com/gpu", "count": 6}])
+        >>> describe_gpus([{"name": "nvidia.com/gpu", "count": 6}])
         '6 × nvidia.com/gpu'
     """
     if not isinstance(gpus, list):

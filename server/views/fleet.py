@@ -30,7 +30,7 @@ from server.store.tables import (
     Tally,
     Token,
 )
-from server.store.tables.runs import ASKED
+from server.store.tables.runs import OUTSTANDING
 from server.views import condition
 from server.views.condition import Condition, Level
 from server.views.page import NotFoundError, Page, Visible, check_limit, restrict
@@ -38,7 +38,7 @@ from server.views.page import NotFoundError, Page, Visible, check_limit, restric
 HISTORY = 50
 """Number of events and replies in a site's details."""
 
-AT_ONCE = 500
+BATCH_SIZE = 500
 """Batch size for loading sites."""
 
 
@@ -183,7 +183,7 @@ def fleet(
     """
     check_limit(limit)
     text, labels = text.casefold().strip(), labels or {}
-    tallies, stale = look(session, now_s, visible=visible)
+    tallies, stale = cached_counts(session, now_s, visible=visible)
     standings = [standing for standing in tallies if not state or state in standing.split()]
     query = select(Site).where(Site.holds_until_s > now_s, *_where(session, text, labels))
     if visible is not None and text:  # the text may match the name of a run that the user cannot see
@@ -213,21 +213,21 @@ def fleet(
 
 def counts(session: Session, now_s: float) -> tuple[dict[str, int], dict[str, int]]:
     """Return the number of sites by condition and by level."""
-    tallies, stale_rows = look(session, now_s)
+    tallies, stale_rows = cached_counts(session, now_s)
     return _counted(tallies, stale_rows, 1), _counted(tallies, stale_rows, 2)
 
 
-def needy(session: Session, now_s: float) -> tuple[Count[str], dict[str, int]]:
+def count_unhealthy(session: Session, now_s: float) -> tuple[Count[str], dict[str, int]]:
     """Return the number of ``bad`` or ``warn`` sites by condition, and of all sites by level."""
-    tallies, stale_rows = look(session, now_s)
-    tallies.update(map(standing_of, stale_rows))
+    tallies, stale_rows = cached_counts(session, now_s)
+    tallies.update(map(status_key, stale_rows))
     unwell = {standing: sites for standing, sites in tallies.items() if standing.endswith(("bad", "warn"))}
     return Count(_counted(unwell, (), 1)), _counted(tallies, (), 2)
 
 
 def worst(session: Session, now_s: float, *, most: int, visible: Visible = None) -> list[SiteRow]:
     """Return up to ``most`` sites that need attention, ``bad`` before ``warn``."""
-    tallies, rows = look(session, now_s, visible=visible)
+    tallies, rows = cached_counts(session, now_s, visible=visible)
     held = select(Site).where(Site.holds_until_s > now_s).order_by(Site.id).limit(most)
     for level in ("bad", "warn"):
         standings = [standing for standing in tallies if standing.endswith(level)]
@@ -240,7 +240,7 @@ def worst(session: Session, now_s: float, *, most: int, visible: Visible = None)
 
 def problems(session: Session, now_s: float, *, most: int) -> tuple[dict[str, int], list[tuple[str, str]]]:
     """Return the site counts by condition, and the id and condition of sites that need attention, worst first."""
-    tallies, stale_rows = look(session, now_s)
+    tallies, stale_rows = cached_counts(session, now_s)
     found: list[tuple[str, str, str]] = [(row.level, row.id, str(row.condition)) for row in stale_rows]
     held = select(Site.id).where(Site.holds_until_s > now_s).order_by(Site.id).limit(most)
     for standing in tallies:
@@ -251,7 +251,7 @@ def problems(session: Session, now_s: float, *, most: int) -> tuple[dict[str, in
     return _counted(tallies, stale_rows, 1), [(site, condition) for _, site, condition in needy]
 
 
-def look(session: Session, now_s: float, *, visible: Visible = None) -> tuple[Count[str], list[SiteRow]]:
+def cached_counts(session: Session, now_s: float, *, visible: Visible = None) -> tuple[Count[str], list[SiteRow]]:
     """Return the number of sites per cached status, and separately the recomputed rows of sites with a stale cache.
 
     Few entries are stale while the control plane refreshes them (``server.views.site_status``).
@@ -264,18 +264,18 @@ def look(session: Session, now_s: float, *, visible: Visible = None) -> tuple[Co
 
 def _counted(tallies: Mapping[str, int], stale_rows: Sequence[SiteRow], place: int) -> dict[str, int]:
     """Count sites by one field of their status: 0 is the state, 1 the condition, 2 the level."""
-    counts = Count(standing_of(row).split()[place] for row in stale_rows)
+    counts = Count(status_key(row).split()[place] for row in stale_rows)
     for standing, sites in tallies.items():
         counts[standing.split()[place]] += sites
     return dict(counts)
 
 
-def standing_of(row: SiteRow) -> str:
+def status_key(row: SiteRow) -> str:
     """Return the value of ``Site.standing``: state, condition and level."""
     return f"{row.state} {row.condition} {row.level}"
 
 
-def said_of(row: SiteRow) -> str:
+def search_text(row: SiteRow) -> str:
     """Return the value of ``Site.said``: the text that searches match."""
     labels = (f"{key}={value}" for key, value in row.labels.items())
     return " ".join((row.id, row.words, *row.notes, *labels)).casefold()
@@ -302,8 +302,8 @@ def rows_of(session: Session, now_s: float, sites: Sequence[Site], visible: Visi
     """Convert sites to rows in the same order, with a few queries per batch."""
     return [
         row_of(facts, now_s, sums, visible)
-        for first in range(0, len(sites), AT_ONCE)
-        for facts, sums in facts_of(session, sites[first : first + AT_ONCE])
+        for first in range(0, len(sites), BATCH_SIZE)
+        for facts, sums in facts_of(session, sites[first : first + BATCH_SIZE])
     ]
 
 
@@ -403,7 +403,7 @@ def row_of(facts: condition.Facts, now_s: float, sums: tuple[int, int] = (0, 0),
         seen_s=site.seen_s,
         certificate_ends_s=facts.certificate[0] if facts.certificate else None,
         release=str(found.get("fedfleet") or "")[:64],
-        gpu=condition.gpu_words(found.get("gpus")),
+        gpu=condition.describe_gpus(found.get("gpus")),
         up_bytes=sums[0],
         down_bytes=sums[1],
         since_s=current.since_s,
@@ -422,7 +422,9 @@ def _work(session: Session, sites: Sequence[str]) -> dict[str, condition.Work]:
     found = session.execute(
         select(RoundReply.site, Run.name, Run.project, RoundReply.round, RoundReply.phase)
         .join(Run, Run.number == RoundReply.run)
-        .where(ASKED, RoundReply.site.in_(sites), Run.state.in_(sorted(ACTIVE)), RoundReply.round >= Run.rounds_done)
+        .where(
+            OUTSTANDING, RoundReply.site.in_(sites), Run.state.in_(sorted(ACTIVE)), RoundReply.round >= Run.rounds_done
+        )
         .order_by(RoundReply.number)
     )
     return {site: condition.Work(run, project, number, phase) for site, run, project, number, phase in found}
@@ -472,4 +474,4 @@ def _replies(session: Session, site: str, visible: Visible, *, only_bad: bool) -
 def _matches(row: SiteRow, text: str, state: str, labels: Mapping[str, str]) -> bool:
     if state and state not in (row.condition, row.level, row.state):
         return False
-    return text in said_of(row) and all(row.labels.get(key) == value for key, value in labels.items())
+    return text in search_text(row) and all(row.labels.get(key) == value for key, value in labels.items())

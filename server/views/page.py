@@ -18,7 +18,7 @@ Query = TypeVar("Query", bound="Select[*tuple[Any, ...]]")
 Visible = Collection[str] | None
 """Projects whose runs may be seen; ``None`` for all."""
 
-MOST = 1000
+MAX_PAGE_SIZE = 1000
 """Maximum page size."""
 
 
@@ -41,10 +41,12 @@ def check_limit(limit: int) -> int:
     """Validate and return a page size.
 
     Raises:
-        InputError: If it is below 1 or above ``MOST``.
+        InputError: If it is below 1 or above ``MAX_PAGE_SIZE``.
     """
-    if not 1 <= limit <= MOST:
-        raise InputError(f"limit is {limit}, must be 1 to {MOST}", hint=f"limit={min(max(limit, 1), MOST)}")
+    if not 1 <= limit <= MAX_PAGE_SIZE:
+        raise InputError(
+            f"limit is {limit}, must be 1 to {MAX_PAGE_SIZE}", hint=f"limit={min(max(limit, 1), MAX_PAGE_SIZE)}"
+        )
     return limit
 
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from server.scheduler.queue import asked, decayed, order, uses
+from server.scheduler.queue import decayed, order, queue_entries, uses
 from server.store.tables import Run
 from server.views.page import Visible
 from server.views.runs import RunRow, run_row
@@ -38,7 +38,7 @@ def queue(
     """
     waiting = {run.name: run for run in session.scalars(select(Run).where(Run.state == "queued"))}
     used = decayed(uses(session, now_s), now_s)
-    ordered = [entry.run for entry in order(asked(waiting.values()), used, now_s, weights=weights)]
+    ordered = [entry.run for entry in order(queue_entries(waiting.values()), used, now_s, weights=weights)]
     places = {name: place for place, name in enumerate(ordered, 1)}
     later = sorted((run for run in waiting.values() if run.name not in places), key=lambda run: run.start_s)
     return tuple(

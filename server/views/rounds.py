@@ -15,7 +15,7 @@ from fl.errors import InputError
 from server.store.tables import Metric, Round, RoundReply
 from server.views.page import Page, Visible, check_limit, find_run, number_of
 
-MOST_REPLIES = 20_000
+MAX_REPLIES = 20_000
 """Maximum number of replies in a timeline; older rounds are dropped to stay within it."""
 
 
@@ -175,7 +175,7 @@ def timeline(
         select(RoundReply)
         .where(RoundReply.run == run, RoundReply.round.between(first, last))
         .order_by(RoundReply.round.desc(), RoundReply.number)
-        .limit(MOST_REPLIES)
+        .limit(MAX_REPLIES)
     ).all()
     by_site: dict[str, list[Span]] = defaultdict(list)
     for reply in found:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-PLUMBING = re.compile(
+HTTP_REQUEST_LINE = re.compile(
     r"^(?:\x1b\[\d+m)?(?:INFO|DEBUG)\b[\s:]*(?:\x1b\[0m)?[\s:]*(?:httpx[\s:]+)?HTTP Request: .*\n?", re.MULTILINE
 )
 """The line that httpx logs for each request to SuperLink; there can be thousands between useful lines."""
@@ -21,4 +21,4 @@ def readable(text: str) -> str:
         >>> readable("\x1b[92mINFO \x1b[0m: done")
         'INFO : done'
     """
-    return COLOUR.sub("", PLUMBING.sub("", text))
+    return COLOUR.sub("", HTTP_REQUEST_LINE.sub("", text))

@@ -17,7 +17,7 @@ from fl.errors import InputError
 from fl.report.prices import NO_PRICES, Prices
 from fl.report.settings import features, with_defaults
 from fl.report.summary import RunSummary, split_warning
-from server.scheduler.states import State, can_be, named
+from server.scheduler.states import State, allowed_actions, states_named
 from server.store.tables import Metric, Model, Round, Run
 from server.views.condition import Level, ago, span
 from server.views.page import Page, Visible, check_limit, find_run, number_of, restrict
@@ -157,7 +157,7 @@ def runs(
     check_limit(limit)
     query = restrict(select(Run), visible).order_by(Run.number.desc()).limit(limit + 1)
     if state:
-        query = query.where(Run.state.in_(sorted(named(state))))
+        query = query.where(Run.state.in_(sorted(states_named(state))))
     if project:
         query = query.where(Run.project == project)
     if text:
@@ -294,7 +294,7 @@ def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:
         level=LEVELS.get(run.state, "warn"),
         words=words,
         advice=advice,
-        can=tuple(can_be(cast(State, run.state), kind=run.kind)),
+        can=tuple(allowed_actions(cast(State, run.state), kind=run.kind)),
         rounds_done=run.rounds_done,
         rounds_wanted=run.rounds_wanted,
         submitted_by=run.submitted_by,

@@ -11,8 +11,8 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from server.store.tables import Round, RoundReply, Run, Site
-from server.store.tables.runs import ASKED
-from server.views.condition import AWAY_AFTER_S, clock
+from server.store.tables.runs import OUTSTANDING
+from server.views.condition import OFFLINE_AFTER_S, clock
 
 NAMED = 3
 """Maximum number of sites named in the status text."""
@@ -61,7 +61,7 @@ def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
         asked = session.execute(
             select(RoundReply.site, RoundReply.phase, Site.seen_s)
             .join(Site, Site.id == RoundReply.site, isouter=True)
-            .where(*of_round, ASKED)
+            .where(*of_round, OUTSTANDING)
             .order_by(RoundReply.site)
         ).all()
         sites = tuple(site for site, _, _ in asked)
@@ -72,7 +72,7 @@ def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
             asked=0 if is_evaluating else newest.cohort,
             sites=sites[:100],
             until_s=until_s,
-            is_held_up=all(now_s - (seen_s or 0.0) > AWAY_AFTER_S for _, _, seen_s in asked),
+            is_held_up=all(now_s - (seen_s or 0.0) > OFFLINE_AFTER_S for _, _, seen_s in asked),
             **common,
         )
     if outcomes.get("waits"):

@@ -10,13 +10,13 @@ from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
 from fl.errors import InputError
-from fl.report import words
+from fl.report import formatting
 from server.api.context import context_of
 from server.api.sites import labels_from
 from server.views import fleet as views
-from server.views import troubles
+from server.views import health
 from server.views.usage import usage
-from server.web.page import back_to, changing, draw, signed
+from server.web.page import authenticate_form, authenticate_view, redirect_with_message, render
 
 router = APIRouter()
 
@@ -37,7 +37,7 @@ LEVELS = {
 @router.get("/")
 def show_fleet(request: Request, text: str = "", state: str = "", label: str = "", after: str = "") -> Response:
     """Render the fleet overview."""
-    current = signed(request)
+    current = authenticate_view(request)
     labels = labels_from(label.split())
     with context_of(request).store.read() as session:
         now_s = time.time()
@@ -51,8 +51,8 @@ def show_fleet(request: Request, text: str = "", state: str = "", label: str = "
             after=after[:63],
             visible=current.visible,
         )
-        overview = troubles.status(session, now_s, visible=current.visible)
-    return draw(
+        overview = health.status(session, now_s, visible=current.visible)
+    return render(
         request,
         "fleet.html",
         current,
@@ -68,12 +68,12 @@ def show_fleet(request: Request, text: str = "", state: str = "", label: str = "
 @router.get("/sites/{site}")
 def show_site(request: Request, site: str) -> Response:
     """Render a site's details."""
-    current, context = signed(request), context_of(request)
+    current, context = authenticate_view(request), context_of(request)
     with context.store.read() as session:
         found = views.site(session, time.time(), site, visible=current.visible)
         used = usage(session, by="site", site=site, prices=context.prices, visible=current.visible)
     facts = list(_format_facts(found.facts))
-    return draw(request, "site.html", current, site=found, facts=facts, used=used[0].amount if used else None)
+    return render(request, "site.html", current, site=found, facts=facts, used=used[0].amount if used else None)
 
 
 @router.post("/sites/{site}/{change}")
@@ -81,7 +81,7 @@ def change_site(
     request: Request, site: str, change: str, csrf: Text = "", reason: Text = "", fingerprint: Text = ""
 ) -> Response:
     """Approve, reject, quarantine, release or revoke a site."""
-    current = changing(request, csrf)
+    current = authenticate_form(request, csrf)
     current.check_sites()
     actions = context_of(request).actions
     with context_of(request).store.read() as session:
@@ -101,14 +101,14 @@ def change_site(
             raise InputError(
                 f"unknown site action {change[:40]!r}", hint="approve, refuse, quarantine, release, revoke"
             )
-    return back_to(f"/sites/{site}", f"{change}: done")
+    return redirect_with_message(f"/sites/{site}", f"{change}: done")
 
 
 def _format_facts(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Format a site's probe facts for display. They are untrusted, so empty and non-scalar values are omitted."""
     for name, value in facts.items():
         if name.endswith("_mib") and isinstance(value, (int, float)) and not isinstance(value, bool):
-            yield name.removesuffix("_mib").replace("_", " "), words.size(value * MIB)
+            yield name.removesuffix("_mib").replace("_", " "), formatting.size(value * MIB)
         elif isinstance(value, bool):
             yield name.replace("_", " "), "yes" if value else "no"
         elif isinstance(value, (str, int, float)) and value != "":

@@ -12,7 +12,7 @@ from server.api.context import context_of
 from server.api.models import check_alias
 from server.store import audit
 from server.views import models as views
-from server.web.page import back_to, changing, draw, number, signed
+from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
 
 router = APIRouter()
 
@@ -22,18 +22,18 @@ Field = Annotated[str, Form(max_length=128)]
 @router.get("/models")
 def list_models(request: Request, run: str = "", after: str = "") -> Response:
     """Render the registered models and their aliases."""
-    current = signed(request)
+    current = authenticate_view(request)
     with context_of(request).store.read() as session:
         found = views.models(session, context_of(request).home, run=run, after=after, visible=current.visible)
         aliases = views.aliases(session, visible=current.visible)
         moves = {alias.name: views.alias_history(session, alias.name, visible=current.visible) for alias in aliases}
-    return draw(request, "models.html", current, models=found, aliases=aliases, moves=moves, run=run)
+    return render(request, "models.html", current, models=found, aliases=aliases, moves=moves, run=run)
 
 
 @router.post("/models/promote")
 def promote(request: Request, csrf: Field = "", model: Field = "", name: Field = "") -> Response:
     """Point an alias at a model."""
-    current, context = changing(request, csrf), context_of(request)
+    current, context = authenticate_form(request, csrf), context_of(request)
     current.check("operator")
     with context.store.read() as session:
         found = views.model(
@@ -41,17 +41,17 @@ def promote(request: Request, csrf: Field = "", model: Field = "", name: Field =
         )
     check_alias(request, current, name)
     context.actions.models.set_alias(current.actor, name, found.number)
-    return back_to("/models", f"{name} is model {found.number}")
+    return redirect_with_message("/models", f"{name} is model {found.number}")
 
 
 @router.post("/models/roll-back")
 def roll_back(request: Request, csrf: Field = "", name: Field = "") -> Response:
     """Point an alias at its previous model."""
-    current = changing(request, csrf)
+    current = authenticate_form(request, csrf)
     current.check("operator")
     check_alias(request, current, name, must_exist=True)
     context_of(request).actions.models.roll_back_alias(current.actor, name)
-    return back_to("/models", f"{name} was rolled back")
+    return redirect_with_message("/models", f"{name} was rolled back")
 
 
 @router.get("/audit")
@@ -59,7 +59,7 @@ def show_audit(
     request: Request, who: str = "", action: str = "", subject: str = "", after: str = "", verify: str = ""
 ) -> Response:
     """Render the audit log; with ``verify``, also verify its hash chain."""
-    current = signed(request)
+    current = authenticate_view(request)
     current.check("admin")
     holds: tuple[int, str] | None = None
     problem: FLError | None = None
@@ -71,4 +71,4 @@ def show_audit(
             except FLError as err:
                 problem = err
     asked = {"who": who, "action": action, "subject": subject}
-    return draw(request, "audit.html", current, audit=found, holds=holds, problem=problem, asked=asked)
+    return render(request, "audit.html", current, audit=found, holds=holds, problem=problem, asked=asked)

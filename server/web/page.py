@@ -17,10 +17,10 @@ from fastapi.responses import HTMLResponse, RedirectResponse, Response
 from fl import __version__
 from fl.console import human_seconds
 from fl.errors import FLError, InputError
-from fl.report import words
+from fl.report import formatting
 from fl.report.page import asset
 from fl.report.page import environment as report_environment
-from server.api.auth import SAFE, Current, check_csrf, current_user
+from server.api.auth import SAFE, CurrentUser, check_csrf, current_user
 from server.api.context import context_of
 from server.api.errors import SignInError
 from server.views.condition import span
@@ -36,7 +36,9 @@ STATIC: Mapping[str, tuple[str, str, str]] = {
 DAY_S = 86_400.0
 
 
-def draw(request: Request, name: str, current: Current | None, *, status: int = 200, **facts: Any) -> HTMLResponse:
+def render(
+    request: Request, name: str, current: CurrentUser | None, *, status: int = 200, **facts: Any
+) -> HTMLResponse:
     """Render a page.
 
     Args:
@@ -63,7 +65,7 @@ def draw(request: Request, name: str, current: Current | None, *, status: int = 
     return HTMLResponse(html, status)
 
 
-def changing(request: Request, csrf: str) -> Current:
+def authenticate_form(request: Request, csrf: str) -> CurrentUser:
     """Authenticate a form submission and check its CSRF token.
 
     Raises:
@@ -76,7 +78,7 @@ def changing(request: Request, csrf: str) -> Current:
     return current
 
 
-def back_to(path: str, message: str = "") -> RedirectResponse:
+def redirect_with_message(path: str, message: str = "") -> RedirectResponse:
     """Redirect to a page after a change, which then shows a confirmation message."""
     query = f"?{urllib.parse.urlencode({'said': message})}" if message else ""
     return RedirectResponse(path + query, 303)
@@ -87,7 +89,7 @@ def error_page(request: Request, error: FLError, status: int) -> Response:
     if isinstance(error, SignInError) and request.method in SAFE and request.url.path != "/sign-in":
         to = request.url.path + (f"?{request.url.query}" if request.url.query else "")
         return RedirectResponse(f"/sign-in?{urllib.parse.urlencode({'to': to})}", 303)
-    return draw(request, "error.html", None, status=status, error=error, code=status)
+    return render(request, "error.html", None, status=status, error=error, code=status)
 
 
 def number(text: str, what: str, *, least: int, most: int) -> int:
@@ -125,18 +127,18 @@ def _environment() -> jinja2.Environment:
         "pretty": lambda value: json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False),
         "query": lambda value: urllib.parse.urlencode({k: v for k, v in value.items() if v not in ("", None)}),
     }
-    environment.globals |= {"nothing": words.NOTHING}
+    environment.globals |= {"nothing": formatting.NOTHING}
     return environment
 
 
 def when(time_s: float | None) -> str:
     """Format a Unix time to the second, in UTC to match the logs."""
     if time_s is None:
-        return words.NOTHING
+        return formatting.NOTHING
     return f"{datetime.datetime.fromtimestamp(time_s, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
-def signed(request: Request) -> Current:
+def authenticate_view(request: Request) -> CurrentUser:
     """Authenticate a page view.
 
     Raises:

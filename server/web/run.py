@@ -11,11 +11,11 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
-from fl.aggregation.private import promise
+from fl.aggregation.private import describe_guarantee
 from fl.errors import FLError, InputError
-from fl.report import charts, words
+from fl.report import charts, formatting
 from fl.report.advice import summary_concerns
-from fl.report.noise import evened
+from fl.report.noise import moving_average
 from fl.report.summary import KEEP_BEST, RunSummary
 from server.api.context import context_of
 from server.views import runs as views
@@ -23,7 +23,7 @@ from server.views.page import find_run
 from server.views.rounds import RoundRow, Span, Timeline, rounds, timeline
 from server.views.run_log import readable
 from server.views.usage import of_run
-from server.web.page import back_to, changing, draw, number, signed
+from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
 
 router = APIRouter()
 
@@ -42,7 +42,7 @@ NARROWEST = 4.0
 KEYS = {"asked": "waiting", "landed": "answered", "late": "late", "missing": "silent", "failed": "failed"}
 """The report's colour key for each outcome."""
 
-GRAVITY = ("failed", "missing", "late", "waits", "asked", "landed")
+SEVERITY_ORDER = ("failed", "missing", "late", "waits", "asked", "landed")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class Lane:
 @router.get("/runs/{name}")
 def show_run(request: Request, name: str, before: str = "", round: str = "") -> Response:
     """Render a run's details."""
-    current, context = signed(request), context_of(request)
+    current, context = authenticate_view(request), context_of(request)
     wanted = number(round, "round", least=1, most=2**31 - 1) if round else None
     with context.store.read() as session:
         now_s, visible = time.time(), current.visible
@@ -71,12 +71,12 @@ def show_run(request: Request, name: str, before: str = "", round: str = "") -> 
             last = table.items[0].number if table.items else None
             shown = timeline(session, name, first=last, last=last, now_s=now_s, visible=visible)
     summary = found.summary or RunSummary()
-    return draw(
+    return render(
         request,
         "run.html",
         current,
         run=found,
-        promise=promise(found.config),
+        promise=describe_guarantee(found.config),
         cards=_cards(found.newest),
         summary=summary,
         concerns=list(summary_concerns(summary)),
@@ -94,17 +94,17 @@ def show_run(request: Request, name: str, before: str = "", round: str = "") -> 
 @router.get("/runs/{name}/usage")
 def show_usage(request: Request, name: str) -> Response:
     """Render a run's resource usage, which the run's page also embeds."""
-    current, context = signed(request), context_of(request)
+    current, context = authenticate_view(request), context_of(request)
     with context.store.read() as session:
         run = find_run(session, name, current.visible)
         row, amount = views.run_row(run, time.time()), of_run(session, run, context.prices)
-    return draw(request, "usage.html", current, row=row, used=amount)
+    return render(request, "usage.html", current, row=row, used=amount)
 
 
 @router.get("/runs/{name}/log")
 def show_log(request: Request, name: str, everything: str = "") -> Response:
     """Render the ServerApp's log; ``everything`` includes its HTTP requests to SuperLink."""
-    current, context = signed(request), context_of(request)
+    current, context = authenticate_view(request), context_of(request)
     with context.store.read() as session:
         run = find_run(session, name, current.visible)
         row, flower_run = views.run_row(run, time.time()), run.flower_run
@@ -113,13 +113,13 @@ def show_log(request: Request, name: str, everything: str = "") -> Response:
         text, _, _ = context.log(row.name, flower_run)
     except FLError as err:
         error = err
-    return draw(request, "log.html", current, row=row, text=text if everything else readable(text), error=error)
+    return render(request, "log.html", current, row=row, text=text if everything else readable(text), error=error)
 
 
 @router.post("/runs/{name}/{change}")
 def change_run(request: Request, name: str, change: str, csrf: Annotated[str, Form(max_length=128)] = "") -> Response:
     """Pause, stop or resume a run."""
-    current, context = changing(request, csrf), context_of(request)
+    current, context = authenticate_form(request, csrf), context_of(request)
     current.check("operator")
     with context.store.read() as session:
         found = find_run(session, name, current.visible).name
@@ -132,7 +132,7 @@ def change_run(request: Request, name: str, change: str, csrf: Annotated[str, Fo
             context.actions.runs.resume(current.actor, found)
         case _:
             raise InputError(f"unknown run action {change[:40]!r}", hint="pause, stop or resume")
-    return back_to(f"/runs/{found}", f"{change}: requested")
+    return redirect_with_message(f"/runs/{found}", f"{change}: requested")
 
 
 def _cards(newest: Mapping[str, Mapping[str, float | None]]) -> dict[str, list[tuple[str, float | None]]]:
@@ -147,7 +147,7 @@ def _cards(newest: Mapping[str, Mapping[str, float | None]]) -> dict[str, list[t
 
 def curve_charts(
     curves: Mapping[str, Sequence[tuple[float | None, ...]]],
-    format_metric: Callable[[str, float | None], str] = words.metric,
+    format_metric: Callable[[str, float | None], str] = formatting.metric,
 ) -> list[charts.Chart]:
     """Return one chart per metric, with one line per place where it was measured."""
     names = sorted({key.partition("/")[2] for key in curves})
@@ -155,16 +155,16 @@ def curve_charts(
     for name in names:
         lines = {
             place: {int(at or 0): value for at, value in curves[f"{place}/{name}"]}
-            for place in words.PLACES
+            for place in formatting.PLACES
             if f"{place}/{name}" in curves
         }
         columns = sorted({at for points in lines.values() for at in points})
         series = [
-            charts.Series(place, words.PLACES[place], [points.get(at) for at in columns])
+            charts.Series(place, formatting.PLACES[place], [points.get(at) for at in columns])
             for place, points in lines.items()
         ]
         if "training/epsilon" in curves:
-            series += evened(series)
+            series += moving_average(series)
         if series:
             drawn.append(charts.lines(name, columns, series, functools.partial(format_metric, name)))
     return drawn
@@ -181,13 +181,13 @@ def lanes(shown: Timeline, now_s: float) -> list[Lane]:
             width = SCALE * ((one.to_s or now_s) - one.from_s) / length
             key = "evaluated" if one.phase == "evaluate" and one.outcome == "landed" else KEYS.get(one.outcome, "spare")
             bars.append((key, round(min(at, SCALE - NARROWEST), 1), round(max(width, NARROWEST), 1)))
-        worst = min((one.outcome for one in site.spans), key=GRAVITY.index, default="landed")
+        worst = min((one.outcome for one in site.spans), key=SEVERITY_ORDER.index, default="landed")
         found.append(
             Lane(
                 site.site, worst, tuple(bars), _describe_spans(site.spans, now_s), sum(s.size_bytes for s in site.spans)
             )
         )
-    found.sort(key=lambda lane: (GRAVITY.index(lane.worst), lane.site))
+    found.sort(key=lambda lane: (SEVERITY_ORDER.index(lane.worst), lane.site))
     return found[:LANES]
 
 
@@ -196,7 +196,7 @@ def _describe_spans(spans: Sequence[Span], now_s: float) -> str:
     parts = []
     for one in spans:
         phase, outcome = verbs.get(one.phase, one.phase), one.outcome
-        took = words.seconds((one.to_s or now_s) - one.from_s)
+        took = formatting.seconds((one.to_s or now_s) - one.from_s)
         why = f": {one.reason}" if one.reason else ""
         text = {
             "landed": f"answered after {took}",
@@ -219,4 +219,4 @@ def _durations(rows: Sequence[RoundRow]) -> charts.Chart | None:
 
 
 def _format_seconds(value: float | None) -> str:
-    return words.NOTHING if value is None else f"{words.count(value) if value >= 10 else f'{value:.2g}'} s"
+    return formatting.NOTHING if value is None else f"{formatting.count(value) if value >= 10 else f'{value:.2g}'} s"

@@ -10,14 +10,14 @@ from fastapi import APIRouter, Form, Query, Request
 from fastapi.responses import Response
 
 from fl.errors import FLError, InputError
-from fl.report import charts, words
+from fl.report import charts, formatting
 from server.actions.users import check_project
 from server.api.context import context_of
 from server.api.errors import status_of
 from server.api.sites import labels_from
 from server.views import queue as queues
 from server.views import runs as views
-from server.web.page import back_to, changing, draw, number, signed
+from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
 
 router = APIRouter()
 
@@ -36,7 +36,7 @@ name = "digits"
 @router.get("/runs")
 def list_runs(request: Request, state: str = "", project: str = "", text: str = "", after: str = "") -> Response:
     """Render the queue and the list of runs."""
-    current, context = signed(request), context_of(request)
+    current, context = authenticate_view(request), context_of(request)
     with context.store.read() as session:
         now_s, visible = time.time(), current.visible
         found = views.runs(
@@ -46,16 +46,16 @@ def list_runs(request: Request, state: str = "", project: str = "", text: str = 
         counts = views.counts(session, visible=visible)
         projects = views.projects(session, visible=visible)
     asked = {"state": state, "project": project, "text": text}
-    return draw(request, "runs.html", current, runs=found, queue=queue, counts=counts, projects=projects, asked=asked)
+    return render(request, "runs.html", current, runs=found, queue=queue, counts=counts, projects=projects, asked=asked)
 
 
 @router.get("/runs/new")
 def ask_for_run(request: Request) -> Response:
     """Render the form for submitting a run."""
-    current = signed(request)
+    current = authenticate_view(request)
     current.check("operator")
     form = {"file": "", "project": "default", "priority": "0", "sites": "", "start": ""}
-    return draw(request, "new.html", current, form=form, error=None, placeholder=PLACEHOLDER)
+    return render(request, "new.html", current, form=form, error=None, placeholder=PLACEHOLDER)
 
 
 @router.post("/runs/new")
@@ -69,7 +69,7 @@ def start_run(
     start: Field = "",
 ) -> Response:
     """Submit a run. On an error, render the form again with the error and the entered values."""
-    current = changing(request, csrf)
+    current = authenticate_form(request, csrf)
     current.check("operator")
     try:
         check_project(project)
@@ -87,14 +87,14 @@ def start_run(
     except FLError as err:
         form = {"file": file, "project": project, "priority": priority, "sites": sites, "start": start}
         facts = {"form": form, "error": err, "placeholder": PLACEHOLDER}
-        return draw(request, "new.html", current, status=status_of(err), **facts)
-    return back_to(f"/runs/{name}", "in the queue")
+        return render(request, "new.html", current, status=status_of(err), **facts)
+    return redirect_with_message(f"/runs/{name}", "in the queue")
 
 
 @router.get("/compare")
 def compare(request: Request, run: Annotated[list[str] | None, Query()] = None) -> Response:
     """Render a comparison of runs."""
-    current, context = signed(request), context_of(request)
+    current, context = authenticate_view(request), context_of(request)
     names = [name for name in run or () if name]
     with context.store.read() as session:
         now_s = time.time()
@@ -103,7 +103,7 @@ def compare(request: Request, run: Annotated[list[str] | None, Query()] = None) 
         if len(set(names)) > 1:
             found = views.compare(session, now_s, names, visible=current.visible, prices=context.prices)
     drawn = [] if found is None else [_chart(key, found) for key in found.curves]
-    return draw(request, "compare.html", current, compared=found, known=known, names=names, charts=drawn)
+    return render(request, "compare.html", current, compared=found, known=known, names=names, charts=drawn)
 
 
 def _chart(key: str, found: views.Compared) -> charts.Chart:
@@ -112,8 +112,8 @@ def _chart(key: str, found: views.Compared) -> charts.Chart:
     columns = sorted({at for points in curves.values() for at in points})
     order = {row.name: colour for row, colour in zip(found.runs, COLOURS, strict=False)}
     series = [charts.Series(order[run], run, [points.get(at) for at in columns]) for run, points in curves.items()]
-    title = f"{name}, {words.PLACES.get(place, place)}"  # type: ignore[call-overload]
-    return charts.lines(title, columns, series, lambda value: words.metric(name, value))
+    title = f"{name}, {formatting.PLACES.get(place, place)}"  # type: ignore[call-overload]
+    return charts.lines(title, columns, series, lambda value: formatting.metric(name, value))
 
 
 def _parse_start_time(text: str) -> float:

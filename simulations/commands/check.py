@@ -32,8 +32,8 @@ def check(
 
 
 def _scenario(source: Source) -> dict[str, Any]:
-    from fl.aggregation.secure import check_folding
-    from fl.flower.folding import folding_for
+    from fl.aggregation.secure import check_strategy
+    from fl.flower.strategy_factory import create_aggregator
     from fl.runfile import options
     from fl.tasks import registry
     from simulations.world.simulated import build
@@ -45,9 +45,9 @@ def _scenario(source: Source) -> dict[str, Any]:
             scenario.config.task["name"], options(scenario.config.task), search_path=source.directory
         )
         world, _ = build(scenario, task)
-        aggregator = folding_for(config.strategy, source.directory)
+        aggregator = create_aggregator(config.strategy, source.directory)
         if config.secagg:
-            check_folding(aggregator, config.strategy["name"])
+            check_strategy(aggregator, config.strategy["name"])
     first = source.scenario.config
     sweep = {"runs": len(variants)} if len(variants) > 1 else {}
     sizes = {"sites": len(world.population.names), "rounds": first.run.rounds}

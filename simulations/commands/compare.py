@@ -14,7 +14,7 @@ from fl.errors import ConfigError
 if TYPE_CHECKING:
     from simulations.report.comparison import Comparison
 
-MOST_TOLD = 10
+MAX_WARNINGS = 10
 """Maximum number of warnings printed."""
 
 
@@ -56,10 +56,10 @@ def compare(
     else:
         _print(comparison)
     warnings = [item for item in concerns(comparison) if item.level != "note" or not (as_csv or as_json)]
-    for concern in warnings[:MOST_TOLD]:
+    for concern in warnings[:MAX_WARNINGS]:
         console.say(f"{concern.level}: {concern.what}: {concern.why}")
-    if len(warnings) > MOST_TOLD:
-        console.say(f"and {len(warnings) - MOST_TOLD} more, listed by fl sim report")
+    if len(warnings) > MAX_WARNINGS:
+        console.say(f"and {len(warnings) - MAX_WARNINGS} more, listed by fl sim report")
     if plot is not None:
         from simulations.report.page import title_of
         from simulations.report.plot import write

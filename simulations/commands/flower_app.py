@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 SITES = 10
 """Default number of sites."""
 
-MOST_TOLD = 5
+MAX_WARNINGS = 5
 """Maximum number of partitions whose errors are printed."""
 
 
@@ -83,7 +83,7 @@ def _print(sites: int, result: AppResult) -> None:
         facts.insert(1, ("messages", f"{result.answered} answered, {failed} of them with an error"))
     numbers = {name: value for name, value in result.metrics.items() if isinstance(value, int | float)}
     console.print_table(["", ""], [*facts, *((name, f"{value:.6g}") for name, value in numbers.items())])
-    for partition, reasons in sorted(result.errors.items())[:MOST_TOLD]:
+    for partition, reasons in sorted(result.errors.items())[:MAX_WARNINGS]:
         console.say(f"warning: partition {partition} returned {len(reasons)} error replies: {reasons[0]}")
-    if len(result.errors) > MOST_TOLD:
-        console.say(f"and {len(result.errors) - MOST_TOLD} more partitions")
+    if len(result.errors) > MAX_WARNINGS:
+        console.say(f"and {len(result.errors) - MAX_WARNINGS} more partitions")

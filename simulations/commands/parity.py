@@ -38,12 +38,12 @@ def parity(
     the round and the cause, and exits with status 1.
     """
     from simulations import parity as proof
-    from simulations.commands.progress import showing
+    from simulations.commands.progress import show_progress
 
     check_exists(data)
     with contextlib.ExitStack() as stack:
         directory = out or Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        progress = stack.enter_context(showing(run.name, quiet=as_json))
+        progress = stack.enter_context(show_progress(run.name, quiet=as_json))
         found = proof.prove(run, directory, sites=sites, data=data, progress=progress)
     if as_json:
         console.print_json(found.as_dict())

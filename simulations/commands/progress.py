@@ -20,7 +20,7 @@ LINE_EVERY_S = 10.0
 
 
 @contextlib.contextmanager
-def showing(name: str, *, quiet: bool = False) -> Iterator[Callable[[Progress], None]]:
+def show_progress(name: str, *, quiet: bool = False) -> Iterator[Callable[[Progress], None]]:
     """Yield a progress callback for ``simulate``.
 
     Args:
@@ -134,12 +134,12 @@ class _Lines:
 
 def _facts(progress: Progress) -> list[str]:
     """Return the speed, the main metric and the simulated time, where available."""
-    from fl.report import words
+    from fl.report import formatting
 
     facts = [f"{progress.rounds_per_s:.3g} rounds/s"]
     if name := next((name for name in ("accuracy", "loss") if name in progress.metrics), None):
-        label = words.labelled(name, is_training=name not in progress.evaluated)
-        facts.append(f"{label} {words.metric(name, progress.metrics[name])}")
+        label = formatting.labelled(name, is_training=name not in progress.evaluated)
+        facts.append(f"{label} {formatting.metric(name, progress.metrics[name])}")
     if progress.simulated_s:
         facts.append(f"{console.human_seconds(progress.simulated_s)} simulated")
     return facts

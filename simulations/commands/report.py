@@ -38,14 +38,14 @@ def report(
 
     Runs that differ only in their seed form one variant. For per-site details of one run, use fl report.
     """
-    from fl.report import boards
-    from fl.report.words import plural
+    from fl.report import trackers
+    from fl.report.formatting import plural
     from simulations.report import NAME, export, write
 
     for path in exports or []:
         export.check(path)
     if mlflow is not None:
-        boards.require("mlflow")
+        trackers.require("mlflow")
     target = out / NAME if out is not None and out.is_dir() else out
     page = write(directories, out=target, metric=metric, target=to)
     written = [page, *(export.write(directories, path) for path in exports or [])]

@@ -153,16 +153,16 @@ def execute(
     from fl.journal.event_log import EVENTS, load_state
     from fl.report.summary import NewWarnings, group_by_message
     from simulations.commands import sources
-    from simulations.commands.progress import showing, without_site_warnings
+    from simulations.commands.progress import show_progress, without_site_warnings
     from simulations.outcome import Outcome
     from simulations.run import simulate
 
     try:
         with (
-            sources.begun(scenario, directory, search_path=search_path),
+            sources.prepared_journal(scenario, directory, search_path=search_path),
             # Under differential privacy the warnings stay at the sites, so only their log has them.
             contextlib.nullcontext() if scenario.config.privacy else without_site_warnings(),
-            showing(scenario.config.run.name, quiet=quiet) as progress,
+            show_progress(scenario.config.run.name, quiet=quiet) as progress,
         ):
             state = simulate(scenario, directory, progress=progress, search_path=search_path, exact=exact)
     except (KeyboardInterrupt, FLError):

@@ -15,7 +15,7 @@ from fl.config import plugins
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError, InputError, JournalError
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state
-from fl.system.files import dated
+from fl.system.files import timestamped_path
 from simulations import scenario as scenarios
 from simulations.scenario import Scenario
 from simulations.world.population import PopulationConfig, read_fleet
@@ -76,7 +76,7 @@ def find(what: str) -> Source:
                 f"{path} is neither a journal nor a Flower app: it has no {EVENTS} and no pyproject.toml",
                 hint="fl sim list shows the built-in scenarios",
             )
-        modules = path / plugins.KEPT
+        modules = path / plugins.MODULES_DIRECTORY
         return Source(_of_journal(path), modules if modules.is_dir() else Path.cwd(), path)
     if path.suffix not in (".toml", ".json") and len(path.parts) == 1:
         try:
@@ -158,7 +158,7 @@ def destination(source: Source, scenario: Scenario, out: Path | None, *, resume:
         if resume and source.is_unfinished and scenario == source.scenario:
             assert source.journal is not None
             return source.journal
-        return dated(RUNS, scenario.config.run.name)
+        return timestamped_path(RUNS, scenario.config.run.name)
     if not out.exists() or (out.is_dir() and not any(out.iterdir())):
         return out
     if not (out / EVENTS).exists():
@@ -176,7 +176,7 @@ def destination(source: Source, scenario: Scenario, out: Path | None, *, resume:
 
 
 @contextlib.contextmanager
-def begun(scenario: Scenario, directory: Path, *, search_path: Path) -> Iterator[None]:
+def prepared_journal(scenario: Scenario, directory: Path, *, search_path: Path) -> Iterator[None]:
     """Create the run's journal if it does not exist, and copy custom task and strategy modules into it.
 
     A new journal is deleted if the scenario proves invalid before the run starts, because it could not be resumed.
@@ -189,9 +189,9 @@ def begun(scenario: Scenario, directory: Path, *, search_path: Path) -> Iterator
     if is_new:
         name = scenario.config.task["name"]
         modules = plugins.module_files(name, search_path) if ":" in name else {}
-        modules |= plugins.files_beside(scenario.config.strategy["name"], search_path)
+        modules |= plugins.local_module_files(scenario.config.strategy["name"], search_path)
         Journal.create(directory, scenario.run_config().to_dict()).close()
-        plugins.keep(modules, directory / plugins.KEPT)
+        plugins.write_files(modules, directory / plugins.MODULES_DIRECTORY)
     try:
         yield
     except InputError:

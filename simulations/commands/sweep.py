@@ -16,7 +16,7 @@ from fl import console
 from fl.errors import ConfigError, FLError, JournalError
 
 if TYPE_CHECKING:
-    from simulations.commands.crew import Failed, Run
+    from simulations.commands.sweep_pool import Failed, Run
     from simulations.outcome import Outcome
     from simulations.scenario import Variant
 
@@ -50,19 +50,19 @@ def sweep(
     Runs every variant with every seed. Completed runs in --out are skipped and unfinished ones are resumed. If a run
     fails, the others continue and the command exits with status 1.
     """
-    from fl.system.files import dated
+    from fl.system.files import timestamped_path
     from simulations.commands import sources
 
     source = sources.find(what)
     changes = sources.settings(options or [])
     if seeds is not None:
-        changes["sweep.seeds"] = seeds_of(seeds)
+        changes["sweep.seeds"] = parse_seeds(seeds)
     scenario = source.scenario.changed(changes).anchored(source.directory) if changes else source.scenario
     if not scenario.sweep:
         raise ConfigError(
             f"{what} has nothing to sweep", hint='pass --seeds 1,2,3, or add a [sweep] table with "key" = [values]'
         )
-    directory = out or dated(sources.RUNS, f"{scenario.config.run.name}-sweep")
+    directory = out or timestamped_path(sources.RUNS, f"{scenario.config.run.name}-sweep")
     command = ["fl", "sim", "sweep", what, "--out", str(directory), *(["--seeds", seeds] if seeds is not None else [])]
     command += [word for option in options or [] for word in ("--set", option)]
     variants = scenario.variants()
@@ -75,7 +75,7 @@ def sweep(
     sources.warn_about_scaling(run.scenario for run in runs.values())
     directory.mkdir(parents=True, exist_ok=True)
     try:
-        from simulations.engine.ways import cores
+        from simulations.engine.executors import cores
 
         results |= _execute_with_progress(runs, jobs or cores(), quiet=as_json)
     except KeyboardInterrupt:
@@ -84,14 +84,14 @@ def sweep(
     _report_results(variants, results, directory, shlex.join(command), as_json=as_json)
 
 
-def seeds_of(text: str) -> list[int]:
+def parse_seeds(text: str) -> list[int]:
     """Parse the value of ``--seeds``.
 
     Raises:
         ConfigError: If it is not a list of integers and ranges.
 
     Example:
-        >>> seeds_of("1-3,7")
+        >>> parse_seeds("1-3,7")
         [1, 2, 3, 7]
     """
     found: list[int] = []
@@ -137,7 +137,7 @@ def _complete(variants: Sequence[Variant], directory: Path) -> dict[str, Outcome
 def _run(variant: Variant, directory: Path, search_path: Path) -> Run:
     """Return the run for a variant. A run that has already started keeps its original scenario."""
     from fl.journal.event_log import EVENTS
-    from simulations.commands.crew import Run
+    from simulations.commands.sweep_pool import Run
     from simulations.scenario import Scenario
 
     place = directory / variant.name
@@ -147,13 +147,13 @@ def _run(variant: Variant, directory: Path, search_path: Path) -> Run:
 
 def _execute_with_progress(runs: Mapping[str, Run], jobs: int, *, quiet: bool) -> dict[str, Outcome | Failed]:
     """Execute the runs with progress output, and return their results by name."""
-    from simulations.commands.crew import carry_out
-    from simulations.commands.sweep_progress import showing
+    from simulations.commands.sweep_pool import execute_runs
+    from simulations.commands.sweep_progress import show_progress
     from simulations.run import Progress
 
     names, results = list(runs), {}
     rounds = {name: run.scenario.config.run.rounds for name, run in runs.items()}
-    with showing(rounds, quiet=quiet) as show, contextlib.closing(carry_out([*runs.values()], jobs)) as events:
+    with show_progress(rounds, quiet=quiet) as show, contextlib.closing(execute_runs([*runs.values()], jobs)) as events:
         for place, event in events:
             if not isinstance(event, Progress):
                 results[names[place]] = event
@@ -175,9 +175,9 @@ def _report_results(
         SweepError: If some runs failed.
         ExpectationError: If some runs miss what the scenario expects.
     """
-    from fl.report.summary import MOST_MESSAGES, group_by_message
-    from fl.report.words import names, plural, undefined_phrases
-    from simulations.commands.crew import Failed
+    from fl.report.formatting import names, plural, undefined_phrases
+    from fl.report.summary import MAX_MESSAGES, group_by_message
+    from simulations.commands.sweep_pool import Failed
     from simulations.outcome import ExpectationError
 
     failed = [variant.name for variant in variants if isinstance(results[variant.name], Failed)]
@@ -208,7 +208,7 @@ def _report_results(
             for name, outcome in results.items()
             if not isinstance(outcome, Failed)
         }
-        for group in group_by_message(warnings)[:MOST_MESSAGES]:
+        for group in group_by_message(warnings)[:MAX_MESSAGES]:
             runs = "all runs" if len(group.sites) == len(warnings) else names(group.sites, 2)
             console.warn(f"{runs}: {group.message}")
         quoted = shlex.quote(str(directory))

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from fl import console
-from simulations.commands.crew import Failed, News
 from simulations.commands.progress import bars
+from simulations.commands.sweep_pool import Failed, RunEvent
 from simulations.run import Progress
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ LINE_EVERY_S = 10.0
 
 
 @contextlib.contextmanager
-def showing(rounds: Mapping[str, int], *, quiet: bool) -> Iterator[Callable[[str, News], None]]:
+def show_progress(rounds: Mapping[str, int], *, quiet: bool) -> Iterator[Callable[[str, RunEvent], None]]:
     """Yield a callback that displays the runs' events in the form that suits the output stream."""
     if quiet or not rounds:
         yield _Tracker(rounds)
@@ -44,7 +44,7 @@ class _Tracker:
         self.rounds, self._done, self._ended = rounds, dict.fromkeys(rounds, 0), 0
         self._before, self._began_s = 0, time.monotonic()
 
-    def __call__(self, name: str, event: News) -> None:
+    def __call__(self, name: str, event: RunEvent) -> None:
         is_first = not self._done[name]
         self._done[name] = event.round if isinstance(event, Progress) else self.rounds[name]
         if isinstance(event, Progress):

@@ -22,9 +22,9 @@ from fl.errors import ConfigError, JournalError, TaskError
 from fl.system.files import write_atomic
 from simulations.engine.config import EngineConfig
 from simulations.engine.equivalence import Comparison, StateCheck, StatefulError
-from simulations.engine.flower.turn import put_back
+from simulations.engine.executors import ExecutorFactory, Plan
+from simulations.engine.flower.seeding import preserve_global_state
 from simulations.engine.process import run_in_child
-from simulations.engine.ways import Plan, Ways
 from simulations.engine.work import Executor, Job, Model, even_width
 
 log = logging.getLogger(__name__)
@@ -80,7 +80,7 @@ class Choice:
 
 
 def choose(
-    config: EngineConfig, executors: Ways, jobs: Sequence[Job], model: Model, *, left: int, exact: bool
+    config: EngineConfig, executors: ExecutorFactory, jobs: Sequence[Job], model: Model, *, left: int, exact: bool
 ) -> tuple[Executor, Choice]:
     """Choose an executor and log the choice.
 
@@ -109,7 +109,7 @@ def choose(
             choice = Choice(Plan(), "the trial failed")
     else:
         choice = trial.choose()
-    executors.tidy()
+    executors.release_memory()
     executor = executors.executor(choice.plan)
     figures = ", ".join(f"{name} {1e3 * seconds:.3g}" for name, seconds in choice.seconds.items())
     level = logging.WARNING if choice.is_fallback else logging.INFO
@@ -151,7 +151,14 @@ class _Trial:
     """Times each eligible mode until the fastest is known."""
 
     def __init__(
-        self, config: EngineConfig, executors: Ways, jobs: Sequence[Job], model: Model, left: int, *, exact: bool
+        self,
+        config: EngineConfig,
+        executors: ExecutorFactory,
+        jobs: Sequence[Job],
+        model: Model,
+        left: int,
+        *,
+        exact: bool,
     ) -> None:
         self._config, self._executors, self._jobs, self._model = config, executors, jobs, model
         self._remaining, self._exact = left, exact
@@ -180,7 +187,7 @@ class _Trial:
                 return Choice(Plan(workers=config.workers or self._executors.processors()), "set by engine.mode")
             if state.writer:
                 raise StatefulError(f"the task may keep state in files (its code uses {state.writer})")
-            with put_back():
+            with preserve_global_state():
                 state.load_data(self._jobs[0])
                 try:
                     state.probe(self._jobs[0], self._model)
@@ -238,17 +245,17 @@ class _Trial:
             if not self._comparison.expected():
                 self._notes.append("not vectorised, because no site could train in the trial")
                 return None
-            width = config.width or executors.widest()
+            width = config.width or executors.max_width()
             if config.compile and config.width:  # fully specified, as when a run is resumed
                 seconds, width = self._time_at_width(width, True, sequential_s)
-                return Plan(side_by_side=True, width=width, is_compiled=True), seconds
+                return Plan(is_vectorised=True, width=width, is_compiled=True), seconds
             seconds, width = self._time_at_width(width, False, sequential_s)
             is_heavy = seconds * min(width, len(self._jobs)) > HEAVY_S and executors.device.type == "cpu"
             if is_heavy and config.width is None and width > 1:
                 one_s, _ = self._time_at_width(1, False, sequential_s)
                 if one_s < seconds / MARGIN:
                     seconds, width = one_s, 1
-            plan = Plan(side_by_side=True, width=width)
+            plan = Plan(is_vectorised=True, width=width)
             return self._compiled(plan, seconds, sequential_s)
         except TaskError as err:
             if config.mode == "vectorised":
@@ -289,7 +296,7 @@ class _Trial:
         started = time.perf_counter()
         width = plan.width
         if program.network:
-            width = self._config.width or self._executors.widest(is_native=True)
+            width = self._config.width or self._executors.max_width(is_native=True)
         try:
             compiled_s, _ = self._time_at_width(width, True, sequential_s)
             self._notes.append(f"compiling took {time.perf_counter() - started:.2g} s")

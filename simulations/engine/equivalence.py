@@ -15,10 +15,10 @@ from fl.arrays import F32, vector_of
 from fl.data import data_warnings
 from fl.errors import ConfigError, TaskError
 from fl.protocol.port import Reply
-from fl.tasks.trainer.determinism import repeatable
+from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, choose_precision
 from fl.worker.compute import training_in
-from simulations.engine.ways import Ways
+from simulations.engine.executors import ExecutorFactory
 from simulations.engine.work import Executor, Job, Model
 
 SITES, EPOCHS, BATCHES = 3, 2, 2
@@ -48,7 +48,7 @@ class StateCheck:
         writer: The name that suggests that the task writes files, if there is one.
     """
 
-    def __init__(self, executors: Ways) -> None:
+    def __init__(self, executors: ExecutorFactory) -> None:
         self._executors = executors
         self._snapshots = [first := executors.snapshot()]
         self.has_user_code = first.has_user_code
@@ -66,7 +66,7 @@ class StateCheck:
             raise StatefulError(f"the task keeps Python-side state in the iterator or file {iterator}")
         # Neither a GPU nor more threads: workers could not be forked afterwards. The site reports errors and warnings.
         seed = seeding.derive(job.request.seed, job.site.id)
-        with contextlib.suppress(Exception), data_warnings.collect(), repeatable(seed, choose("cpu"), cpu_threads=1):
+        with contextlib.suppress(Exception), data_warnings.collect(), deterministic(seed, choose("cpu"), cpu_threads=1):
             self._executors.task.train_data(job.site)
         self.check(allow_new=True)
         self._snapshots.append(self._executors.snapshot())
@@ -102,7 +102,7 @@ class _Result:
 class Comparison:
     """Compares executors with the sequential one, on the first steps of some sites."""
 
-    def __init__(self, executors: Ways, jobs: Sequence[Job], model: Model) -> None:
+    def __init__(self, executors: ExecutorFactory, jobs: Sequence[Job], model: Model) -> None:
         self._executors, self._model = executors, model
         self._jobs = _shortened(jobs, executors)
         self._expected: dict[str, _Result] | None = None
@@ -161,7 +161,7 @@ class Comparison:
         )
 
 
-def _shortened(jobs: Sequence[Job], executors: Ways) -> list[Job]:
+def _shortened(jobs: Sequence[Job], executors: ExecutorFactory) -> list[Job]:
     """The jobs with a few steps of SGD; Adam would scale rounding errors in tiny gradients up to whole steps."""
     request = jobs[0].request
     try:

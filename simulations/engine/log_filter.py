@@ -12,7 +12,7 @@ LOGGERS = ("fl.disclosure", "fl.aggregation.exchange")
 
 
 @contextlib.contextmanager
-def told_once() -> Iterator[None]:
+def deduplicated_logs() -> Iterator[None]:
     """Log each distinct traceback and reason only once, including those from forked workers."""
     deduplicate = _DuplicateFilter()
     loggers = [logging.getLogger(name) for name in LOGGERS]

@@ -30,12 +30,12 @@ log = logging.getLogger(__name__)
 SLOTS_BYTES = 16 << 20
 """Shared memory per worker for updates that have not been consumed yet. A worker always has at least two slots."""
 
-MOST_SLOTS = 64
+MAX_SLOTS = 64
 
 ATTEMPTS = 3
 """Worker crashes on one job group after which its sites are reported as lost."""
 
-AHEAD = 2
+MAX_PENDING_GROUPS = 2
 """Maximum number of groups assigned to a worker: the current one and the next."""
 
 
@@ -85,7 +85,7 @@ class Pool:
         self.name = f"{workers} workers ({name})"
         self.chunk = -(-workers * 4 // BLOCK) * BLOCK * group
         self._inner, self._sequential, self._group, self._layout = inner, sequential, group, layout
-        self._slots = min(MOST_SLOTS, max(2, SLOTS_BYTES // max(1, layout.size_bytes)))
+        self._slots = min(MAX_SLOTS, max(2, SLOTS_BYTES // max(1, layout.size_bytes)))
         self._model = mmap.mmap(-1, max(1, layout.size_bytes))
         self._workers = [self._start_worker(number) for number in range(workers)]
 
@@ -126,7 +126,7 @@ class Pool:
     def _next(self, group: _Group, waiting: deque[_Group]) -> Reply:
         """Return a group's next reply, assigning waiting groups to free workers in the meantime."""
         while True:
-            for load in range(AHEAD):
+            for load in range(MAX_PENDING_GROUPS):
                 for worker in self._workers:
                     if waiting and len(worker.pending) == load:
                         worker.begin(waiting.popleft())

@@ -26,7 +26,7 @@ from simulations.engine.sequential import Sequential
 from simulations.engine.work import Job, Model
 
 DAY_S = 86_400
-MANY = 64
+MIN_SITES_TO_FORK = 64
 """Number of sites from which a stage takes longer than starting worker processes."""
 
 
@@ -54,7 +54,7 @@ def secure_federation(directory: Path, names: list[str]) -> tuple[Credentials, d
     return credentials, sites
 
 
-class SideBySide(Sequential):
+class ParallelStages(Sequential):
     """Runs the secure aggregation stages that need no model in forked workers, and everything else sequentially.
 
     A site's work in these stages grows with the number of sites. Its ledger is a file, and its sealed session state is
@@ -66,7 +66,9 @@ class SideBySide(Sequential):
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
         """See ``simulations.engine.work.Executor``."""
         cores = len(os.sched_getaffinity(0))
-        is_worth_forking = len(jobs) >= MANY and model is None and jobs[0].request.stage not in ("", "forget")
+        is_worth_forking = (
+            len(jobs) >= MIN_SITES_TO_FORK and model is None and jobs[0].request.stage not in ("", "forget")
+        )
         if not is_worth_forking or cores == 1 or multiprocessing.current_process().daemon:
             yield from super().execute(jobs, model)
             return

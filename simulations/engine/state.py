@@ -33,7 +33,7 @@ from torch.utils.data import Dataset
 
 from fl.errors import ConfigError
 
-MOST_PARTS = 20_000
+MAX_PARTS = 20_000
 """Limit of a snapshot. Objects are visited breadth first, so that the limit cuts off examples, not variables."""
 
 QUICK_PARTS, QUICK_ITEMS, THOROUGH_ITEMS = 256, 256, 1 << 20
@@ -78,7 +78,7 @@ class Snapshot:
         self._variables: set[tuple[int, str]] = set()
         seen: dict[int, object] = {}  # holds the objects, so that no id is used twice
         waiting = deque([(name, root), *(others or {}).items()])
-        while waiting and len(self._parts) < MOST_PARTS:
+        while waiting and len(self._parts) < MAX_PARTS:
             name, value = waiting.popleft()
             if id(value) not in seen:
                 seen[id(value)] = value

@@ -1,4 +1,4 @@
-"""Empirical checks of a private run: ``fl privacy plan --try`` (utility cost of the noise) and ``fl privacy audit``.
+"""Empirical checks of a private run: ``fl privacy plan --simulate`` (accuracy loss) and ``fl privacy audit``.
 
 The audit is a membership inference attack. It inserts canary records and runs the deployed sites' code: clipping,
 noise, masking and the privacy ledger. Each canary has its own parameter, which no other record affects. A coin flip
@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, Dataset
 
 from fl import seeding
-from fl.aggregation.private import noisy_among
+from fl.aggregation.private import guaranteed_noisy_sites
 from fl.arrays import I64, ArrayFile
 from fl.config import check_range, to_dict
 from fl.errors import ConfigError
@@ -82,12 +82,12 @@ def audit(
         simulate(audited, Path(folder, "run"), sites=sites, exact=True)
         with ArrayFile(model_path(Path(folder, "run"), rounds)) as model:
             scores_K = -model.arrays()["canaries"].astype(np.float64)
-    noisy = noisy_among(config, sites)
+    noisy = guaranteed_noisy_sites(config, sites)
     allowed_mu = (rounds * noisy / sites) ** 0.5 / (terms.turns or 1) / terms.cost.noise_multiplier
     return Audit.of(scores_K, task.is_in_K, allowed_mu), (2 * terms.cost.rho) ** 0.5 / allowed_mu
 
 
-def try_out(config: RunConfig, *, sites: int, search_path: Path | None = None) -> dict[str, Any]:
+def simulate_noise_impact(config: RunConfig, *, sites: int, search_path: Path | None = None) -> dict[str, Any]:
     """Simulate a private run with and without noise, and return both models' exact metrics on held-out data."""
     task, found = registry.create(config.task["name"], options(config.task), search_path=search_path), dict[str, Any]()
     if config.run.initial_model and search_path:

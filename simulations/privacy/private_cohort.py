@@ -24,7 +24,7 @@ from fl.aggregation.plain import Collected
 from fl.arrays import Arrays
 from fl.errors import ConfigError, RunError, TaskError
 from fl.journal import checkpoint, events, spool
-from fl.journal.checkpoint import Folding
+from fl.journal.checkpoint import BlockAggregator
 from fl.protocol import private_sum
 from fl.protocol.operations import RunQuery, Train, operation_of
 from fl.protocol.port import Failure, Reply, Request
@@ -32,7 +32,7 @@ from fl.runfile import RunConfig
 from fl.secagg.noised import noisy_sites
 from fl.secagg.parameters import thresholds
 from fl.tasks.base import Task
-from fl.tasks.trainer.per_example import Records, cut_update
+from fl.tasks.trainer.per_example import Records, clipped_update
 from fl.updates import LocalUpdate
 from fl.worker import privacy
 from fl.worker.compute import training_in
@@ -42,7 +42,7 @@ from fl.workflows.training import Engine
 from simulations.engine.work import Job, Model
 from simulations.scenario import Scenario
 from simulations.world.port import World
-from simulations.world.simulated import SITES_KEPT
+from simulations.world.simulated import SITE_CACHE_SIZE
 
 
 class _SeededSite(PrivateSite):
@@ -63,7 +63,7 @@ class SeededWorker(Worker):
         return _SeededSite.of(self.task, training_in(request, self.training), self.site, request, self.home)
 
 
-def is_one_batch(scenario: Scenario, aggregator: Folding, *, is_timed: bool, exact: bool) -> bool:
+def is_one_batch(scenario: Scenario, aggregator: BlockAggregator, *, is_timed: bool, exact: bool) -> bool:
     """Return whether a private run can use the fast path: nothing may depend on single sites or protocol stages.
 
     Raises:
@@ -84,7 +84,7 @@ def is_one_batch(scenario: Scenario, aggregator: Folding, *, is_timed: bool, exa
     return True
 
 
-class Cohort:
+class BatchedCohort:
     """Computes a private round as one sum (``Collecting``). As an ``Executor``, it only checks the sites' data."""
 
     name, chunk = "one batch", 256
@@ -94,7 +94,7 @@ class Cohort:
         assert engine.terms
         self._engine, self._task, self._world, self._terms = engine, task, world, engine.terms
         self._config: RunConfig = engine.config
-        self._records = functools.lru_cache(SITES_KEPT)(self._read)
+        self._records = functools.lru_cache(SITE_CACHE_SIZE)(self._read)
 
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``. A site whose data cannot be read replies with a failure."""
@@ -106,7 +106,7 @@ class Cohort:
                 else:
                     self._records(job.site.id, self._terms.turn(job.request.round))
             except Exception as err:  # a user's task may raise anything
-                failure = Failure(code="task_failed", reason=disclosure.tell(err))
+                failure = Failure(code="task_failed", reason=disclosure.redact_error(err))
             yield Reply(site=job.site.id, request=job.request, failure=failure)
 
     def close(self) -> None:
@@ -122,7 +122,7 @@ class Cohort:
         if received := engine.state.round(opened.round).sum:
             return Collected(because, received.survivors)
         train = Train(
-            overrides={**site_options(self._config, engine.state, opened.round), **engine.folding.site_options()}
+            overrides={**site_options(self._config, engine.state, opened.round), **engine.strategy.site_options()}
         )
         request = train.request(round=opened.round, attempt=opened.attempt, seed=opened.seed)
         survivors, waited_s = self._collect_survivors(opened, request)
@@ -149,7 +149,7 @@ class Cohort:
                 attempt=opened.attempt,
                 survivors=survivors,
                 dropped=tuple(sorted({*opened.cohort} - {*survivors})),
-                digest=spool.land(engine.journal, opened.round, spool.SUM, layout.split(update_P), layout),
+                digest=spool.store_update(engine.journal, opened.round, spool.SUM, layout.split(update_P), layout),
                 receipt_digest="",
                 num_examples=summed.num_examples,
                 metrics=metrics,
@@ -167,7 +167,7 @@ class Cohort:
         window = exchange.window(opened.deadline_s)
         for reply, waited_s in exchange.replies(request, opened.cohort, window):
             if reply.failure:
-                exchange.leave_out(reply, reply.failure, waited_s)
+                exchange.record_failure(reply, reply.failure, waited_s)
                 continue
             survivors.append(reply.site)
             if len(survivors) >= opened.wanted:
@@ -189,15 +189,15 @@ class Cohort:
         if terms.protects != "site":
             each = [self._records(name, terms.turn(request.round)) for name in survivors]
             parts = [_joined(part) for part in zip(*each, strict=True)]
-            return privacy.summed_over(
+            return privacy.sum_records(
                 task, arrays, self._world.site(survivors[0]), training, terms, parts, request.seed
             )
         total: Any = 0.0
         for name in survivors:
             seed = seeding.derive(request.seed, name)
-            update = cut_update(task, arrays, self._world.site(name), training, clip=terms.clip, seed=seed)
+            update = clipped_update(task, arrays, self._world.site(name), training, clip=terms.clip, seed=seed)
             total += update.vector
-        return privacy.laid_out(arrays, update.names, total, len(survivors))
+        return privacy.expand_to_layout(arrays, update.names, total, len(survivors))
 
     def _read(self, name: str, turn: int) -> tuple[Records, Records]:
         return privacy.records_in(self._task(), self._world.site(name), self._terms, turn + 1)[:2]

@@ -9,7 +9,7 @@ from typing import Any
 
 from fl.errors import ConfigError
 from fl.report.facts import Place
-from fl.report.words import is_share, labelled, names
+from fl.report.formatting import is_share, labelled, names
 from simulations.report.find import Found
 from simulations.report.reach import Reached, best_common, reached
 from simulations.report.trial import Fairness, Trial, badness
@@ -17,7 +17,7 @@ from simulations.report.variants import Stat, Variant, metrics_of, place_of, var
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Line:
+class VariantSummary:
     """One variant's statistics over its seeds; a statistic is ``None`` if no seed has it.
 
     Attributes:
@@ -65,7 +65,7 @@ class Comparison:
     metrics: Mapping[str, Place]
     target: float | None
     is_given: bool
-    lines: tuple[Line, ...]
+    lines: tuple[VariantSummary, ...]
 
     @property
     def variants(self) -> tuple[Variant, ...]:
@@ -82,7 +82,7 @@ class Comparison:
         return labelled(metric, is_training=self.metrics.get(metric) == "training")
 
     @property
-    def best(self) -> Line | None:
+    def best(self) -> VariantSummary | None:
         """The variant with the best final mean; ``None`` if no variant has a finite one."""
         metric = self.metric
         if metric is None:
@@ -129,7 +129,7 @@ def compare(found: Found, *, metric: str | None = None, target: float | None = N
     )
 
 
-def _line(variant: Variant, places: Mapping[str, Place], metric: str | None, target: float | None) -> Line:
+def _line(variant: Variant, places: Mapping[str, Place], metric: str | None, target: float | None) -> VariantSummary:
     trials = variant.trials
     started = [trial for trial in trials if trial.points]
     finals = {name: Stat.of(trial.final(place, name) for trial in trials) for name, place in places.items()}
@@ -137,7 +137,7 @@ def _line(variant: Variant, places: Mapping[str, Place], metric: str | None, tar
         trial.facts.run.seed: fair for trial in trials if metric and (fair := trial.fairness(metric)) is not None
     }
     place = places.get(metric) if metric else None
-    return Line(
+    return VariantSummary(
         variant=variant,
         final={name: stat for name, stat in finals.items() if stat is not None},
         worst_decile=Stat.of(fair.worst_decile for fair in fairness.values()),
@@ -189,7 +189,7 @@ def rows(comparison: Comparison) -> tuple[list[str], list[list[Any]]]:
     return columns, table
 
 
-def _line_dict(line: Line) -> dict[str, Any]:
+def _line_dict(line: VariantSummary) -> dict[str, Any]:
     variant = line.variant
     return {
         "variant": variant.label,
@@ -219,6 +219,6 @@ def _value(value: Any) -> Any:
     return str(value) if isinstance(value, (list, dict)) else value
 
 
-def seeds_of(lines: Sequence[Line]) -> list[int]:
+def seeds_of(lines: Sequence[VariantSummary]) -> list[int]:
     """Return the sorted seeds of all variants."""
     return sorted({seed for line in lines for seed in line.variant.seeds})

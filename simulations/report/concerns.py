@@ -6,10 +6,10 @@ import dataclasses
 import shlex
 from collections.abc import Iterator, Sequence
 
-from fl.report import words
+from fl.report import formatting
 from fl.report.advice import Concern, advice, summary_concerns
+from fl.report.formatting import names, plural
 from fl.report.summary import split_warning
-from fl.report.words import names, plural
 from simulations.report.comparison import Comparison
 from simulations.report.trial import Trial
 
@@ -37,14 +37,14 @@ def _runs(comparison: Comparison) -> Iterator[Concern]:
         if trial.diverged_in is not None:
             yield Concern(
                 level="error",
-                what=f"{called(trial)} diverged in round {trial.diverged_in}",
+                what=f"{run_name(trial)} diverged in round {trial.diverged_in}",
                 why="a metric is not finite in that round, so the variant has no mean over its seeds",
                 do="lower training.learning_rate or the server's learning rate",
             )
         if run.status in ENDED_EARLY:
             yield Concern(
                 level="error",
-                what=f"{called(trial)} {run.status} after {plural(run.rounds_committed, 'round')}",
+                what=f"{run_name(trial)} {run.status} after {plural(run.rounds_committed, 'round')}",
                 why=run.reason or "its journal records no reason",
                 do=advice(trial.facts.reasons[0].code) if trial.facts.reasons else "fix the cause, then resume the run",
                 command=f"fl sim run {shlex.quote(str(trial.directory))}",
@@ -53,7 +53,7 @@ def _runs(comparison: Comparison) -> Iterator[Concern]:
             is_running = run.status == "running"
             yield Concern(
                 level="note" if is_running else "warning",
-                what=f"{called(trial)} is {run.status}: {run.rounds_committed} of {run.rounds_planned} rounds",
+                what=f"{run_name(trial)} is {run.status}: {run.rounds_committed} of {run.rounds_planned} rounds",
                 why="its latest metrics are shown as final",
                 do="regenerate the report when it has finished" if is_running else "resume the run",
                 command=None if is_running else f"fl sim run {shlex.quote(str(trial.directory))}",
@@ -62,7 +62,7 @@ def _runs(comparison: Comparison) -> Iterator[Concern]:
             loss = comparison.label("loss")
             yield Concern(
                 level="warning",
-                what=f"{called(trial)} learned nothing: its {loss} rose from {increase[0]} to {increase[1]}",
+                what=f"{run_name(trial)} learned nothing: its {loss} rose from {increase[0]} to {increase[1]}",
                 why="the updates overshoot the minimum, or point away from it",
                 do="choose a Byzantine-robust strategy: median, trimmed_mean, multi_krum"
                 if trial.hostile
@@ -71,7 +71,7 @@ def _runs(comparison: Comparison) -> Iterator[Concern]:
         for expected in trial.expected:
             if trial.is_finished and not expected.is_met:
                 yield Concern(
-                    level="error", what=f"{called(trial)}: {expected}", why="the scenario's expectation is not met"
+                    level="error", what=f"{run_name(trial)}: {expected}", why="the scenario's expectation is not met"
                 )
     counted = {trial.directory for trial in trials}
     if duplicates := [trial for trial in comparison.found.trials if trial.directory not in counted]:
@@ -89,7 +89,7 @@ def _summaries(trials: Sequence[Trial]) -> Iterator[Concern]:
         for concern in summary_concerns(trial.facts.summary):
             affected.setdefault(concern, []).append(trial)
     for concern, some in affected.items():
-        affected_runs = "all runs" if len(some) == len(trials) > 1 else names([called(trial) for trial in some])
+        affected_runs = "all runs" if len(some) == len(trials) > 1 else names([run_name(trial) for trial in some])
         # With dropout or sampling, sites that never train are part of the experiment.
         yield dataclasses.replace(
             concern, level="warning", what=f"{affected_runs}: {concern.what[0].lower()}{concern.what[1:]}"
@@ -155,15 +155,15 @@ def _loss_increase(comparison: Comparison, trial: Trial) -> tuple[str, str] | No
     curve = trial.curve(place, "loss") if place else []
     if len(curve) < 2 or curve[-1][1] <= curve[0][1]:
         return None
-    return words.metric("loss", curve[0][1]), words.metric("loss", curve[-1][1])
+    return formatting.metric("loss", curve[0][1]), formatting.metric("loss", curve[-1][1])
 
 
 def _describe_runs(some: Sequence[Trial], all_trials: Sequence[Trial]) -> str:
     if len(some) == len(all_trials):
         return "any run" if len(some) > 1 else "the run"
-    return names([called(trial) for trial in some])
+    return names([run_name(trial) for trial in some])
 
 
-def called(trial: Trial) -> str:
+def run_name(trial: Trial) -> str:
     """Return a run's display name, which is the name of its directory."""
     return trial.directory.resolve().name

@@ -10,17 +10,17 @@ from functools import partial
 import numpy as np
 
 from fl.arrays import F64
-from fl.report import words
-from fl.report.charts import ROUNDS, Along, Band, Chart, Series, lines
+from fl.report import formatting
+from fl.report.charts import ROUNDS, Band, Chart, Series, XAxis, lines
 from fl.report.facts import Place
-from fl.report.words import is_better_higher
+from fl.report.formatting import is_better_higher
 from simulations.report.trial import Point, badness
 from simulations.report.variants import Stat, Variant
 
-MOST_LINES = 8
+MAX_CURVES = 8
 """Number of distinguishable colours. Further variants appear only in the tables."""
 
-RUNAWAY = 5.0
+DIVERGENCE_FACTOR = 5.0
 """A loss above this multiple of the variants' median initial loss counts as diverged and is not plotted."""
 
 GRID = 60
@@ -31,8 +31,10 @@ QUANTILES = (0.0, 0.1, 0.25, 0.5, 0.75, 0.9, 1.0)
 SECONDS = (1.0, 60.0, 3600.0)
 BYTES = tuple(1024.0**power for power in range(6))
 
-HOURS = Along("simulated time", words.seconds, lambda at_s: f"after {words.seconds(at_s)}", words.seconds, SECONDS)
-TRAVELLED = Along("traffic", words.size, lambda size: f"after {words.size(size)}", words.size, BYTES)
+HOURS = XAxis(
+    "simulated time", formatting.seconds, lambda at_s: f"after {formatting.seconds(at_s)}", formatting.seconds, SECONDS
+)
+TRAFFIC = XAxis("traffic", formatting.size, lambda size: f"after {formatting.size(size)}", formatting.size, BYTES)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -50,7 +52,7 @@ class Panel:
 
     metric: str
     place: Place
-    along: Along
+    along: XAxis
     columns: Sequence[float]
     series: Sequence[Series]
     note: str = ""
@@ -58,26 +60,27 @@ class Panel:
     @property
     def title(self) -> str:
         """The chart's title, including the unit."""
-        unit = " (per cent of examples)" if words.is_share(self.metric) and self.along is ROUNDS else ""
+        unit = " (per cent of examples)" if formatting.is_share(self.metric) and self.along is ROUNDS else ""
         return f"{self.metric}{unit} by {self.along.name}"
 
     def chart(self) -> Chart:
         """Return the chart for the HTML page."""
-        text = partial(words.metric, self.metric)
+        text = partial(formatting.metric, self.metric)
         chart = lines(self.title, self.columns, self.series, text, along=self.along)
         return dataclasses.replace(chart, note="; ".join(filter(None, [chart.note, self.note])))
 
     def cut(self) -> Panel:
         """Return the panel without diverged loss values, which would flatten all other curves."""
         firsts = [next(value for value in one.values if value is not None) for one in self.series]
-        limit = RUNAWAY * float(np.median(firsts))
+        limit = DIVERGENCE_FACTOR * float(np.median(firsts))
         if is_better_higher(self.metric) or limit <= 0:
             return self
         kept = [_below(one, limit) for one in self.series]
         truncated = [one.name for one, less in zip(self.series, kept, strict=True) if one != less]
         if not truncated:
             return self
-        note = f"values above {words.metric(self.metric, limit)} are not plotted: {words.names(truncated, MOST_LINES)}"
+        names = formatting.names(truncated, MAX_CURVES)
+        note = f"values above {formatting.metric(self.metric, limit)} are not plotted: {names}"
         return dataclasses.replace(
             self, series=[one for one in kept if any(v is not None for v in one.values)], note=note
         )
@@ -95,22 +98,20 @@ def panels(drawn: Drawn, place: Place, metric: str) -> tuple[Panel, ...]:
     found = [Panel(metric, place, ROUNDS, *_by_round(present, place, metric))]
     if all(trial.is_timed for _, variant in present for trial in variant.trials):
         found.append(Panel(metric, place, HOURS, *_interpolated(present, place, metric, lambda point: point.at_s)))
-    found.append(
-        Panel(metric, place, TRAVELLED, *_interpolated(present, place, metric, lambda point: point.size_bytes))
-    )
+    found.append(Panel(metric, place, TRAFFIC, *_interpolated(present, place, metric, lambda point: point.size_bytes)))
     return tuple(panel.cut() for panel in found)
 
 
-def drawn_of(variants: Sequence[Variant], place: Place, metric: str) -> Drawn:
+def plotted_variants(variants: Sequence[Variant], place: Place, metric: str) -> Drawn:
     """Assign colours to variants, consistently across charts. If there are too many, only the best are plotted."""
     measured = [one for one in variants if any(trial.measures(place, metric) for trial in one.trials)]
-    if len(measured) > MOST_LINES:
+    if len(measured) > MAX_CURVES:
 
         def rank(variant: Variant) -> float:
             last = Stat.of(trial.final(place, metric) for trial in variant.trials)
             return badness(metric, last.mean) if last else math.inf
 
-        best = sorted(measured, key=rank)[:MOST_LINES]
+        best = sorted(measured, key=rank)[:MAX_CURVES]
         measured = [one for one in measured if one in best]
     return [(f"v{number}", one) for number, one in enumerate(measured)]
 
@@ -136,7 +137,7 @@ def spread(variant: Variant, metric: str) -> Chart | None:
         ]),
         Series("worst", "boundary of the worst decile", worst),
     ]  # fmt: skip
-    return lines(f"{variant.label}: {metric} across sites", rounds, series, partial(words.metric, metric))
+    return lines(f"{variant.label}: {metric} across sites", rounds, series, partial(formatting.metric, metric))
 
 
 def _by_round(drawn: Drawn, place: Place, metric: str) -> tuple[list[int], list[Series]]:
@@ -220,7 +221,7 @@ def _over_seeds(key: str, variant: Variant, columns: Sequence[Sequence[float | N
     most = max((sum(value is not None for value in column) for column in columns), default=0)
     stats = [Stat.of(column) if sum(v is not None for v in column) == most else None for column in columns]
     mean = [stat.mean if stat else None for stat in stats]
-    name = variant.label if len(variant.trials) == 1 else f"{variant.label} (mean of {words.plural(most, 'seed')})"
+    name = variant.label if len(variant.trials) == 1 else f"{variant.label} (mean of {formatting.plural(most, 'seed')})"
     if most < 2:
         return Series(key, name, mean)
     ends = [(s.low, s.high, s.mean - s.std, s.mean + s.std) if s else (None,) * 4 for s in stats]

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl.errors import ConfigError
-from fl.report import boards
-from fl.report.boards import require
+from fl.report import trackers
 from fl.report.export import table_csv
+from fl.report.trackers import require
 from fl.system.files import write_atomic
 from simulations.report.comparison import Comparison
 from simulations.report.comparison import rows as comparison_rows
@@ -42,7 +42,7 @@ COLUMNS = {
 ``place`` is ``centre``, ``sites`` or ``training``. ``site`` is empty for a mean. ``simulated_s`` and ``energy_j`` are
 empty without simulated time. ``size_bytes`` is the cumulative training traffic in both directions."""
 
-MOST_LETTERS = 50
+MAX_LABEL_LENGTH = 50
 """Maximum label length in a directory name, which is limited to 255 bytes; a character takes up to 4."""
 
 
@@ -143,7 +143,7 @@ def to_tensorboard(directories: Path | Sequence[Path], path: Path) -> Path:
     all_variants = variants(find(directories).trials)
     for name, variant in zip(directory_names([one.label for one in all_variants]), all_variants, strict=True):
         for trial in variant.trials:
-            boards.to_tensorboard(_tracker_run(variant, trial), path / name / f"seed-{trial.facts.run.seed}")
+            trackers.to_tensorboard(_tracker_run(variant, trial), path / name / f"seed-{trial.facts.run.seed}")
     return path
 
 
@@ -167,7 +167,7 @@ def to_mlflow(directories: Path | Sequence[Path], experiment: str, *, tracking_u
     """
     require("mlflow")
     runs = [_tracker_run(variant, trial) for variant in variants(find(directories).trials) for trial in variant.trials]
-    return boards.to_mlflow(runs, experiment, tracking_uri=tracking_uri)
+    return trackers.to_mlflow(runs, experiment, tracking_uri=tracking_uri)
 
 
 def check(path: Path) -> None:
@@ -205,7 +205,7 @@ def directory_names(labels: Sequence[str]) -> list[str]:
     """
     names: list[str] = []
     for number, label in enumerate(labels, 1):
-        letters = (letter if letter.isalnum() or letter in "-_., " else "_" for letter in label[:MOST_LETTERS])
+        letters = (letter if letter.isalnum() or letter in "-_., " else "_" for letter in label[:MAX_LABEL_LENGTH])
         name = "".join(letters).strip(". ") or "run"
         while name in names:
             name = f"{name} {number}"
@@ -252,17 +252,19 @@ def _scalars(trial: Trial) -> Iterator[tuple[Point, str, float]]:
             yield point, "cost/simulated_s", point.at_s
 
 
-def _tracker_run(variant: Variant, trial: Trial) -> boards.Drawn:
+def _tracker_run(variant: Variant, trial: Trial) -> trackers.ExportedRun:
     """Convert a run for TensorBoard and MLflow, with timestamps from the simulation's clock."""
     run = trial.facts.run
     began_s = run.started.timestamp()
     settings = {"seed": run.seed, "task": run.task, "strategy": run.strategy, **variant.settings}
-    return boards.Drawn(
+    return trackers.ExportedRun(
         name=f"{variant.label}, seed {run.seed}",
         id=run.directory,
         began_s=began_s,
         status=run.status,
         settings={key: text_of(value) for key, value in settings.items()},
         tags={"variant": variant.label, "fedfleet": run.fedfleet},
-        scalars=[boards.Scalar(point.round, began_s + point.at_s, tag, value) for point, tag, value in _scalars(trial)],
+        scalars=[
+            trackers.Scalar(point.round, began_s + point.at_s, tag, value) for point, tag, value in _scalars(trial)
+        ],
     )

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fl.errors import FLError, JournalError
 from fl.journal.event_log import EVENTS
-from fl.report.words import names, plural
+from fl.report.formatting import names, plural
 from simulations.report.trial import Trial, read_trial
 
 

@@ -13,22 +13,22 @@ import jinja2
 from markupsafe import Markup
 
 from fl import __version__
-from fl.report import view, words
+from fl.report import formatting, view
 from fl.report.charts import Chart
 from fl.report.facts import Facts
 from fl.report.page import asset, environment, policy
 from fl.report.view import ConfigRow, Tile
 from simulations.report import curves, tables
 from simulations.report.comparison import Comparison, seeds_of
-from simulations.report.concerns import called, concerns
-from simulations.report.curves import MOST_LINES, Drawn, panels, spread
-from simulations.report.tables import MOST_METRICS, MOST_RUNS
+from simulations.report.concerns import concerns, run_name
+from simulations.report.curves import MAX_CURVES, Drawn, panels, spread
+from simulations.report.tables import MAX_METRICS, MAX_RUNS
 from simulations.report.variants import Stat
 from simulations.scenario import SIMULATION, Scenario
 
 PACKAGE = "simulations.report"
 
-MOST_CONCERNS = 40
+MAX_CONCERNS = 40
 """Maximum number of problems shown, because a sweep may fail a thousand times for the same reason."""
 
 
@@ -36,7 +36,7 @@ def render(comparison: Comparison, *, title: str) -> str:
     """Return the HTML report of a comparison."""
     script = asset("page.js")
     style = asset("page.css") + asset("page.css", PACKAGE)
-    trials, drawn = comparison.trials, drawn_of(comparison)
+    trials, drawn = comparison.trials, plotted_variants(comparison)
     return (
         _template()
         .render(
@@ -52,21 +52,21 @@ def render(comparison: Comparison, *, title: str) -> str:
             strategies=list(dict.fromkeys(trial.facts.run.strategy for trial in trials)),
             seeds=[str(seed) for seed in seeds_of(comparison.lines)],
             tiles=tiles(comparison),
-            concerns=concerns(comparison)[:MOST_CONCERNS],
+            concerns=concerns(comparison)[:MAX_CONCERNS],
             keys={variant.label: key for key, variant in drawn},
             variant_table=tables.variant_table(comparison),
             best=comparison.best,
             curves=[
                 (name, place, [panel.chart() for panel in panels(drawn, place, name)])
-                for name, place in list(comparison.metrics.items())[:MOST_METRICS]
+                for name, place in list(comparison.metrics.items())[:MAX_METRICS]
             ],
-            places=words.PLACES,
+            places=formatting.PLACES,
             reach_tables=tables.reach_tables(comparison),
             fairness_table=tables.fairness_table(comparison),
             spreads=spreads(comparison),
             run_table=tables.run_table(comparison),
             settings_table=tables.settings_table(comparison),
-            config_of=called(trials[0]) if trials else "",
+            config_of=run_name(trials[0]) if trials else "",
             config_tables=config_tables(trials[0].facts) if trials else [],
             left_out=left_out(comparison),
         )
@@ -84,26 +84,29 @@ def status(comparison: Comparison) -> str:
 def tiles(comparison: Comparison) -> list[Tile]:
     """Return the summary tiles: the best variant's results, and totals over all runs."""
     trials, best, metric = comparison.trials, comparison.best, comparison.metric
-    kinds = words.plural(len(comparison.lines), "variant"), words.plural(len(seeds_of(comparison.lines)), "seed")
-    found = [Tile("runs", words.count(len(trials)), ", ".join(kinds))]
+    kinds = (
+        formatting.plural(len(comparison.lines), "variant"),
+        formatting.plural(len(seeds_of(comparison.lines)), "seed"),
+    )
+    found = [Tile("runs", formatting.count(len(trials)), ", ".join(kinds))]
     if best and metric:
         of = best.variant.label if len(comparison.lines) > 1 else ""
-        share = partial(words.metric, metric)
+        share = partial(formatting.metric, metric)
         found.append(_tile(f"{'best ' if of else ''}{comparison.label(metric)}", best.final[metric], share, of))
         found += [
             _tile(label, stat, text, under)
             for label, stat, text, under in (
                 ("worst decile of sites", best.worst_decile, share, of),
-                ("simulated time", best.simulated_s, words.seconds, "per run"),
-                ("traffic", best.size_bytes, words.size, "training, per run"),
-                ("energy", best.energy_j, words.energy, "training, per run"),
+                ("simulated time", best.simulated_s, formatting.seconds, "per run"),
+                ("traffic", best.size_bytes, formatting.size, "training, per run"),
+                ("energy", best.energy_j, formatting.energy, "training, per run"),
             )
             if stat is not None
         ]
     wall_s = sum(trial.wall_s for trial in trials)
     rounds = sum(len(trial.points) for trial in trials)
     speed = f"{rounds / wall_s:.3g} rounds per second" if wall_s > 0 else ""
-    found.append(Tile("wall time", words.seconds(wall_s), speed))
+    found.append(Tile("wall time", formatting.seconds(wall_s), speed))
     return found
 
 
@@ -112,18 +115,18 @@ def _tile(label: str, stat: Stat, text: Callable[[float | None], str], under: st
     return Tile(label, text(stat.mean), ", ".join(filter(None, [deviation, under])))
 
 
-def drawn_of(comparison: Comparison) -> Drawn:
+def plotted_variants(comparison: Comparison) -> Drawn:
     """Return the plotted variants with their colour keys."""
     if comparison.metric is None or comparison.place is None:
         return []
-    return curves.drawn_of(comparison.variants, comparison.place, comparison.metric)
+    return curves.plotted_variants(comparison.variants, comparison.place, comparison.metric)
 
 
 def spreads(comparison: Comparison) -> list[Chart]:
     """Return a chart of the spread across sites for each plotted variant."""
     if comparison.metric is None:
         return []
-    charts = (spread(variant, comparison.metric) for _, variant in drawn_of(comparison))
+    charts = (spread(variant, comparison.metric) for _, variant in plotted_variants(comparison))
     return [chart for chart in charts if chart]
 
 
@@ -141,20 +144,20 @@ def left_out(comparison: Comparison) -> dict[str, str]:
     """Return a note for each section that is truncated."""
     found = {}
     number = len(comparison.lines)
-    if (problems := len(concerns(comparison))) > MOST_CONCERNS:
-        found["concerns"] = f"Showing the {MOST_CONCERNS} most severe of {words.count(problems)}."
-    if number > MOST_LINES:
-        found["curves"] = f"Plotting the {MOST_LINES} best of {words.count(number)} variants; the tables list all."
-    if len(comparison.metrics) > MOST_METRICS:
-        found["metrics"] = f"Showing the first {MOST_METRICS} of {len(comparison.metrics)} metrics."
-    if len(comparison.trials) > MOST_RUNS:
-        found["runs"] = f"Showing the first {MOST_RUNS} of {words.count(len(comparison.trials))} runs."
+    if (problems := len(concerns(comparison))) > MAX_CONCERNS:
+        found["concerns"] = f"Showing the {MAX_CONCERNS} most severe of {formatting.count(problems)}."
+    if number > MAX_CURVES:
+        found["curves"] = f"Plotting the {MAX_CURVES} best of {formatting.count(number)} variants; the tables list all."
+    if len(comparison.metrics) > MAX_METRICS:
+        found["metrics"] = f"Showing the first {MAX_METRICS} of {len(comparison.metrics)} metrics."
+    if len(comparison.trials) > MAX_RUNS:
+        found["runs"] = f"Showing the first {MAX_RUNS} of {formatting.count(len(comparison.trials))} runs."
     return found
 
 
 def title_of(directories: Sequence[Path]) -> str:
     """Return the report's title, built from the directory names."""
-    return words.names([directory.resolve().name for directory in directories], 2)
+    return formatting.names([directory.resolve().name for directory in directories], 2)
 
 
 @functools.cache

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from fl import __version__
 from fl.errors import ConfigError
-from fl.report import words
-from fl.report.charts import MOST_DOTS, ROUNDS
+from fl.report import formatting
+from fl.report.charts import MAX_DOTS, ROUNDS
 from fl.report.facts import Place
-from fl.report.picture import require_matplotlib
+from fl.report.plot import require_matplotlib
 from fl.system.files import write_atomic
-from simulations.report.comparison import Comparison, Line
-from simulations.report.curves import HOURS, Panel, drawn_of, panels
+from simulations.report.comparison import Comparison, VariantSummary
+from simulations.report.curves import HOURS, Panel, panels, plotted_variants
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 COLOURS = ("#2f6fde", "#c8501a", "#0c8a79", "#8a4fd0", "#b98a00", "#c2327e", "#5f7d1a", "#5a6675")
 """The colours of the HTML report's light theme, indexed by the number in a curve's key."""
 
-ENDINGS = ("svg", "png", "html")
+EXTENSIONS = ("svg", "png", "html")
 """Supported file extensions; ``html`` writes the full report."""
 
 
@@ -56,8 +56,8 @@ def check(path: Path) -> str:
         ConfigError: If the extension is unknown, or matplotlib is needed and not installed.
     """
     ending = path.suffix[1:].lower()
-    if ending not in ENDINGS:
-        raise ConfigError(f"cannot plot to {path}", hint=f"use one of: {', '.join('.' + e for e in ENDINGS)}")
+    if ending not in EXTENSIONS:
+        raise ConfigError(f"cannot plot to {path}", hint=f"use one of: {', '.join('.' + e for e in EXTENSIONS)}")
     if ending != "html":
         require_matplotlib()
     return ending
@@ -102,7 +102,7 @@ def draw(comparison: Comparison, ending: str, *, dpi: int = 150) -> bytes:
 def _figure(comparison: Comparison, place: Place, metric: str) -> Figure:
     from matplotlib.figure import Figure
 
-    variants = drawn_of(comparison.variants, place, metric)
+    variants = plotted_variants(comparison.variants, place, metric)
     drawn = panels(variants, place, metric)
     figure = Figure(figsize=(4.2 * (len(drawn) + 1), 4.0), layout="constrained")
     axes = figure.subplots(1, len(drawn) + 1)
@@ -119,7 +119,7 @@ def _lines(axes: Axes, panel: Panel) -> None:
         colour = COLOURS[int(one.key[1:])]
         points = [(i, value) for i, value in enumerate(one.values) if value is not None]
         columns, values = [panel.columns[i] for i, _ in points], [value for _, value in points]
-        marker = "." if len(points) <= MOST_DOTS else ""
+        marker = "." if len(points) <= MAX_DOTS else ""
         axes.plot(columns, values, color=colour, label=one.name, marker=marker, markersize=4)
         for band in one.bands[-1:]:  # standard deviation only; the range would hide other curves
             low, high = [band.lowest[i] for i, _ in points], [band.highest[i] for i, _ in points]
@@ -143,7 +143,7 @@ def _ticks(axes: Axes, panel: Panel) -> None:
     unit = max((unit for unit in panel.along.units if unit <= panel.columns[-1]), default=1.0)
     step = max(1, round(panel.columns[-1] / unit / 4))
     axes.xaxis.set_major_locator(MultipleLocator(step * unit))
-    text: Callable[[float | None], str] = words.seconds if panel.along is HOURS else words.size
+    text: Callable[[float | None], str] = formatting.seconds if panel.along is HOURS else formatting.size
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: text(value) if value else "0"))
 
 
@@ -165,7 +165,7 @@ def _final_bars(axes: Axes, comparison: Comparison, keys: Mapping[str, str], met
 
 def _bars(
     axes: Axes,
-    lines: Sequence[Line],
+    lines: Sequence[VariantSummary],
     stats: Sequence[Any],
     colours: Sequence[str],
     *,
@@ -181,7 +181,7 @@ def _bars(
 def _format_axis(axes: Axes, metric: str, *, on_x: bool = False) -> None:
     from matplotlib.ticker import FuncFormatter
 
-    if words.is_share(metric):
-        text = partial(words.metric, metric)
+    if formatting.is_share(metric):
+        text = partial(formatting.metric, metric)
         axis = axes.xaxis if on_x else axes.yaxis
         axis.set_major_formatter(FuncFormatter(lambda value, _: text(value).replace(".0 ", " ")))

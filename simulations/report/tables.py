@@ -7,22 +7,22 @@ import shlex
 from collections.abc import Callable
 from functools import partial
 
-from fl.report import words
+from fl.report import formatting
 from fl.report.summary import BestRound
 from fl.report.view import Table
 from simulations.report import phrases
 from simulations.report.comparison import Comparison
-from simulations.report.concerns import called
+from simulations.report.concerns import run_name
 from simulations.report.reach import THRESHOLDS, reached
 from simulations.report.variants import Stat, text_of
 
-MOST_METRICS = 6
+MAX_METRICS = 6
 """Metrics that have a column and charts of their own."""
 
-PRICES = ("rounds", "traffic", "simulated time", "energy")
+COST_COLUMNS = ("rounds", "traffic", "simulated time", "energy")
 """Headings of the cost columns."""
 
-MOST_RUNS = 500
+MAX_RUNS = 500
 """Maximum number of rows in the table of runs."""
 
 
@@ -36,13 +36,13 @@ class Sortable:
 
 def variant_table(comparison: Comparison) -> Sortable:
     """Return one row per variant, with its statistics over seeds."""
-    metrics = list(comparison.metrics)[:MOST_METRICS]
+    metrics = list(comparison.metrics)[:MAX_METRICS]
     costs: dict[str, tuple[str, Callable[..., str]]] = {
         "rounds": ("rounds", partial(phrases.over_seeds, text=phrases.number)),
         "size_bytes": ("traffic", phrases.of_size),
-        "simulated_s": ("simulated time", partial(phrases.over_seeds, text=words.seconds)),
+        "simulated_s": ("simulated time", partial(phrases.over_seeds, text=formatting.seconds)),
         "energy_j": ("energy", phrases.of_energy),
-        "wall_s": ("wall time", partial(phrases.over_seeds, text=words.seconds)),
+        "wall_s": ("wall time", partial(phrases.over_seeds, text=formatting.seconds)),
     }
     shown = [name for name in costs if any(getattr(line, name) for line in comparison.lines)]
     has_fairness = any(line.worst_decile for line in comparison.lines)
@@ -74,7 +74,7 @@ def comparison_table(comparison: Comparison) -> Table:
         *map(comparison.label, metrics),
         "worst decile",
         "rounds",
-        *(f"{name} to reach" for name in PRICES),
+        *(f"{name} to reach" for name in COST_COLUMNS),
     ]
     rows = []
     for line in comparison.lines:
@@ -85,14 +85,14 @@ def comparison_table(comparison: Comparison) -> Table:
             *(phrases.final(line, name) for name in metrics),
             phrases.of_metric(str(metric), line.worst_decile, of=seeds),
             phrases.over_seeds(line.rounds, phrases.number),
-            *phrases.prices(line.reached, of=seeds),
+            *phrases.costs(line.reached, of=seeds),
         ))  # fmt: skip
     return without_empty(Table(tuple(columns), tuple(rows)))
 
 
 def without_empty(table: Table) -> Table:
     """Return a table without its empty columns."""
-    kept = [i for i in range(len(table.columns)) if any(row[i] != words.NOTHING for row in table.rows)]
+    kept = [i for i in range(len(table.columns)) if any(row[i] != formatting.NOTHING for row in table.rows)]
     return Table(tuple(table.columns[i] for i in kept), tuple(tuple(row[i] for i in kept) for row in table.rows))
 
 
@@ -104,20 +104,20 @@ def reach_tables(comparison: Comparison) -> list[tuple[str, Table]]:
     metric, place = comparison.metric, comparison.place
     if metric is None or place is None:
         return []
-    usual = THRESHOLDS if words.is_share(metric) else ()
+    usual = THRESHOLDS if formatting.is_share(metric) else ()
     found: list[tuple[str, tuple[tuple[str, ...], ...]]] = []
     for target in dict.fromkeys([*([] if comparison.target is None else [comparison.target]), *usual]):
         steps = [(line.variant, reached(line.variant, place, metric, target)) for line in comparison.lines]
         if target == comparison.target or any(step.count for _, step in steps):
             rows = tuple(
-                (one.label, f"{step.count} of {len(one.seeds)}", *phrases.prices(step, of=len(one.seeds)))
+                (one.label, f"{step.count} of {len(one.seeds)}", *phrases.costs(step, of=len(one.seeds)))
                 for one, step in steps
             )
             found.append((phrases.target(comparison, target), rows))
     if len(comparison.lines) == 1:
-        table = Table(("target", "reached by", *PRICES), tuple((title, *rows[0][1:]) for title, rows in found))
+        table = Table(("target", "reached by", *COST_COLUMNS), tuple((title, *rows[0][1:]) for title, rows in found))
         return [("", without_empty(table))] if found else []
-    columns = ("variant", "reached by", *PRICES)
+    columns = ("variant", "reached by", *COST_COLUMNS)
     return [(title, without_empty(Table(columns, rows))) for title, rows in found]
 
 
@@ -141,11 +141,11 @@ def fairness_table(comparison: Comparison) -> Table | None:
         worst = dict.fromkeys(one.worst_site for one in fair)
         rows.append((
             line.variant.label,
-            phrases.sites_behind(line),
+            phrases.sites_evaluated(line),
             phrases.of_metric(metric, line.worst_decile, of=seeds),
             phrases.of_metric(metric, Stat.of(one.worst for one in fair)),
             phrases.of_metric(metric, Stat.of(one.std for one in fair)),
-            words.names(list(worst), 4),
+            formatting.names(list(worst), 4),
         ))  # fmt: skip
     return Table(columns, tuple(rows))
 
@@ -169,21 +169,21 @@ def run_table(comparison: Comparison) -> Table:
         for trial in line.variant.trials:
             run, summary = trial.facts.run, trial.facts.summary
             rows.append((
-                called(trial),
+                run_name(trial),
                 line.variant.label,
                 str(run.seed),
                 run.status,
                 f"{run.rounds_committed} of {run.rounds_planned}",
                 *([summary.format_metric(metric, trial.final(place, metric))] if metric and place else []),
                 _best_round(summary.best),
-                words.seconds(trial.wall_s),
+                formatting.seconds(trial.wall_s),
                 f"fl report {shlex.quote(str(trial.directory))}",
             ))  # fmt: skip
-    return Table(columns, tuple(rows[:MOST_RUNS]))
+    return Table(columns, tuple(rows[:MAX_RUNS]))
 
 
 def _best_round(best: BestRound | None) -> str:
-    return words.NOTHING if best is None else f"{best.round}{'' if best.kept else ', model not kept'}"
+    return formatting.NOTHING if best is None else f"{best.round}{'' if best.kept else ', model not kept'}"
 
 
 def settings_table(comparison: Comparison) -> Table | None:

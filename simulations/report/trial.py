@@ -13,11 +13,11 @@ import numpy as np
 from fl.config import load
 from fl.journal.event_log import read
 from fl.report.facts import Answer, Facts, Place, Round
+from fl.report.formatting import is_better_higher
 from fl.report.gather import gather
-from fl.report.words import is_better_higher
 from simulations.outcome import Expected, figures_of
 from simulations.scenario import SIMULATION, AboutSection
-from simulations.world.attacks import Conspiracy, HostileConfig
+from simulations.world.attacks import Attackers, HostileConfig
 from simulations.world.faults import FaultConfig
 
 PLACES: tuple[Place, ...] = ("centre", "sites", "training")
@@ -207,7 +207,7 @@ def _at_sites(answers: Sequence[Answer]) -> dict[str, Mapping[str, float]]:
 def _hostile(tables: Mapping[str, Any], answers: Iterable[Answer], seed: int) -> dict[str, str]:
     """Derive the hostile sites from their names and the seed, because evaluation replies do not identify them."""
     configs = [load(HostileConfig, entry, table=HostileConfig.TABLE) for entry in tables.get("hostile") or ()]
-    conspiracy = Conspiracy(configs, (tables.get("population") or {}).get("seed", seed))
+    conspiracy = Attackers(configs, (tables.get("population") or {}).get("seed", seed))
     sites = {answer.site for answer in answers} if configs else set()
     return {site: config.kind for site in sorted(sites) if (config := conspiracy.of(site)) is not None}
 

@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 
 from fl.report.facts import Place
+from fl.report.formatting import NOTHING
 from fl.report.settings import FEATURES, features, with_defaults
-from fl.report.words import NOTHING
 from simulations.report.trial import PLACES, Trial
 
-ASIDE = (
+IGNORED_KEYS = (
     "run.seed",
     "run.name",
     "evaluation.best_by",
@@ -26,10 +26,10 @@ ASIDE = (
 )
 """Keys and tables that are ignored when runs are grouped."""
 
-TELLING = ("name", "kind")
+SELF_DESCRIBING_KEYS = ("name", "kind")
 """Keys whose values are self-explanatory, so that a label omits the key."""
 
-MOST_IN_LABEL = 4
+MAX_LABEL_SETTINGS = 4
 """Number of settings that a label lists even if fewer would make it unique."""
 
 
@@ -140,7 +140,7 @@ def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any
     """Yield dotted keys and values, skipping ignored keys. Lists of tables are keyed by index."""
     for name, value in table.items():
         key = f"{prefix}{name}"
-        if key in ASIDE:
+        if key in IGNORED_KEYS:
             continue
         if isinstance(value, list) and any(isinstance(entry, Mapping) for entry in value):
             value = {str(number): entry for number, entry in enumerate(value)}
@@ -169,7 +169,7 @@ def _one_per_seed(trials: Iterable[Trial]) -> list[Trial]:
 def _labels(settings: Sequence[Mapping[str, Any]]) -> list[str]:
     """Name each variant by the settings that differ, so that no effect is credited to one setting of several.
 
-    Options that follow from a strategy's name, or from a feature being on, are left out. Beyond ``MOST_IN_LABEL``
+    Options that follow from a strategy's name, or from a feature being on, are left out. Beyond ``MAX_LABEL_SETTINGS``
     settings, a label has only those that are needed to keep it unique, and counts the rest.
     """
     selectors = {key: _selector(key, settings[0]) for key in settings[0]}
@@ -178,8 +178,10 @@ def _labels(settings: Sequence[Mapping[str, Any]]) -> list[str]:
         for key, selector in selectors.items()
         if selector is None or _groups(settings, [selector, key]) > _groups(settings, [selector])
     ]
-    keys.sort(key=lambda key: (_last(key) not in TELLING, any(setting[key] is None for setting in settings)))
-    chosen = keys[:MOST_IN_LABEL]
+    keys.sort(
+        key=lambda key: (_last(key) not in SELF_DESCRIBING_KEYS, any(setting[key] is None for setting in settings))
+    )
+    chosen = keys[:MAX_LABEL_SETTINGS]
     while _groups(settings, chosen) < _groups(settings, keys):
         chosen.append(max(keys, key=lambda key: _groups(settings, [*chosen, key])))
     more = [f"+{len(keys) - len(chosen)} more"] if len(keys) > len(chosen) else []
@@ -198,11 +200,11 @@ def _selector(key: str, differing: Collection[str]) -> str | None:
     """The differing setting that decides whether a key applies: ``strategy.name`` for ``strategy.tau``."""
     if key == "training.metrics" and "evaluation.metrics" in differing:  # a copy of it
         return "evaluation.metrics"
-    if _last(key) in TELLING:
+    if _last(key) in SELF_DESCRIBING_KEYS:
         return None
     parts = key.split(".")
     tables = (".".join(parts[:length]) for length in range(1, len(parts)))
-    candidates = (name for table in tables for name in (table, *(f"{table}.{word}" for word in TELLING)))
+    candidates = (name for table in tables for name in (table, *(f"{table}.{word}" for word in SELF_DESCRIBING_KEYS)))
     return next((name for name in candidates if name in differing), None)
 
 
@@ -224,5 +226,7 @@ def _phrase(key: str, shown: str, value: Any) -> str:
     if key in FEATURES:
         return key if value else f"no {key}"
     if value is None:
-        return f"no {key.partition('.')[0] if _last(key) in TELLING else shown}"
-    return text_of(value) if _last(key) in TELLING and isinstance(value, str) else f"{shown} {text_of(value)}"
+        return f"no {key.partition('.')[0] if _last(key) in SELF_DESCRIBING_KEYS else shown}"
+    return (
+        text_of(value) if _last(key) in SELF_DESCRIBING_KEYS and isinstance(value, str) else f"{shown} {text_of(value)}"
+    )

@@ -82,7 +82,7 @@ class HostileConfig:
         return load(cls, table, table=cls.TABLE)
 
 
-class Conspiracy:
+class Attackers:
     """Assigns attacks to sites, deterministically from the seed and the site's name.
 
     Args:
@@ -140,7 +140,7 @@ class PoisonedTask(Task):
     inner: Task
     """The wrapped task."""
 
-    conspiracy: Conspiracy
+    conspiracy: Attackers
     """The assignment of attacks to sites."""
 
     def __getattribute__(self, name: str) -> Any:

@@ -202,11 +202,11 @@ class Equipment:
         )
 
     @property
-    def is_always_there(self) -> bool:
+    def is_always_online(self) -> bool:
         """Whether every site is always online."""
         return all(min(device.by_hour()) == 1 for device in self.devices)
 
-    def is_there(self, site: str, now_s: float) -> bool:
+    def is_online(self, site: str, now_s: float) -> bool:
         """Return whether a site is online. Availability is sampled once per simulated hour."""
         device = self._assigned("device", site, self.devices)
         if device is None:

@@ -39,7 +39,7 @@ class FaultConfig:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Fate:
+class SampledFaults:
     """The faults of one site in one attempt at a round."""
 
     silent: bool = False
@@ -47,10 +47,10 @@ class Fate:
     slowdown: float = 1.0
 
 
-def fate(config: FaultConfig, seed: int, site: str, round: int, attempt: int) -> Fate:
+def sample_faults(config: FaultConfig, seed: int, site: str, round: int, attempt: int) -> SampledFaults:
     """Sample a site's faults, deterministically from the arguments."""
     if config == FaultConfig():
-        return Fate()
+        return SampledFaults()
 
     def happens(chance: float, *purpose: str | int) -> bool:
         return chance > 0 and seeding.derive(seed, *purpose) / 2.0**63 < chance
@@ -58,7 +58,7 @@ def fate(config: FaultConfig, seed: int, site: str, round: int, attempt: int) ->
     slowdown = config.straggler_factor if happens(config.straggler_share, "straggler", site) else 1.0
     if config.jitter:
         slowdown *= 1 + config.jitter * (2 * seeding.derive(seed, "jitter", site, round, attempt) / 2.0**63 - 1)
-    return Fate(
+    return SampledFaults(
         silent=happens(config.dropout, "dropout", site, round, attempt),
         crashes=happens(config.crash, "crash", site, round, attempt),
         slowdown=slowdown,

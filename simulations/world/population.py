@@ -23,7 +23,7 @@ from fl.data.column_mapping import SiteTask
 from fl.data.groups import Groups
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError, TaskError
-from fl.protocol.site_names import Numbered
+from fl.protocol.site_names import NumberedSiteNames
 from fl.tasks.base import Site, Task
 
 
@@ -91,7 +91,7 @@ class Population:
         self.config, self.task = config, task
         self.seed = seed if config.seed is None else config.seed
         self.entries: Mapping[str, Mapping[str, Any]] = {}
-        self.names: Sequence[str] = Numbered(config.sites)
+        self.names: Sequence[str] = NumberedSiteNames(config.sites)
         if config.fleet:
             self.entries = read_fleet(Path(config.fleet))
             self.names = sorted(self.entries)

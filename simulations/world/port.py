@@ -24,7 +24,7 @@ from simulations.world.clock import VirtualTime
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Trip:
+class RequestOutcome:
     """The simulated outcome of one request at one site.
 
     Attributes:
@@ -56,7 +56,7 @@ class World(Protocol):
         """A site and its data."""
         ...
 
-    def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> Trip:
+    def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> RequestOutcome:
         """Return the outcome of a request that is sent now."""
         ...
 
@@ -71,7 +71,7 @@ class _PendingReply:
     site: str
     request: Request = dataclasses.field(compare=False)
     payload: bytes = dataclasses.field(compare=False)
-    trip: Trip = dataclasses.field(compare=False)
+    trip: RequestOutcome = dataclasses.field(compare=False)
     model: Model | None = dataclasses.field(compare=False, default=None)
     """The model for computing a late reply, if late replies count."""
 

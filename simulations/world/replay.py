@@ -20,15 +20,15 @@ from fl.journal.event_log import load_config, read
 from fl.journal.state import Record, RunState
 from fl.protocol.hours import Spans
 from fl.protocol.port import Failure, Reply, Request
-from fl.protocol.site_names import Numbered
+from fl.protocol.site_names import NumberedSiteNames
 from fl.runfile import RunConfig
 from fl.tasks.base import Site
 from simulations.scenario import SIMULATION
-from simulations.world.port import Trip
+from simulations.world.port import RequestOutcome
 
 SILENT = Failure(code="silent", reason="did not answer in the deployed run")
 
-AFTER_ALL_S = 1e-9
+FAILURE_DELAY_S = 1e-9
 """Arrival time of failures: after all updates, so that the engine ignores them once it has enough updates."""
 
 
@@ -118,7 +118,7 @@ class Deployed:
         measured = self.state.measured.survivors if self.state.measured else ()
         seen = sorted({name for attempt in self.attempts for name in attempt.opened.cohort}.union(measured))
         count = sites or max(len(seen), *(attempt.opened.online for attempt in self.attempts))
-        names: Sequence[str] = seen if len(seen) == count else Numbered(count)
+        names: Sequence[str] = seen if len(seen) == count else NumberedSiteNames(count)
         if unknown_site := next((name for name in seen if name not in names), None):
             raise ConfigError(
                 f"the run selected {unknown_site}, which is not one of the {count} sites",
@@ -169,12 +169,12 @@ class Replay:
         place, count = self._names.index(name), len(self._names)
         return Site(name, self._data.get(name), partition_id=place, num_partitions=count, split=self.split)
 
-    def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> Trip:
+    def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> RequestOutcome:
         """Replay whether the site replied. The order of updates does not matter, and failures come last."""
         attempt = self._by_number.get((request.round, request.attempt))
         if request.phase != "train" or (attempt and name in attempt.answered):
-            return Trip()
-        return Trip(seconds=AFTER_ALL_S, failure=attempt.failed.get(name, SILENT) if attempt else SILENT)
+            return RequestOutcome()
+        return RequestOutcome(seconds=FAILURE_DELAY_S, failure=attempt.failed.get(name, SILENT) if attempt else SILENT)
 
     def disguise(self, reply: Reply) -> Reply:
         """Return the reply unchanged."""

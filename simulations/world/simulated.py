@@ -18,17 +18,17 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
 from simulations.scenario import Scenario
-from simulations.world.attacks import Conspiracy, PoisonedTask
+from simulations.world.attacks import Attackers, PoisonedTask
 from simulations.world.clock import BEGINS_S
 from simulations.world.devices import HOUR_S, Equipment
-from simulations.world.faults import FaultConfig, fate
+from simulations.world.faults import FaultConfig, sample_faults
 from simulations.world.population import Population
-from simulations.world.port import Trip
+from simulations.world.port import RequestOutcome
 
 MASKING = "mask"
 """The stage of secure aggregation in which a site trains."""
 
-SITES_KEPT = 4_096
+SITE_CACHE_SIZE = 4_096
 """Maximum number of cached sites, whose examples would otherwise be sampled again in every round."""
 
 
@@ -43,7 +43,7 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
     seed = config.run.seed
     population = Population(scenario.population, scenario.split, task, seed)
     equipment = Equipment(scenario.devices, scenario.links, population.seed, population.entries)
-    conspiracy = Conspiracy(scenario.hostile, population.seed)
+    conspiracy = Attackers(scenario.hostile, population.seed)
     scenario.check_counts(len(population))
     if config.secagg and (hostile := next((it for it in scenario.hostile if it.changes_update), None)):
         raise ConfigError(
@@ -74,7 +74,7 @@ class SimulatedWorld:
         population: Population,
         equipment: Equipment,
         faults: FaultConfig,
-        conspiracy: Conspiracy,
+        conspiracy: Attackers,
         training: TrainingConfig,
         seed: int,
     ) -> None:
@@ -88,12 +88,12 @@ class SimulatedWorld:
 
     def online(self, now_s: float) -> Sequence[str]:
         """Return the sites that are online in this hour, without building a list if all always are."""
-        if self.equipment.is_always_there:
+        if self.equipment.is_always_online:
             return self.population.names
         hour = int(now_s / HOUR_S)
         if hour != self._hour:
             self._hour = hour
-            indices = (i for i, name in enumerate(self.population.names) if self.equipment.is_there(name, now_s))
+            indices = (i for i, name in enumerate(self.population.names) if self.equipment.is_online(name, now_s))
             self._online = _NameSubset(self.population.names, np.fromiter(indices, np.int64))
         return self._online
 
@@ -105,22 +105,22 @@ class SimulatedWorld:
         """A site and its examples."""
         site = self._sites.get(name)
         if site is None or site.split != self.split:
-            if len(self._sites) >= SITES_KEPT:
+            if len(self._sites) >= SITE_CACHE_SIZE:
                 self._sites.clear()
             site = self.population.site(name)
             site = self._sites[name] = site if site.split == self.split else dataclasses.replace(site, split=self.split)
         return site
 
-    def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> Trip:
+    def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> RequestOutcome:
         """Return a request's cost and outcome. Dropouts and crashes affect only training."""
         if not self.is_timed:
-            return Trip(facts=self._attack_facts(name))
+            return RequestOutcome(facts=self._attack_facts(name))
         opens_s = self.equipment.opens_s(name, now_s)
         if opens_s is not None:
             reason = f"outside the site's training window: {_next_window_text(opens_s)}"
             cost = self.equipment.cost(name, samples=0, down_bytes=0, up_bytes=0)
             failure = Failure(code="refused", reason=reason, until_s=BEGINS_S + opens_s)
-            return Trip(seconds=cost.seconds, failure=failure)
+            return RequestOutcome(seconds=cost.seconds, failure=failure)
         trains = request.phase == "train" or request.stage == MASKING
         samples = self.population.examples_of(name) if trains or request.phase == "evaluate" else 0
         if trains:
@@ -131,13 +131,13 @@ class SimulatedWorld:
                 epochs, batches = work
                 samples = epochs * min(samples // self._training.epochs, batches * self._training.batch_size)
         cost = self.equipment.cost(name, samples=samples, down_bytes=down_bytes, up_bytes=up_bytes)
-        drawn = fate(self.faults, self._seed, name, request.round, request.attempt)
+        drawn = sample_faults(self.faults, self._seed, name, request.round, request.attempt)
         if trains and drawn.silent:
-            return Trip(seconds=math.inf)
+            return RequestOutcome(seconds=math.inf)
         compute_s, energy_j = cost.compute_s * drawn.slowdown, cost.energy_j * drawn.slowdown
         seconds = cost.down_s + compute_s + cost.up_s
         if trains and drawn.crashes:
-            return Trip(seconds=seconds, failure=Failure(code="task_failed", reason="a simulated crash"))
+            return RequestOutcome(seconds=seconds, failure=Failure(code="task_failed", reason="a simulated crash"))
         facts = {
             **self._attack_facts(name),
             "device": cost.device,
@@ -150,7 +150,7 @@ class SimulatedWorld:
             "up_bytes": cost.up_bytes,
             "energy_j": round(energy_j, 6),
         }
-        return Trip(seconds=seconds, facts={key: value for key, value in facts.items() if value != ""})
+        return RequestOutcome(seconds=seconds, facts={key: value for key, value in facts.items() if value != ""})
 
     def disguise(self, reply: Reply) -> Reply:
         """Replace a hostile site's honest update with its attack."""

@@ -21,7 +21,7 @@ from fl.runfile import options
 from fl.strategies.registry import create
 from fl.tasks import registry
 from server.commands.gate import Gate
-from server.settings.control_room import ControlRoomConfig
+from server.settings.control_plane import ControlPlaneConfig
 from server.settings.server import ServerConfig
 from simulations import Scenario
 from simulations.world.population import read_fleet
@@ -38,7 +38,7 @@ def run_file(table):
 
 
 def server_file(table):
-    ControlRoomConfig.of(load(ServerConfig, {"addresses": ["fl.example.org:8443"]} | table))
+    ControlPlaneConfig.of(load(ServerConfig, {"addresses": ["fl.example.org:8443"]} | table))
 
 
 def fleet_file(table):

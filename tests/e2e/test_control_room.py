@@ -129,7 +129,7 @@ def test_every_process_is_killed_in_turn_and_the_run_produces_the_same_model(tmp
             number = client.run(name).row.number
         parts = [
             ("flwr-serverapp",),
-            ("server.control_room",),
+            ("server.control_plane",),
             ("server gateway".replace(" ", "\0"),),
             ("flower-superexec",),
             ("flower-superlink",),
@@ -209,7 +209,7 @@ def test_a_hung_executor_is_restarted(room):
 def test_processes_are_killed_at_random_during_twenty_rounds(tmp_path):
     chance, room = random.Random(20261126), Room(tmp_path)
     config = {**RUN, "run": {**RUN["run"], "rounds": 20}}
-    parts = ["flwr-serverapp", "server.control_room", "flower-superexec", "flower-superlink", "server\0gateway"]
+    parts = ["flwr-serverapp", "server.control_plane", "flower-superexec", "flower-superlink", "server\0gateway"]
     try:
         with room.client() as client:
             name = client.start_run(config=config)

@@ -282,6 +282,6 @@ def test_a_store_outage_is_shown_until_it_ends(page, postgres):
 
 def test_a_control_plane_crash_is_shown_until_it_restarts(page, room):
     page.goto("/runs")
-    assert room.kill_part("server.control_room")
+    assert room.kill_part("server.control_plane")
     page.get_by_text(re.compile("reconnecting|Retrying")).wait_for(timeout=20 * SECONDS)
     page.locator("#pulse").wait_for(state="hidden", timeout=60 * SECONDS)

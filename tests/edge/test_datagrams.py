@@ -3,13 +3,13 @@ import stat
 
 import pytest
 
-from edge.datagrams import Mailbox, send
+from edge.datagrams import NotificationSocket, send
 from fl.errors import StorageError
 
 
 @pytest.fixture
 def mailbox(tmp_path):
-    box = Mailbox(tmp_path / "runner.sock")
+    box = NotificationSocket(tmp_path / "runner.sock")
     yield box
     box.close()
 
@@ -47,7 +47,7 @@ def test_anything_but_a_json_object_is_skipped(mailbox):
 def test_paths_may_be_longer_than_a_sockets_address(tmp_path):
     home = tmp_path / ("long" * 40)
     home.mkdir()
-    box = Mailbox(home / "runner.sock")
+    box = NotificationSocket(home / "runner.sock")
     assert send(box.path, {"mail": "a"})
     assert box.receive() == [{"mail": "a"}]
     box.close()
@@ -55,11 +55,11 @@ def test_paths_may_be_longer_than_a_sockets_address(tmp_path):
 
 def test_only_the_owner_can_write_and_a_stale_socket_is_replaced(mailbox):
     assert stat.S_IMODE(mailbox.path.stat().st_mode) == 0o600
-    again = Mailbox(mailbox.path)
+    again = NotificationSocket(mailbox.path)
     assert send(mailbox.path, {"mail": "a"})
     assert again.receive() == [{"mail": "a"}]
 
 
 def test_a_missing_directory_is_a_storage_error(tmp_path):
     with pytest.raises(StorageError, match="cannot create the socket"):
-        Mailbox(tmp_path / "nowhere" / "runner.sock")
+        NotificationSocket(tmp_path / "nowhere" / "runner.sock")

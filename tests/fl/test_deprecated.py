@@ -3,18 +3,24 @@
 ``released_names.txt`` lists the functions, classes and constants that these releases defined, by module.
 """
 
+import asyncio
+import dataclasses
 import datetime
 import importlib
+import inspect
+import operator
 import pickle
+import re
 import subprocess
 import sys
+import types
 import warnings
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from fl.system import deprecation
+from fl.system import deprecated_members, deprecation
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated since fedfleet:DeprecationWarning")
 
@@ -132,3 +138,83 @@ def test_the_removed_link_functions_read_what_they_write():
     assert (reply.reply_to, reply.run_id, reply.object_ids) == ("a" * 64, 7, tuple(objects))
     assert link.wanted(link.hand_over(reply, ["b"])) == (reply.message_id, ["b"])
     assert (link.is_stored(link.STORED), link.is_stored(link.NOT_STORED)) == (True, False)
+
+
+def test_every_renamed_member_and_parameter_exists_under_its_new_name():
+    missing = []
+    for module, renamed in deprecation.RENAMED_MEMBERS.items():
+        for old, new in renamed.items():
+            path, _, parameter = old.partition("(")
+            found = importlib.import_module(module)
+            if parameter:
+                exists = new in inspect.signature(operator.attrgetter(path)(found)).parameters
+            else:
+                cls = getattr(found, path.partition(".")[0])
+                exists = hasattr(cls, new) or re.search(rf"\b{new}\b", inspect.getsource(cls))
+            missing += [] if exists else [f"{module}:{old} -> {new}"]
+    assert missing == []
+
+
+def test_an_override_under_the_old_name_is_still_called():
+    from fl import Digits
+    from fl.tasks.trainer.parameters import shared_arrays
+
+    with pytest.warns(DeprecationWarning, match=r"overriding Task\.travels is deprecated .*; use is_shared"):
+
+        @dataclasses.dataclass(frozen=True, slots=True)
+        class OnlyWeights(Digits):
+            def travels(self, name, tensor):
+                return Digits.travels(self, name, tensor) and name.endswith("weight")
+
+    task = OnlyWeights()
+    everything, weights = ({*shared_arrays(one, task.model(), 0)} for one in (Digits(), task))
+    assert everything - weights == {name for name in everything if name.endswith("bias")} != set()
+
+
+def test_a_function_stays_callable_after_the_old_module_of_its_name_is_imported(monkeypatch):
+    importlib.import_module("fl.strategies.fold")
+    monkeypatch.setattr("fl.strategies.aggregate", len)
+    assert importlib.import_module("fl.strategies").fold("abc") == 3
+
+
+def test_old_member_and_parameter_names_reach_the_new_ones():
+    class Base:
+        def __init__(self, thresholds):
+            self.thresholds = thresholds
+
+        def report(self):
+            return "base"
+
+        @classmethod
+        async def create(cls, size):
+            return cls(size)
+
+    module = types.SimpleNamespace(Base=Base)
+    renamed = {"Base.tell": "report", "Base.floors": "thresholds", "Base.__init__(floors)": "thresholds"}
+    warned = []
+    deprecated_members.install(module, renamed | {"Base.create(n)": "size"}, lambda old, new: warned.append(new))
+
+    class New(Base):
+        def report(self):
+            return "new"
+
+    assert (New(thresholds=1).report(), warned) == ("new", [])
+
+    class Old(New):
+        def tell(self):
+            return f"old, {super().tell()}"
+
+    class Mixin:
+        def tell(self):
+            return "mixin"
+
+    class Mixed(Mixin, Base):
+        pass
+
+    assert [cls(1).report() for cls in (Old, Mixed)] == ["old, new", "mixin"]
+    assert [cls(1).tell() for cls in (Base, New, Old)] == ["base", "new", "old, new"]
+    instance = Base(floors=2)
+    instance.floors += 1
+    assert instance.thresholds == 3
+    assert asyncio.run(Base.create(n=4)).thresholds == 4
+    assert set(warned) == {"report", "thresholds", "size"}

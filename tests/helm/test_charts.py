@@ -13,7 +13,7 @@ from kubernetes_validate import utils
 from edge.home import SiteFile
 from edge.runner.pods.config import PodConfig
 from fl.config import load
-from server.settings.control_room import ControlRoomConfig
+from server.settings.control_plane import ControlPlaneConfig
 from server.settings.server import ServerConfig
 from tests.support import chart_rules, charts
 from tests.support.charts import ANCIENT, CASES, HELM, NEWEST, OLDEST, VERSIONS, manifests, of_kind, only, refusal
@@ -298,7 +298,7 @@ def test_a_gpu_is_a_limit_of_the_task_and_of_the_quota():
         pods = load(PodConfig, settings("fl-site", "minimal", NEWEST, *options)["pods.toml"])
         assert pods.limits[name] == "1"
         assert pods.has_gpu
-        assert pods.keeps_s == 0
+        assert pods.idle_timeout_s == 0
         quota = only(manifests("fl-site", "minimal", NEWEST, *options), "ResourceQuota")
         assert quota["spec"]["hard"][f"requests.{name}"] == "1"
 
@@ -387,7 +387,7 @@ def test_the_runner_labels_its_pods_as_the_policies_expect():
     from edge.runner.pods import spec
 
     config = load(PodConfig, settings("fl-site")["pods.toml"])
-    wanted = spec.Wanted(name="x", site="clinic-1", digest="d" * 64, address="h:1", home="/home", life_s=1)
+    wanted = spec.PodParameters(name="x", site="clinic-1", digest="d" * 64, address="h:1", home="/home", life_s=1)
     pod = spec.pod(config, wanted, spec.Owner("ServiceAccount", config.owner, "uid"))
     policy = only(manifests("fl-site"), "NetworkPolicy", "-tasks")["spec"]
     assert policy["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
@@ -473,9 +473,9 @@ def test_claims_are_refused_where_the_api_has_none():
 def test_the_chart_accepts_the_values_that_the_fleet_generates(tmp_path):
     from types import SimpleNamespace
 
+    from edge.fleet.desired_state import chart_values
     from edge.fleet.manifest import Image
     from edge.fleet.site_config import GpuConfig, MountConfig
-    from edge.fleet.wanted import chart_values
 
     fleet = SimpleNamespace(
         gateway=SimpleNamespace(addresses=("fl.example.org:443",), proxy="http://proxy.example:3128")
@@ -521,7 +521,7 @@ def test_the_control_plane_can_reach_notification_targets_and_has_their_secrets_
     pod = only(documents, "Deployment")["spec"]["template"]["spec"]
     given = next(volume for volume in pod["volumes"] if volume["name"] == "given-secrets")["projected"]["sources"]
     files = {f"/run/fedfleet/{item['path']}" for source in given for item in source["secret"]["items"]}
-    mail, webhook = ControlRoomConfig.of(load(ServerConfig, settings("fl-server", "control")["server.toml"])).notify
+    mail, webhook = ControlPlaneConfig.of(load(ServerConfig, settings("fl-server", "control")["server.toml"])).notify
     assert {str(mail.email.password_file), str(webhook.webhook.secret_file)} <= files
 
 

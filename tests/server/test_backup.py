@@ -19,7 +19,7 @@ from server.store import Store, audit, copying
 from server.store.audit import Actor
 from server.store.backends import VARIABLE, SqliteFile, from_url
 from server.store.database import compare
-from server.store.rows import note
+from server.store.rows import record_site_event
 from server.store.tables import Event, Site
 from tests.support import members, schemas
 
@@ -58,8 +58,8 @@ def test_a_backup_during_writes_is_a_consistent_snapshot(centre, tmp_path):
     def write():
         while not ended.is_set():
             with centre.registry.store.write() as session:  # always two together
-                note(session, 1, 1.0, "a")
-                note(session, 1, 1.0, "b")
+                record_site_event(session, 1, 1.0, "a")
+                record_site_event(session, 1, 1.0, "b")
 
     thread = threading.Thread(target=write)
     thread.start()

@@ -102,7 +102,7 @@ def test_the_gateway_is_notified_of_a_change_however_long_its_socket_path_is(hom
             short.rename(deep.socket)
             server.listen()
             server.settimeout(30)
-            deep.tell_gateway()
+            deep.notify_gateway()
             talk, _ = server.accept()
             assert talk.makefile("rb").readline() == b'{"changed": true}\n'
             talk.close()
@@ -111,7 +111,7 @@ def test_the_gateway_is_notified_of_a_change_however_long_its_socket_path_is(hom
 
 
 def test_no_gateway_is_no_error(home):
-    home.tell_gateway()
+    home.notify_gateway()
 
 
 def test_defaults_are_valid():

@@ -10,7 +10,7 @@ import pytest
 
 from fl import cli
 from fl.errors import ConfigError, JournalError
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_state, read
 from fl.runfile import RunConfig, options
@@ -42,7 +42,7 @@ def deploy(directory: Path, run: dict[str, Any], sites: int = 8, **world: Any) -
     alone = Sequential(lambda site: Worker(task, config.training, site))
     port = SimulatedSites(built, alone, lambda jobs, model: alone, virtual)
     with Journal.create(directory, config.to_dict(), clock=virtual.clock(), durable=False) as journal:
-        Engine(journal, config, port, folding_for(config.strategy)).run()
+        Engine(journal, config, port, create_aggregator(config.strategy)).run()
     return directory
 
 

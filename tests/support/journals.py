@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.errors import RunError
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, Record, read
 from fl.protocol.port import Failure
@@ -30,7 +30,7 @@ def journal(directory: Path, sites: Mapping[str, SimulatedSite] | SiteSimulator 
 def resume(directory: Path, port: SiteSimulator, config: RunConfig) -> Path:
     """Resume a run until it completes or fails."""
     with Journal(directory, clock=port.time.clock) as opened, contextlib.suppress(RunError):
-        Engine(opened, config, port, folding_for(config.strategy), evaluate_centre=evaluate_centre).run()
+        Engine(opened, config, port, create_aggregator(config.strategy), evaluate_centre=evaluate_centre).run()
     return directory
 
 

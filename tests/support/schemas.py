@@ -23,7 +23,7 @@ import sqlalchemy as sa
 from alembic import command
 from alembic.config import Config
 
-from server.store.backends import Place, Postgres, SqliteFile, from_url, options
+from server.store.backends import Backend, Postgres, SqliteFile, from_url, options
 from server.store.database import MIGRATIONS
 from tests.support.postgres import PostgresServer, programs
 
@@ -38,7 +38,7 @@ def file_of(step: str, kind: str) -> Path:
     return FOLDER / f"{step}.{kind}.sql"
 
 
-def load(step: str, place: Place) -> None:
+def load(step: str, place: Backend) -> None:
     """Restore a revision's dump into an empty database."""
     if isinstance(place, SqliteFile):
         with contextlib.closing(sqlite3.connect(place.path)) as connection:
@@ -82,7 +82,7 @@ def _index(one: Any) -> str:
     return str({**one, "dialect_options": {key: str(value) for key, value in one.get("dialect_options", {}).items()}})
 
 
-def migrate(step: str, place: Place) -> sa.Engine:
+def migrate(step: str, place: Backend) -> sa.Engine:
     """Migrate an empty database up to a revision."""
     engine, config = place.engine(), Config()
     config.set_main_option("script_location", str(MIGRATIONS))
@@ -92,7 +92,7 @@ def migrate(step: str, place: Place) -> sa.Engine:
     return engine
 
 
-def _write(step: str, place: Place, kind: str) -> None:
+def _write(step: str, place: Backend, kind: str) -> None:
     engine = migrate(step, place)
     with engine.execution_options(**options(place, writes=True)).begin() as connection:
         tables = sa.MetaData()

@@ -36,7 +36,7 @@ GUARANTEES = (
     # Kill and resume
     "tests/fl/journal/test_event_log.py",
     "tests/fl/workflows/test_kill.py",
-    "tests/fl/workflows/test_shared_scaling.py::test_killed_*",
+    "tests/fl/workflows/test_standardisation.py::test_killed_*",
     "tests/e2e/test_crash.py",
     # No second unmasking
     "tests/fl/aggregation/test_secure_kill.py",
@@ -59,13 +59,13 @@ GUARANTEES = (
 """Patterns of files, or of ``file::test``, that get the marker ``guarantee``."""
 
 _TRAINING = ("fl/workflows/", "fl/aggregation/", "fl/worker/", "fl/protocol/", "fl/flower/", "fl/runfile")
-_CENTRE = ("server/control_room/", "server/scheduler/", "server/actions/", "server/processes/", "server/flower/")
+_CENTRE = ("server/control_plane/", "server/scheduler/", "server/actions/", "server/processes/", "server/flower/")
 _LINK = ("fl/link/", "edge/link/", "server/gateway/")
 _TASKS = ("fl/tasks/", "fl/data/")
 
 COVERS: Mapping[str, tuple[str, ...]] = {
     "tests/docs/test_sessions.py": ("docs/", "examples/", "README.md", "fl/cli.py", "*/commands"),
-    "tests/e2e/test_apis.py": ("server/api/", "server/events/", "server/store/", "server/control_room/"),
+    "tests/e2e/test_apis.py": ("server/api/", "server/events/", "server/store/", "server/control_plane/"),
     "tests/e2e/test_control_room.py": (*_CENTRE, "fl/journal/", "fl/flower/"),
     "tests/e2e/test_dashboard.py": ("server/web/", "server/views/", "server/api/", "server/events/"),
     "tests/e2e/test_evaluation_split.py": (*_TASKS, "fl/workflows/", "server/commands/"),
@@ -83,7 +83,7 @@ COVERS: Mapping[str, tuple[str, ...]] = {
     "tests/e2e/test_report_page.py": ("fl/report/",),
     "tests/e2e/test_rotation.py": (*_LINK, "server/registry/", "edge/identity"),
     "tests/e2e/test_unpatched_superlink.py": ("fl/flower/", "server/flower/", "server/processes/", "server/settings"),
-    "tests/helm/test_centre_runs.py": ("helm/", "server/settings", "server/control_room/"),
+    "tests/helm/test_centre_runs.py": ("helm/", "server/settings", "server/control_plane/"),
 }
 """Path prefixes covered by the heavy files that do not mirror one package. Guarantee files need no entry."""
 

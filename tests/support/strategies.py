@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from fl.arrays import F32
-from fl.strategies import Strategy, Update, fold
+from fl.strategies import Strategy, Update, aggregate
 
 
 def updates_of(updates_NP: F32, num_examples: Sequence[int] | None = None) -> list[Update]:
@@ -33,7 +33,7 @@ def fold_all(
     model = np.full(model_P.size, np.nan, np.float32)
     after = {name: np.full(model_P.size, np.nan, np.float32) for name in strategy.state_names}
     position = 0
-    for block in fold(strategy, model_P, updates, state or {}, round=round, threads=threads):
+    for block in aggregate(strategy, model_P, updates, state or {}, round=round, threads=threads):
         assert block.start == position
         position += block.model.size
         model[block.start : position] = block.model

@@ -8,7 +8,7 @@ from flwr.app import Array, ArrayRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from fl.flower.mail import GatewayLine
+from fl.flower.gateway_client import GatewayClient
 
 app = ServerApp()
 client = ClientApp()
@@ -19,7 +19,7 @@ LAYERS = 10
 def main(grid: Grid, context: Context) -> None:
     out, sites = Path(str(context.run_config["out"])), int(context.run_config["sites"])
     size = int(context.run_config["model-mb"]) * 250_000 // LAYERS
-    gateway = GatewayLine.from_environment(grid.run.run_id)
+    gateway = GatewayClient.from_environment(grid.run.run_id)
     for number in range(int(context.run_config["rounds"])):
         while not (out / f"go-{number}").exists():
             time.sleep(0.1)

@@ -24,9 +24,9 @@ def main(grid: Grid, context: Context) -> None:
     while len(nodes := sorted(grid.get_node_ids())) < sites:
         time.sleep(0.2)
     if config["how"] == "ours":
-        from fl.flower.mail import GatewayLine
+        from fl.flower.gateway_client import GatewayClient
 
-        gateway = GatewayLine.from_environment(grid.run.run_id)
+        gateway = GatewayClient.from_environment(grid.run.run_id)
 
     def phase(number: int) -> float:
         messages = [Message(RecordDict({"ask": ConfigRecord({"phase": number})}), node, "query") for node in nodes]

@@ -23,10 +23,10 @@ def handle(message: Message, context: Context) -> Message:
     if job.request.phase == "initialise":
         arrays = LazyArrays(layout, lambda name: np.ones(size, np.float32))
     elif job.request.phase == "train":
-        model, offset = files.model_beside(), np.float32(context.node_config["partition-id"])
+        model, offset = files.attached_model(), np.float32(context.node_config["partition-id"])
         arrays = LazyArrays(layout, lambda name: model[name] + offset)
     reply = Reply(site="", request=job.request, num_examples=1, metrics={"loss": 0.0}, arrays=arrays)
-    digest, kind = files.leave(reply)
+    digest, kind = files.write_attachment(reply)
     answer = Message(records.encode_reply(reply, kind, brief=True), reply_to=message)
     answer.metadata.group_id = with_file(message.metadata.group_id, digest)
     return answer

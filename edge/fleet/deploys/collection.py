@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import shlex
 
-from edge.fleet.wanted import Wanted
+from edge.fleet.desired_state import DesiredState
 
 
-def commands(wanted: Wanted, *, since: str, lines: int) -> dict[str, str]:
+def commands(wanted: DesiredState, *, since: str, lines: int) -> dict[str, str]:
     """Return shell commands, keyed by the name of the file that stores their output.
 
     Args:

@@ -15,7 +15,7 @@ from edge.fleet.gpu import nvidia
 from edge.fleet.site_config import GpuConfig, KubernetesConfig
 
 __all__ = ["AUDIT", "AUDIT_TEXT", "CONFIG", "PSA", "PSA_TEXT", "REGISTRIES", "SYSCTL", "SYSCTL_TEXT", "config_text",
-           "registries_text", "started_with"]  # fmt: skip
+           "registries_text", "startup_config"]  # fmt: skip
 
 SYSCTL = "/etc/sysctl.d/90-kubelet.conf"
 PSA = f"{SERVER_FILES}/psa.yaml"
@@ -75,7 +75,7 @@ def config_text(
     if not server and gpu is not None and gpu.count and gpu.vendor == "nvidia":
         labels += [f"{nvidia.LABEL}=true"]  # servers are labelled with kubectl, which agents cannot use
     config: dict[str, Any] = {"node-label": labels}
-    if gpu is not None and gpu.count and gpus.MAKERS[gpu.vendor].has_group:
+    if gpu is not None and gpu.count and gpus.VENDORS[gpu.vendor].has_group:
         config["nonroot-devices"] = True
     kubelet = []
     if kubernetes.hardened:
@@ -116,7 +116,7 @@ def registries_text(kubernetes: KubernetesConfig) -> str:
     return text
 
 
-def started_with(
+def startup_config(
     kubernetes: KubernetesConfig,
     *,
     site: str,

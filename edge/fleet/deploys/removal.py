@@ -6,14 +6,14 @@ from pyinfra.api.deploy import deploy
 
 from edge.fleet import tools
 from edge.fleet.deploys import k3s_files
-from edge.fleet.deploys.site import PLUGIN, of_host
+from edge.fleet.deploys.site import PLUGIN, host_desired_state
 from edge.fleet.operations import files, gpu, helm, k3s, kube, microk8s
 
 
 @deploy("Remove")
 def remove() -> None:
     """Remove the release, namespaces (with the site's keys), cluster, GPU toolkit, Helm and files."""
-    wanted = of_host()
+    wanted = host_desired_state()
     site, kubectl = wanted.site, wanted.kubectl
     if wanted.has_release:
         for release, namespace in ((site.release_name, site.namespace), (PLUGIN, PLUGIN)):

@@ -10,6 +10,7 @@ from pyinfra.context import host
 
 from edge.fleet import tools
 from edge.fleet.deploys import k3s_files
+from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s as k3s_host
 from edge.fleet.distros import microk8s as microk8s_host
 from edge.fleet.distros.microk8s import snap_name
@@ -18,8 +19,7 @@ from edge.fleet.facts.release import InstalledParts
 from edge.fleet.facts.system import FileOf
 from edge.fleet.gpu import nvidia
 from edge.fleet.operations import bundle, enrolment, files, gpu, helm, images, k3s, kube, microk8s
-from edge.fleet.operations.command import look
-from edge.fleet.wanted import IDENTITY_SECRET, JOIN_SECRET, POLICY, Wanted
+from edge.fleet.operations.command import read_fact
 
 PLUGIN = nvidia.PLUGIN
 PLUGIN_PART = f"namespace-{PLUGIN}"
@@ -29,9 +29,9 @@ TRANSFER_TIMEOUT_S = 4 * 3600
 """Timeout for one file of any size. A stalled transfer is aborted much earlier."""
 
 
-def of_host() -> Wanted:
+def host_desired_state() -> DesiredState:
     """Return the desired state of the current pyinfra host."""
-    return Wanted.from_dict(host.data.get("fedfleet"))
+    return DesiredState.from_dict(host.data.get("fedfleet"))
 
 
 @deploy("Site")
@@ -44,7 +44,7 @@ def site(join_token: str | None = None) -> None:
 @deploy("Stage")
 def stage() -> None:
     """Install the bundle's files, the cluster and the images, without touching running pods."""
-    wanted = of_host()
+    wanted = host_desired_state()
     if wanted.signers:
         bundle.verified(name="host: verify the bundle", manifest=wanted.manifest, signature=wanted.signature,
                         signers=wanted.signers)  # fmt: skip
@@ -61,19 +61,19 @@ def stage() -> None:
         _images(wanted)
         if _sets_up_gpus(wanted):
             distro = wanted.distro
-            gpu.runtime_there(name="host: check containerd's GPU runtime", containerd=distro.containerd,
-                              handler=distro.nvidia_handler, setup_command=distro.nvidia_told)  # fmt: skip
+            gpu.require_runtime(name="host: check containerd's GPU runtime", containerd=distro.containerd,
+                              handler=distro.nvidia_handler, setup_command=distro.nvidia_setup_command)  # fmt: skip
     if program := wanted.first("helm"):
         helm.program(name="host: install helm", version=program.version, sha256=program.sha256)
     elif wanted.has_release:
-        helm.check_own()
+        helm.check_host_helm()
     files.pruned(name="host: remove old blobs", keep=tuple(wanted.blobs))
 
 
 @deploy("Release")
 def release(join_token: str | None = None) -> None:
     """Install or upgrade the Helm release. The join token is used only if the site has no identity yet."""
-    wanted = of_host()
+    wanted = host_desired_state()
     if not wanted.has_release:
         return
     config, kubectl = wanted.site, wanted.kubectl
@@ -105,7 +105,7 @@ def release(join_token: str | None = None) -> None:
 @deploy("Enrolled")
 def enrolled() -> None:
     """Delete the join token from the cluster after the site has enrolled."""
-    wanted = of_host()
+    wanted = host_desired_state()
     if wanted.has_release:
         name = f"secret/{JOIN_SECRET}"
         kube.absent(
@@ -119,14 +119,14 @@ def enrolled() -> None:
 @deploy("Roll back")
 def roll_back(revision: int | None) -> None:
     """Roll the release back to a revision, or uninstall it if ``revision`` is ``None``."""
-    wanted = of_host()
+    wanted = host_desired_state()
     if wanted.has_release:
         config = wanted.site
         helm.rolled_back(name=f"helm: roll {config.release_name} back", helm=wanted.helm, revision=revision,
                          release_name=config.release_name, namespace=config.namespace)  # fmt: skip
 
 
-def _images(wanted: Wanted) -> None:
+def _images(wanted: DesiredState) -> None:
     for image in wanted.images:
         images.imported(
             name=f"image: import {image.reference}",
@@ -139,7 +139,7 @@ def _images(wanted: Wanted) -> None:
         )
 
 
-def _k3s(wanted: Wanted) -> None:
+def _k3s(wanted: DesiredState) -> None:
     kubernetes, program = wanted.site.kubernetes, wanted.need("k3s")
     encrypts = _encrypts(wanted)
     has_gpu = _sets_up_gpus(wanted)
@@ -166,7 +166,7 @@ def _k3s(wanted: Wanted) -> None:
         binary=program.sha256,
         script=wanted.need("k3s-install").sha256,
     )
-    configuration = k3s_files.started_with(
+    configuration = k3s_files.startup_config(
         kubernetes, site=wanted.site.id, version=program.version, encrypts=encrypts, gpu=wanted.site.gpu
     )
     k3s.started(name="cluster: start K3s", role=kubernetes.role, configuration=configuration)
@@ -176,7 +176,7 @@ def _k3s(wanted: Wanted) -> None:
         kube.ready(name="cluster: wait for the cluster", kubectl=wanted.kubectl)
 
 
-def _microk8s(wanted: Wanted) -> None:
+def _microk8s(wanted: DesiredState) -> None:
     channel = wanted.site.kubernetes.channel
     assertions = [file.sha256 for file in wanted.files if file.kind == "snap-assertion"]
     snaps = {snap_name(file.name): file for file in wanted.files if file.kind == "snap"}
@@ -185,7 +185,7 @@ def _microk8s(wanted: Wanted) -> None:
         channel=channel,
         snaps=list(zip(assertions, (file.sha256 for file in snaps.values()), strict=True)),
         revision=snaps[microk8s_host.SNAP].version if microk8s_host.SNAP in snaps else "",
-        missing=[name for name in microk8s_host.stands_on(channel) if name not in snaps],
+        missing=[name for name in microk8s_host.prerequisite_snaps(channel) if name not in snaps],
     )
     microk8s.held(name="cluster: hold refreshes")
     _images(wanted)  # first, because air-gapped MicroK8s is not ready until its system images are imported
@@ -194,30 +194,32 @@ def _microk8s(wanted: Wanted) -> None:
     kube.ready(name="cluster: wait for the cluster", kubectl=wanted.kubectl)
 
 
-def _encrypts(wanted: Wanted) -> bool:
+def _encrypts(wanted: DesiredState) -> bool:
     """Return whether to configure Secret encryption. An existing K3s keeps its setting, which cannot be changed."""
-    if wanted.site.kubernetes.role == "agent" or look(FileOf, path=k3s_host.CREDENTIALS) is None:
+    if wanted.site.kubernetes.role == "agent" or read_fact(FileOf, path=k3s_host.CREDENTIALS) is None:
         return wanted.site.kubernetes.encrypt_secrets
-    return look(FileOf, path=k3s_host.ENCRYPTION) is not None
+    return read_fact(FileOf, path=k3s_host.ENCRYPTION) is not None
 
 
-def _sets_up_gpus(wanted: Wanted) -> bool:
+def _sets_up_gpus(wanted: DesiredState) -> bool:
     """Return whether the fleet must set up GPUs: NVIDIA only, and not if an existing cluster already offers them."""
     config = wanted.site
     if not config.gpu.count or config.gpu.vendor != "nvidia":
         return False
-    if config.distro != "existing" or PLUGIN_PART in look(InstalledParts):
+    if config.distro != "existing" or PLUGIN_PART in read_fact(InstalledParts):
         return True
-    return not any(node.devices.get(config.gpu.resource_name) for node in look(Nodes, kubectl=wanted.kubectl) or ())
+    return not any(
+        node.devices.get(config.gpu.resource_name) for node in read_fact(Nodes, kubectl=wanted.kubectl) or ()
+    )
 
 
-def _toolkit(wanted: Wanted) -> None:
+def _toolkit(wanted: DesiredState) -> None:
     gpu.check_driver(wanted.site.gpu.min_driver)
     packages = [file.sha256 for file in wanted.files if file.kind == "gpu-package"]
     gpu.toolkit(name="host: install the NVIDIA container toolkit", packages=packages)
 
 
-def _gpu_cluster(wanted: Wanted) -> None:
+def _gpu_cluster(wanted: DesiredState) -> None:
     kubectl, handler = wanted.kubectl, wanted.distro.nvidia_handler
     gpu.runtime_class(name="cluster: create the RuntimeClass", kubectl=kubectl, handler=handler)
     gpu.labelled(name="cluster: label the node", kubectl=kubectl)

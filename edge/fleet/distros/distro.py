@@ -32,9 +32,9 @@ class Distro:
     """Name of the NVIDIA runtime handler in its containerd."""
     containerd: str = "containerd config dump"
     """Command that prints its containerd configuration."""
-    nvidia_told: str = "nvidia-ctk runtime configure --runtime=containerd && systemctl restart containerd"
+    nvidia_setup_command: str = "nvidia-ctk runtime configure --runtime=containerd && systemctl restart containerd"
     """Command that registers the NVIDIA runtime with containerd once the toolkit is installed."""
-    last_read: str = ""
+    checked_version: str = ""
     """Newest Kubernetes minor version whose sources these details were checked against."""
 
     def kubectl_within(self, seconds: int) -> str:

@@ -22,5 +22,5 @@ def cluster(kubeconfig: str) -> Distro:
         kubectl=f"kubectl --kubeconfig {shlex.quote(kubeconfig)}",
         ctr="ctr -n k8s.io",
         kubeconfig=kubeconfig,
-        last_read="1.37",
+        checked_version="1.37",
     )

@@ -50,8 +50,8 @@ SERVER: Final = Distro(
         "/var/lib/rancher/k3s/agent/client-kubelet.crt": f"systemctl restart {SERVER_UNIT}",
     },
     containerd=f"cat {CONTAINERD}",
-    nvidia_told=f"systemctl restart {SERVER_UNIT}",
-    last_read="1.34",
+    nvidia_setup_command=f"systemctl restart {SERVER_UNIT}",
+    checked_version="1.34",
 )
 AGENT: Final = dataclasses.replace(
     SERVER, certificates={"/var/lib/rancher/k3s/agent/client-kubelet.crt": f"systemctl restart {AGENT_UNIT}"}

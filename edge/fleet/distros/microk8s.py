@@ -44,7 +44,7 @@ def snap_name(file: str) -> str:
     return file.partition("_")[0].removesuffix(".snap")
 
 
-def stands_on(channel: str) -> tuple[str, ...]:
+def prerequisite_snaps(channel: str) -> tuple[str, ...]:
     """Return the snaps that must be installed first: the base and ``snapd`` (overlord/snapstate/handlers.go)."""
     return ("snapd", base(channel))
 
@@ -63,6 +63,6 @@ MICROK8S: Final = Distro(
     authority=f"{DATA}/certs/ca.crt",
     nvidia_handler="nvidia-container-runtime",
     containerd=f"cat {CONTAINERD}",
-    last_read="1.34",
+    checked_version="1.34",
 )
 RENEW_AUTHORITY: Final = _renewal("ca.crt")

@@ -141,7 +141,7 @@ class Nodes(FactBase[tuple[Node, ...] | None]):
             offered = status.get("allocatable") or {}
             devices = {name: count_of(str(count)) for name, count in offered.items() if is_device(name)}
             labels = item["metadata"].get("labels") or {}
-            takes = any(labels.get(key) == value for key, value in nvidia.TAKEN.items())
+            takes = any(labels.get(key) == value for key, value in nvidia.PLUGIN_NODE_LABELS.items())
             about = status["nodeInfo"]
             nodes.append(
                 Node(

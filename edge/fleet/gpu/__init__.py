@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from edge.fleet.gpu import amd, intel, nvidia
-from edge.fleet.gpu.maker import Maker
+from edge.fleet.gpu.vendor import Vendor
 
-MAKERS: Final = {"nvidia": nvidia.MAKER, "amd": amd.MAKER, "intel": intel.MAKER}
+VENDORS: Final = {"nvidia": nvidia.MAKER, "amd": amd.MAKER, "intel": intel.MAKER}
 """Vendors by the value of ``gpu.vendor`` in the fleet file."""
 
-__all__ = ["MAKERS", "Maker", "amd", "intel", "nvidia"]
+__all__ = ["VENDORS", "Vendor", "amd", "intel", "nvidia"]

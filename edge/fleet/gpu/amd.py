@@ -8,6 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from edge.fleet.gpu.maker import Maker
+from edge.fleet.gpu.vendor import Vendor
 
-MAKER: Final = Maker(resource="amd.com/gpu", has_group=True)
+MAKER: Final = Vendor(resource="amd.com/gpu", has_group=True)

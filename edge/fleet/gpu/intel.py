@@ -7,6 +7,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from edge.fleet.gpu.maker import Maker
+from edge.fleet.gpu.vendor import Vendor
 
-MAKER: Final = Maker(resource="gpu.intel.com/i915", has_group=True)
+MAKER: Final = Vendor(resource="gpu.intel.com/i915", has_group=True)

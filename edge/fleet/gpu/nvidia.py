@@ -12,10 +12,10 @@ from typing import Any, Final
 
 import yaml
 
-from edge.fleet.gpu.maker import Maker
+from edge.fleet.gpu.vendor import Vendor
 
 RUNTIME_CLASS: Final = "nvidia"
-MAKER: Final = Maker(resource="nvidia.com/gpu", runtime_class=RUNTIME_CLASS)
+MAKER: Final = Vendor(resource="nvidia.com/gpu", runtime_class=RUNTIME_CLASS)
 
 MIG: Final = "nvidia.com/mig-"
 """Resource name prefix of MIG profiles, such as ``nvidia.com/mig-1g.10gb`` (10 GB of a GPU's memory)."""
@@ -24,20 +24,20 @@ TOOLKIT: Final = "nvidia-container-toolkit"
 TOOLKIT_PACKAGES: Final = ("libnvidia-container1", "libnvidia-container-tools", f"{TOOLKIT}-base", TOOLKIT)
 """All packages that an air-gapped host needs. Debian's repository has none of them."""
 
-TOOLKIT_READ: Final = "1.18"
+TOOLKIT_CHECKED_VERSION: Final = "1.18"
 """Newest toolkit version that this code was checked against."""
 
 PLUGIN: Final = "nvidia-device-plugin"
 """Name of the device plugin's release, namespace and chart."""
 
-PLUGIN_READ: Final = "0.17"
+PLUGIN_CHECKED_VERSION: Final = "0.17"
 """Newest chart version that this code was checked against."""
 
 PLUGIN_IMAGE: Final = "k8s-device-plugin"
 """Name of the image that the chart uses, with the chart's version as its tag."""
 
 LABEL: Final = "nvidia.com/gpu.present"
-TAKEN: Final[Mapping[str, str]] = {
+PLUGIN_NODE_LABELS: Final[Mapping[str, str]] = {
     LABEL: "true",
     "feature.node.kubernetes.io/pci-10de.present": "true",
     "feature.node.kubernetes.io/cpu-model.vendor_id": "NVIDIA",

@@ -10,7 +10,7 @@ from pyinfra.context import host
 
 from edge.fleet import tools
 from edge.fleet.facts.system import FileOf
-from edge.fleet.operations.command import Commands, command, look
+from edge.fleet.operations.command import Commands, command, read_fact
 
 NAMESPACE = "fedfleet-bundle"
 """The ``ssh-keygen`` signature namespace. Signatures created for another purpose are rejected."""
@@ -28,7 +28,7 @@ def verified(manifest: str, signature: str, signers: str) -> Commands:
         signers: An OpenSSH allowed signers file. A host that already has one keeps and uses its own.
     """
     path = f"{tools.BUNDLE}/bundle.json"
-    there = look(FileOf, path=path)
+    there = read_fact(FileOf, path=path)
     if there and there.sha256 == hashlib.sha256(manifest.encode()).hexdigest():
         host.noop("this bundle is already verified")
         return

@@ -19,7 +19,7 @@ T = TypeVar("T")
 Commands = Generator[PyinfraCommand, None, None]
 """What an operation yields."""
 
-ASKED = "fedfleet_facts"
+FACT_CACHE = "fedfleet_facts"
 """Key in ``host.connector_data`` for the facts of the last survey. Any command invalidates them."""
 
 FACT_TIMEOUT_S = 60
@@ -29,13 +29,13 @@ class FactError(PyinfraError):
     """A fact could not be collected, or shows that the host does not meet a requirement."""
 
 
-def look(fact: type[FactBase[T]], **arguments: Any) -> T:
+def read_fact(fact: type[FactBase[T]], **arguments: Any) -> T:
     """Return a fact about the current host, from the survey if that is still valid, otherwise by querying the host.
 
     Raises:
         FactError: If the host does not respond. A default value could make an operation reinstall something.
     """
-    known = host.connector_data.get(ASKED) or {}
+    known = host.connector_data.get(FACT_CACHE) or {}
     name = name_of(fact, arguments)
     if name in known:
         return known[name]  # type: ignore[no-any-return]
@@ -54,14 +54,14 @@ def command(*words: str, timeout_s: int, stdin: str | None = None) -> StringComm
         stdin: Standard input. Unlike arguments, it does not appear in logs or the process list.
     """
     if host.state is not None and host.state.is_executing:
-        host.connector_data[ASKED] = {}
+        host.connector_data[FACT_CACHE] = {}
     line = f"timeout -k 10 {timeout_s} sh -c {shlex.quote(' '.join(words))}"
     if stdin is None:
         return StringCommand(line, _timeout=timeout_s + 30)
     return StringCommand(line, _timeout=timeout_s + 30, _stdin=stdin)
 
 
-def note(part: str) -> str:
+def mark_installed(part: str) -> str:
     """Return shell text that durably records that the fleet is about to install a component."""
     return f"mkdir -p {tools.INSTALLED} && touch {tools.INSTALLED}/{part} && sync {tools.INSTALLED} &&"
 

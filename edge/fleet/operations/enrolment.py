@@ -8,13 +8,13 @@ from pyinfra.api.operation import operation
 from pyinfra.context import host
 
 from edge.fleet.facts.cluster import Objects
-from edge.fleet.operations.command import Commands, command, look
+from edge.fleet.operations.command import Commands, command, read_fact
 
 
 def has_identity(kubectl: str, namespace: str, identity: str) -> bool:
     """Return whether a site has enrolled: its identity Secret has more than the keys of a pending join request."""
     known = f"secret/{identity}"
-    return known in look(Objects, kubectl=kubectl, namespace=namespace, names=known)
+    return known in read_fact(Objects, kubectl=kubectl, namespace=namespace, names=known)
 
 
 @operation()

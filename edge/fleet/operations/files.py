@@ -14,7 +14,7 @@ from pyinfra.context import host
 from edge.fleet import tools
 from edge.fleet.facts.release import Blobs
 from edge.fleet.facts.system import FileOf
-from edge.fleet.operations.command import Commands, command, look
+from edge.fleet.operations.command import Commands, command, read_fact
 from edge.fleet.transfer import send
 
 
@@ -27,7 +27,7 @@ def text(path: str, content: str, mode: str = "644") -> Commands:
         content: The text, with a final newline.
         mode: Permissions, in octal.
     """
-    state = look(FileOf, path=path)
+    state = read_fact(FileOf, path=path)
     if state and state.sha256 == hashlib.sha256(content.encode()).hexdigest() and state.mode == mode:
         host.noop(f"{path} is up to date")
         return
@@ -40,7 +40,7 @@ def text(path: str, content: str, mode: str = "644") -> Commands:
 @operation()
 def absent(path: str) -> Commands:
     """Ensure that a file or directory does not exist."""
-    if look(FileOf, path=path) is None:
+    if read_fact(FileOf, path=path) is None:
         host.noop(f"{path} is not there")
         return
     yield command(f"rm -rf {shlex.quote(path)}", timeout_s=120)
@@ -53,7 +53,7 @@ def blobs(sources: Mapping[str, tuple[str, int]]) -> Commands:
     Args:
         sources: Local path and size, by digest. The host verifies the digest after the upload.
     """
-    there = look(Blobs)
+    there = read_fact(Blobs)
     missing = [sha256 for sha256, (_, size_bytes) in sources.items() if there.get(sha256) != size_bytes]
     if not missing:
         host.noop("all files of the bundle are there")
@@ -67,7 +67,7 @@ def blobs(sources: Mapping[str, tuple[str, int]]) -> Commands:
 @operation()
 def pruned(keep: tuple[str, ...]) -> Commands:
     """Delete all complete and partial blobs except those in ``keep``."""
-    gone = sorted(name for name in look(Blobs) if name.partition(".")[0] not in keep)
+    gone = sorted(name for name in read_fact(Blobs) if name.partition(".")[0] not in keep)
     if not gone:
         host.noop("no blob is left over")
         return

@@ -16,14 +16,23 @@ from edge.fleet.facts.release import InstalledParts
 from edge.fleet.facts.system import BootId, FileOf
 from edge.fleet.gpu import nvidia
 from edge.fleet.gpu.nvidia import plugin_digest, plugin_values
-from edge.fleet.operations.command import Commands, FactError, blob, command, look, note
+from edge.fleet.operations.command import Commands, FactError, blob, command, mark_installed, read_fact
 from edge.fleet.operations.kube import digested
 from edge.fleet.skew import numbers
 
-__all__ = ["check_driver", "labelled", "plugin_digest", "plugin_values", "runtime", "runtime_class", "runtime_there",
-           "toolkit", "toolkit_removed"]  # fmt: skip
+__all__ = [
+    "check_driver",
+    "labelled",
+    "plugin_digest",
+    "plugin_values",
+    "require_runtime",
+    "runtime",
+    "runtime_class",
+    "toolkit",
+    "toolkit_removed",
+]  # fmt: skip
 
-KNOWN = f"{tools.HOME}/gpu-runtime"
+RUNTIME_MARKER = f"{tools.HOME}/gpu-runtime"
 
 
 def check_driver(oldest: str) -> None:
@@ -35,7 +44,7 @@ def check_driver(oldest: str) -> None:
     Raises:
         FactError: If the driver is missing or too old.
     """
-    found = look(NvidiaGpus)
+    found = read_fact(NvidiaGpus)
     if not found.devices:
         hint = f"install NVIDIA's driver {oldest} or newer, or set gpu: {{count: 0}}"
         raise FactError(f"no GPU detected: {found.problem}; {hint}")
@@ -51,7 +60,7 @@ def toolkit(packages: Sequence[str] = ()) -> Commands:
     Args:
         packages: Digests of its Debian packages and their dependencies. If empty, install with apt.
     """
-    there = look(ContainerToolkit)
+    there = read_fact(ContainerToolkit)
     if there:
         host.noop(f"toolkit {there} is there")
         return
@@ -66,7 +75,7 @@ def toolkit(packages: Sequence[str] = ()) -> Commands:
         missing = "NVIDIA's package repository is not set up on this host, and the bundle has no gpu_packages"
         known = f"apt-cache show {nvidia.TOOLKIT} >/dev/null 2>&1"
         made = f"{{ {known} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }} && {apt} {nvidia.TOOLKIT}"
-    yield command(note("toolkit"), f"export DEBIAN_FRONTEND=noninteractive; {made}", timeout_s=600)
+    yield command(mark_installed("toolkit"), f"export DEBIAN_FRONTEND=noninteractive; {made}", timeout_s=600)
 
 
 @operation()
@@ -80,16 +89,18 @@ def runtime(distro: str, role: str = "server") -> Commands:
     if distro != "k3s":
         host.noop("the runtime is part of its configuration")
         return
-    if look(FileOf, path=KNOWN) is not None:
+    if read_fact(FileOf, path=RUNTIME_MARKER) is not None:
         host.noop("the runtime is known")
         return
     there = f"grep -q nvidia {k3s.CONTAINERD}"
     restart = f"systemctl restart {k3s.unit(role)} && until {there}; do sleep 1; done"
-    yield command(f"{{ {there} || {{ {restart}; }}; }} && mkdir -p {tools.HOME} && touch {KNOWN}", timeout_s=180)
+    yield command(
+        f"{{ {there} || {{ {restart}; }}; }} && mkdir -p {tools.HOME} && touch {RUNTIME_MARKER}", timeout_s=180
+    )
 
 
 @operation()
-def runtime_there(containerd: str, handler: str, setup_command: str) -> Commands:
+def require_runtime(containerd: str, handler: str, setup_command: str) -> Commands:
     """Check that the containerd of an existing cluster, which the fleet must not change, has the NVIDIA runtime.
 
     Args:
@@ -97,13 +108,15 @@ def runtime_there(containerd: str, handler: str, setup_command: str) -> Commands
         handler: Name of the runtime handler.
         setup_command: Command that the cluster's owner must run if the runtime is missing.
     """
-    if look(FileOf, path=KNOWN) is not None:
+    if read_fact(FileOf, path=RUNTIME_MARKER) is not None:
         host.noop("the runtime is known")
         return
-    missing = f"the cluster's containerd has no runtime {handler}, and the fleet does not manage it; run: {setup_command}"
+    missing = (
+        f"the cluster's containerd has no runtime {handler}, and the fleet does not manage it; run: {setup_command}"
+    )
     there = f"{containerd} 2>/dev/null | grep -qE {shlex.quote(f'runtimes.[^a-z]?{handler}([^a-z-]|$)')}"
     checked = f"{{ {there} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }}"
-    yield command(f"{checked} && mkdir -p {tools.HOME} && touch {KNOWN}", timeout_s=60)
+    yield command(f"{checked} && mkdir -p {tools.HOME} && touch {RUNTIME_MARKER}", timeout_s=60)
 
 
 @operation()
@@ -116,7 +129,7 @@ def runtime_class(kubectl: str, handler: str) -> Commands:
     """
     document, digest = digested(nvidia.runtime_class(handler))
     known = f"runtimeclass/{nvidia.RUNTIME_CLASS}"
-    there = look(Objects, kubectl=kubectl, namespace="default", names=known)
+    there = read_fact(Objects, kubectl=kubectl, namespace="default", names=known)
     if known in there and there[known] in ("", digest):
         host.noop(f"{known} is there")
         return
@@ -132,7 +145,7 @@ def labelled(kubectl: str) -> Commands:
     Args:
         kubectl: kubectl's command line (``edge.fleet.distros``).
     """
-    nodes, boot = look(Nodes, kubectl=kubectl) or (), look(BootId)
+    nodes, boot = read_fact(Nodes, kubectl=kubectl) or (), read_fact(BootId)
     here = [node for node in nodes if node.boot_id == boot]
     if any(node.takes_plugin for node in here or nodes):
         host.noop("the device plugin finds this node")
@@ -148,8 +161,8 @@ def labelled(kubectl: str) -> Commands:
 @operation()
 def toolkit_removed() -> Commands:
     """Remove the toolkit if the fleet installed it."""
-    if "toolkit" not in look(InstalledParts):
+    if "toolkit" not in read_fact(InstalledParts):
         host.noop("the toolkit is not ours")
         return
     gone = f"DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=120 remove -y --autoremove {nvidia.TOOLKIT}"
-    yield command(f"{gone} && rm -f {KNOWN} {tools.INSTALLED}/toolkit", timeout_s=600)
+    yield command(f"{gone} && rm -f {RUNTIME_MARKER} {tools.INSTALLED}/toolkit", timeout_s=600)

@@ -11,7 +11,7 @@ from pyinfra.context import host
 
 from edge.fleet import tools
 from edge.fleet.facts.release import HelmRelease, HelmVersion, InstalledParts, Release
-from edge.fleet.operations.command import Commands, FactError, blob, command, look
+from edge.fleet.operations.command import Commands, FactError, blob, command, read_fact
 
 TIMEOUT_S = 300
 HISTORY = 5
@@ -25,7 +25,7 @@ def program(version: str, sha256: str) -> Commands:
         version: Helm's version, such as ``v4.1.4``.
         sha256: Digest of the binary.
     """
-    if look(HelmVersion) == version:
+    if read_fact(HelmVersion) == version:
         host.noop(f"helm {version} is there")
         return
     target = f"{tools.PROGRAMS}/helm"
@@ -33,13 +33,13 @@ def program(version: str, sha256: str) -> Commands:
     yield command(made, timeout_s=60)
 
 
-def check_own() -> None:
+def check_host_helm() -> None:
     """Check the host's own Helm. Called when the bundle contains none.
 
     Raises:
         FactError: If it has none, or one before version 4.
     """
-    there = look(HelmVersion)
+    there = read_fact(HelmVersion)
     if there is None or int(there.removeprefix("v").partition(".")[0]) < tools.HELM_OLDEST:
         has = f"helm {there}" if there else "no helm"
         raise FactError(
@@ -70,7 +70,7 @@ def release(
         timeout_s: How long the pods may take to become ready before Helm rolls back.
         waits: Whether Helm waits for the pods. False for a new site, whose approval can take any time.
     """
-    state = look(HelmRelease, helm=helm, release=release_name, namespace=namespace)
+    state = read_fact(HelmRelease, helm=helm, release=release_name, namespace=namespace)
     if state and state.now.status == "deployed" and state.now.digest == digest:
         host.noop(f"{release_name} is at {digest}")
         return
@@ -103,7 +103,7 @@ def rolled_back(
     Raises:
         OperationError: If that revision is not in the history any more.
     """
-    state = look(HelmRelease, helm=helm, release=release_name, namespace=namespace)
+    state = read_fact(HelmRelease, helm=helm, release=release_name, namespace=namespace)
     names = f"{shlex.quote(release_name)} -n {shlex.quote(namespace)}"
     if state is None:
         host.noop(f"there is no release {release_name}")
@@ -126,7 +126,7 @@ def rolled_back(
 @operation()
 def uninstalled(helm: str, release_name: str, namespace: str, timeout_s: int = TIMEOUT_S) -> Commands:
     """Uninstall a release if it exists."""
-    if look(HelmRelease, helm=helm, release=release_name, namespace=namespace) is None:
+    if read_fact(HelmRelease, helm=helm, release=release_name, namespace=namespace) is None:
         host.noop(f"there is no release {release_name}")
         return
     names = f"{shlex.quote(release_name)} -n {shlex.quote(namespace)}"
@@ -136,7 +136,7 @@ def uninstalled(helm: str, release_name: str, namespace: str, timeout_s: int = T
 @operation()
 def program_removed() -> Commands:
     """Remove a Helm binary that an earlier fedfleet release installed in ``/usr/local/bin``."""
-    if "helm" not in look(InstalledParts):
+    if "helm" not in read_fact(InstalledParts):
         host.noop("helm is not ours")
         return
     yield command(f"rm -f /usr/local/bin/helm {tools.INSTALLED}/helm", timeout_s=30)

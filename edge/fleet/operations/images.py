@@ -11,7 +11,7 @@ from pyinfra.context import host
 
 from edge.fleet import tools
 from edge.fleet.facts.release import Images
-from edge.fleet.operations.command import Commands, command, look
+from edge.fleet.operations.command import Commands, command, read_fact
 
 PINNED = "io.cri-containerd.pinned=pinned"
 """Label that exempts an image from kubelet garbage collection. An air-gapped host could not pull it again."""
@@ -31,7 +31,7 @@ def imported(ctr: str, reference: str, digest: str, media_type: str, size_bytes:
     """
     # The chart refers to images by digest. If only the tag were imported, the kubelet would pull from a registry.
     names = (reference, f"{reference.rpartition(':')[0]}@{digest}")
-    there = look(Images, ctr=ctr)
+    there = read_fact(Images, ctr=ctr)
     if all(there.get(name) == digest for name in names):
         host.noop(f"{reference} is there")
         return

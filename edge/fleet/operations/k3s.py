@@ -14,7 +14,7 @@ from edge.fleet.distros.k3s import unit as unit_of
 from edge.fleet.facts.cluster import K3sState
 from edge.fleet.facts.release import InstalledParts
 from edge.fleet.facts.system import FileOf
-from edge.fleet.operations.command import Commands, FactError, blob, command, look, note
+from edge.fleet.operations.command import Commands, FactError, blob, command, mark_installed, read_fact
 
 APPLIED = f"{tools.HOME}/k3s-applied"
 """File with the digest of the configuration that K3s last started with. K3s reads its files only at startup."""
@@ -24,7 +24,7 @@ APPLIED = f"{tools.HOME}/k3s-applied"
 def airgap_images(file: str, sha256: str) -> Commands:
     """Copy the K3s air-gap images to the directory that K3s imports at startup."""
     path = f"{IMAGES}/{file}"
-    there = look(FileOf, path=path)
+    there = read_fact(FileOf, path=path)
     if there and there.sha256 == sha256:
         host.noop(f"{file} is there")
         return
@@ -45,8 +45,8 @@ def installed(version: str, role: str, binary: str, script: str) -> Commands:
     Raises:
         FactError: If a different K3s is present that the fleet did not install.
     """
-    state = look(K3sState)
-    ours = "k3s" in look(InstalledParts)
+    state = read_fact(K3sState)
+    ours = "k3s" in read_fact(InstalledParts)
     if state and state.version == version and state.role == role:
         host.noop(f"k3s {version} is there")
         return
@@ -54,7 +54,7 @@ def installed(version: str, role: str, binary: str, script: str) -> Commands:
         raise FactError(f"k3s {state.version} was not installed by the fleet; set distro: existing for this site")
     target = PROGRAM
     yield command(
-        note("k3s"),
+        mark_installed("k3s"),
         f"install -m 755 {blob(binary)} {target}.new && mv {target}.new {target} &&",
         f"INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_SKIP_START=true INSTALL_K3S_EXEC={role} sh {blob(script)} &&",
         f"rm -f {APPLIED}",
@@ -71,8 +71,8 @@ def started(role: str, configuration: str) -> Commands:
         configuration: All that K3s reads at its start, as one text.
     """
     content = f"{hashlib.sha256(configuration.encode()).hexdigest()}\n"
-    state = look(K3sState)
-    applied = look(FileOf, path=APPLIED)
+    state = read_fact(K3sState)
+    applied = read_fact(FileOf, path=APPLIED)
     same = applied is not None and applied.sha256 == hashlib.sha256(content.encode()).hexdigest()
     if state and state.state == "active" and same:
         host.noop("k3s runs with this configuration")
@@ -88,7 +88,7 @@ def started(role: str, configuration: str) -> Commands:
 @operation()
 def removed() -> Commands:
     """Remove K3s and its data if the fleet installed it."""
-    if "k3s" not in look(InstalledParts):
+    if "k3s" not in read_fact(InstalledParts):
         host.noop("k3s is not ours")
         return
     scripts = f"for s in {' '.join(UNINSTALLERS)}; do"
@@ -101,7 +101,7 @@ def removed() -> Commands:
 def kernel(path: str, content: str) -> Commands:
     """Set and persist the kernel parameters that a hardened kubelet requires, saving the previous values."""
     wanted = hashlib.sha256(content.encode()).hexdigest()
-    state = look(FileOf, path=path)
+    state = read_fact(FileOf, path=path)
     if state and state.sha256 == wanted:
         host.noop("the kernel is set")
         return
@@ -117,7 +117,7 @@ def kernel(path: str, content: str) -> Commands:
 @operation()
 def kernel_restored(path: str) -> Commands:
     """Restore the saved kernel parameters."""
-    if "sysctl" not in look(InstalledParts):
+    if "sysctl" not in read_fact(InstalledParts):
         host.noop("the kernel is as it was")
         return
     kept = f"{tools.INSTALLED}/sysctl"

@@ -14,13 +14,13 @@ from pyinfra.context import host
 from edge.fleet import tools
 from edge.fleet.facts.cluster import Nodes, Objects
 from edge.fleet.facts.release import InstalledParts
-from edge.fleet.operations.command import Commands, command, look, note
+from edge.fleet.operations.command import Commands, command, mark_installed, read_fact
 
 
 @operation()
 def ready(kubectl: str, nodes: int = 1, timeout_s: int = 300) -> Commands:
     """Wait until the API server responds and all nodes are ready."""
-    there = look(Nodes, kubectl=kubectl) or ()
+    there = read_fact(Nodes, kubectl=kubectl) or ()
     if len(there) >= nodes and all(node.is_ready for node in there):
         host.noop("the cluster is ready")
         return
@@ -47,7 +47,7 @@ def manifest(kubectl: str, content: Mapping[str, Any], namespace: str = "default
     """
     document, digest = digested(content)
     name = f"{str(content['kind']).lower()}/{content['metadata']['name']}"
-    if look(Objects, kubectl=kubectl, namespace=namespace, names=name).get(name) == digest:
+    if read_fact(Objects, kubectl=kubectl, namespace=namespace, names=name).get(name) == digest:
         host.noop(f"{name} is up to date")
         return
     yield command(f"{kubectl} apply -f -", timeout_s=60, stdin=document)
@@ -57,7 +57,7 @@ def manifest(kubectl: str, content: Mapping[str, Any], namespace: str = "default
 def config_map(kubectl: str, namespace: str, config_map: str, key: str, value: str) -> Commands:
     """Create a ConfigMap with one key. An existing one belongs to the site's owner and is left unchanged."""
     known = f"configmap/{config_map}"
-    if known in look(Objects, kubectl=kubectl, namespace=namespace, names=known):
+    if known in read_fact(Objects, kubectl=kubectl, namespace=namespace, names=known):
         host.noop(f"{known} is there")
         return
     into = f"{shlex.quote(config_map)} -n {shlex.quote(namespace)} --from-file={shlex.quote(key)}=/dev/stdin"
@@ -67,7 +67,7 @@ def config_map(kubectl: str, namespace: str, config_map: str, key: str, value: s
 @operation()
 def absent(kubectl: str, namespace: str, object_: str) -> Commands:
     """Delete the object ``kind/name`` if it exists."""
-    if object_ not in look(Objects, kubectl=kubectl, namespace=namespace, names=object_):
+    if object_ not in read_fact(Objects, kubectl=kubectl, namespace=namespace, names=object_):
         host.noop(f"{object_} is not there")
         return
     yield command(f"{kubectl} delete {shlex.quote(object_)} -n {shlex.quote(namespace)} --timeout=120s", timeout_s=150)
@@ -77,20 +77,20 @@ def absent(kubectl: str, namespace: str, object_: str) -> Commands:
 def namespace(kubectl: str, name_: str, level: str = "restricted") -> Commands:
     """Create a missing namespace with a Pod Security level, and record that the fleet created it."""
     known = f"namespace/{name_}"
-    if known in look(Objects, kubectl=kubectl, namespace="default", names=known):
+    if known in read_fact(Objects, kubectl=kubectl, namespace="default", names=known):
         host.noop(f"{known} is there")
         return
     labels = {f"pod-security.kubernetes.io/{mode}": level for mode in ("enforce", "audit", "warn")}
     document = json.dumps(
         {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name_, "labels": labels}}, sort_keys=True
     )
-    yield command(note(f"namespace-{name_}"), f"{kubectl} apply -f -", timeout_s=60, stdin=f"{document}\n")
+    yield command(mark_installed(f"namespace-{name_}"), f"{kubectl} apply -f -", timeout_s=60, stdin=f"{document}\n")
 
 
 @operation()
 def namespace_removed(kubectl: str, name_: str) -> Commands:
     """Delete a namespace if the fleet created it."""
-    if f"namespace-{name_}" not in look(InstalledParts):
+    if f"namespace-{name_}" not in read_fact(InstalledParts):
         host.noop(f"namespace {name_} is not ours")
         return
     gone = f"{kubectl} delete namespace {shlex.quote(name_)} --ignore-not-found --timeout=240s"

@@ -12,7 +12,7 @@ from edge.fleet import tools
 from edge.fleet.distros.microk8s import PROGRAM
 from edge.fleet.facts.cluster import MicroK8sState, SnapState
 from edge.fleet.facts.release import InstalledParts
-from edge.fleet.operations.command import Commands, FactError, blob, command, look, note
+from edge.fleet.operations.command import Commands, FactError, blob, command, mark_installed, read_fact
 
 SNAPD = "{ command -v snap >/dev/null || { echo 'the host has no snapd: apt-get install snapd' >&2; exit 1; }; }"
 
@@ -32,8 +32,8 @@ def installed(
     Raises:
         FactError: If a MicroK8s of another channel is present that the fleet did not install.
     """
-    snap = look(SnapState, snap="microk8s")
-    ours = "microk8s" in look(InstalledParts)
+    snap = read_fact(SnapState, snap="microk8s")
+    ours = "microk8s" in read_fact(InstalledParts)
     if snaps and ours:
         is_wanted = snap is not None and revision in ("", snap.revision)
     else:
@@ -52,12 +52,12 @@ def installed(
             for assertion, file in snaps
         )
         there = " && ".join([SNAPD, *(_require_snap(name, channel) for name in missing)])
-        yield command(f"{there} &&", note("microk8s"), offline, timeout_s=900)
+        yield command(f"{there} &&", mark_installed("microk8s"), offline, timeout_s=900)
     elif snap:
         yield command(f"snap enable microk8s; snap refresh microk8s --channel={channel}", timeout_s=900)
     else:
         store = f"snap install microk8s --classic --channel={channel}"
-        yield command(f"{SNAPD} &&", note("microk8s"), store, timeout_s=900)
+        yield command(f"{SNAPD} &&", mark_installed("microk8s"), store, timeout_s=900)
 
 
 def _require_snap(name: str, channel: str) -> str:
@@ -70,7 +70,7 @@ def _require_snap(name: str, channel: str) -> str:
 @operation()
 def held() -> Commands:
     """Hold automatic snap refreshes, which could restart the cluster during a round."""
-    snap = look(SnapState, snap="microk8s")
+    snap = read_fact(SnapState, snap="microk8s")
     if snap and snap.is_held:
         host.noop("microk8s is held")
         return
@@ -80,7 +80,7 @@ def held() -> Commands:
 @operation()
 def running() -> Commands:
     """Start MicroK8s and wait until it is ready."""
-    state = look(MicroK8sState)
+    state = read_fact(MicroK8sState)
     if state and state.is_running:
         host.noop("microk8s runs")
         return
@@ -92,7 +92,7 @@ def running() -> Commands:
 @operation()
 def addons(addons: Sequence[str]) -> Commands:
     """Enable add-ons. They include ``rbac``, without which every pod has full permissions."""
-    state = look(MicroK8sState)
+    state = read_fact(MicroK8sState)
     missing = [name for name in addons if state is None or name not in state.addons]
     if not missing:
         host.noop("all add-ons are on")
@@ -104,7 +104,7 @@ def addons(addons: Sequence[str]) -> Commands:
 @operation()
 def removed() -> Commands:
     """Remove MicroK8s and its data if the fleet installed it."""
-    if "microk8s" not in look(InstalledParts):
+    if "microk8s" not in read_fact(InstalledParts):
         host.noop("microk8s is not ours")
         return
     yield command(f"snap remove --purge microk8s && rm -f {tools.INSTALLED}/microk8s", timeout_s=600)

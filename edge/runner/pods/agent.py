@@ -19,23 +19,23 @@ from typing import Any
 from edge.runner.warm import threads
 
 # Must run before NumPy is imported: see ``edge.runner.__main__``.
-given = threads.hold_back()
+given = threads.limit_to_one()
 os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
-from edge.runner import clientapp, parcel  # noqa: E402
+from edge.runner import clientapp, task_file  # noqa: E402
 from edge.runner.clientapp import AppError  # noqa: E402
 from edge.runner.config import PRELOAD, Limits  # noqa: E402
 from edge.runner.outcome import Outcome  # noqa: E402
-from edge.runner.pods import paid_answers, secagg_files  # noqa: E402
-from edge.runner.pods.client import GivenUpError, OrphanedError, RunnerClient  # noqa: E402
+from edge.runner.pods import cached_answers, secagg_files  # noqa: E402
+from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError  # noqa: E402
 from edge.runner.warm.channel import Channel  # noqa: E402
 from edge.runner.warm.executor import Executor  # noqa: E402
-from edge.runner.warm.zygote import serve_beside  # noqa: E402
+from edge.runner.warm.zygote import fork_and_serve  # noqa: E402
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from fl import console  # noqa: E402
 from fl.privacy.ledger import ANSWERS  # noqa: E402
 
-ALIVE_S = 2.0
+HEARTBEAT_S = 2.0
 
 
 class Agent:
@@ -64,14 +64,14 @@ class Agent:
                 continue
             try:
                 self._handle(order)
-            except GivenUpError:
+            except TaskCancelledError:
                 console.say(f"task {order['number']}: cancelled")
 
     def _handle(self, order: dict[str, Any]) -> None:
         number = int(order["number"])
         received, answered = self._work / "received.parcel", self._work / "answered.parcel"
         secagg_input, secagg_output = self._work / "secagg.out", self._work / "secagg.in"
-        model, file = parcel.file_beside(received), parcel.file_beside(answered)
+        model, file = task_file.attachment_path(received), task_file.attachment_path(answered)
         bundle = self._work / "bundle.fab"
         secagg = Path(order["secagg"])
         limits_ = Limits(**order["limits"])
@@ -91,26 +91,26 @@ class Agent:
                 outcome = executor.run(
                     app, received, answered, beat=lambda: self._beat(number), gpu_left_s=order["gpu_left_s"]
                 )
-            cached = paid_answers.newest(secagg) if "paid" in order else None  # older runners do not accept it
+            cached = cached_answers.newest(secagg) if "paid" in order else None  # older runners do not accept it
             if not outcome.failure:
                 if cached:
-                    self._runner.bring(number, "paid", cached)
+                    self._runner.upload(number, "paid", cached)
                 if secagg_files.changed(secagg, before, secagg_output):
-                    self._runner.bring(number, "secagg", secagg_output)
+                    self._runner.upload(number, "secagg", secagg_output)
                 if file.exists():
-                    self._runner.bring(number, "file", file)
-                self._runner.bring(number, "answered", answered)
+                    self._runner.upload(number, "file", file)
+                self._runner.upload(number, "answered", answered)
             report = {"failure": outcome.failure, "raised": outcome.raised, "passed_s": outcome.passed_s}
             report |= {
                 "peak_mib": outcome.peak_mib,
                 "used_gpu": outcome.used_gpu,
                 "paid": cached.name if cached else "",
             }
-            self._runner.tell(number, "outcome", report)
+            self._runner.post_status(number, "outcome", report)
             console.say(f"task {number}: {outcome.failure or outcome.raised or 'answered'}; {outcome.passed_s:.2f} s")
         except OSError as err:
             report = {"failure": f"the task's pod could not write or send: {err.strerror or err}"}
-            self._runner.tell(number, "outcome", report)
+            self._runner.post_status(number, "outcome", report)
         finally:
             executor.settle()
             for path in (received, answered, model, file, secagg_input, secagg_output, bundle):
@@ -132,8 +132,8 @@ class Agent:
 
     def _beat(self, number: int) -> None:
         if time.monotonic() > self._beat_at:
-            self._runner.tell(number, "alive")
-            self._beat_at = time.monotonic() + ALIVE_S
+            self._runner.post_status(number, "alive")
+            self._beat_at = time.monotonic() + HEARTBEAT_S
 
 
 def main() -> int:
@@ -146,12 +146,12 @@ def main() -> int:
     # PID 1 of a container ignores signals without a handler, and would be killed only after the grace period.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
-    serve_beside(functools.partial(_serve, options), given)
+    fork_and_serve(functools.partial(_serve, options), given)
     return 0
 
 
 def _serve(options: argparse.Namespace, base: Channel) -> None:
     try:
         Agent(RunnerClient(options.address, options.secrets), base, options.work).serve()
-    except (GivenUpError, OrphanedError, ZygoteGoneError) as err:
+    except (TaskCancelledError, OrphanedError, ZygoteGoneError) as err:
         console.say(f"the pod is exiting: {err}")

@@ -22,7 +22,7 @@ SERVER_NAME = "localhost"
 _Body = Path | dict[str, Any] | None
 
 
-class GivenUpError(Exception):
+class TaskCancelledError(Exception):
     """The runner has cancelled this task or dismissed this pod."""
 
 
@@ -50,7 +50,7 @@ class RunnerClient:
         """Long-poll for the next task; return ``None`` if there is none yet.
 
         Raises:
-            GivenUpError: If the pod has been dismissed.
+            TaskCancelledError: If the pod has been dismissed.
             OrphanedError: If the runner is unreachable.
         """
         with self._call("GET", "/v1/task") as response:
@@ -63,13 +63,13 @@ class RunnerClient:
             if file.tell() != int(response.headers["Content-Length"]):
                 raise OSError(f"{name} was truncated")
 
-    def bring(self, number: int, name: str, path: Path) -> None:
+    def upload(self, number: int, name: str, path: Path) -> None:
         """Upload one of a task's output files."""
         with self._call("PUT", f"/v1/task/{number}/{name}", path) as response:
             if response.status != 200:
                 raise OSError(f"the runner has no disk space for the {name} of the task")
 
-    def tell(self, number: int, name: str, body: dict[str, Any] | None = None) -> None:
+    def post_status(self, number: int, name: str, body: dict[str, Any] | None = None) -> None:
         """Send a task's heartbeat (``alive``) or its ``outcome``."""
         with self._call("POST", f"/v1/task/{number}/{name}", body or {}) as response:
             response.read()
@@ -88,7 +88,7 @@ class RunnerClient:
                 time.sleep(0.5)
         if response.status == 410:
             self._close()
-            raise GivenUpError("cancelled by the runner")
+            raise TaskCancelledError("cancelled by the runner")
         try:
             yield response
         except BaseException:

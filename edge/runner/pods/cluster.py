@@ -19,9 +19,9 @@ from kubernetes.client.exceptions import ApiException
 from edge.runner.pods.spec import Owner
 from fl.errors import BusyError, FLError, RefusedError, UnreachableError
 
-PATIENCE_S = 20.0
+RETRY_FOR_S = 20.0
 CALL_S = 10.0
-LONGEST = 400
+MAX_MESSAGE_CHARS = 400
 _TRANSIENT = (429, 500, 502, 503, 504)
 
 
@@ -106,7 +106,9 @@ class Cluster:
             )
         except FLError:
             return []
-        return [" ".join(str(event.get("message", "")).split())[:LONGEST] for event in answer.get("items") or ()]
+        return [
+            " ".join(str(event.get("message", "")).split())[:MAX_MESSAGE_CHARS] for event in answer.get("items") or ()
+        ]
 
     def allocatable(self, selector: Mapping[str, str]) -> list[dict[str, str]] | None:
         """Return the allocatable resources of each matching node, or ``None`` without permission to list nodes."""
@@ -139,7 +141,7 @@ class Cluster:
         """Close the connections."""
         self._api.close()
 
-    def _object(self, call: Callable[[], Any], *, retry_for_s: float = PATIENCE_S) -> dict[str, Any]:
+    def _object(self, call: Callable[[], Any], *, retry_for_s: float = RETRY_FOR_S) -> dict[str, Any]:
         deadline = time.monotonic() + retry_for_s
         delay_s = 0.1
         while True:
@@ -171,7 +173,7 @@ def _translate_errors() -> Iterator[None]:
     try:
         yield
     except urllib3.exceptions.HTTPError as err:
-        raise _TransientError(str(err)[:LONGEST]) from err
+        raise _TransientError(str(err)[:MAX_MESSAGE_CHARS]) from err
     except ApiException as err:
         message = _message(err)
         if err.status in _TRANSIENT:
@@ -191,4 +193,4 @@ def _message(err: ApiException) -> str:
         message = json.loads(err.body or "")["message"]
     except (TypeError, ValueError, KeyError):
         message = f"{err.status} {err.reason}"
-    return " ".join(str(message).split())[:LONGEST]
+    return " ".join(str(message).split())[:MAX_MESSAGE_CHARS]

@@ -141,7 +141,7 @@ class PodConfig:
         return bool(self.claims) or any(is_gpu(name) for name in {**self.requests, **self.limits})
 
     @property
-    def keeps_s(self) -> float:
+    def idle_timeout_s(self) -> float:
         """How long a pod is kept for the next task."""
         if self.idle_s is not None:
             return self.idle_s

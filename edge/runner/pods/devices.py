@@ -15,7 +15,7 @@ from edge.runner.pods.config import PodConfig
 from fl.errors import FLError
 
 EVERY_S: Final = 300.0
-WRONG_EVERY_S: Final = 15.0
+MISSING_EVERY_S: Final = 15.0
 """Shorter interval while a device is missing, so that a newly started device plugin is detected quickly."""
 
 
@@ -52,7 +52,7 @@ class DeviceWatch:
                     f"the cluster lacks {found.problem}" if found.problem else "the cluster has the requested devices"
                 )
             self._problem = found.problem
-        self._next = time.monotonic() + (WRONG_EVERY_S if self._problem else EVERY_S)
+        self._next = time.monotonic() + (MISSING_EVERY_S if self._problem else EVERY_S)
 
     def _is_relevant(self, name: str) -> bool:
         return name in self._wanted or is_gpu(name)

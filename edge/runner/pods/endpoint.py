@@ -40,7 +40,7 @@ from fl.system.files import write_atomic
 POLL_S = 20.0
 STALLED_S = 60.0
 LONGEST_JSON_BYTES = 1024 * 1024
-ASK, AGAIN, GO = 200, 204, 410
+HAS_TASK, NO_TASK, GONE = 200, 204, 410
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -62,7 +62,7 @@ class Job:
     is_withdrawn: bool = False
 
 
-class Seat:
+class PodSession:
     """The endpoint's state for one pod: its token, its current task and its last request.
 
     Args:
@@ -71,7 +71,7 @@ class Seat:
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.token = secrets.token_urlsafe(32)
-        self.heard_at: float | None = None
+        self.last_request_at: float | None = None
         """Monotonic time of its last request; ``None`` before the first."""
         self._job: Job | None = None
         self._is_dismissed = False
@@ -112,10 +112,10 @@ class Seat:
         with self._changed:
             self._changed.wait_for(lambda: self._job is not None or self._is_dismissed, POLL_S)
             if self._is_dismissed:
-                return GO, None
+                return GONE, None
             if self._job is None or self._job.outcome is not None:
-                return AGAIN, None
-            return ASK, self._job
+                return NO_TASK, None
+            return HAS_TASK, self._job
 
     def close_job(self, job: Job, outcome: dict[str, Any]) -> None:
         """Record the outcome that the pod reported."""
@@ -137,7 +137,7 @@ class Endpoint:
 
     def __init__(self, work: Path, port: int) -> None:
         self.changed = threading.Condition()
-        self._sessions: dict[bytes, Seat] = {}
+        self._sessions: dict[bytes, PodSession] = {}
         self.authority, certificate, key = for_loopback("fedfleet runner")
         write_atomic(work / "endpoint.pem", certificate)
         write_atomic(work / "endpoint.key", key, mode=0o600)
@@ -151,20 +151,20 @@ class Endpoint:
         self.port = int(self._server.server_address[1])
         threading.Thread(target=self._server.serve_forever, name="pods", daemon=True).start()
 
-    def seat(self) -> Seat:
+    def seat(self) -> PodSession:
         """Register a new pod and generate its token."""
-        seat = Seat(self)
+        seat = PodSession(self)
         with self.changed:
             self._sessions[_digest(seat.token)] = seat
         return seat
 
-    def leave(self, seat: Seat) -> None:
+    def unregister(self, seat: PodSession) -> None:
         """Dismiss a pod and revoke its token."""
         seat.dismiss()
         with self.changed:
             self._sessions.pop(_digest(seat.token), None)
 
-    def who(self, token: str) -> Seat | None:
+    def session_for(self, token: str) -> PodSession | None:
         """Return the session of a token. The lookup uses its digest, so that timing reveals nothing about tokens."""
         with self.changed:
             return self._sessions.get(_digest(token))
@@ -201,7 +201,7 @@ def _content(job: Job, name: str) -> BinaryIO:
     elif name == "received" and "model" in job.inputs and not job.has_model:
         # A pod with an image of an earlier release fetches only the message, so embed the model in it.
         whole = job.inputs[name].with_suffix(".whole")
-        clientapp.write_whole(job.inputs[name], whole)
+        clientapp.embed_model(job.inputs[name], whole)
         file = whole.open("rb")
         whole.unlink()
         return file
@@ -255,7 +255,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
                 self.close_connection = True  # the pod disconnected during the upload
                 return
             if job.is_withdrawn:
-                self._json(GO)
+                self._json(GONE)
                 return
             part.rename(path)
         except OSError:  # disk full: the pod reports this in its outcome
@@ -278,25 +278,25 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             seat.close_job(job, payload)
         self._json(200 if name in ("outcome", "alive") else 404)
 
-    def _authenticate(self) -> Seat | None:
+    def _authenticate(self) -> PodSession | None:
         kind, _, token = self.headers.get("Authorization", "").partition(" ")
-        seat = self.server.endpoint.who(token) if kind == "Bearer" else None
+        seat = self.server.endpoint.session_for(token) if kind == "Bearer" else None
         if seat is None:
             self.close_connection = True
             # A dismissed pod and an unknown client get the same response.
-            self._json(GO)
+            self._json(GONE)
             return None
-        seat.heard_at = time.monotonic()
+        seat.last_request_at = time.monotonic()
         return seat
 
-    def _job(self, seat: Seat) -> tuple[Job, str] | None:
+    def _job(self, seat: PodSession) -> tuple[Job, str] | None:
         """Return the pod's task and the requested name, if the path refers to that task."""
         parts = self.path.split("/")
         job = seat.job
         if len(parts) == 5 and parts[:3] == ["", "v1", "task"] and job is not None and parts[3] == str(job.number):
             return job, parts[4]
         self.close_connection = True
-        self._json(GO)
+        self._json(GONE)
         return None
 
     def _length(self) -> int:
@@ -320,7 +320,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     def _json(self, status: int, body: dict[str, Any] | None = None) -> None:
         content = b"" if body is None else json.dumps(body).encode()
         self.send_response(status)
-        if status != AGAIN:
+        if status != NO_TASK:
             self.send_header("Content-Length", str(len(content)))
         self.end_headers()
         self.wfile.write(content)

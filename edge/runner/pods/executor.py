@@ -19,27 +19,27 @@ from pathlib import Path
 from typing import Any
 
 from edge.home import Home
-from edge.runner import parcel
+from edge.runner import task_file
 from edge.runner.clientapp import App
 from edge.runner.config import Limits
 from edge.runner.outcome import Outcome
-from edge.runner.pods import failures, paid_answers, secagg_files, spec
+from edge.runner.pods import cached_answers, failures, secagg_files, spec
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
-from edge.runner.pods.endpoint import Endpoint, Job, Seat
-from edge.runner.pods.spec import Owner, Wanted
+from edge.runner.pods.endpoint import Endpoint, Job, PodSession
+from edge.runner.pods.spec import Owner, PodParameters
 from fl import disclosure
 from fl.errors import BusyError, FLError, RefusedError, UnreachableError
 
 TICK_S = 0.2
-LOOK_STARTING_S, LOOK_RUNNING_S = 1.0, 2.0
-QUOTA_AGAIN_S = 2.0
+POLL_STARTING_S, POLL_RUNNING_S = 1.0, 2.0
+QUOTA_RETRY_S = 2.0
 SILENT_S = 60.0
 """A pod without a heartbeat for this long counts as lost, because its node or the network has failed."""
 GRACE_S = 300.0
 """Allowance for start-up and shutdown in a pod's lifetime."""
-NOT_HELD = "the cluster lets this site's runner do everything: its RBAC is off, so permissions are not enforced"
+RBAC_DISABLED = "the cluster lets this site's runner do everything: its RBAC is off, so permissions are not enforced"
 
 
 class _PodError(Exception):
@@ -64,7 +64,7 @@ class _Pod:
 
     name: str
     digest: str
-    seat: Seat
+    seat: PodSession
     dies_at: float
     """Monotonic time at which Kubernetes stops the pod."""
     free_at: float | None = None
@@ -113,7 +113,7 @@ class PodExecutor:
             raise RefusedError("pods cannot reach this runner: its address is unknown", hint="set FEDFLEET_POD_IP")
         self._numbers = itertools.count(1)
         self._pod: _Pod | None = None
-        check_rights(cluster, config)
+        check_permissions(cluster, config)
         self._owner = self._find_owner()
         self.sweep()
         work.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -171,7 +171,7 @@ class PodExecutor:
 
     def settle(self) -> None:
         """After a task, keep the pod warm, or delete it to free its GPU."""
-        if self._pod is not None and not self._config.keeps_s:
+        if self._pod is not None and not self._config.idle_timeout_s:
             self._delete_pod()
 
     def idle(self) -> None:
@@ -180,7 +180,7 @@ class PodExecutor:
         if self._pod is None or self._pod.free_at is None:
             return
         now = time.monotonic()
-        if now - self._pod.free_at > self._config.keeps_s or now > self._pod.dies_at - GRACE_S:
+        if now - self._pod.free_at > self._config.idle_timeout_s or now > self._pod.dies_at - GRACE_S:
             self._delete_pod()
 
     def close(self) -> None:
@@ -209,7 +209,7 @@ class PodExecutor:
             outcome = self._wait_for_outcome(pod, job, beat, began)
             if job.outputs["secagg"].exists():
                 secagg_files.keep(job.outputs["secagg"], self._home / "secagg")
-                paid_answers.keep(job.outputs["paid"], (job.outcome or {}).get("paid"), self._home / "secagg")
+                cached_answers.keep(job.outputs["paid"], (job.outcome or {}).get("paid"), self._home / "secagg")
         except BaseException as err:
             pod.seat.withdraw()
             if is_warm and isinstance(err, _LostError) and job.taken_at is None:
@@ -237,9 +237,9 @@ class PodExecutor:
         order: dict[str, Any] = {"digest": app.digest, "limits": dataclasses.asdict(limits), "threads": self._threads}
         order |= {"gpu_left_s": gpu_left_s, "secagg": str(self._home / "secagg")}
         inputs = {"bundle": bundle, "received": received, "secagg": secagg_input}
-        if (model := parcel.file_beside(received)).exists():
+        if (model := task_file.attachment_path(received)).exists():
             inputs["model"] = model
-        if cached := paid_answers.newest(self._home / "secagg"):
+        if cached := cached_answers.newest(self._home / "secagg"):
             inputs["paid"] = cached
         return Job(
             number=next(self._numbers),
@@ -247,7 +247,7 @@ class PodExecutor:
             inputs=inputs,
             outputs={
                 "answered": answered,
-                "file": parcel.file_beside(answered),
+                "file": task_file.attachment_path(answered),
                 "secagg": self._work / "secagg.in",
                 "paid": self._work / "paid.in",
             },
@@ -262,9 +262,9 @@ class PodExecutor:
 
     def _create_pod(self, app: App, beat: Callable[[], None], began: float) -> _Pod:
         """Create a pod and its Secret, waiting for quota if necessary."""
-        life_s = self._limits.time_s * (2 if self._config.keeps_s else 1) + GRACE_S + self._config.start_within_s
+        life_s = self._limits.time_s * (2 if self._config.idle_timeout_s else 1) + GRACE_S + self._config.start_within_s
         short = re.sub("[^a-z0-9]+", "-", self._site.lower())[:40].strip("-")
-        wanted = Wanted(
+        wanted = PodParameters(
             name=f"fl-task-{short}-{secrets.token_hex(4)}",
             site=self._site,
             digest=app.digest,
@@ -292,7 +292,7 @@ class PodExecutor:
                 waited_s = time.monotonic() - began
                 if waited_s > min(self._config.start_within_s, self._limits.time_s):
                     raise _FailedError(f"the task waited {waited_s:.0f} s for a pod", err.message) from err
-                until = time.monotonic() + QUOTA_AGAIN_S
+                until = time.monotonic() + QUOTA_RETRY_S
                 while time.monotonic() < until:
                     beat()
                     time.sleep(TICK_S)
@@ -300,7 +300,7 @@ class PodExecutor:
     def _wait_for_outcome(self, pod: _Pod, job: Job, beat: Callable[[], None], began: float) -> Outcome:
         """Wait for the pod to report the task's outcome, checking its Kubernetes status meanwhile."""
         offered = time.monotonic()
-        poll_at = offered + LOOK_STARTING_S
+        poll_at = offered + POLL_STARTING_S
         image_bad_since: float | None = None
         while job.outcome is None:
             pod.seat.wait(job, TICK_S)
@@ -308,11 +308,11 @@ class PodExecutor:
             now = time.monotonic()
             if job.outcome is not None or now < poll_at:
                 continue
-            poll_at = now + (LOOK_STARTING_S if job.taken_at is None else LOOK_RUNNING_S)
+            poll_at = now + (POLL_STARTING_S if job.taken_at is None else POLL_RUNNING_S)
             found = self._read_pod(pod)
-            problem = failures.look(found)
+            problem = failures.diagnose(found)
             if problem is not None and not problem.is_waiting:
-                raise (_LostError if problem.is_lost else _FailedError)(problem.words, problem.detail)
+                raise (_LostError if problem.is_lost else _FailedError)(problem.summary, problem.detail)
             if now - began > self._limits.time_s + GRACE_S:
                 raise _FailedError(f"the app ran longer than the {self._limits.time_s:g} s that the site allows")
             if job.taken_at is not None:
@@ -322,11 +322,11 @@ class PodExecutor:
             within_s = min(self._config.start_within_s, self._limits.time_s)
             is_over = now - offered > within_s
             if problem is not None and image_bad_since and now - image_bad_since > self._config.pull_within_s:
-                raise _FailedError(problem.words, problem.detail)
+                raise _FailedError(problem.summary, problem.detail)
             if is_over:
                 wait = failures.describe_wait(found)
                 details = dict.fromkeys(filter(None, [wait.detail, *self._cluster.warnings(pod.name)[-1:]]))
-                raise _FailedError(f"no pod for the task within {within_s:g} s: {wait.words}", "; ".join(details))
+                raise _FailedError(f"no pod for the task within {within_s:g} s: {wait.summary}", "; ".join(details))
         return _outcome(job)
 
     def _read_pod(self, pod: _Pod) -> dict[str, Any] | None:
@@ -337,7 +337,7 @@ class PodExecutor:
             return {"status": {"phase": "Unknown"}}
 
     def _check_heartbeat(self, pod: _Pod, now: float) -> None:
-        heard_at = pod.seat.heard_at
+        heard_at = pod.seat.last_request_at
         if heard_at is not None and now - heard_at > SILENT_S:
             raise _LostError(f"its pod sent no heartbeat for {SILENT_S:g} s: its node or the network has failed")
 
@@ -346,7 +346,7 @@ class PodExecutor:
         pod, self._pod = self._pod, None
         if pod is None:
             return
-        self._endpoint.leave(pod.seat)
+        self._endpoint.unregister(pod.seat)
         try:
             self._cluster.delete_pod(pod.name, grace_s=spec.STOP_WITHIN_S)
         except FLError as err:
@@ -363,7 +363,7 @@ class PodExecutor:
         return Owner("Pod", name, uid)
 
 
-def check_rights(cluster: Cluster, config: PodConfig) -> None:
+def check_permissions(cluster: Cluster, config: PodConfig) -> None:
     """Check that the runner has the required RBAC permissions, and that the cluster enforces RBAC.
 
     Raises:
@@ -378,7 +378,7 @@ def check_rights(cluster: Cluster, config: PodConfig) -> None:
             hint="helm upgrade the site's chart: it creates the Role that the runner needs",
         )
     if not config.allow_without_rbac and cluster.may("create", "pods", namespace="kube-system"):
-        raise RefusedError(NOT_HELD, hint="microk8s enable rbac, or allow_without_rbac = true in pods.toml")
+        raise RefusedError(RBAC_DISABLED, hint="microk8s enable rbac, or allow_without_rbac = true in pods.toml")
 
 
 def _outcome(job: Job) -> Outcome:

@@ -15,7 +15,7 @@ from typing import Any
 
 from edge.runner.pods.spec import TASK
 
-LONGEST = 400
+MAX_MESSAGE_CHARS = 400
 _LOST_REASONS = {
     "Evicted": "the node evicted it",
     "Preempting": "it was preempted by a pod of higher priority",
@@ -48,10 +48,10 @@ _START_ERRORS = ("CreateContainerConfigError", "CreateContainerError", "RunConta
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Trouble:
+class PodProblem:
     """Why a pod is not running its task."""
 
-    words: str
+    summary: str
     detail: str = ""
     """Kubernetes' own message."""
     is_lost: bool = False
@@ -62,33 +62,33 @@ class Trouble:
     """Whether the shorter timeout for image pulls applies."""
 
 
-def look(pod: Mapping[str, Any] | None) -> Trouble | None:
+def diagnose(pod: Mapping[str, Any] | None) -> PodProblem | None:
     """Return a pod's problem, or ``None`` if it has none.
 
     Args:
         pod: The pod from the API server; ``None`` if it does not exist.
     """
     if pod is None:
-        return Trouble("its pod was deleted", is_lost=True)
+        return PodProblem("its pod was deleted", is_lost=True)
     status = pod.get("status", {})
     eviction_message = status.get("message") or ""
     if status.get("reason") == "Evicted" and any(words in eviction_message for words in _STORAGE_EXCEEDED):
         limit = "shared_memory_mib" if 'volume "shm"' in eviction_message else "scratch_mib"
-        return Trouble(f"its pod wrote more than the site allows ({limit})", _one_line(eviction_message))
+        return PodProblem(f"its pod wrote more than the site allows ({limit})", _one_line(eviction_message))
     if disruption := _disruption(status):
         return disruption
     if pod.get("metadata", {}).get("deletionTimestamp"):
-        return Trouble("its pod was deleted", is_lost=True)
+        return PodProblem("its pod was deleted", is_lost=True)
     if status.get("phase") == "Failed":
         return _failed(status)
     if status.get("phase") == "Succeeded":
-        return Trouble("its pod exited unexpectedly", is_lost=True)
+        return PodProblem("its pod exited unexpectedly", is_lost=True)
     return _waiting(status)
 
 
-def describe_wait(pod: Mapping[str, Any] | None) -> Trouble:
+def describe_wait(pod: Mapping[str, Any] | None) -> PodProblem:
     """Return what a pending pod is waiting for, for the start timeout's error message."""
-    problem = look(pod)
+    problem = diagnose(pod)
     if problem is not None:
         return problem
     names = {
@@ -96,57 +96,59 @@ def describe_wait(pod: Mapping[str, Any] | None) -> Trouble:
         for container_status in _container(pod or {})
         for state in container_status.get("state", {})
     }
-    return Trouble("it was still being created" if "waiting" in names or not names else "it did not call the runner")
+    return PodProblem("it was still being created" if "waiting" in names or not names else "it did not call the runner")
 
 
-def _disruption(status: Mapping[str, Any]) -> Trouble | None:
+def _disruption(status: Mapping[str, Any]) -> PodProblem | None:
     """Return the disruption that terminated a pod, or ``None``."""
     for condition in status.get("conditions") or ():
         if condition.get("type") == "DisruptionTarget" and condition.get("status") == "True":
             words = _DISRUPTION_REASONS.get(condition.get("reason", ""), "the cluster disrupted it")
-            return Trouble(words, _one_line(condition.get("message")), is_lost=True)
+            return PodProblem(words, _one_line(condition.get("message")), is_lost=True)
     reason = status.get("reason", "")
     return (
-        Trouble(_LOST_REASONS[reason], _one_line(status.get("message")), is_lost=True)
+        PodProblem(_LOST_REASONS[reason], _one_line(status.get("message")), is_lost=True)
         if reason in _LOST_REASONS
         else None
     )
 
 
-def _failed(status: Mapping[str, Any]) -> Trouble:
+def _failed(status: Mapping[str, Any]) -> PodProblem:
     reason = status.get("reason", "")
     if reason == "DeadlineExceeded":
-        return Trouble("its pod ran longer than the site allows")
+        return PodProblem("its pod ran longer than the site allows")
     if reason.startswith("OutOf"):
         # The kubelet rejected the pod, because another pod used the resources after scheduling.
-        return Trouble("its node no longer had enough resources", _one_line(status.get("message")), is_lost=True)
+        return PodProblem("its node no longer had enough resources", _one_line(status.get("message")), is_lost=True)
     for container in _container({"status": status}):
         ended = container.get("state", {}).get("terminated")
         if not ended:
             continue
         if ended.get("reason") == "OOMKilled":
-            return Trouble("its pod exceeded the site's memory limit (OOMKilled)")
+            return PodProblem("its pod exceeded the site's memory limit (OOMKilled)")
         words = f"its pod's process exited with status {ended.get('exitCode')}"
-        return Trouble(words, _one_line(ended.get("message") or ended.get("reason")))
-    return Trouble(f"its pod failed ({reason or 'no reason given'})", _one_line(status.get("message")))
+        return PodProblem(words, _one_line(ended.get("message") or ended.get("reason")))
+    return PodProblem(f"its pod failed ({reason or 'no reason given'})", _one_line(status.get("message")))
 
 
-def _waiting(status: Mapping[str, Any]) -> Trouble | None:
+def _waiting(status: Mapping[str, Any]) -> PodProblem | None:
     for condition in status.get("conditions") or ():
         if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
             if condition.get("reason") == "SchedulingGated":
-                return Trouble("its pod waits in a queue of the cluster", is_waiting=True)
-            return Trouble("no node can take its pod", _one_line(condition.get("message")), is_waiting=True)
+                return PodProblem("its pod waits in a queue of the cluster", is_waiting=True)
+            return PodProblem("no node can take its pod", _one_line(condition.get("message")), is_waiting=True)
     for container in _container({"status": status}):
         state = container.get("state", {}).get("waiting") or {}
         reason, message = state.get("reason", ""), state.get("message")
         if reason in _IMAGE_ERRORS:
             words = f"the image cannot be pulled ({reason})"
-            return Trouble(words, _one_line(message), is_waiting=reason not in _PERMANENT_IMAGE_ERRORS, is_image=True)
+            return PodProblem(
+                words, _one_line(message), is_waiting=reason not in _PERMANENT_IMAGE_ERRORS, is_image=True
+            )
         if reason in _START_ERRORS:
             # This also occurs until the pod's Secret exists, so wait for the timeout.
             words = f"its container cannot be created ({reason})"
-            return Trouble(words, _one_line(message), is_waiting=True, is_image=True)
+            return PodProblem(words, _one_line(message), is_waiting=True, is_image=True)
     return None
 
 
@@ -157,4 +159,4 @@ def _container(pod: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
 
 
 def _one_line(message: str | None) -> str:
-    return " ".join((message or "").split())[:LONGEST]
+    return " ".join((message or "").split())[:MAX_MESSAGE_CHARS]

@@ -13,7 +13,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from edge.runner import parcel
+from edge.runner import task_file
 from fl.errors import StorageError
 from fl.privacy.ledger import FILE as PRIVACY_LEDGER
 from fl.privacy.ledger import HEAD as PRIVACY_HEAD
@@ -23,7 +23,7 @@ LEDGER = "ledger.json"
 LEDGERS = (LEDGER, PRIVACY_LEDGER, PRIVACY_HEAD)
 _RECEIPT = re.compile(r"receipts/[0-9]{1,20}-round-[0-9]{1,9}\.json")
 RECEIPTS_KEPT = 100
-MOST_BYTES = 16 * 1024 * 1024
+MAX_BYTES = 16 * 1024 * 1024
 
 
 def pack(directory: Path, path: Path) -> None:
@@ -32,7 +32,7 @@ def pack(directory: Path, path: Path) -> None:
     Raises:
         StorageError: If the write fails.
     """
-    writer = parcel.Writer(path)
+    writer = task_file.Writer(path)
     for file in sorted(directory.iterdir()) if directory.is_dir() else ():
         if file.is_file() and not file.name.startswith("."):
             writer.add(file.name, file.read_bytes())
@@ -50,7 +50,7 @@ def unpack(path: Path, directory: Path) -> dict[str, bytes]:
         if old.is_file():
             old.unlink()
     digests = {}
-    for name, content in parcel.read(path):
+    for name, content in task_file.read(path):
         write_atomic(directory / Path(name).name, content, mode=0o600, sync=False)
         digests[Path(name).name] = hashlib.sha256(content).digest()
     return digests
@@ -71,7 +71,7 @@ def changed(directory: Path, before: Mapping[str, bytes], path: Path) -> bool:
                 found[name] = content
     if not found:
         return False
-    writer = parcel.Writer(path)
+    writer = task_file.Writer(path)
     for name, content in found.items():
         writer.add(name, content)
     writer.finish()
@@ -84,10 +84,10 @@ def keep(path: Path, directory: Path) -> None:
     Raises:
         StorageError: If the write fails, or the upload is too large, has other files, or drops privacy ledger entries.
     """
-    if path.stat().st_size > MOST_BYTES:
+    if path.stat().st_size > MAX_BYTES:
         raise StorageError(f"a pod uploaded {path.stat().st_size} bytes of secure aggregation state, which is too much")
     # Write the ledger before the head that counts its entries, so that a crash does not look like truncation.
-    for name, content in sorted(parcel.read(path), key=lambda file: file[0] == PRIVACY_HEAD):
+    for name, content in sorted(task_file.read(path), key=lambda file: file[0] == PRIVACY_HEAD):
         if name not in LEDGERS and not _RECEIPT.fullmatch(name):
             raise StorageError(f"a pod uploaded the file {name[:80]!r}, which it may not change")
         if (

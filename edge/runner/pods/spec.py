@@ -37,7 +37,7 @@ class Owner:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Wanted:
+class PodParameters:
     """The parameters of one task pod."""
 
     name: str
@@ -57,7 +57,7 @@ def selector(site: str) -> str:
     return f"app.kubernetes.io/managed-by={MANAGED_BY},{SITE}={site}"
 
 
-def pod(config: PodConfig, wanted: Wanted, owner: Owner) -> dict[str, Any]:
+def pod(config: PodConfig, wanted: PodParameters, owner: Owner) -> dict[str, Any]:
     """Return the pod's manifest.
 
     Guarantees:
@@ -107,7 +107,7 @@ def pod(config: PodConfig, wanted: Wanted, owner: Owner) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
-def secret(config: PodConfig, wanted: Wanted, owner: Owner, files: Mapping[str, bytes]) -> dict[str, Any]:
+def secret(config: PodConfig, wanted: PodParameters, owner: Owner, files: Mapping[str, bytes]) -> dict[str, Any]:
     """Return the manifest of the Secret with the pod's credentials for the runner, owned by the pod."""
     return {
         "apiVersion": "v1",
@@ -123,7 +123,7 @@ def secret(config: PodConfig, wanted: Wanted, owner: Owner, files: Mapping[str, 
     }
 
 
-def _labels(config: PodConfig, wanted: Wanted) -> dict[str, str]:
+def _labels(config: PodConfig, wanted: PodParameters) -> dict[str, str]:
     labels = dict(config.labels) | {
         "app.kubernetes.io/name": "fl-site",
         "app.kubernetes.io/component": COMPONENT,
@@ -134,7 +134,7 @@ def _labels(config: PodConfig, wanted: Wanted) -> dict[str, str]:
     return labels | ({"kueue.x-k8s.io/queue-name": config.queue} if config.queue else {})
 
 
-def _container(config: PodConfig, wanted: Wanted) -> dict[str, Any]:
+def _container(config: PodConfig, wanted: PodParameters) -> dict[str, Any]:
     resources: dict[str, Any] = {"requests": dict(config.requests), "limits": dict(config.limits)}
     if config.claims:
         resources["claims"] = [{"name": name} for name in config.claims]
@@ -167,7 +167,7 @@ def _container(config: PodConfig, wanted: Wanted) -> dict[str, Any]:
     }
 
 
-def _volumes(config: PodConfig, wanted: Wanted) -> list[dict[str, Any]]:
+def _volumes(config: PodConfig, wanted: PodParameters) -> list[dict[str, Any]]:
     disk = f"{config.scratch_mib}Mi"
     return [
         # Readable only by the pod's user and group.

@@ -17,9 +17,9 @@ from edge.runner.warm.channel import Channel
 from edge.runner.warm.limits import Watch
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes, expect
 
-LOOK_S = 0.1
+POLL_S = 0.1
 EXIT_GRACE_S = 5.0
-MOST_STARTS = 3
+MAX_STARTS = 3
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ class Executor:
 
         def tick(pid: int) -> None:
             beat()
-            if exceeded := watch.look(pid, time.monotonic() - began):
+            if exceeded := watch.check_limits(pid, time.monotonic() - began):
                 raise _LimitExceededError(exceeded)
 
         ours, theirs = Channel.pair()
@@ -151,7 +151,7 @@ class Executor:
             except (ZygoteGoneError, OSError):
                 # The zygote has exited since its last task. This task has not started, so retry with a new zygote.
                 self._zygotes.drop(zygote)
-                if zygote is self._base or attempt == MOST_STARTS:
+                if zygote is self._base or attempt == MAX_STARTS:
                     raise
         raise AssertionError
 
@@ -160,7 +160,7 @@ class Executor:
         waiting = [ours, zygote]
         while True:
             tick(pid)
-            ready, _, _ = select.select(waiting, [], [], LOOK_S)
+            ready, _, _ = select.select(waiting, [], [], POLL_S)
             for channel in ready:
                 message = channel.receive()
                 if message is None and channel is zygote:

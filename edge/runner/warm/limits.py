@@ -58,7 +58,7 @@ class Watch:
         self.used_gpu = False
         self.peak_mib = 0
 
-    def look(self, pid: int, passed_s: float) -> str:
+    def check_limits(self, pid: int, passed_s: float) -> str:
         """Measure the task's usage, and return a description of the limit that it exceeds, or an empty string."""
         family = [pid, *descendants(pid)]
         self.used_gpu = self.used_gpu or any(holds_gpu(member) for member in family)

@@ -11,7 +11,7 @@ try:
 except ImportError:  # installed with scikit-learn; without it, NumPy stays at one thread
     threadpoolctl = None
 
-HELD = {
+SINGLE_THREAD_ENV = {
     **dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS"), "1"),
     # Otherwise pyarrow's allocator, which pandas uses too, starts a background thread to release memory.
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
@@ -19,10 +19,10 @@ HELD = {
 """Environment variables that keep libraries single-threaded when they are loaded."""
 
 
-def hold_back() -> dict[str, str]:
+def limit_to_one() -> dict[str, str]:
     """Keep libraries loaded from now on single-threaded, and return the variables' original values."""
-    original = {name: os.environ[name] for name in HELD if name in os.environ}
-    os.environ.update(HELD)
+    original = {name: os.environ[name] for name in SINGLE_THREAD_ENV if name in os.environ}
+    os.environ.update(SINGLE_THREAD_ENV)
     return original
 
 
@@ -32,9 +32,9 @@ def wanted(original: Mapping[str, str], threads: int | None) -> int:
     return threads or (int(configured) if configured.isdigit() and int(configured) else len(os.sched_getaffinity(0)))
 
 
-def let_go(original: Mapping[str, str], number: int) -> None:
+def restore(original: Mapping[str, str], number: int) -> None:
     """After a fork, set the number of threads for loaded libraries and for those loaded later."""
-    for name in HELD:
+    for name in SINGLE_THREAD_ENV:
         os.environ.pop(name, None)
     os.environ.update({"OMP_NUM_THREADS": str(number)} | dict(original))
     if "torch" in sys.modules:

@@ -29,9 +29,9 @@ from edge.runner.warm import limits, seeds, threads
 from edge.runner.warm.channel import Channel
 from fl.config import resolve_types
 from fl.system import random_state
-from fl.system.fork_server import spare_exit
+from fl.system.fork_server import skip_torch_finalizers
 
-MOST_MODULES = 6000
+MAX_MODULES = 6000
 
 
 class Zygote:
@@ -60,7 +60,7 @@ class Zygote:
     def serve(self) -> None:
         """Execute orders one at a time, and reap children."""
         limits.adopt_orphans()
-        spare_exit()
+        skip_torch_finalizers()
         gc.freeze()  # a collection would write to, and so copy, every page that is shared
         orders: dict[str, Callable[[dict[str, Any], list[int]], None]] = {
             "import": self._import,
@@ -93,7 +93,7 @@ class Zygote:
         gc.disable()  # imports make many objects and little garbage
         seeding = import_all(order["modules"])
         resolve_types()
-        spare_exit()
+        skip_torch_finalizers()
         gc.freeze()
         gc.enable()
         self._control.send({"imported": True, "seeding": seeding} | facts(self._directory))
@@ -117,7 +117,7 @@ class Zygote:
             self._control.close()
             for ended in self._children.values():
                 os.close(ended)
-            live(target)
+            run_and_exit(target)
         for file in files:
             os.close(file)
         self.watch(pid)
@@ -140,7 +140,7 @@ class Zygote:
                     os.waitpid(pid, 0)
 
 
-def serve_beside(target: Callable[[Channel], None], original_threads: Mapping[str, str]) -> None:
+def fork_and_serve(target: Callable[[Channel], None], original_threads: Mapping[str, str]) -> None:
     """Fork a controlling process, and serve it as the base zygote until it exits.
 
     Args:
@@ -153,14 +153,14 @@ def serve_beside(target: Callable[[Channel], None], original_threads: Mapping[st
     if pid == 0:
         limits.die_with_parent()
         ours.close()
-        live(functools.partial(target, theirs))
+        run_and_exit(functools.partial(target, theirs))
     theirs.close()
     zygote = Zygote(ours, original_threads)
     zygote.watch(pid)
     zygote.serve()
 
 
-def live(target: Callable[[], None]) -> NoReturn:
+def run_and_exit(target: Callable[[], None]) -> NoReturn:
     """Run a forked process's main function and exit, skipping the exit handlers inherited from the parent."""
     status = 1
     try:
@@ -213,7 +213,7 @@ def _app_main(order: dict[str, Any], control: int, original_threads: Mapping[str
     channel.send({"alive": os.getpid()})
     try:
         seeded = seeds.import_app(functools.partial(clientapp.load, order["reference"], directory))
-        if order["reference"] != clientapp.OURS and _uses_torch(directory):
+        if order["reference"] != clientapp.RUN_FILE_APP and _uses_torch(directory):
             import_all(["torch._dynamo"])  # every torch optimiser imports this when it is created, which takes seconds
         import_all(order["modules"])
         channel.send({"ready": True} | facts(directory))
@@ -233,7 +233,7 @@ def _task_main(
     channel = Channel.of(result)
     faulthandler.enable()
     limits.apply(Limits(**order["limits"]))
-    threads.let_go(original_threads, order["threads"])
+    threads.restore(original_threads, order["threads"])
     random_state.reseed(keep=seeded)
     known = set(sys.modules)
     failure = clientapp.answer(
@@ -243,7 +243,7 @@ def _task_main(
         Path(order["answered"]),
         folders=Path(order["folders"]) if order["folders"] else None,
     )
-    new = [name for name in list(sys.modules) if name not in known][:MOST_MODULES]
+    new = [name for name in list(sys.modules) if name not in known][:MAX_MODULES]
     channel.send({"failure": failure, "modules": new, "gpu": limits.holds_gpu(os.getpid())})
     # Run the app's exit handlers. Any process that is still running afterwards is killed.
     atexit._run_exitfuncs()

@@ -79,7 +79,7 @@ def check_names(names: Sequence[str], classes: Sequence[str]) -> bool:
     return bool(masks)
 
 
-def check_folders(directory: Path, found: folders.Pictures, *, inferred_classes: Sequence[str]) -> None:
+def check_folders(directory: Path, found: folders.ImageListing, *, inferred_classes: Sequence[str]) -> None:
     """Warn of unused files in a directory of class folders, and of a mask folder that is treated as a class."""
     for name in inferred_classes:
         if _ANY_MASK_WORD.fullmatch("".join(_words(name))):

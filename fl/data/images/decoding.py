@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from fl.arrays import F32
 from fl.data.images import dicom, high_bit_depth
-from fl.data.images.pixels import MOST_PIXELS, Raster, Window, too_large
+from fl.data.images.pixels import MAX_PIXELS, Raster, Window, too_large
 from fl.errors import TaskError
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 U8 = npt.NDArray[np.uint8]
 
-Ground = Literal["black", "white"]
+Background = Literal["black", "white"]
 
 SUFFIXES = (
     ".avif", ".bmp", ".gif", ".jfif", ".jp2", ".jpe", ".jpeg", ".jpg", ".pbm", ".pgm", ".png", ".ppm", ".tif", ".tiff",
@@ -42,7 +42,7 @@ _LUMA = np.array([0.299, 0.587, 0.114], np.float32)
 
 
 def decode(
-    path: Path, size: int, channels: Literal[1, 3], *, window: Window | None = None, ground: Ground = "black"
+    path: Path, size: int, channels: Literal[1, 3], *, window: Window | None = None, ground: Background = "black"
 ) -> U8:
     """Call ``load`` and round the result to 8 bits."""
     values = load(path, size, channels, window=window, ground=ground)
@@ -55,7 +55,7 @@ def load(
     channels: Literal[1, 3],
     *,
     window: Window | None = None,
-    ground: Ground = "black",
+    ground: Background = "black",
     frame: int | None = None,
     on_unread_frames: Callable[[Path], None] | None = None,
 ) -> U8 | F32:
@@ -114,7 +114,7 @@ def open_frame(
             may_have_more = frame is None and getattr(image, "is_animated", False)
             if may_have_more and on_unread_frames and len(list_frames(path)) > 1:
                 on_unread_frames(path)
-            if image.width * image.height > MOST_PIXELS:  # Pillow's own limit may be switched off
+            if image.width * image.height > MAX_PIXELS:  # Pillow's own limit may be switched off
                 raise too_large(path)
             yield high_bit_depth.read(image, path) or high_bit_depth.upright(image)
 
@@ -162,7 +162,7 @@ def _is_full_page(tiff: Any, page: int) -> bool:
     return not tiff.tag_v2.get(_SUBFILE_TYPE, 0) & _PREVIEW_OR_MASK
 
 
-def _opaque(image: Image, ground: Ground) -> Image:
+def _opaque(image: Image, ground: Background) -> Image:
     from PIL import Image
 
     if image.has_transparency_data:

@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fl.data.images.pixels import MOST_PIXELS, Raster, too_large
+from fl.data.images.pixels import MAX_PIXELS, Raster, too_large
 from fl.errors import TaskError
 
 SUFFIXES = (".dcm", ".dic", ".dicom", ".ima")
 """Common DICOM suffixes. Many scanners and archives use no suffix, or a numeric one."""
 
-MARK = b"DICM"
+MAGIC = b"DICM"
 """The magic number that follows the 128-byte preamble (DICOM PS3.10, 7.1)."""
 
 _FRAME_ATTRIBUTES = {
@@ -55,7 +55,7 @@ def is_dicom(path: Path) -> bool:
         return True
     if suffix[1:].isdigit() or not suffix:
         with path.open("rb") as file:
-            return file.read(132)[128:] == MARK
+            return file.read(132)[128:] == MAGIC
     return False
 
 
@@ -81,7 +81,7 @@ def read_header(path: Path) -> Any:
             kind = getattr(data.get("SOPClassUID"), "name", "") or "data of an unknown SOP class"
             what = f"is a DICOM file without an image: it holds {kind}"
             raise _refused(path, what, "a DICOM file holds no image")
-        if int(data.Rows) * int(data.Columns) > MOST_PIXELS:
+        if int(data.Rows) * int(data.Columns) > MAX_PIXELS:
             raise too_large(path)
     return data
 

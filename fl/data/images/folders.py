@@ -23,7 +23,7 @@ from fl.arrays import I64
 from fl.data.images import decoding, dicom
 from fl.errors import TaskError
 
-LEFTOVERS = frozenset(
+SYSTEM_FILES = frozenset(
     {
         "__macosx", "icon\r",  # macOS; its other names begin with a dot
         "thumbs.db", "ehthumbs.db", "ehthumbs_vista.db", "desktop.ini", "$recycle.bin", "system volume information",
@@ -33,7 +33,7 @@ LEFTOVERS = frozenset(
 )  # fmt: skip
 """Lower-case names of system files and folders to skip. Names that start with a dot are skipped too."""
 
-MOST_DEPTH = 16
+MAX_DEPTH = 16
 """Maximum folder depth below a class folder."""
 
 FOLDER = "folder"
@@ -44,7 +44,7 @@ EXCLUDED, WITHOUT_CLASS = "matched by task.exclude", "images outside the class f
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Pictures:
+class ImageListing:
     """The images of a directory, sorted by class and then by name."""
 
     files: Sequence[Path]
@@ -69,7 +69,7 @@ class Pictures:
     frames: Sequence[int] | None = None
     """The frame of each example within its file, after ``by_frame``."""
 
-    def by_frame(self) -> Pictures:
+    def by_frame(self) -> ImageListing:
         """Return the same images with one example per page or frame; this reads the header of each file."""
         pairs = [(index, frame) for index, file in enumerate(self.files) for frame in decoding.list_frames(file)]
         indices = [index for index, _ in pairs]
@@ -113,7 +113,7 @@ class Pictures:
         return np.array(patients, np.str_)
 
 
-def find(directory: Path, classes: Sequence[str], exclude: Sequence[str] = ()) -> Pictures:
+def find(directory: Path, classes: Sequence[str], exclude: Sequence[str] = ()) -> ImageListing:
     """List the images of a directory with one folder per class; a class folder may be missing.
 
     If all class folders are inside a single wrapper folder, as after unpacking a zip file, that folder is read instead.
@@ -150,7 +150,7 @@ def find(directory: Path, classes: Sequence[str], exclude: Sequence[str] = ()) -
         else:
             skipped["outside the class folders"] += 1
     found.sort()
-    return Pictures(
+    return ImageListing(
         [file for _, _, file in found],
         np.array([label for label, _, _ in found], np.int64),
         ["/".join(place) for _, place, _ in found],
@@ -228,16 +228,16 @@ class _Labels:
 
 
 def _is_system_file(name: str) -> bool:
-    return name.startswith(".") or name.casefold() in LEFTOVERS
+    return name.startswith(".") or name.casefold() in SYSTEM_FILES
 
 
 def walk(
     folder: Path, place: tuple[str, ...], skipped: collections.Counter[str]
 ) -> Iterator[tuple[tuple[str, ...], Path]]:
     """Yield ``(relative path parts, path)`` for each image below a folder, and count the skipped files."""
-    if len(place) > MOST_DEPTH:
+    if len(place) > MAX_DEPTH:
         raise TaskError(
-            f"{folder} is more than {MOST_DEPTH} folders deep",
+            f"{folder} is more than {MAX_DEPTH} folders deep",
             hint="check for a symbolic link to a parent folder",
             public="the class folders are nested too deeply",
         )

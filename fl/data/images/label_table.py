@@ -18,8 +18,8 @@ import numpy as np
 from fl.data import data_warnings, tables
 from fl.data.column_mapping import SiteTask
 from fl.data.images import folders
-from fl.data.images.folders import Pictures
-from fl.data.tables import form, words
+from fl.data.images.folders import ImageListing
+from fl.data.tables import csv_format, words
 from fl.data.tables.header import HEADER_HINT
 from fl.data.tables.reader import Reader
 from fl.errors import TaskError
@@ -89,13 +89,13 @@ def find_table(directory: Path, name: str | None) -> Path | None:
 def read_classes(path: Path, columns: Columns) -> tuple[str, ...]:
     """Return the distinct labels of a table, sorted."""
     table, named = _open(path, columns, SiteTask(), ())
-    distinct = {words.plain(text): text for text in sorted(set(_texts(table, named.label)), reverse=True)}
+    distinct = {words.normalise(text): text for text in sorted(set(_texts(table, named.label)), reverse=True)}
     return tuple(sorted(text for text in distinct.values() if not words.is_missing(text)))
 
 
 def find(
     directory: Path, path: Path, classes: Sequence[str], columns: Columns, *, exclude: Sequence[str], own: SiteTask
-) -> Pictures:
+) -> ImageListing:
     """Return the images that a table lists, in the order of classes and then of names.
 
     Listed files that are missing, and images that are not listed, are skipped with a warning.
@@ -117,7 +117,7 @@ def find(
     groups = [""] * table.num_rows
     if named.group:
         table.keys(named.group)  # refuses empty values
-        groups = [words.plain(text) for text in _texts(table, named.group)]
+        groups = [words.normalise(text) for text in _texts(table, named.group)]
     skipped: collections.Counter[str] = collections.Counter()
     files = dict(folders.walk(directory, (), skipped))
     rows: dict[_Place, int] = {}
@@ -144,7 +144,7 @@ def find(
     _warn_of_mismatches(path, missing, unlisted)
     skipped -= collections.Counter([path.suffix.lower()])  # the table itself
     skipped += {folders.EXCLUDED: len(excluded), "not in the label table": len(unlisted)}
-    return Pictures(
+    return ImageListing(
         [files[place] for _, place in listed],
         np.array([label for label, _ in listed], np.int64),
         ["/".join(place) for _, place in listed],
@@ -164,7 +164,7 @@ def warn_of_patient_column(path: Path) -> None:
         )
 
 
-def write_shard_table(found: Pictures, indices: Sequence[int], classes: Sequence[str], directory: Path) -> None:
+def write_shard_table(found: ImageListing, indices: Sequence[int], classes: Sequence[str], directory: Path) -> None:
     """Write the rows of some images as the label table of a shard."""
     import pyarrow as pa
     from pyarrow import parquet
@@ -217,14 +217,14 @@ def _header(path: Path, columns: Columns) -> list[str]:
         return []
     expected = [name for name in dataclasses.astuple(columns) if name] + [*_FILE_COLUMNS, *_LABEL_COLUMNS]
     try:
-        return form.form_of(path, expected, ",", ()).names
+        return csv_format.detect_format(path, expected, ",", ()).names
     except (OSError, EOFError):
         return []  # ``tables.open_table`` reports it
 
 
 def _usual(header: Sequence[str], usual: Sequence[str]) -> list[str]:
     """Return the columns that have one of the ``usual`` names, in that order."""
-    by_key = {re.sub(r"[\W_]", "", words.plain(name)): name for name in header}
+    by_key = {re.sub(r"[\W_]", "", words.normalise(name)): name for name in header}
     return [by_key[key] for key in usual if key in by_key]
 
 

@@ -20,7 +20,7 @@ from fl.errors import TaskError
 Window = tuple[float, ...] | Literal["auto"]
 """The values that become black and white; ``auto`` for the lowest and the highest value of each image."""
 
-MOST_PIXELS = 178_956_970
+MAX_PIXELS = 178_956_970
 """Maximum pixels per image. It is Pillow's default hard limit, twice the size at which Pillow warns."""
 
 
@@ -98,7 +98,7 @@ class Raster:
 def too_large(path: Path) -> TaskError:
     """Return the error for an image that exceeds ``MAX_PIXELS``."""
     return TaskError(
-        f"the image {path} has more than {MOST_PIXELS // 1_000_000} million pixels",
+        f"the image {path} has more than {MAX_PIXELS // 1_000_000} million pixels",
         hint="split it into tiles, or downscale it",
-        public=f"an image has more than {MOST_PIXELS // 1_000_000} million pixels",
+        public=f"an image has more than {MAX_PIXELS // 1_000_000} million pixels",
     )

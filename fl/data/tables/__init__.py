@@ -10,9 +10,9 @@ ones.
 Rows are counted from 1, excluding the header and any rows above it.
 """
 
-from fl.data.tables.files import find, open_table, passed_over
+from fl.data.tables.files import find, ignored_tables, open_table
 from fl.data.tables.reader import Reader
 from fl.data.tables.table import Table
 from fl.data.tables.words import MISSING, as_text
 
-__all__ = ["MISSING", "Reader", "Table", "as_text", "find", "open_table", "passed_over"]
+__all__ = ["MISSING", "Reader", "Table", "as_text", "find", "ignored_tables", "open_table"]

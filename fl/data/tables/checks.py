@@ -97,7 +97,7 @@ def check_categories(
         counts: The number of rows with each value, after recoding and without missing values.
         is_number: Whether the file stores the column as numbers.
     """
-    find, names = words.places(categories, is_number=is_number), [str(words.as_text(it)) for it in categories]
+    find, names = words.value_matcher(categories, is_number=is_number), [str(words.as_text(it)) for it in categories]
     others, spellings = Counter[str](), dict[int, list[str]]()
     for text, count in counts.items():
         if (place := find(text)) is None:
@@ -121,7 +121,7 @@ def check_categories(
     for place, texts in spellings.items():
         number = words.number(names[place], any_zeros=True)
         if number is None or not isinstance(categories[place], str):
-            if number is not None and abs(number) >= 10 and len({words.plain(text) for text in texts}) > 1:
+            if number is not None and abs(number) >= 10 and len({words.normalise(text) for text in texts}) > 1:
                 fix = "if these are codes, list them in quotes in task.categories"
                 data_warnings.warn(
                     f"{path}: column {column} holds {texts[0]!r} and {texts[1]!r}, which count as one number; {fix}",
@@ -138,9 +138,9 @@ def check_categories(
 
 def check_yes_no(path: Path, column: str, texts: Iterable[str]) -> None:
     """Warn of ``none`` where the rest of the column does not confirm how it is read."""
-    spellings = {text: words.plain(text) for text in texts}
+    spellings = {text: words.normalise(text) for text in texts}
     nones = [text for text, word in spellings.items() if word in words.NONE]
-    has_no = any(words.truth(text) is False for text in spellings.keys() - nones)
+    has_no = any(words.parse_boolean(text) is False for text in spellings.keys() - nones)
     for text in nones:
         is_missing = text == words.PYTHON_NONE
         if "false" not in spellings.values() if is_missing else has_no:
@@ -224,9 +224,9 @@ def _warn_of_codes(path: Path, column: str, codes: Sequence[str], count: int) ->
 def _find_lookalike(texts: Sequence[str], names: Sequence[str]) -> tuple[str, str] | None:
     """Find a text and a name that are the same number, or of which one abbreviates the other."""
     for name in names:
-        word, number = words.plain(name), words.number(name, any_zeros=True)
+        word, number = words.normalise(name), words.number(name, any_zeros=True)
         for text in texts:
-            short, long = sorted((words.plain(text), word), key=len)
+            short, long = sorted((words.normalise(text), word), key=len)
             if number is not None and words.number(text, any_zeros=True) == number:
                 return text, name
             if short.isalpha() and long.isalpha() and long.startswith(short):

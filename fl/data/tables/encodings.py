@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import IO
 
-MARKS = {
+BYTE_ORDER_MARKS = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
@@ -30,7 +30,7 @@ def encoding_of(file: IO[bytes], words: Sequence[str]) -> tuple[str, bool]:
         words: Words that may occur in the file. If the bytes are ambiguous, an encoding that yields one of them wins.
     """
     chunk = file.read(_CHUNK)
-    marked = next((name for mark, name in MARKS.items() if chunk.startswith(mark)), None)
+    marked = next((name for mark, name in BYTE_ORDER_MARKS.items() if chunk.startswith(mark)), None)
     if marked == "utf-16":
         return marked, True
     zeros, even = chunk[:1000].count(0), chunk[:1000:2].count(0)

@@ -72,7 +72,7 @@ def find(directory: Path, owner: str) -> Path:
     )
 
 
-def passed_over(directory: Path) -> list[str]:
+def ignored_tables(directory: Path) -> list[str]:
     """Return the names of the other tables in a directory, which ``find`` ignores."""
     if directory.is_file():
         return []

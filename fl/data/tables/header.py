@@ -8,10 +8,10 @@ from pathlib import Path
 
 from fl.config import unknown
 from fl.data.column_mapping import wanted as wanted_name
-from fl.data.tables.words import plain
+from fl.data.tables.words import normalise
 from fl.errors import TaskError
 
-MOST_COLUMNS = 100_000
+MAX_COLUMNS = 100_000
 """A table with more columns is rejected, because it is probably a matrix or transposed."""
 
 TITLE_ROWS = 50
@@ -25,10 +25,10 @@ _VALUE = re.compile(r"[-+]?[.,]?\d[-\d.,/: eET+]*")
 
 def best(rows: Iterable[tuple[int, Sequence[str]]], wanted: Sequence[str]) -> tuple[int, Sequence[str], int]:
     """Find the row with the most wanted names. Return its index, its names and the number of matches."""
-    names = {plain(name) for name in wanted}
+    names = {normalise(name) for name in wanted}
     found: tuple[int, Sequence[str], int] = (0, [], -1)
     for number, row in rows:
-        matches = len(names & {plain(name) for name in row})
+        matches = len(names & {normalise(name) for name in row})
         if matches > found[2]:
             found = number, row, matches
         if matches == len(names):
@@ -44,20 +44,20 @@ def locate(path: Path, wanted: Sequence[str], header: Sequence[str]) -> dict[str
     Raises:
         TaskError: If a column is missing or duplicated, or the table has too many columns.
     """
-    if len(header) > MOST_COLUMNS:
+    if len(header) > MAX_COLUMNS:
         raise too_many(path, f"{len(header):,}")
-    if not any(plain(name).strip("\0") for name in header):
+    if not any(normalise(name).strip("\0") for name in header):
         raise TaskError(f"{path} is empty", public="the table is empty")
     exact: dict[str, list[int]] = {}
     loose: dict[str, list[int]] = {}
     for index, name in enumerate(header):
         exact.setdefault(name, []).append(index)
-        loose.setdefault(plain(name), []).append(index)
+        loose.setdefault(normalise(name), []).append(index)
     indices: dict[str, int] = {}
     missing: list[str] = []
     site_names: list[str] = []
     for column in wanted:
-        found = exact.get(column) or loose.get(plain(column), [])
+        found = exact.get(column) or loose.get(normalise(column), [])
         if not found:
             missing.append(wanted_name(column))
             site_names.append(column)
@@ -75,8 +75,8 @@ def locate(path: Path, wanted: Sequence[str], header: Sequence[str]) -> dict[str
 
 def is_header(row: Sequence[str], wanted: Sequence[str]) -> bool:
     """Whether a row has most of the wanted names, so that the file's own header overrides ``task.header``."""
-    names = {plain(name) for name in wanted if not _VALUE.fullmatch(name)}
-    return 2 * len(names & {plain(name) for name in row}) > len(wanted)
+    names = {normalise(name) for name in wanted if not _VALUE.fullmatch(name)}
+    return 2 * len(names & {normalise(name) for name in row}) > len(wanted)
 
 
 def wrong_width(path: Path, names: Sequence[str], width: int) -> TaskError:
@@ -97,8 +97,8 @@ def _no_column(
             hint=fix,
             public=f"{public}, because the table seems to have no header row; {fix}",
         )
-    prefixes = (f"{plain(site_names[0])}___", f"{plain(site_names[0])} (choice=")
-    if boxes := [name for name in named if plain(name).startswith(prefixes)]:
+    prefixes = (f"{normalise(site_names[0])}___", f"{normalise(site_names[0])} (choice=")
+    if boxes := [name for name in named if normalise(name).startswith(prefixes)]:
         hint = f"it is a REDCap checkbox field: list {', '.join(boxes)} in task.columns and task.yes_no"
     else:
         hint = str(unknown("column", site_names[0], named).hint)
@@ -110,7 +110,7 @@ def _no_column(
 def too_many(path: Path, number: str) -> TaskError:
     """Return the error for a table that exceeds ``MAX_COLUMNS``."""
     return TaskError(
-        f"{path} has {number} columns, but the limit is {MOST_COLUMNS:,}",
+        f"{path} has {number} columns, but the limit is {MAX_COLUMNS:,}",
         hint="check whether the table is transposed, or keep only the columns that the run file names",
-        public=f"the table has more than {MOST_COLUMNS:,} columns",
+        public=f"the table has more than {MAX_COLUMNS:,} columns",
     )

@@ -52,7 +52,7 @@ def decimal_mark(columns: Iterable[Any]) -> Mark | None:
     return "." if votes["."] > votes[","] else ","
 
 
-def doubtful(texts: Any, *, besides: Mark | None) -> int | None:
+def first_ambiguous(texts: Any, *, besides: Mark | None) -> int | None:
     """Return the index of the first ambiguous number, such as 11.250, whose separator is not ``besides``."""
     from pyarrow import compute
 

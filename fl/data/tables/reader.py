@@ -107,7 +107,7 @@ class Reader:
         """Read the one table in a site's data directory, and log how it was read."""
         table = self.open(files.find(directory, f"site {site_id}"), site)
         log.info("%s: read as %s", table.path, table.read_as)
-        if others := files.passed_over(directory):
+        if others := files.ignored_tables(directory):
             log.info("other tables that were ignored: %s", ", ".join(others))
         return table
 
@@ -159,8 +159,8 @@ class Reader:
     def _is_expected(self, column: str, value: words.Value) -> bool:
         text = str(words.as_text(value))
         if column in self.yes_no:
-            return words.truth(text) is not None
-        return words.places(self.listed.get(column, ()))(text) is not None
+            return words.parse_boolean(text) is not None
+        return words.value_matcher(self.listed.get(column, ()))(text) is not None
 
     def _check_mapping(self, column: str, source: words.Value, replacement: str) -> None:
         key = f"task.value_map.{column}"

@@ -77,11 +77,11 @@ def _labels_to_use(labels: Mapping[Any, str], rules: ColumnRules) -> Mapping[Any
     """
     if not (rules.listed or rules.is_yes_no):
         return {}
-    find = words.places(rules.listed, is_number=True)
+    find = words.value_matcher(rules.listed, is_number=True)
 
     def is_named(value: Any) -> bool:
         text = rules.recode(str(words.as_text(value)), is_number=not isinstance(value, str))
-        return text is not None and (words.truth(text) if rules.is_yes_no else find(text)) is not None
+        return text is not None and (words.parse_boolean(text) if rules.is_yes_no else find(text)) is not None
 
     by_label, by_code = sum(map(is_named, labels.values())), sum(map(is_named, labels))
     # A tie goes to the labels in a yes/no column, because 1 may be labelled "no".

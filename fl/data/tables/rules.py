@@ -91,7 +91,9 @@ class ColumnRules:
 
     @functools.cached_property
     def _find(self) -> dict[bool, Callable[[str], int | None]]:
-        return {flag: words.places([source for source, _ in self._unique], is_number=flag) for flag in (False, True)}
+        return {
+            flag: words.value_matcher([source for source, _ in self._unique], is_number=flag) for flag in (False, True)
+        }
 
     @functools.cached_property
     def _numeric(self) -> list[tuple[str, float]]:

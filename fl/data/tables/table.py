@@ -174,9 +174,9 @@ class Table:
         """
 
         def number(text: str) -> float:
-            if (is_true := words.truth(text)) is not None:
+            if (is_true := words.parse_boolean(text)) is not None:
                 return float(is_true)
-            if words.plain(text) in words.NONE and text != words.PYTHON_NONE:
+            if words.normalise(text) in words.NONE and text != words.PYTHON_NONE:
                 return 0.0
             return np.nan if words.is_missing(text) else -1
 
@@ -226,7 +226,9 @@ class Table:
             TaskError: If a value is missing; the message names the row.
         """
         numbers: dict[str, int] = {}
-        keys = _map_distinct(lambda text: numbers.setdefault(words.plain(text), len(numbers)), *self._distinct(column))
+        keys = _map_distinct(
+            lambda text: numbers.setdefault(words.normalise(text), len(numbers)), *self._distinct(column)
+        )
         if (is_missing := np.isnan(keys) | (keys == numbers.get("", -1))).any():
             raise self.empty(
                 column, int(np.argmax(is_missing)), hint="every row needs a value, because it determines the split"
@@ -299,13 +301,13 @@ class Table:
     def _mark_of(self, column: str, texts: Any) -> notation.Mark:
         if not self._is_mixed:
             return self._decimal
-        if self._given and notation.doubtful(texts, besides=None) is not None:
+        if self._given and notation.first_ambiguous(texts, besides=None) is not None:
             return self._given
         self._reject_ambiguous(column, texts, besides=None)  # one typo must not decide how 11.250 is read
         return notation.decimal_mark([texts]) or "."
 
     def _reject_ambiguous(self, column: str, texts: Any, *, besides: notation.Mark | None) -> None:
-        if (place := notation.doubtful(texts, besides=besides)) is not None:
+        if (place := notation.first_ambiguous(texts, besides=besides)) is not None:
             text = texts[place].as_py()
             whole, split = text.replace(".", "").replace(",", ""), text.replace(",", ".").rstrip("0")
             raise self.refused(
@@ -346,7 +348,7 @@ class Table:
         hint = "write the number alone, or name the value in task.missing_values or task.value_map"
         if text.startswith(("<", ">", "≤", "≥")) and any(map(str.isdigit, text)):
             hint = 'set task.censored to "limit", "half" or "missing"'
-        elif words.truth(text) is not None:
+        elif words.parse_boolean(text) is not None:
             hint = "list the column in task.yes_no"
         error = self.refused(
             column, place, f"holds {text!r}", "which is not a number", "holds a non-numeric value", hint=hint
@@ -373,7 +375,7 @@ class Table:
 
     def _indices(self, column: str, listed: Sequence[words.Value], *, warns: bool = False) -> F64:
         is_number = self._is_stored_as_number(column)
-        find = words.places(listed, is_number=is_number)
+        find = words.value_matcher(listed, is_number=is_number)
 
         @functools.cache
         def choice(text: str) -> float:

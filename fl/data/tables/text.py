@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.data.tables import evened, header, notation, pieces
-from fl.data.tables.form import SEPARATORS, Form, form_of, is_gzip
+from fl.data.tables import chunked_csv, header, notation, ragged_rows
+from fl.data.tables.csv_format import SEPARATORS, CsvFormat, detect_format, is_gzip
 from fl.data.tables.rules import Request
 from fl.data.tables.table import MARKS, Table
 from fl.data.tables.words import MISSING
@@ -23,7 +23,7 @@ def read(path: Path, request: Request) -> Table:
     Raises:
         TaskError: If a column is missing, or a row has more or fewer fields than the header.
     """
-    form = form_of(path, request.columns, request.separator, request.words, given=request.header)
+    form = detect_format(path, request.columns, request.separator, request.words, given=request.header)
     places = header.locate(path, request.columns, form.names)
     numbers = [name for name in request.numbers if request.parses_as_number(name)]
     # In a comma-separated file, a decimal comma can occur only inside quotes.
@@ -50,7 +50,7 @@ def read(path: Path, request: Request) -> Table:
 
 
 def _plain_numbers(
-    form: Form, places: Sequence[int], given: notation.Mark | None, usual: notation.Mark | None
+    form: CsvFormat, places: Sequence[int], given: notation.Mark | None, usual: notation.Mark | None
 ) -> tuple[notation.Mark | None, str | None]:
     """Return the decimal separator and type with which ``pyarrow`` can parse the numbers; no type if it cannot."""
     import pyarrow as pa
@@ -60,19 +60,19 @@ def _plain_numbers(
     if not notation.has_marks(texts):
         return None, "int64"  # a separator in a later row causes a fallback to strings
     mark = notation.decimal_mark([texts]) or given
-    if mark is None and usual and notation.doubtful(texts, besides=usual) is None:
+    if mark is None and usual and notation.first_ambiguous(texts, besides=usual) is None:
         mark = usual
     return (mark, "float64") if mark else (None, None)
 
 
-def _starts_with_integers(form: Form, place: int) -> bool:
+def _starts_with_integers(form: CsvFormat, place: int) -> bool:
     return all(row[place].isdecimal() and len(row[place]) < 9 for row in form.rows if place < len(row))
 
 
 class _Parser:
     """Runs ``pyarrow``'s CSV reader on one file, and counts the skipped comment lines."""
 
-    def __init__(self, path: Path, form: Form, places: dict[str, int]) -> None:
+    def __init__(self, path: Path, form: CsvFormat, places: dict[str, int]) -> None:
         self._path, self._form, self._places = path, form, places
         self._padded_copy: bytes | None = None
         """A comma-separated copy of the requested columns, if the file has ragged rows."""
@@ -89,7 +89,9 @@ class _Parser:
             table = self._run(types, decimal)
         except pa.ArrowInvalid:
             if self._is_ragged and self._padded_copy is None:
-                self._padded_copy, self.comments = evened.columns(self._path, self._form, list(self._places.values()))
+                self._padded_copy, self.comments = ragged_rows.columns(
+                    self._path, self._form, list(self._places.values())
+                )
                 return self.parse(numbers, decimal)
             if numbers:
                 return {}
@@ -137,14 +139,14 @@ class _Parser:
 
         if self._padded_copy is not None:
             return parse(pa.BufferReader(self._padded_copy))
-        if not has_quotes and not is_gzip(self._path) and self._path.stat().st_size > pieces.PIECE_BYTES:
-            return pieces.parse(self._path, parse)
+        if not has_quotes and not is_gzip(self._path) and self._path.stat().st_size > chunked_csv.CHUNK_BYTES:
+            return chunked_csv.parse(self._path, parse)
         with pa.input_stream(str(self._path), compression="gzip" if is_gzip(self._path) else None) as source:
             return parse(source, use_threads=True)
 
     def _handle_invalid_row(self, row: Any) -> str:
         """Skip blank and comment lines; fail on any other row with the wrong number of fields."""
-        if evened.is_nothing(row.text, self._form.separator):
+        if ragged_rows.is_blank(row.text, self._form.separator):
             return "skip"
         if row.text.lstrip().startswith("#"):
             self.comments += 1

@@ -48,7 +48,7 @@ def as_text(value: Any) -> str | None:
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff"))
 
 
-def plain(text: str) -> str:
+def normalise(text: str) -> str:
     """Normalise a string for comparison: Unicode form, invisible characters, case, outer quotes and spaces."""
     text = unicodedata.normalize("NFKC", text).translate(_INVISIBLE).casefold()
     return " ".join(unquoted(text.strip()).split())
@@ -61,12 +61,12 @@ def unquoted(text: str) -> str:
 
 def is_missing(text: str | None) -> bool:
     """Whether a string denotes a missing value."""
-    return text is None or plain(text) in MISSING
+    return text is None or normalise(text) in MISSING
 
 
-def truth(text: str) -> bool | None:
+def parse_boolean(text: str) -> bool | None:
     """Parse a spelling of true or false; return ``None`` if it is neither."""
-    word = plain(text)
+    word = normalise(text)
     value = number(word, any_zeros=True)
     return True if word in TRUE or value == 1 else False if word in FALSE or value == 0 else None
 
@@ -77,7 +77,7 @@ def number(text: str, *, any_zeros: bool = False) -> float | None:
     return float(text.replace(",", ".")) if match and (any_zeros or not match["zeros"]) else None
 
 
-def places(values: Sequence[Value], *, is_number: bool = False) -> Callable[[str], int | None]:
+def value_matcher(values: Sequence[Value], *, is_number: bool = False) -> Callable[[str], int | None]:
     """Return a function that finds the index of a cell among listed values, ignoring letter case and spaces.
 
     ``1.0`` matches the number 1, but ``250.10`` does not match the text ``"250.1"``, and ``042`` matches only the text
@@ -90,7 +90,7 @@ def places(values: Sequence[Value], *, is_number: bool = False) -> Callable[[str
     """
     names = [str(as_text(value)) for value in values]
     exact = {name: place for place, name in enumerate(names)}
-    loose = _unambiguous((plain(name), place) for place, name in enumerate(names))
+    loose = _unambiguous((normalise(name), place) for place, name in enumerate(names))
     by_value = is_number or all(re.fullmatch(r"-?\d", name) for name in names)
     numbers = _unambiguous(
         (number(name, any_zeros=True), place)
@@ -98,15 +98,15 @@ def places(values: Sequence[Value], *, is_number: bool = False) -> Callable[[str
         if by_value or not isinstance(value, str)
     )
     numbers.pop(None, None)
-    are_truths = {plain(name) for name in names} == {"true", "false"}
+    are_truths = {normalise(name) for name in names} == {"true", "false"}
 
     def place(text: str) -> int | None:
         if text in exact:
             return exact[text]
-        word = plain(unquoted(text[1:]) if text.startswith('="') else text)  # a formula keeps leading zeros
+        word = normalise(unquoted(text[1:]) if text.startswith('="') else text)  # a formula keeps leading zeros
         if word in loose:
             return loose[word]
-        if are_truths and (is_true := truth(text)) is not None:
+        if are_truths and (is_true := parse_boolean(text)) is not None:
             return loose["true" if is_true else "false"]
         if exact.keys() == {"0", "1"} and word in ("true", "false", "checked", "unchecked"):
             return exact["1" if word in TRUE else "0"]

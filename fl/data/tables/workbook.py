@@ -8,7 +8,7 @@ from typing import Any
 from fl.data.tables import cells, header
 from fl.data.tables.rules import Request
 from fl.data.tables.table import Table
-from fl.data.tables.words import as_text, plain
+from fl.data.tables.words import as_text, normalise
 from fl.errors import TaskError
 from fl.system.extras import require
 
@@ -23,7 +23,7 @@ def read(path: Path, request: Request) -> Table:
     import python_calamine as calamine
 
     columns = request.columns
-    wanted = {plain(name) for name in columns}
+    wanted = {normalise(name) for name in columns}
     best: tuple[int, str, int, list[str], list[list[Any]]] | None = None
     complete_sheets: list[str] = []
     try:

@@ -18,7 +18,7 @@ from flwr.serverapp import Grid
 
 from fl.aggregation import private
 from fl.aggregation.credentials import Credentials
-from fl.aggregation.masking import STRANGER, SecureAggregator
+from fl.aggregation.masking import NOT_IN_ROSTER, SecureAggregator
 from fl.arrays import F32, Layout, vector_of
 from fl.config import check_range
 from fl.errors import BudgetError, ConfigError, TooFewSitesError
@@ -30,7 +30,7 @@ from fl.privacy.terms import Terms
 from fl.protocol import private_sum
 from fl.runfile import SecAggSection
 from fl.secagg.aggregator import AggregatorSession
-from fl.secagg.config import OWN_APP
+from fl.secagg.config import CUSTOM_APP
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.vectors import Pieces
 
@@ -87,7 +87,7 @@ class SecAggWorkflow:
         known = self._masking.roster()
         names = {node.node_id: site_id(node.name, node.node_id) for node in self.grid.get_nodes()}
         for stranger in sorted(set(names.values()) - known):
-            log.warning("%s is excluded: %s", stranger, STRANGER)
+            log.warning("%s is excluded: %s", stranger, NOT_IN_ROSTER)
         return {node_id: name for node_id, name in names.items() if name in known}
 
     def train(self, messages: Sequence[Message], *, timeout_s: float) -> RecordDict:
@@ -150,7 +150,7 @@ class SecAggWorkflow:
             attempt=attempt,
             sites=sites,
             metrics=private_sum.side_names(Layout.of(arrays)) if self.terms else None,
-            task=OWN_APP if self.terms else "",
+            task=CUSTOM_APP if self.terms else "",
             terms=self.terms,
         )
         return session, self

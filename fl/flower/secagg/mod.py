@@ -39,7 +39,7 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
     site, secure = site_of(context).id, secure_site_of(context)
     if not is_training(message.metadata.message_type):
         if secure:
-            secure.check_clear(message.metadata.message_type)
+            secure.check_unmasked(message.metadata.message_type)
         return call_next(message, context)
     if TERMS in message.content.config_records.get(RECORD, {}):
         raise SecAggError(
@@ -49,7 +49,7 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
     try:
         reply = answer_securely(site, secure, request, payload, arrays, partial(_train, message, context, call_next))
     except FLError as err:
-        failure = Failure(code="task_failed", reason=disclosure.tell(err))
+        failure = Failure(code="task_failed", reason=disclosure.redact_error(err))
         reply = Reply(site=site, request=request, failure=failure)
     return Message(content_of(reply), reply_to=message)
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from fl.errors import StorageError
 
-BUSY_S, LOOK_S = 10.0, 0.05
+BUSY_S, READ_BUSY_S = 10.0, 0.05
 """SQLite busy timeouts for writing and for reading."""
 
 WAITING = "SELECT DISTINCT dst_node_id FROM message_ins WHERE delivered_at = '' AND created_at + ttl > ?"
@@ -53,7 +53,7 @@ class Undelivered:
             found = self._path.stat()
             if self._db is None or self._file != (found.st_dev, found.st_ino):
                 self.close()
-                self._db = sqlite3.connect(f"{self._path.resolve().as_uri()}?mode=ro", uri=True, timeout=LOOK_S)
+                self._db = sqlite3.connect(f"{self._path.resolve().as_uri()}?mode=ro", uri=True, timeout=READ_BUSY_S)
                 self._file = found.st_dev, found.st_ino
             rows = self._db.execute(WAITING, (time.time(),)).fetchall()
         except (OSError, sqlite3.Error) as err:

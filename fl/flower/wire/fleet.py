@@ -112,7 +112,7 @@ def heartbeat(node_id: int, interval_s: float) -> bytes:
     return _bytes(heartbeat_pb2.SendNodeHeartbeatRequest(node=_node(node_id), heartbeat_interval=interval_s))
 
 
-def heard() -> bytes:
+def heartbeat_response() -> bytes:
     """Encode a successful heartbeat response."""
     return _bytes(heartbeat_pb2.SendNodeHeartbeatResponse(success=True))
 
@@ -121,7 +121,7 @@ def heard() -> bytes:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Mail:
+class PendingMessage:
     """A message for a node, as pulled from SuperLink."""
 
     message_id: str
@@ -133,7 +133,7 @@ class Mail:
     """The message without its content."""
 
 
-NO_MAIL = b""
+NO_MESSAGES = b""
 """The empty ``pull-messages`` response."""
 
 
@@ -142,7 +142,7 @@ def pull_messages(node_id: int) -> bytes:
     return _bytes(fleet_pb2.PullMessagesRequest(node=_node(node_id)))
 
 
-def mail(body: bytes) -> Mail | None:
+def parse_pending_message(body: bytes) -> PendingMessage | None:
     """Return the message in a ``pull-messages`` response, if there is one."""
     answer = fleet_pb2.PullMessagesResponse.FromString(body)
     if not answer.messages_list:
@@ -151,7 +151,7 @@ def mail(body: bytes) -> Mail | None:
     # Flower rejects a message without content, so add an empty RecordDict.
     head = _bytes(message_pb2.Message(metadata=metadata, content=recorddict_pb2.RecordDict()))
     expires_s = metadata.created_at + metadata.ttl
-    return Mail(metadata.message_id, metadata.run_id, metadata.dst_node_id, expires_s, head)
+    return PendingMessage(metadata.message_id, metadata.run_id, metadata.dst_node_id, expires_s, head)
 
 
 def objects_of(body: bytes) -> tuple[Set[str], ...]:
@@ -212,7 +212,7 @@ def confirmed(body: bytes) -> str:
 # ---- fetching the app ----
 
 
-def get_run(message: Mail) -> bytes:
+def get_run(message: PendingMessage) -> bytes:
     """Encode a ``get-run`` request for a message's run."""
     return _bytes(run_pb2.GetRunRequest(node=_node(message.node_id), run_id=message.run_id))
 
@@ -222,7 +222,7 @@ def app_of(body: bytes) -> str:
     return str(run_pb2.GetRunResponse.FromString(body).run.fab_hash)
 
 
-def fab_asked(body: bytes) -> tuple[int, str]:
+def parse_fab_request(body: bytes) -> tuple[int, str]:
     """Return the run id and the app's digest from a ``get-fab`` request."""
     request = _read("get-fab", fab_pb2.GetFabRequest, body)
     return request.run_id, request.hash_str
@@ -274,9 +274,9 @@ def error_reply(head: bytes, code: int, reason: str) -> tuple[bytes, str, bytes]
     Returns:
         The ``push-messages`` request, the reply's id, and its only object.
     """
-    with messages.once_hashed():
+    with messages.cached_object_ids():
         message = messages.error_reply(head, code, reason)
-        parts = messages.take_apart(message)
+        parts = messages.split_message(message)
         request = fleet_pb2.PushMessagesRequest(
             node=_node(message.metadata.src_node_id),
             messages_list=[parts.head],
@@ -291,7 +291,7 @@ def announced(body: bytes) -> tuple[str, list[str]]:
     return str(answer.session_id), list(answer.objects_to_push)
 
 
-def wanting(message_id: str, session_id: str, objects: Sequence[str]) -> bytes:
+def request_objects(message_id: str, session_id: str, objects: Sequence[str]) -> bytes:
     """Encode a ``push-messages`` response that requests objects, possibly in an existing session."""
     return _bytes(
         fleet_pb2.PushMessagesResponse(results={message_id: 0}, objects_to_push=objects, session_id=session_id)

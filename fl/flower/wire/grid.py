@@ -37,7 +37,7 @@ from flwr.supercore.inflatable.inflatable_utils import (
 )
 from flwr.superlink.grid.http_grid import HttpGrid
 
-from fl.flower.wire.messages import file_named, once_hashed, take_apart
+from fl.flower.wire.messages import cached_object_ids, file_named, split_message
 
 PUSHES = 5
 """Maximum push attempts, for a SuperLink that stored an object but crashed before acknowledging it."""
@@ -67,8 +67,8 @@ def push(grid: Grid, messages: Sequence[Message]) -> list[str | None]:
         ObjectPushError: If SuperLink keeps refusing an object.
     """
     assert isinstance(grid, HttpGrid)
-    with once_hashed():
-        parts = [take_apart(message) for message in messages]
+    with cached_object_ids():
+        parts = [split_message(message) for message in messages]
         objects = {object_id: found for part in parts for object_id, found in part.objects.items()}
         request = PushAppMessagesRequest(
             messages_list=[part.head for part in parts], message_object_trees=[part.tree for part in parts]
@@ -93,17 +93,18 @@ def _push_objects(grid: HttpGrid, run_id: int, answer: Any, objects: Mapping[str
             push_object(object_id, found.deflate())
 
 
-def landed(grid: Grid, message_ids: Collection[str]) -> list[Landed]:
+def pull_replies(grid: Grid, message_ids: Collection[str]) -> list[RemoteReply]:
     """Pull the metadata of the available replies. SuperLink returns each only once, so the caller must keep it."""
     assert isinstance(grid, HttpGrid)
     answer = grid._runtime_client.PullMessages(PullAppMessagesRequest(message_ids=message_ids))
     return [
-        Landed(grid, proto, tree) for proto, tree in zip(answer.messages_list, answer.message_object_trees, strict=True)
+        RemoteReply(grid, proto, tree)
+        for proto, tree in zip(answer.messages_list, answer.message_object_trees, strict=True)
     ]
 
 
 @dataclasses.dataclass(frozen=True)
-class Landed:
+class RemoteReply:
     """A reply in SuperLink, of which only the metadata has been pulled."""
 
     grid: HttpGrid
@@ -137,7 +138,7 @@ class Landed:
             return True  # the reply is lost, which ``content`` reports
         return True
 
-    def content(self, only: str = "") -> tuple[RecordDict, dict[str, LandedArrays]]:
+    def content(self, only: str = "") -> tuple[RecordDict, dict[str, RemoteArrays]]:
         """Pull the records without arrays, and return them with lazy handles to the array records.
 
         Args:
@@ -158,7 +159,7 @@ class Landed:
         for name, object_id in names.items():
             piece = self.pull(object_id)
             if get_object_type_from_object_content(piece) == ArrayRecord.__name__:
-                arrays[name] = LandedArrays(self, trees[object_id], piece)
+                arrays[name] = RemoteArrays(self, trees[object_id], piece)
             else:
                 records[name] = inflate_object_from_contents(object_id, {object_id: piece})  # type: ignore[assignment]
         return records, arrays
@@ -186,10 +187,10 @@ class Landed:
         )
 
 
-class LandedArrays:
+class RemoteArrays:
     """An array record in SuperLink, whose arrays are pulled on demand."""
 
-    def __init__(self, reply: Landed, tree: ObjectTree, piece: bytes) -> None:
+    def __init__(self, reply: RemoteReply, tree: ObjectTree, piece: bytes) -> None:
         self._reply = reply
         self._ids: dict[str, str] = json.loads(get_object_body(piece, ArrayRecord))
         self._heads = {name: reply.pull(object_id) for name, object_id in self._ids.items()}

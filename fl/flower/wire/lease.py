@@ -23,7 +23,7 @@ EVERY_S = 10.0
 
 
 @contextlib.contextmanager
-def held(argv: Sequence[str] = ()) -> Iterator[None]:
+def keep_alive(argv: Sequence[str] = ()) -> Iterator[None]:
     """Send heartbeats for the task on a ``flwr-serverapp`` command line, until Flower sends its own.
 
     Errors are ignored, because Flower calls the same SuperLink a moment later and reports them.

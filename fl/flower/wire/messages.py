@@ -52,7 +52,7 @@ _AGAIN = re.compile(r" \[again from (\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ)\]$")
 """The retry time at the end of a temporary refusal's reason, because a Flower error has only a code and a text."""
 
 
-def for_now(reason: str, until_s: float | None) -> str:
+def with_retry_time(reason: str, until_s: float | None) -> str:
     """Append to a refusal's reason the Unix time from which a retry is allowed."""
     if until_s is None:
         return reason
@@ -61,7 +61,7 @@ def for_now(reason: str, until_s: float | None) -> str:
     )
 
 
-def until(reason: str) -> tuple[str, float | None]:
+def split_retry_time(reason: str) -> tuple[str, float | None]:
     """Split a refusal's reason into its text and its retry time."""
     found = _AGAIN.search(reason)
     if found is None:
@@ -116,8 +116,8 @@ class Parts:
     """Its objects by id, children before parents."""
 
 
-def take_apart(message: Message) -> Parts:
-    """Assign a message its id and split it into objects. Use ``once_hashed`` to hash each object only once."""
+def split_message(message: Message) -> Parts:
+    """Assign a message its id and split it into objects. Use ``cached_object_ids`` to hash each object only once."""
     set_id(message, message.object_id)
     return Parts(
         message_to_proto(remove_content_from_message(message)),
@@ -126,11 +126,11 @@ def take_apart(message: Message) -> Parts:
     )
 
 
-once_hashed = no_object_id_recompute
+cached_object_ids = no_object_id_recompute
 """A context in which messages must not change, so that object ids are cached instead of recomputed."""
 
 
-def put_together(message_id: str, contents: dict[str, bytes]) -> Message:
+def assemble_message(message_id: str, contents: dict[str, bytes]) -> Message:
     """Reassemble a message from its objects, which are keyed by id."""
     message = inflate_object_from_contents(message_id, contents)
     assert isinstance(message, Message)
@@ -150,7 +150,7 @@ def with_sizes(group: str, down_bytes: int, up_bytes: int) -> str:
     return f"{group} bytes {down_bytes} {up_bytes}"
 
 
-def sizes_beside(head: bytes) -> tuple[int, int]:
+def attachment_sizes(head: bytes) -> tuple[int, int]:
     """Return the attachment sizes of the message and its reply from a header; 0 if they are not given."""
     found = _SIZES.search(str(MessageProto.FromString(head).metadata.group_id))
     return (int(found[1]), int(found[2])) if found else (0, 0)
@@ -162,7 +162,7 @@ def file_named(group: str) -> str:
     return found[2] if found else ""
 
 
-def file_beside(head: bytes) -> str:
+def attachment_digest(head: bytes) -> str:
     """Return the attachment's digest from a message's header; empty if there is none."""
     return file_named(str(MessageProto.FromString(head).metadata.group_id))
 

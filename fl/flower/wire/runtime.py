@@ -37,14 +37,14 @@ from fl.flower.wire.fleet import object_ids
 from fl.flower.wire.messages import identify
 from fl.flower.wire.task import Task as Task
 
-LOST_FOR_GOOD_S = 20.0
+RETRY_FOR_S = 20.0
 
 
-class GoneError(Exception):
+class TaskGoneError(Exception):
     """The SuperNode no longer has the task, or refuses to continue it."""
 
 
-class AwayError(Exception):
+class SuperNodeUnreachableError(Exception):
     """The SuperNode is unreachable."""
 
 
@@ -75,8 +75,8 @@ class RuntimeApi:
         """Claim the oldest pending task, if any.
 
         Raises:
-            AwayError: If the SuperNode doesn't answer.
-            GoneError: If it refuses the request.
+            SuperNodeUnreachableError: If the SuperNode doesn't answer.
+            TaskGoneError: If it refuses the request.
         """
         self._token.value = ""
         request = AcquireTaskRequest(supported_task_types=[TaskType.CLIENT_APP, TaskType.AGENT_APP])
@@ -121,7 +121,7 @@ class RuntimeApi:
         request = PullObjectRequest(node=Node(node_id=task.node_id), run_id=task.run_id, object_id=object_id)
         response = self._call(self._client.PullObject, request)
         if not response.object_found:
-            raise GoneError("the SuperNode has no such object of the message")
+            raise TaskGoneError("the SuperNode has no such object of the message")
         return response.object_content if response.object_available else None
 
     def confirm(self, task: Task) -> None:
@@ -133,7 +133,7 @@ class RuntimeApi:
     def heartbeat(self) -> None:
         """Extend the claim on the task by a minute."""
         if not self._call(self._client.SendTaskHeartbeat, SendTaskHeartbeatRequest()).success:
-            raise GoneError("the SuperNode has abandoned the task")
+            raise TaskGoneError("the SuperNode has abandoned the task")
 
     def announce(self, message: bytes, tree: bytes) -> tuple[str, list[str]]:
         """Push the header of a reply.
@@ -171,7 +171,7 @@ class RuntimeApi:
         """Close the connection."""
         self._client.close()
 
-    def _call(self, method: Callable[[Any], Any], request: object, retry_for_s: float = LOST_FOR_GOOD_S) -> Any:
+    def _call(self, method: Callable[[Any], Any], request: object, retry_for_s: float = RETRY_FOR_S) -> Any:
         deadline = time.monotonic() + retry_for_s
         delay_s = 0.0
         while True:
@@ -180,14 +180,16 @@ class RuntimeApi:
             except httpx.HTTPStatusError as err:
                 if err.response.status_code not in (502, 503, 504):
                     detail = err.response.text[:256] or err.response.reason_phrase
-                    raise GoneError(f"the SuperNode refuses: {err.response.status_code} {detail}") from err
+                    raise TaskGoneError(f"the SuperNode refuses: {err.response.status_code} {detail}") from err
                 problem: Exception = err
             except httpx.ConnectError as err:
-                raise AwayError("the SuperNode doesn't answer") from err  # it has exited, and lost the task
+                raise SuperNodeUnreachableError(
+                    "the SuperNode doesn't answer"
+                ) from err  # it has exited, and lost the task
             except httpx.TransportError as err:
                 problem = err  # for example, a keep-alive connection that was just closed
             if time.monotonic() >= deadline and delay_s:
-                raise AwayError(f"the SuperNode doesn't answer: {problem}") from problem
+                raise SuperNodeUnreachableError(f"the SuperNode doesn't answer: {problem}") from problem
             time.sleep(delay_s)
             delay_s = min(1.0, delay_s + 0.2)
 

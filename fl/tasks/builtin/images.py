@@ -19,8 +19,8 @@ from fl.config import check_range
 from fl.data import identities
 from fl.data.column_mapping import SiteTask
 from fl.data.images import checks, decoding, dicom, folders, label_table
-from fl.data.images.decoding import SUFFIXES, U8, Ground, decode
-from fl.data.images.folders import Pictures
+from fl.data.images.decoding import SUFFIXES, U8, Background, decode
+from fl.data.images.folders import ImageListing
 from fl.data.images.pixels import Window
 from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
@@ -66,7 +66,7 @@ class Images(Task):
     for 12 bits, ``[0, 80]`` for brain CT, ``"auto"`` for the lowest and highest value of each image. Unset: a DICOM
     file's own window, otherwise the range of the data type."""
 
-    ground: Ground = "black"
+    ground: Background = "black"
     """Background colour of transparent images: ``black`` or ``white``."""
 
     group: str | None = None
@@ -259,7 +259,7 @@ class Images(Task):
             )
         return table
 
-    def _files(self, directory: Path, own: SiteTask | None = None) -> Pictures:
+    def _files(self, directory: Path, own: SiteTask | None = None) -> ImageListing:
         """List the examples in a directory; other files are counted in the site's log."""
         classes, exclude = self._classes(), self.exclude or ()
         has_class_folders = folders.has_class_folders(directory, classes, exclude)
@@ -274,12 +274,12 @@ class Images(Task):
             log.info("%s: %d images; skipped: %s", directory, len(found.files), found.others)
         return found.by_frame() if self.frames == "all" else found
 
-    def _patients(self, found: Pictures) -> npt.NDArray[np.str_] | None:
+    def _patients(self, found: ImageListing) -> npt.NDArray[np.str_] | None:
         if found.patients is not None:
             return np.array(found.patients, np.str_)
         return found.groups(self.group) if self.group else None
 
-    def _groups(self, found: Pictures) -> npt.NDArray[np.str_] | None:
+    def _groups(self, found: ImageListing) -> npt.NDArray[np.str_] | None:
         """Return the groups that a split must keep whole: patients or, without patients, the pages of a file."""
         patient_ids = self._patients(found)
         if patient_ids is not None or found.frames is None:
@@ -290,7 +290,7 @@ class Images(Task):
         found, mine, chosen = self._chosen(site, part)
         return self._dataset(found, chosen, checked=mine)
 
-    def _chosen(self, site: Site, part: shards.Part) -> tuple[Pictures, I64, I64]:
+    def _chosen(self, site: Site, part: shards.Part) -> tuple[ImageListing, I64, I64]:
         """Return the directory's examples, the indices that belong to the site, and the indices in ``part``."""
         directory = site.data_dir or self.path
         if directory is None:
@@ -316,7 +316,7 @@ class Images(Task):
 
         return found, mine, mine[shards.divide(len(mine), site, part, where=where, groups=groups, keys=identify)]
 
-    def _dataset(self, found: Pictures, chosen: I64, *, checked: I64) -> Dataset[Any]:
+    def _dataset(self, found: ImageListing, chosen: I64, *, checked: I64) -> Dataset[Any]:
         """Build the dataset of ``chosen`` after checking ``checked``, so that both parts give the same warnings."""
         require("torch", "PIL")
         files = [found.files[index] for index in checked]
@@ -328,7 +328,7 @@ class Images(Task):
         return _lazy_dataset(found, chosen, self, warns_of_frames=not has_pages)
 
 
-def _lazy_dataset(found: Pictures, chosen: I64, task: Images, *, warns_of_frames: bool) -> Dataset[Any]:
+def _lazy_dataset(found: ImageListing, chosen: I64, task: Images, *, warns_of_frames: bool) -> Dataset[Any]:
     import torch
     from torch.utils.data import Dataset
 

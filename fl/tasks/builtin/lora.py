@@ -31,7 +31,7 @@ from transformers.pytorch_utils import Conv1D
 from fl import seeding
 from fl.errors import TaskError
 
-NOTHING = -100
+IGNORE_INDEX = -100
 """Marks padding in inputs, and positions without a label in targets. Cross entropy ignores this index."""
 
 _LOCAL = {"local_files_only": True, "trust_remote_code": False}
@@ -66,8 +66,8 @@ class Adapted(nn.Module):
         return arguments | {"labels": labels.long()}
 
     def _arguments(self, tokens_NT: Tensor) -> dict[str, Tensor]:
-        tokens_NT = tokens_NT[:, : int((tokens_NT != NOTHING).sum(dim=1).max())].long()
-        is_token_NT = tokens_NT != NOTHING
+        tokens_NT = tokens_NT[:, : int((tokens_NT != IGNORE_INDEX).sum(dim=1).max())].long()
+        is_token_NT = tokens_NT != IGNORE_INDEX
         padded_NT = tokens_NT.where(is_token_NT, self.peft.config.pad_token_id)
         return {"input_ids": padded_NT, "attention_mask": is_token_NT.long()}
 
@@ -145,7 +145,7 @@ def tokenizer(folder: Path) -> Any:
 
 def tokens(folder: Path, texts: Sequence[str], max_tokens: int) -> Tensor:
     """Tokenise texts for classification, truncated to ``max_tokens``: int32, shape ``(N, max_tokens)``."""
-    words, tokens_NT = tokenizer(folder), np.full((len(texts), max_tokens), NOTHING, np.int32)
+    words, tokens_NT = tokenizer(folder), np.full((len(texts), max_tokens), IGNORE_INDEX, np.int32)
     for row_T, found in zip(tokens_NT, _encoded(words, texts, max_tokens), strict=True):
         row_T[: len(found)] = found
     return torch.from_numpy(tokens_NT)
@@ -158,7 +158,7 @@ def continuations(folder: Path, prompts: Sequence[str], texts: Sequence[str], ma
     from the right.
     """
     words = tokenizer(folder)
-    tokens_NT, targets_NT = np.full((2, len(texts), max_tokens), NOTHING, np.int32)
+    tokens_NT, targets_NT = np.full((2, len(texts), max_tokens), IGNORE_INDEX, np.int32)
     end = [] if words.eos_token_id is None else [words.eos_token_id]
     start = [token for token in words("")["input_ids"][:1] if token == words.bos_token_id]
     prompt_tokens = _encoded(words, prompts, None, special=False)
@@ -177,17 +177,17 @@ def next_token_losses(scores_NTV: Tensor, targets_NT: Tensor) -> Tensor:
     """Return each text's mean cross entropy over its target tokens, shape ``(N,)``."""
     next_NT = _next(targets_NT, scores_NTV.shape[1])
     losses = nn.functional.cross_entropy(scores_NTV.flatten(0, 1), next_NT.flatten(), reduction="none")
-    return losses.view_as(next_NT).sum(dim=1) / (next_NT != NOTHING).sum(dim=1).clamp(min=1)
+    return losses.view_as(next_NT).sum(dim=1) / (next_NT != IGNORE_INDEX).sum(dim=1).clamp(min=1)
 
 
 def next_token_hits(scores_NTV: Tensor, targets_NT: Tensor) -> Tensor:
     """Return each text's next-token accuracy, shape ``(N,)``."""
     next_NT = _next(targets_NT, scores_NTV.shape[1])
-    return (scores_NTV.argmax(dim=2) == next_NT).sum(dim=1) / (next_NT != NOTHING).sum(dim=1).clamp(min=1)
+    return (scores_NTV.argmax(dim=2) == next_NT).sum(dim=1) / (next_NT != IGNORE_INDEX).sum(dim=1).clamp(min=1)
 
 
 def _next(targets_NT: Tensor, longest: int) -> Tensor:
-    return nn.functional.pad(targets_NT[:, 1:longest].long(), (0, 1), value=NOTHING)
+    return nn.functional.pad(targets_NT[:, 1:longest].long(), (0, 1), value=IGNORE_INDEX)
 
 
 def _encoded(words: Any, texts: Sequence[str], most: int | None, *, special: bool = True) -> Iterator[list[int]]:

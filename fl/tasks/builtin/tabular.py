@@ -22,7 +22,7 @@ from fl.system.extras import require
 from fl.tasks import shards
 from fl.tasks.base import Site, weighted_cross_entropy
 from fl.tasks.builtin import tabular_summary, tabular_survey
-from fl.tasks.builtin.tabular_data import FAR, TabularData
+from fl.tasks.builtin.tabular_data import MAX_SCALED_TARGET, TabularData
 from fl.tasks.builtin.tabular_split import split_rows
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ class Tabular(TabularData):
         if self.classes:
             return super().metrics(outputs, targets)
         mae = (outputs.squeeze(1) - targets).abs().mean().item() * self.target_std
-        if not math.isfinite(mae) and targets.abs().max().item() > FAR:
+        if not math.isfinite(mae) and targets.abs().max().item() > MAX_SCALED_TARGET:
             raise TaskError(
                 f"training diverged, because {self.target} is far from 0",
                 hint="set task.target_mean and task.target_std to approximate values; fl task check suggests some",

@@ -19,7 +19,7 @@ from fl.errors import ConfigError, TaskError
 from fl.tasks import shards
 from fl.tasks.base import Site, Task
 
-FAR = 20
+MAX_SCALED_TARGET = 20
 """Targets larger than this, in units of ``target_std``, make a network diverge at usual learning rates."""
 
 

@@ -7,7 +7,7 @@ import numpy as np
 from fl.arrays import I64
 from fl.data import data_warnings, identities, tables
 from fl.data.identities import COPIES, U64, Identities
-from fl.data.tables.words import plain
+from fl.data.tables.words import normalise
 from fl.tasks import shards
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular_data import TabularData
@@ -36,7 +36,7 @@ def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
 def of_group(table: tables.Table, column: str, rows: I64) -> Identities:
     """Return the identities of rows by their value in a column of identifiers."""
     _, first, places = np.unique(table.keys(column)[rows], return_index=True, return_inverse=True)
-    names = [plain(str(tables.as_text(it))) for it in table.texts(column).take(rows[first]).to_pylist()]
+    names = [normalise(str(tables.as_text(it))) for it in table.texts(column).take(rows[first]).to_pylist()]
     return Identities(identities.of_keys(names).hashes_N[places], "stable")
 
 

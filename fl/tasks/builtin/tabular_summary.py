@@ -14,9 +14,9 @@ from fl.data import tables
 from fl.data.tables import days
 from fl.errors import TaskError
 from fl.tasks.base import Site
-from fl.tasks.builtin.tabular_data import FAR, TabularData
+from fl.tasks.builtin.tabular_data import MAX_SCALED_TARGET, TabularData
 from fl.tasks.builtin.tabular_split import split_rows
-from fl.tasks.summary import ColumnSummary, DataSummary, told
+from fl.tasks.summary import ColumnSummary, DataSummary, format_error
 
 T = TypeVar("T")
 Attempt = Callable[[Callable[[], F64 | None]], F64 | None]
@@ -31,7 +31,7 @@ def summarise(task: TabularData, site: Site) -> DataSummary:
         try:
             return read()
         except TaskError as err:
-            refused.append(told(err))
+            refused.append(format_error(err))
             return None
 
     found = attempt(lambda: task.read_table(site))
@@ -43,7 +43,7 @@ def summarise(task: TabularData, site: Site) -> DataSummary:
     training = attempt(lambda: split_rows(task, table, mine, site)["training"])
     columns = [_column(task, table, column, mine, attempt) for column in task.columns]
     notes = [f"{table.path.name} read as: {attempt(lambda: table.read_as)}"]
-    if site.data_dir and (others := tables.passed_over(site.data_dir)):
+    if site.data_dir and (others := tables.ignored_tables(site.data_dir)):
         notes.append(f"ignored tables: {', '.join(others)}")
     targets = attempt(lambda: task.read_targets(table)[mine])
     classes: dict[str, int] = {}
@@ -99,7 +99,7 @@ def _number(name: str, values: F64, what: str = "number") -> ColumnSummary:
 
 def _target_scale_notes(task: TabularData, numbers: F64) -> list[str]:
     """Suggest ``target_mean`` and ``target_std`` for a target whose scale would make training diverge."""
-    if not len(numbers) or np.abs(numbers - task.target_mean).max() <= FAR * task.target_std:
+    if not len(numbers) or np.abs(numbers - task.target_mean).max() <= MAX_SCALED_TARGET * task.target_std:
         return []
     deviation = float(f"{numbers.std() or 1.0:.2g}")
     mean = round(float(numbers.mean()), 1 - math.floor(math.log10(deviation)))

@@ -34,7 +34,7 @@ def survey(task: TabularData, site: Site) -> Survey:
         try:
             return read()
         except TaskError as err:
-            refused.append(disclosure.tell(err))
+            refused.append(disclosure.redact_error(err))
             return None
 
     columns = columns_of(task)

@@ -19,7 +19,7 @@ from fl.system.extras import require
 from fl.tasks import shards
 from fl.tasks.base import Site, Task, weighted_cross_entropy
 from fl.tasks.builtin.tabular_split import of_group
-from fl.tasks.summary import DataSummary, told
+from fl.tasks.summary import DataSummary, format_error
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -108,7 +108,7 @@ class Text(Task):
 
         return lora.model(self)
 
-    def travels(self, name: str, tensor: Tensor) -> bool:
+    def is_shared(self, name: str, tensor: Tensor) -> bool:
         """Share only the trained factor of each adapter, and the head; buffers belong to the base."""
         return tensor.requires_grad
 
@@ -190,7 +190,7 @@ class Text(Task):
         try:
             sizes = [(it.numel(), it.requires_grad) for it in self.model().parameters()]
         except TaskError as err:
-            return dataclasses.replace(summary, refused=(told(err),))
+            return dataclasses.replace(summary, refused=(format_error(err),))
         table, rows = self._rows(site, "training")
         full = int((self._dataset(table, rows)[:][0][:, -1] >= 0).sum())
         notes = (

@@ -35,7 +35,7 @@ def count(dataset: Dataset[Any], owner: str, purpose: str, *, may_be_empty: bool
     return number
 
 
-def joined(first: Dataset[Any], second: Dataset[Any]) -> Dataset[Any]:
+def concatenate(first: Dataset[Any], second: Dataset[Any]) -> Dataset[Any]:
     """Concatenate two datasets. Two ``TensorDataset`` objects stay one, because batching it is much faster."""
     import torch
     from torch.utils.data import ConcatDataset, TensorDataset
@@ -110,7 +110,7 @@ def size(batch: Any) -> int:
     return int(batch.shape[0])
 
 
-def piece(batch: Any, start: int, stop: int) -> Any:
+def slice_batch(batch: Any, start: int, stop: int) -> Any:
     """Return a slice of a batch as a view."""
     return _map_tensors(batch, lambda tensor: tensor[start:stop])
 

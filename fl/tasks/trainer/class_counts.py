@@ -9,10 +9,10 @@ import numpy as np
 
 from fl.arrays import I64
 from fl.errors import TaskError
-from fl.metrics.pooled import MOST_CLASSES, OUTPUTS, of_class
+from fl.metrics.pooled import MAX_CLASSES, OUTPUTS, class_sum_name
 from fl.tasks.site import DataSource, Site
 from fl.tasks.trainer import batches
-from fl.tasks.trainer.determinism import repeatable
+from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ def count_classes(task: DataSource, site: Site) -> tuple[int, dict[str, float]]:
     dataset = task.train_data(site)
     num_examples = batches.count(dataset, f"site {site.id}", "training")
     counts = count(task, dataset)
-    sums = {of_class(one): float(number) for one, number in enumerate(counts)}
+    sums = {class_sum_name(one): float(number) for one, number in enumerate(counts)}
     return num_examples, {OUTPUTS: float(len(counts) * num_examples), **sums}
 
 
@@ -40,15 +40,15 @@ def count(task: DataSource, dataset: Dataset[Any]) -> tuple[int, ...]:
     """
     import torch
 
-    with repeatable(0, choose("cpu"), 1), torch.no_grad():
+    with deterministic(0, choose("cpu"), 1), torch.no_grad():
         inputs, targets = next(batches.batches(torch.utils.data.Subset(dataset, [0]), 1))
         scores, _ = task.predictions(task.model().eval()(inputs), targets)
         targets_N = _targets(dataset)
     classes = scores.shape[1] if scores.dim() == 2 else 0
     if classes < 2 or targets_N.ndim != 1 or targets_N.dtype.kind not in "iu":
         raise TaskError("classes cannot be counted: each example needs exactly one class label", public=True)
-    if classes > MOST_CLASSES:
-        raise TaskError(f"classes cannot be counted: there are {classes}, but the limit is {MOST_CLASSES}", public=True)
+    if classes > MAX_CLASSES:
+        raise TaskError(f"classes cannot be counted: there are {classes}, but the limit is {MAX_CLASSES}", public=True)
     if not 0 <= targets_N.min() <= targets_N.max() < classes:
         raise TaskError(f"classes cannot be counted: a label is outside the model's {classes} classes", public=True)
     return tuple(np.bincount(targets_N, minlength=classes).tolist())

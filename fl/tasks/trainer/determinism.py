@@ -19,7 +19,7 @@ _one_at_a_time = threading.RLock()
 
 
 @contextlib.contextmanager
-def repeatable(seed: int, device: torch.device, cpu_threads: int) -> Iterator[None]:
+def deterministic(seed: int, device: torch.device, cpu_threads: int) -> Iterator[None]:
     """Fix all global state that a training result depends on, for the duration of the context.
 
     The global generators of torch (CPU and ``device``), NumPy and Python are seeded with ``seed``. On a CPU, the thread

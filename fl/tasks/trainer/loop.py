@@ -17,9 +17,9 @@ from fl.arrays import F32, Arrays
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.tasks import fingerprints
-from fl.tasks.base import Site, Task, has_fit, has_own
+from fl.tasks.base import Site, Task, has_fit, overrides
 from fl.tasks.trainer import batches, memory, parameters
-from fl.tasks.trainer.determinism import repeatable
+from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, choose_precision
 from fl.tasks.trainer.meter import Meter
 from fl.tasks.training import TrainingConfig
@@ -107,7 +107,7 @@ class CentralResult(EvaluationResult):
     """The result of its training."""
 
 
-NO_SINGLE = "Expected more than 1 value per channel"
+SINGLE_EXAMPLE_ERROR = "Expected more than 1 value per channel"
 """The error text of torch's batch normalisation for a batch of one example."""
 
 _Means = tuple[int, dict[str, float]]
@@ -127,10 +127,10 @@ def initial_arrays(task: Task, seed: int, *, with_frozen: bool = True) -> dict[s
         TaskError: If torch is missing or the model has a parameter that cannot be aggregated.
     """
     seed = seeding.derive(seed, "initial parameters")
-    with repeatable(seed, choose("cpu"), cpu_threads=1):
-        if with_frozen and not has_own(task, "travels"):
+    with deterministic(seed, choose("cpu"), cpu_threads=1):
+        if with_frozen and not overrides(task, "is_shared"):
             return parameters.get(task.model())
-        return parameters.travelling(task, task.model(), seed)
+        return parameters.shared_arrays(task, task.model(), seed)
 
 
 def train(
@@ -187,7 +187,7 @@ def evaluate(task: Task, arrays: Arrays, dataset: Dataset[Any], training: Traini
     import torch
 
     num_examples = batches.count(dataset, "this dataset", "evaluation")
-    with repeatable(0, device, training.cpu_threads), memory.explained(device), torch.no_grad():
+    with deterministic(0, device, training.cpu_threads), memory.explain_out_of_memory(device), torch.no_grad():
         model = parameters.load_model(task, arrays)
         measured = _LossAndMetrics(task, model.to(device).eval(), device, choose_precision(training.precision, device))
         micro_batches = memory.MicroBatches(training.batch_size, device)
@@ -197,14 +197,14 @@ def evaluate(task: Task, arrays: Arrays, dataset: Dataset[Any], training: Traini
             pieces: list[tuple[_Means, dict[str, float]]] = []
 
             def piece(start: int, stop: int) -> None:
-                measured.loss(batches.to(batches.piece(batch, start, stop), device))
+                measured.loss(batches.to(batches.slice_batch(batch, start, stop), device))
                 pieces.append(((stop - start, measured.metrics()), measured.sums(names) if names else {}))
 
             micro_batches.run(batches.size(batch), start=pieces.clear, piece=piece)
             return pieces
 
         seen = [found for batch in batches.batches(dataset, training.batch_size) for found in measure(batch)]
-    sums = pooled.added(of_piece for _, of_piece in seen)
+    sums = pooled.add_sums(of_piece for _, of_piece in seen)
     return EvaluationResult(num_examples, _mean([means for means, _ in seen]) | pooled.values(names, sums), sums=sums)
 
 
@@ -253,7 +253,7 @@ def centralised(
 
     def read() -> Dataset[Any]:
         own = task.train_data(whole)
-        return own if centre is None else batches.joined(own, task.evaluation_data(whole))
+        return own if centre is None else batches.concatenate(own, task.evaluation_data(whole))
 
     training = dataclasses.replace(training, epochs=epochs)
     if training.class_weights == "balanced":
@@ -279,7 +279,11 @@ def _train(
     effort: float = 1.0,
 ) -> TrainResult:
     device = choose(training.device)
-    with repeatable(seed, device, training.cpu_threads), memory.explained(device), Meter(device) as total_meter:
+    with (
+        deterministic(seed, device, training.cpu_threads),
+        memory.explain_out_of_memory(device),
+        Meter(device) as total_meter,
+    ):
         dataset = read()
         num_examples = batches.count(dataset, owner, "training")
         if effort != 1:
@@ -288,7 +292,7 @@ def _train(
         model = parameters.load_model(task, arrays)
         model.to(device).train()
         trainer = (_CustomFit if has_fit(task) else _Trainer)(task, model, training, device, seed)
-        with parameters.base_kept(model, arrays), Meter(device) as epochs:
+        with parameters.check_base_unchanged(model, arrays), Meter(device) as epochs:
             metrics = trainer.run(dataset, num_examples, progress)
         model.zero_grad()  # frees gradients, which are as large as the model
         update = parameters.update(model, arrays)
@@ -387,12 +391,12 @@ class _Trainer:
 
         kept = [buffer.clone() for buffer in self.model.buffers()]
         try:
-            with repeatable(0, self._device, self._training.cpu_threads), torch.no_grad():
+            with deterministic(0, self._device, self._training.cpu_threads), torch.no_grad():
                 one = next(batches.batches(Subset(dataset, [0]), 1))
                 self._measured.loss(batches.to(one, self._device))
             return
         except ValueError as err:
-            if NO_SINGLE not in str(err):
+            if SINGLE_EXAMPLE_ERROR not in str(err):
                 return  # unrelated to the batch size; training will raise it again
         finally:
             with torch.no_grad():
@@ -423,7 +427,7 @@ class _Trainer:
                     buffer.copy_(before)
 
         def piece(start: int, stop: int) -> None:
-            loss = self._measured.loss(batches.to(batches.piece(batch, start, stop), self._device))
+            loss = self._measured.loss(batches.to(batches.slice_batch(batch, start, stop), self._device))
             torch.autograd.backward(loss * ((stop - start) / num_examples))
             if measure:
                 pieces.append((stop - start, self._measured.metrics()))
@@ -488,16 +492,16 @@ class _LossAndMetrics:
     def sums(self, names: Sequence[str]) -> dict[str, float]:
         """Return the sums for pooled metrics (``fl.metrics.pooled``) and ratio metrics, for the last batch."""
         outputs, found = self._last_outputs(), dict[str, float]()
-        of_classes = [name for name in names if name in pooled.OF_CLASSES]
-        of_numbers = [name for name in names if name in pooled.OF_NUMBERS]
+        of_classes = [name for name in names if name in pooled.CLASSIFICATION_METRICS]
+        of_numbers = [name for name in names if name in pooled.REGRESSION_METRICS]
         if of_classes or of_numbers:
             predicted, actual = (it.double().cpu().numpy() for it in self._task.predictions(outputs, self._targets))
             if of_classes:
-                found |= pooled.sums_of_classes(of_classes, predicted, actual)
+                found |= pooled.classification_sums(of_classes, predicted, actual)
             if of_numbers:
-                found |= pooled.sums_of_numbers(predicted, actual)
+                found |= pooled.regression_sums(predicted, actual)
         if own := [name for name in names if name not in (*of_classes, *of_numbers)]:
-            quotients = self._task.quotients(outputs, self._targets)
+            quotients = self._task.ratio_metrics(outputs, self._targets)
             for name in own:
                 if name not in quotients:
                     raise TaskError(

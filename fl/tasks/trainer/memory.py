@@ -96,7 +96,7 @@ class MicroBatches:
 
 
 @contextlib.contextmanager
-def explained(device: torch.device) -> Iterator[None]:
+def explain_out_of_memory(device: torch.device) -> Iterator[None]:
     """Convert out-of-memory errors that smaller micro-batches cannot fix into a ``TaskError`` with a hint.
 
     Raises:

@@ -19,9 +19,9 @@ import numpy as np
 
 from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
 from fl.errors import TaskError
-from fl.tasks.base import Task, has_own
-from fl.tasks.frozen import FrozenBase, OtherBaseError, base_of
-from fl.tasks.trainer.determinism import repeatable
+from fl.tasks.base import Task, overrides
+from fl.tasks.frozen import BaseMismatchError, FrozenBase, base_of
+from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def get(model: nn.Module, like: Container[str] | None = None) -> dict[str, F32]:
     }
 
 
-def travelling(task: Task, model: nn.Module, seed: int) -> dict[str, F32]:
+def shared_arrays(task: Task, model: nn.Module, seed: int) -> dict[str, F32]:
     """Return the shared tensors of a model built with ``seed``, plus the base's marker entry if any are frozen.
 
     Raises:
@@ -63,12 +63,12 @@ def whole_model(task: Task, entry: str) -> dict[str, F32] | None:
     """Return all tensors of a new model with the base ``entry``; ``None`` if the task overrides ``is_shared``.
 
     Raises:
-        OtherBaseError: If the frozen part here differs from that base.
+        BaseMismatchError: If the frozen part here differs from that base.
     """
     base = base_of([entry])
-    if base is None or has_own(task, "travels"):
+    if base is None or overrides(task, "is_shared"):
         return None
-    with repeatable(base.seed, choose("cpu"), cpu_threads=1):
+    with deterministic(base.seed, choose("cpu"), cpu_threads=1):
         model = task.model()
     _check_base(model, _shared_tensors(task, model), base)
     return get(model)
@@ -92,7 +92,7 @@ def load_model(task: Task, arrays: Arrays | Path | str) -> nn.Module:
         arrays: The parameters, or their safetensors file.
 
     Raises:
-        OtherBaseError: If the local frozen base differs from the run's.
+        BaseMismatchError: If the local frozen base differs from the run's.
         TaskError: If the parameters do not match the model.
         JournalError: If the file cannot be read.
     """
@@ -103,7 +103,7 @@ def load_model(task: Task, arrays: Arrays | Path | str) -> nn.Module:
         model = task.model()
         set(model, arrays)
         return model
-    with repeatable(base.seed, choose("cpu"), cpu_threads=1):
+    with deterministic(base.seed, choose("cpu"), cpu_threads=1):
         model = task.model()
     chosen = _shared_tensors(task, model)
     _check_base(model, chosen, base)
@@ -126,7 +126,7 @@ def set(model: nn.Module, arrays: Arrays) -> None:  # noqa: A001  (parameters.se
 
 
 @contextlib.contextmanager
-def base_kept(model: nn.Module, arrays: Arrays) -> Iterator[None]:
+def check_base_unchanged(model: nn.Module, arrays: Arrays) -> Iterator[None]:
     """Check that the enclosed training does not modify frozen tensors, because such changes would be silently lost.
 
     Raises:
@@ -174,7 +174,7 @@ def _floating(model: nn.Module) -> dict[str, Tensor]:
 
 
 def _shared_tensors(task: Task, model: nn.Module) -> dict[str, Tensor]:
-    return {name: tensor for name, tensor in _floating(model).items() if task.travels(name, tensor)}
+    return {name: tensor for name, tensor in _floating(model).items() if task.is_shared(name, tensor)}
 
 
 def _frozen(model: nn.Module, shared: Container[str]) -> dict[str, Tensor]:
@@ -190,7 +190,7 @@ def _frozen(model: nn.Module, shared: Container[str]) -> dict[str, Tensor]:
 
 def _check_base(model: nn.Module, shared: Container[str], base: FrozenBase) -> None:
     if (here := _digest(_frozen(model, shared))) != base.digest:
-        raise OtherBaseError(here, base.digest)
+        raise BaseMismatchError(here, base.digest)
 
 
 def _digest(tensors: Mapping[str, Tensor]) -> str:

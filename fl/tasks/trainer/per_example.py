@@ -32,11 +32,11 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 from fl import disclosure
 from fl.arrays import F64, I64, Arrays
 from fl.errors import TaskError
-from fl.privacy.noise import cut
+from fl.privacy.noise import clip_to_unit_norm
 from fl.tasks import shards
 from fl.tasks.base import Site, Task
 from fl.tasks.trainer import batches, loop, memory, parameters, per_example_layers
-from fl.tasks.trainer.determinism import repeatable
+from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose
 from fl.tasks.training import TrainingConfig
 
@@ -46,16 +46,16 @@ Loss = Callable[[nn.Module, Any, Any], Tensor]
 Piece = Callable[[tuple[Any, Any], Tensor], Tensor]
 """Computes the weighted sum over a micro-batch; the weights are float64 and on the CPU."""
 
-AT_ONCE = 64
+MAX_RECORDS_PER_SUM = 64
 """Maximum records per float32 sum. Rounding changes the sums of neighbouring datasets by up to ``B**2 * 2**-23``."""
 
 LARGE_RECORD = 2048
 """Input size from which a CPU processes fewer records at a time, so that they stay in its cache."""
 
-FULL = 1 - 2**-10
+CLIP_NORM = 1 - 2**-10
 """The L2 norm to which gradients are clipped: 1, minus a margin for rounding errors."""
 
-SHORTEST_CLIP = 1e-9
+MIN_CLIP = 1e-9
 """The smallest allowed ``clip``. Below it, squares underflow in float32 and norms would be underestimated."""
 
 
@@ -154,7 +154,7 @@ def check_unit(protects: str, *, has_patients: bool) -> None:
         )
 
 
-def trained(model: nn.Module) -> tuple[str, ...]:
+def trainable_names(model: nn.Module) -> tuple[str, ...]:
     """Return the names of the trainable tensors, in ``state_dict()`` order."""
     wanted = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
     return tuple(name for name in model.state_dict() if name in wanted)
@@ -199,14 +199,16 @@ def clipped_sum(
     model: nn.Module, loss: Loss, records: Records, names: Sequence[str], clip: float, device: torch.device
 ) -> F64:
     """Compute the sum for ``sum_gradients``, shape ``(P,)``. The model must have passed ``check_model``."""
-    if not clip >= SHORTEST_CLIP:
-        raise ValueError(f"clip is {clip}, must be at least {SHORTEST_CLIP}")
+    if not clip >= MIN_CLIP:
+        raise ValueError(f"clip is {clip}, must be at least {MIN_CLIP}")
     if not names:
         raise TaskError("none of the model's tensors is trained", hint="leave requires_grad on for some", public=True)
     model.train()
     tensors = {f"model.{name}": model.get_parameter(name).detach() for name in names}
     module = _Loss(loss, model)
-    by_layers = device.type == "cpu" and per_example_layers.is_cross_entropy(loss) and per_example_layers.knows(model)
+    by_layers = (
+        device.type == "cpu" and per_example_layers.is_cross_entropy(loss) and per_example_layers.is_supported(model)
+    )
 
     def of_one(tensors: Mapping[str, Tensor], inputs: Any, targets: Any) -> Tensor:
         one: Tensor = torch.func.functional_call(module, dict(tensors), (inputs, targets))
@@ -220,7 +222,7 @@ def clipped_sum(
             if found is None:
                 with torch.no_grad():
                     found = list(of_each(*batch))
-            return torch.cat(cut_and_add(found, clip, weights))
+            return torch.cat(clip_and_sum(found, clip, weights))
 
     return _sum_records(records, device, piece, sum(tensor.numel() for tensor in tensors.values()))
 
@@ -232,13 +234,16 @@ def sum_of_tensors(
     units = np.arange(len(inputs)) if patients is None else np.asarray(patients)
     if not 0 < len(inputs) == len(targets) or units.shape != (len(inputs),):
         raise TaskError("clipped_sum needs records, and one target and patient for each", public=True)
-    records, names = Records(TensorDataset(inputs, targets), np.unique(units, return_inverse=True)[1]), trained(model)
-    with repeatable(secrets.randbits(63), inputs.device, torch.get_num_threads()):
+    records, names = (
+        Records(TensorDataset(inputs, targets), np.unique(units, return_inverse=True)[1]),
+        trainable_names(model),
+    )
+    with deterministic(secrets.randbits(63), inputs.device, torch.get_num_threads()):
         check_model(loss, model, records.dataset)
         return RecordSum(clipped_sum(model, loss, records, names, clip, inputs.device), len(records), names)
 
 
-def cut_update(
+def clipped_update(
     task: Task, arrays: Arrays, site: Site, training: TrainingConfig, *, clip: float, seed: int
 ) -> RecordSum:
     """For site-level privacy: train normally, divide the update by ``clip``, and clip it to L2 norm 1.
@@ -257,14 +262,14 @@ def cut_update(
     try:
         update = loop.train(task, arrays, site, training, seed=seed).update
     except Exception as err:  # a user's task may raise anything
-        disclosure.tell(err)
+        disclosure.redact_error(err)
         return RecordSum(np.zeros(sum(arrays[name].size for name in names)), 1, names)
-    return RecordSum(cut(np.concatenate([update[name].ravel() for name in names]), clip), 1, names)
+    return RecordSum(clip_to_unit_norm(np.concatenate([update[name].ravel() for name in names]), clip), 1, names)
 
 
 def _trained_names(model: nn.Module, arrays: Arrays) -> tuple[str, ...]:
     """Return the names in ``arrays`` that are trainable."""
-    is_trained = set(trained(model))
+    is_trained = set(trainable_names(model))
     return tuple(name for name in arrays if name in is_trained)
 
 
@@ -326,7 +331,7 @@ def sum_metrics(
         return RecordSum(_sum_records(records, device, piece, len(limits)), len(records))
 
 
-def cut_and_add(
+def clip_and_sum(
     gradients: Sequence[per_example_layers.Gradient], clip: float, weights: Tensor | None = None
 ) -> list[Tensor]:
     """Clip each record's gradient to L2 norm ``CLIP_NORM`` over all tensors, and sum the results.
@@ -347,7 +352,7 @@ def cut_and_add(
     is_finite = norms.isfinite()
     if not bool(is_finite.all()):
         parts = [[torch.where(is_finite.unsqueeze(1), factor, 0.0) for factor in part] for part in parts]
-    scale = torch.where(is_finite, FULL / norms.clamp(min=clip), 0.0)
+    scale = torch.where(is_finite, CLIP_NORM / norms.clamp(min=clip), 0.0)
     scale = (scale if weights is None else scale * weights.to(scale)).unsqueeze(1)
     return [((first * scale).T @ rest[0]).flatten() if rest else (first * scale).sum(0) for first, *rest in parts]
 
@@ -371,10 +376,10 @@ class _PerRecord:
             # Failing on an all-zero record does not depend on the data, so that error may be reported.
             self._nan_result = [
                 torch.full_like(it.float(), torch.nan)
-                for it in self._of_one(*batches.blank(batches.piece(batch, 0, 1)))
+                for it in self._of_one(*batches.blank(batches.slice_batch(batch, 0, 1)))
             ]
         each = (
-            self._try_record(batches.piece(batch, place, place + 1)) or self._nan_result
+            self._try_record(batches.slice_batch(batch, place, place + 1)) or self._nan_result
             for place in range(batches.size(batch))
         )
         return [torch.stack(parts) for parts in zip(*each, strict=True)]
@@ -386,7 +391,7 @@ class _PerRecord:
         except Exception as err:  # a user's model may raise anything
             if memory.is_out_of_memory(err):
                 raise
-            disclosure.tell(err)
+            disclosure.redact_error(err)
             return None
 
 
@@ -407,7 +412,7 @@ def _prepared(
 ) -> Iterator[tuple[nn.Module, torch.device]]:
     """Load and check the model, move it to its device, and keep computation deterministic within the context."""
     device = choose(training.device)
-    with repeatable(seed, device, training.cpu_threads), memory.explained(device):
+    with deterministic(seed, device, training.cpu_threads), memory.explain_out_of_memory(device):
         model = parameters.load_model(task, arrays)
         check_model(task, model, dataset)
         torch.manual_seed(seed)  # so that later randomness does not depend on how the model was built
@@ -467,9 +472,11 @@ def _refused(model: nn.Module, layer: str, what: str, hint: str) -> TaskError:
 
 def _sum_records(records: Records, device: torch.device, piece: Piece, size: int) -> F64:
     """Add up the sums of all micro-batches in float64."""
-    micro_batches, total = memory.MicroBatches(AT_ONCE, device), np.zeros(size)
+    micro_batches, total = memory.MicroBatches(MAX_RECORDS_PER_SUM, device), np.zeros(size)
     weights = torch.from_numpy(1 / np.bincount(records.owners_N)[records.owners_N])
-    for batch, some in zip(batches.batches(records.dataset, AT_ONCE), torch.split(weights, AT_ONCE), strict=True):
+    for batch, some in zip(
+        batches.batches(records.dataset, MAX_RECORDS_PER_SUM), torch.split(weights, MAX_RECORDS_PER_SUM), strict=True
+    ):
         total += _sum_batch(batch, some, micro_batches, device, piece, size)
     return total
 
@@ -483,12 +490,12 @@ def _sum_batch(
         found.fill(0.0)
 
     def add(start: int, stop: int) -> None:
-        some = batches.to(batches.piece(batch, start, stop), device)
+        some = batches.to(batches.slice_batch(batch, start, stop), device)
         np.add(found, _checked_sum(piece, some, weights[start:stop]), out=found)
 
     values = batch[0][0].numel() if isinstance(batch[0], Tensor) else 0
     if device.type == "cpu" and values >= LARGE_RECORD:
-        micro_batches.size = min(micro_batches.size, AT_ONCE // 4)
+        micro_batches.size = min(micro_batches.size, MAX_RECORDS_PER_SUM // 4)
     micro_batches.run(batches.size(batch), start=start, piece=add)
     return found
 

@@ -31,7 +31,7 @@ _DIMENSIONS: dict[type[nn.Module], int | None] = {
 """The required input rank of each layer. With one dimension less, a convolution would treat records as channels."""
 
 
-def knows(model: nn.Module) -> bool:
+def is_supported(model: nn.Module) -> bool:
     """Whether a model is an ``nn.Sequential`` of unmodified supported layers."""
     return type(model) is nn.Sequential and _is_plain(model) and all(map(_is_known, model))
 
@@ -45,7 +45,7 @@ def is_cross_entropy(loss: Any) -> bool:
 def metrics(task: Task, model: Any, inputs: Any, targets: Any) -> dict[str, Tensor]:
     """Return per-example metrics, shape ``(B,)``; none unless layers, shapes, loss and metrics are all supported."""
     is_ours = getattr(task.record_metrics, "__func__", None) in (Task.record_metrics, Tabular.record_metrics)
-    if not (is_ours and is_cross_entropy(task.loss) and knows(model) and isinstance(inputs, Tensor)):
+    if not (is_ours and is_cross_entropy(task.loss) and is_supported(model) and isinstance(inputs, Tensor)):
         return {}
     values = inputs
     for layer in model:

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Mapped, mapped_column
 
 from server.store.tables.base import Base
 
-ASKED = text("outcome = 'asked'")
+OUTSTANDING = text("outcome = 'asked'")
 """Selects the outstanding requests, a small fraction of all rows; used for a partial index."""
 
 
@@ -125,7 +125,7 @@ class RoundReply(Base):
     __table_args__ = (
         Index("ix_replies_run_round", "run", "round"),
         Index("ix_replies_site", "site", "number"),
-        Index("ix_replies_asked", "site", sqlite_where=ASKED, postgresql_where=ASKED),
+        Index("ix_replies_asked", "site", sqlite_where=OUTSTANDING, postgresql_where=OUTSTANDING),
     )
 
 

@@ -12,8 +12,8 @@ from fl import disclosure
 from fl.errors import TaskError
 from fl.flower.wire.messages import CRASHED, RAISED, identity
 from fl.seeding import derive
-from simulations.engine.flower.records import own_context, own_message
-from simulations.engine.flower.turn import seed_all
+from simulations.engine.flower.records import copy_context, copy_message
+from simulations.engine.flower.seeding import seed_all
 
 
 @dataclasses.dataclass(slots=True)
@@ -95,7 +95,7 @@ class Client:
                 _check(reply, job.message)
         except (Exception, SystemExit) as err:
             return _failed(job, err)
-        return Answer(job.serial, own_message(reply), own_context(context))
+        return Answer(job.serial, copy_message(reply), copy_context(context))
 
 
 def crashed(job: Job, reason: str) -> Answer:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from flwr.app import Context, RecordDict, UserConfig
 
-from simulations.engine.flower.records import own_context
+from simulations.engine.flower.records import copy_context
 
 
 class Contexts:
@@ -29,7 +29,7 @@ class Contexts:
     def of(self, node_id: int) -> Context:
         """Return a copy of a node's context. Changes take effect only when it is passed to ``keep``."""
         if (stored := self._stored.get(node_id)) is not None:
-            return own_context(stored)
+            return copy_context(stored)
         return self._new(node_id)
 
     def keep(self, context: Context) -> None:

@@ -19,20 +19,20 @@ from flwr.app import Context
 
 from simulations.engine.flower.client import Answer, Client, Job, crashed
 from simulations.engine.flower.contexts import Contexts
-from simulations.engine.flower.here import has_expired
+from simulations.engine.flower.sequential import has_expired
 from simulations.engine.process import ForkServer
 
-MOST_DEATHS = 3
+MAX_CRASHES = 3
 """Worker crashes after which a message gets an error reply."""
 
 SMALL_BYTES = 4096
 """Data smaller than this is cheaper to resend than to cache."""
 
-REMEMBERED = 4
+CACHE_MAX_AGE = 4
 """A worker evicts cached data that this many consecutive messages have not used."""
 
 
-class Forked:
+class ForkedDispatcher:
     """Runs jobs in workers. The jobs of one node run one at a time, in order.
 
     Args:
@@ -134,10 +134,10 @@ class Forked:
         job, worker.job = worker.job, None
         worker.pipe.close()
         self._crashes[job.serial] = self._crashes.get(job.serial, 0) + 1
-        if self._crashes[job.serial] < MOST_DEATHS:
+        if self._crashes[job.serial] < MAX_CRASHES:
             self._queue.appendleft(job)
         else:
-            self._done.append(crashed(job, f"{MOST_DEATHS} worker processes crashed while handling this message"))
+            self._done.append(crashed(job, f"{MAX_CRASHES} worker processes crashed while handling this message"))
 
 
 @dataclasses.dataclass(slots=True)
@@ -164,7 +164,7 @@ class _Worker:
         """Send a job, replacing data that the worker has cached with cache keys."""
         self.job = job
         self._jobs_sent += 1
-        old = [key for key, held in self._cache.items() if held.used < self._jobs_sent - REMEMBERED]
+        old = [key for key, held in self._cache.items() if held.used < self._jobs_sent - CACHE_MAX_AGE]
         evicted = [self._cache.pop(key).number for key in old]
         new: dict[int, bytes] = {}
         packed = io.BytesIO()

@@ -17,8 +17,8 @@ from flwr.serverapp import Grid
 from fl.flower.wire.messages import REPLY_UNAVAILABLE, UNAVAILABLE, set_id
 from fl.flower.wire.simulation import SUPERLINK_NODE_ID, NodeInfo, Run, no_reply
 from simulations.engine.flower.client import Answer, Job
-from simulations.engine.flower.records import own_message
-from simulations.engine.flower.turn import put_back
+from simulations.engine.flower.records import copy_message
+from simulations.engine.flower.seeding import preserve_global_state
 
 PULL_S = 1.0
 """Maximum time that ``pull_messages`` blocks without a reply, so that an app can enforce its own deadline."""
@@ -29,7 +29,7 @@ INTERRUPTED_S = 0.5
 log = logging.getLogger("flwr")
 
 
-class Carrier(Protocol):
+class Dispatcher(Protocol):
     """Executes jobs, either in this process (``sequential``) or in workers (``forked``)."""
 
     def submit(self, job: Job) -> None:
@@ -70,7 +70,7 @@ class InProcessGrid(Grid):
         number of workers.
     """
 
-    def __init__(self, run: Run, node_ids: range, dispatcher: Carrier) -> None:
+    def __init__(self, run: Run, node_ids: range, dispatcher: Dispatcher) -> None:
         self._run = run
         self._node_ids = node_ids
         self._dispatcher = dispatcher
@@ -133,7 +133,7 @@ class InProcessGrid(Grid):
                 log.error(problem)
                 continue
             self._sent[message_id] = _Sent(copy.copy(message.metadata))
-            job = Job(self._serial, own_message(message))
+            job = Job(self._serial, copy_message(message))
             job.message.metadata.delivered_at = _now()
             self._serial += 1
             pushed.append(message_id)
@@ -176,7 +176,7 @@ class InProcessGrid(Grid):
         """Run nodes until these messages are answered or expired, or until the deadline."""
         waiting = {key for key in message_ids if (sent := self._sent.get(key)) and sent.reply is None}
         first_expiry = 0.0
-        with put_back():
+        with preserve_global_state():
             while waiting and (now := time.time()) < until:
                 if now >= first_expiry:
                     waiting = {key for key in waiting if not self._sent[key].has_expired(now)}

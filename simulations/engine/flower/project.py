@@ -21,7 +21,7 @@ from fl.flower.wire import apps, moved
 from fl.flower.wire.apps import Project
 from simulations.engine.flower.sources import DEPRECATED, Use, deprecated_use, own_modules
 
-BY_RAY = "--backend ray (backend='ray' in Python) runs it unchanged"
+RAY_HINT = "--backend ray (backend='ray' in Python) runs it unchanged"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class App:
     project: Project | None = None
 
 
-def given(apps: tuple[object, object], run_config: Mapping[str, Any]) -> App:
+def from_objects(apps: tuple[object, object], run_config: Mapping[str, Any]) -> App:
     """Return an app for a ``(ServerApp, ClientApp)`` pair.
 
     Raises:
@@ -103,14 +103,14 @@ def refuse_deprecated(app: App) -> None:
     if apps.is_legacy(app.server, app.client):
         raise InputError(
             "the app is made with server_fn, client_fn or a strategy, Flower's deprecated API",
-            hint=f"use functions under @app.main(), @app.train() and @app.evaluate(); or {BY_RAY}",
+            hint=f"use functions under @app.main(), @app.train() and @app.evaluate(); or {RAY_HINT}",
         )
 
 
 def _deprecated(use: Use, directory: Path) -> InputError:
     return InputError(
         f"{use.path.relative_to(directory)}:{use.line} uses {use.name}, of Flower's deprecated API",
-        hint=f"instead of {use.package}, use {DEPRECATED[use.package]}; or {BY_RAY}",
+        hint=f"instead of {use.package}, use {DEPRECATED[use.package]}; or {RAY_HINT}",
     )
 
 

@@ -14,7 +14,7 @@ from flwr.app import Array, ArrayRecord, Context, Error, Message, RecordDict
 from fl.flower.wire.simulation import entries, make_message
 
 
-def own_records(records: RecordDict) -> RecordDict:
+def copy_records(records: RecordDict) -> RecordDict:
     """Return a copy that shares no mutable state, at the cost of a few dictionary copies."""
     owned = records.copy()
     for name, record in records.items():
@@ -28,21 +28,21 @@ def own_records(records: RecordDict) -> RecordDict:
     return owned
 
 
-def own_message(message: Message) -> Message:
+def copy_message(message: Message) -> Message:
     """Return an independent copy of a message, including its metadata and error."""
     metadata = copy.copy(message.metadata)
     if message.has_error():
         return make_message(metadata, error=Error(message.error.code, message.error.reason))
-    return make_message(metadata, content=own_records(message.content))
+    return make_message(metadata, content=copy_records(message.content))
 
 
-def own_context(context: Context) -> Context:
+def copy_context(context: Context) -> Context:
     """Return an independent copy of a context."""
     return Context(
         context.run_id,
         context.node_id,
         dict(context.node_config),
-        own_records(context.state),
+        copy_records(context.state),
         dict(context.run_config),
         context.series_id,
     )

@@ -23,12 +23,12 @@ from fl.system import installing, random_state
 from simulations.engine.flower import project
 from simulations.engine.flower.client import Client
 from simulations.engine.flower.contexts import Contexts
-from simulations.engine.flower.forked import Forked
+from simulations.engine.flower.forked import ForkedDispatcher
 from simulations.engine.flower.grid import InProcessGrid
-from simulations.engine.flower.here import Here
 from simulations.engine.flower.project import App
 from simulations.engine.flower.result import AppResult
-from simulations.engine.flower.turn import put_back, seed_all
+from simulations.engine.flower.seeding import preserve_global_state, seed_all
+from simulations.engine.flower.sequential import SequentialDispatcher
 
 _app_lock = threading.Lock()  # Flower stores the sender's identity in a process-wide global
 
@@ -51,7 +51,7 @@ def run_app(
         if isinstance(app, Path):
             found = stack.enter_context(project.loaded(app, run_config, allow_deprecated=with_ray))
         else:
-            found = project.given(app, run_config)
+            found = project.from_objects(app, run_config)
         if with_ray:
             return _run_with_ray(found, run_config, sites=sites, workers=workers, seed=seed)
         project.refuse_deprecated(found)
@@ -74,7 +74,11 @@ def _run(app: App, overrides: Mapping[str, Any], *, sites: int, workers: int, th
     if workers > 1 and app.directory and (held := random_state.module_generators(app.directory)):
         log.warning("clients run in one process: each worker would draw the same numbers from %s", held[0])
         workers = 1
-    dispatcher = Here(client, contexts) if workers == 1 else Forked(client, contexts, min(workers, sites))
+    dispatcher = (
+        SequentialDispatcher(client, contexts)
+        if workers == 1
+        else ForkedDispatcher(client, contexts, min(workers, sites))
+    )
     with contextlib.closing(dispatcher):
         grid = InProcessGrid(run, node_ids, dispatcher)
         began = time.perf_counter()
@@ -97,7 +101,7 @@ def _has_xla() -> bool:
 def _serve(app: App, grid: Grid, run: Run, seed: int) -> Context:
     """Run the ServerApp to its end, and return its context."""
     context = Context(run.run_id, SUPERLINK_NODE_ID, {}, RecordDict(), dict(app.run_config))
-    with identity(run.run_id, SUPERLINK_NODE_ID), put_back():
+    with identity(run.run_id, SUPERLINK_NODE_ID), preserve_global_state():
         seed_all(derive(seed, "server"))
         try:
             app.server(grid, context)

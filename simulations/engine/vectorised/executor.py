@@ -25,11 +25,11 @@ from fl.tasks.trainer.loop import LoopReport, class_weights
 from fl.tasks.trainer.meter import peak_memory_bytes
 from fl.tasks.training import TrainingConfig
 from fl.worker.compute import training_in
-from simulations.engine.flower.turn import put_back
-from simulations.engine.memory import Gaps, keep
+from simulations.engine.flower.seeding import preserve_global_state
+from simulations.engine.memory import HeapTrimmer, retain_freed_memory
 from simulations.engine.vectorised import lanes
 from simulations.engine.vectorised.functional import Functional
-from simulations.engine.vectorised.lanes import Lanes, Shelf
+from simulations.engine.vectorised.lanes import ExampleCache, Lanes
 from simulations.engine.vectorised.means import Means
 from simulations.engine.vectorised.optimisers import Optimiser, is_plain
 from simulations.engine.vectorised.parameters import Parameters
@@ -90,18 +90,18 @@ class Vectorised:
         self._device = choose(training.device)
         self.program, self.width = trained_by, width
         self._precision = choose_precision(training.precision, self._device)
-        self._example_cache = Shelf(
+        self._example_cache = ExampleCache(
             task,
             self._device,
             is_channels_last=trained_by.is_channels_last,
             limit_bytes=EXAMPLES_BYTES if self._device.type == "cpu" else _gpu_bytes(self._device),
         )
         self._buffers: dict[int, Parameters] = {}
-        self._trimmer = Gaps(TRIM_BYTES)
+        self._trimmer = HeapTrimmer(TRIM_BYTES)
         self._thread_pool: ThreadPoolExecutor | None = None
         self.threads = 1
         if self._device.type == "cpu":
-            keep()
+            retain_freed_memory()
         self.problem: str | None = None
         self._runs_user_code = isinstance(trained_by, Functional) or not has_default(task, "metrics")
         self._is_abandoned = self.is_on_trial = False
@@ -124,7 +124,7 @@ class Vectorised:
         waiting = deque(groups(jobs, self.width))
         while waiting:
             some = waiting.popleft()
-            self._trimmer.left(len(some) * model.layout.size_bytes)
+            self._trimmer.record_freed(len(some) * model.layout.size_bytes)
             try:
                 with _threads(self._training.cpu_threads):
                     replies = self._train(some, model)
@@ -168,7 +168,11 @@ class Vectorised:
         """Train a group of sites, and return their replies."""
         if self._is_abandoned:
             return _copied(self._sequential.execute(jobs, model))
-        with contextlib.nullcontext() if all(job.site in self._example_cache for job in jobs) else put_back():
+        with (
+            contextlib.nullcontext()
+            if all(job.site in self._example_cache for job in jobs)
+            else preserve_global_state()
+        ):
             found = [self._examples(job) for job in jobs]
         first = next((it for it in found if it is not None), None)
         together = [
@@ -231,7 +235,7 @@ class Vectorised:
     def _without_side_effects(self) -> Iterator[None]:
         """Reject steps in which user code, called once for all sites, draws random numbers or changes the model."""
         model = self.program.snapshot() if isinstance(self.program, Functional) else None
-        with put_back():
+        with preserve_global_state():
             before = global_states()
             try:
                 yield

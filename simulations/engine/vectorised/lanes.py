@@ -28,11 +28,11 @@ from fl.tasks.base import Site, Task
 from fl.tasks.trainer import batches
 from fl.tasks.training import TrainingConfig
 from simulations.engine.vectorised.batch import Batch
-from simulations.engine.vectorised.pictures import channels_last
+from simulations.engine.vectorised.images import channels_last
 from simulations.engine.vectorised.randomness import call_seeded
 from simulations.engine.vectorised.support import UnsupportedError
 
-AT_ONCE_BYTES = 16 << 20
+GATHER_LIMIT_BYTES = 16 << 20
 """If the batches of all steps total less than this, they are gathered in one operation."""
 
 
@@ -71,7 +71,7 @@ class Examples:
         return self.inputs.nbytes + self.targets.nbytes
 
 
-class Shelf:
+class ExampleCache:
     """An LRU cache of the sites' examples on the training device.
 
     Args:
@@ -188,7 +188,7 @@ class Lanes:
         self.at_SKB = np.zeros((self.steps, len(examples), shape.width), np.int64)
         for alike in shape.alike:
             own = [seeding.derive(seeds[i], "order") for i in self.order[alike.lanes]]
-            orders_KEN = (draw or drawn_by_torch)(own, training.epochs, alike.size)
+            orders_KEN = (draw or torch_permutations)(own, training.epochs, alike.size)
             places_KSB = _places(orders_KEN, alike.per_epoch, shape.width)
             self.at_SKB[: places_KSB.shape[1], alike.lanes] = (places_KSB + shape.starts_K[alike.lanes]).swapaxes(0, 1)
 
@@ -202,7 +202,7 @@ class Lanes:
     def batches(self) -> Iterator[tuple[Batch, npt.NDArray[np.bool_] | None]]:
         """Yield each step's batch for the active lanes, and a mask of the lanes in their last epoch, if any."""
         at = torch.from_numpy(self.at_SKB).to(self._device)
-        is_small = at.numel() * self.inputs[0].nbytes <= AT_ONCE_BYTES
+        is_small = at.numel() * self.inputs[0].nbytes <= GATHER_LIMIT_BYTES
         gathered = self._gathered(at) if is_small else None
         yield from self._uniform(at, gathered) if self.samples == at.numel() else self._ragged(at, gathered)
 
@@ -248,7 +248,7 @@ class Lanes:
         return inputs.view(*at.shape, *inputs.shape[1:]), targets.view(*at.shape, *targets.shape[1:])
 
 
-def drawn_by_torch(seeds: Sequence[int], epochs: int, size: int) -> I64:
+def torch_permutations(seeds: Sequence[int], epochs: int, size: int) -> I64:
     """Return each seed's ``torch.randperm`` order for each epoch, shape ``(K, E, size)``."""
     drawn, generator = [], torch.Generator()
     for seed in seeds:

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from simulations.engine.vectorised.images import Conv2d, unflattened
 from simulations.engine.vectorised.parameters import Parameters
-from simulations.engine.vectorised.pictures import Conv2d, unflattened
 
 
 class Layer(Protocol):

@@ -11,9 +11,9 @@ from torch.nn import functional
 
 from fl.tasks.base import Task
 from simulations.engine.vectorised.batch import Batch
-from simulations.engine.vectorised.program import FEW, has_default
+from simulations.engine.vectorised.program import FEW_CLASSES, has_default
 
-TOGETHER_BYTES = 16 << 20
+BUFFER_BYTES = 16 << 20
 """Outputs of full batches are buffered up to this size, and then evaluated together."""
 
 
@@ -51,7 +51,7 @@ class Means:
         if losses_K is None and self._is_default and isinstance(batch.in_loss, float) and is_last_K.all():
             self._buffered.append((outputs, batch.targets))
             self._buffered_bytes += outputs.nbytes
-            if self._buffered_bytes > TOGETHER_BYTES:
+            if self._buffered_bytes > BUFFER_BYTES:
                 self._flush()
             return
         if losses_K is None:
@@ -92,6 +92,6 @@ class Means:
 
 def _losses(outputs: Tensor, targets: Tensor) -> Tensor:
     """The cross entropy of each example, ``(K, B)``."""
-    if outputs.size(-1) < FEW:
+    if outputs.size(-1) < FEW_CLASSES:
         return functional.cross_entropy(outputs.mT, targets, reduction="none")
     return functional.cross_entropy(outputs.flatten(0, 1), targets.flatten(), reduction="none").view_as(targets)

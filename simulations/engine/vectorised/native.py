@@ -24,7 +24,7 @@ import numpy.typing as npt
 from numba import njit, types
 
 from fl.arrays import F32, I64
-from simulations.engine.vectorised.products import LANES, compile_products, enter, leave, multiply
+from simulations.engine.vectorised.products import LANES, activate, activate_backward, compile_products, multiply
 from simulations.engine.vectorised.target import WORDS
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -56,7 +56,7 @@ def _activate_image(it: Any, wide: int, y: F32, bias: F32, to: F32, largest: I32
         for j in range(wide):
             at, goes, place = (i * row + j * outputs) * by, i * to_row + j * outputs, (i * wide + j) * outputs
             for left in range(0, outputs, LANES):
-                leave(
+                activate(
                     y, at + left, outputs, row, bias, left, to, goes + left, largest, place + left, outputs - left,
                     rectifies, pools,
                 )  # fmt: skip
@@ -71,7 +71,9 @@ def _activate_image_backward(it: Any, wide: int, dy: F32, largest: I32, to: F32,
         for j in range(wide):
             at, place = (i * row + j * step) * by, (i * wide + j) * outputs
             for left in range(0, outputs, LANES):
-                enter(dy, largest, place + left, to, at + left, step, row, bias, left, outputs - left, pools)
+                activate_backward(
+                    dy, largest, place + left, to, at + left, step, row, bias, left, outputs - left, pools
+                )
 
 
 @inlined

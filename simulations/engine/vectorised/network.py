@@ -15,9 +15,9 @@ from fl.arrays import F32, I64
 from fl.errors import TaskError
 from fl.tasks.training import TrainingConfig
 from simulations.engine.vectorised.geometry import Geometry, Part, geometry
-from simulations.engine.vectorised.lanes import Lanes, drawn_by_torch
+from simulations.engine.vectorised.images import is_flatten, is_max_pool_2x2
+from simulations.engine.vectorised.lanes import Lanes, torch_permutations
 from simulations.engine.vectorised.machine_code import Function, functions
-from simulations.engine.vectorised.pictures import flattens, halves
 from simulations.engine.vectorised.target import WORDS
 
 Spread = Callable[[Callable[[int, int], bool]], list[bool]]
@@ -49,7 +49,7 @@ class Network:
         except Exception as err:  # from Numba, LLVM or the compiling process
             raise TaskError(f"Numba cannot be used: {err!r}") from err
         self._matches_torch = all(
-            np.array_equal(self._native_permutations([5, 1 << 40], 2, size), drawn_by_torch([5, 1 << 40], 2, size))
+            np.array_equal(self._native_permutations([5, 1 << 40], 2, size), torch_permutations([5, 1 << 40], 2, size))
             for size in (1, 15, 1000)
         )
 
@@ -58,7 +58,7 @@ class Network:
         return (
             self._native_permutations(seeds, epochs, size)
             if self._matches_torch
-            else drawn_by_torch(seeds, epochs, size)
+            else torch_permutations(seeds, epochs, size)
         )
 
     def _native_permutations(self, seeds: Sequence[int], epochs: int, size: int) -> I64:
@@ -142,9 +142,9 @@ def network_of(modules: Sequence[nn.Module]) -> Network | None:
             parts.append(Part(module))
         elif kind is nn.ReLU and last and not last.is_rectified:
             parts[-1] = Part(last.module, is_rectified=True, is_pooled=last.is_pooled)
-        elif halves(module) and last and not last.is_pooled and not is_flat:
+        elif is_max_pool_2x2(module) and last and not last.is_pooled and not is_flat:
             parts[-1] = Part(last.module, is_rectified=last.is_rectified, is_pooled=True)
-        elif flattens(module) and not is_flat:
+        elif is_flatten(module) and not is_flat:
             is_flat = True
         elif kind is not nn.Identity:
             return None

@@ -31,7 +31,7 @@ intrinsic: Callable[[F], Callable[..., Any]] = cast(Any, extending).intrinsic
 """Decorator for functions that emit LLVM instructions. Callers omit the first argument."""
 
 WORD = ir.IntType(64)
-WHOLE, MANY = types.int64, types.float32[::1]
+INT64, FLOAT_ARRAY = types.int64, types.float32[::1]
 
 
 def _registers(features: str) -> tuple[int, int, int]:
@@ -46,7 +46,7 @@ def _registers(features: str) -> tuple[int, int, int]:
 
 LANES, ROWS, NARROW = _registers(processor()[1])
 
-VECTOR, PLACES = ir.VectorType(ir.FloatType(), LANES), ir.VectorType(ir.IntType(32), LANES)
+VECTOR, INDEX_VECTOR = ir.VectorType(ir.FloatType(), LANES), ir.VectorType(ir.IntType(32), LANES)
 ZEROS = VECTOR([0.0] * LANES)
 
 
@@ -58,7 +58,7 @@ def _tile(
 ) -> Any:  # fmt: skip
     """One tile of ``multiply``: at most ``ROWS`` rows and ``2 * LANES`` columns, or ``NARROW`` rows and ``LANES``."""
     signature = types.void(
-        c, WHOLE, WHOLE, a, places, WHOLE, WHOLE, WHOLE, b, WHOLE, WHOLE, WHOLE, WHOLE, WHOLE, WHOLE, WHOLE,
+        c, INT64, INT64, a, places, INT64, INT64, INT64, b, INT64, INT64, INT64, INT64, INT64, INT64, INT64,
         types.float32, types.boolean,
     )  # fmt: skip
     return signature, _generate
@@ -152,12 +152,12 @@ def _masked_store(builder: Any, value: Any, pointer: Any, mask: Any) -> None:
     _call(builder, name, ir.VoidType(), value, pointer, ir.IntType(32)(4), mask)
 
 
-CUT = 4
+ZEROED = 4
 """The pooling index that marks a value zeroed by the ReLU."""
 
 
 @intrinsic
-def leave(
+def activate(
     typing: Any, y: Any, at: Any, right: Any, below: Any, bias: Any, left: Any, to: Any, goes: Any, largest: Any,
     place: Any, columns: Any, rectifies: Any, pools: Any,
 ) -> Any:  # fmt: skip
@@ -166,7 +166,7 @@ def leave(
     On ties the first value wins, as in torch. Its index is written to ``largest``.
     """
     signature = types.void(
-        y, WHOLE, WHOLE, WHOLE, bias, WHOLE, to, WHOLE, largest, WHOLE, WHOLE, types.boolean, types.boolean
+        y, INT64, INT64, INT64, bias, INT64, to, INT64, largest, INT64, INT64, types.boolean, types.boolean
     )
 
     def generate(context: Any, builder: Any, signature: Any, values: Sequence[Any]) -> Any:
@@ -185,8 +185,8 @@ def leave(
             is_larger = builder.fcmp_ordered(">", other[0], one[0])
             return tuple(builder.select(is_larger, b, a) for a, b in zip(one, other, strict=True))
 
-        numbers = [PLACES([which] * LANES) for which in range(CUT + 1)]
-        found = BUILD.alloca_once(builder, VECTOR), BUILD.alloca_once(builder, PLACES)
+        numbers = [INDEX_VECTOR([which] * LANES) for which in range(ZEROED + 1)]
+        found = BUILD.alloca_once(builder, VECTOR), BUILD.alloca_once(builder, INDEX_VECTOR)
         with builder.if_else(pools) as (four, single):
             with four:
                 above = larger((number(), numbers[0]), (number(right), numbers[1]))
@@ -199,19 +199,19 @@ def leave(
         one, which = map(builder.load, found)
         is_cut = builder.and_(builder.fcmp_ordered("<=", one, ZEROS), _broadcast(builder, rectifies))
         _masked_store(builder, builder.select(is_cut, ZEROS, one), builder.gep(to, [goes]), lane_mask)
-        _masked_store(builder, builder.select(is_cut, numbers[CUT], which), builder.gep(largest, [place]), lane_mask)
+        _masked_store(builder, builder.select(is_cut, numbers[ZEROED], which), builder.gep(largest, [place]), lane_mask)
         return context.get_dummy_value()
 
     return signature, generate
 
 
 @intrinsic
-def enter(
+def activate_backward(
     typing: Any, dy: Any, largest: Any, place: Any, to: Any, at: Any, right: Any, below: Any, bias: Any, left: Any,
     columns: Any, pools: Any,
 ) -> Any:  # fmt: skip
     """Backpropagate through ``activate``, and accumulate the bias gradient."""
-    signature = types.void(dy, largest, WHOLE, to, WHOLE, WHOLE, WHOLE, bias, WHOLE, WHOLE, types.boolean)
+    signature = types.void(dy, largest, INT64, to, INT64, INT64, INT64, bias, INT64, INT64, types.boolean)
 
     def generate(context: Any, builder: Any, signature: Any, values: Sequence[Any]) -> Any:
         dy, largest, place, to, at, right, below, bias, left, columns, pools = _pointers(
@@ -219,10 +219,10 @@ def enter(
         )
         lane_mask = _prefix_mask(builder, columns)
         one = _load(builder, builder.gep(dy, [place]))
-        which = builder.load(builder.gep(largest, [place]), align=4, typ=PLACES)
+        which = builder.load(builder.gep(largest, [place]), align=4, typ=INDEX_VECTOR)
 
         def where(number: int) -> Any:
-            return builder.icmp_signed("==", which, PLACES([number] * LANES))
+            return builder.icmp_signed("==", which, INDEX_VECTOR([number] * LANES))
 
         def write(number: int, step: Any) -> None:
             here = builder.gep(to, [builder.add(at, step)])
@@ -234,7 +234,7 @@ def enter(
             write(2, below)
             write(3, builder.add(below, right))
         sums = builder.gep(bias, [left])
-        added = builder.select(where(CUT), ZEROS, one)
+        added = builder.select(where(ZEROED), ZEROS, one)
         _masked_store(builder, builder.fadd(_load(builder, sums), added), sums, lane_mask)
         return context.get_dummy_value()
 
@@ -278,7 +278,19 @@ def multiply(
 def compile_products() -> None:
     """Compile ``multiply`` before its callers, which would otherwise force it to be inlined like themselves."""
     signature = types.void(
-        MANY, WHOLE, MANY, WHOLE[::1], WHOLE, WHOLE, MANY, WHOLE, WHOLE, WHOLE, WHOLE, types.float32, types.boolean
+        FLOAT_ARRAY,
+        INT64,
+        FLOAT_ARRAY,
+        INT64[::1],
+        INT64,
+        INT64,
+        FLOAT_ARRAY,
+        INT64,
+        INT64,
+        INT64,
+        INT64,
+        types.float32,
+        types.boolean,
     )
     dispatcher = cast(Any, multiply)
     dispatcher.compile(signature)

@@ -9,12 +9,12 @@ import torch
 from torch import Tensor, nn
 
 from fl.arrays import Arrays, Layout
-from fl.tasks.base import Task, check_weights, has_fit, has_own
+from fl.tasks.base import Task, check_weights, has_fit, overrides
 from fl.tasks.trainer.device import choose_precision
 from fl.tasks.training import TrainingConfig
-from simulations.engine.vectorised import first, layers, pictures
+from simulations.engine.vectorised import fused_convolution, images, layers
 from simulations.engine.vectorised.batch import Batch
-from simulations.engine.vectorised.first import FirstConvolution
+from simulations.engine.vectorised.fused_convolution import FirstConvolution
 from simulations.engine.vectorised.network import Network, has_native_steps, network_of
 from simulations.engine.vectorised.parameters import Parameters
 from simulations.engine.vectorised.support import is_from_torch, unsupported_feature
@@ -28,7 +28,7 @@ STATELESS: tuple[type[nn.Module], ...] = (
 """Layers without parameters that process each example independently."""
 
 
-FEW = 16
+FEW_CLASSES = 16
 """With fewer classes than a vector register has lanes, torch's softmax is scalar unless it runs over a strided axis.
 At 10 classes the strided version is 1.5 to 8 times faster."""
 
@@ -95,15 +95,13 @@ class Kernels:
         self._layers = list(_fused_layers(named))
         self._dropouts = [layer for layer in self._layers if isinstance(layer, layers.Dropout)]
         self._first = next((i for i, layer in enumerate(self._layers) if isinstance(layer, TRAINED)), 0)
-        self.has_convolutions = any(isinstance(layer, pictures.Conv2d | FirstConvolution) for layer in self._layers)
+        self.has_convolutions = any(isinstance(layer, images.Conv2d | FirstConvolution) for layer in self._layers)
         self.is_channels_last = self.has_convolutions and device.type == "cpu"
         self.draws = bool(self._dropouts)
-        self._compilable = [
-            layer for layer in self._layers if isinstance(layer, pictures.MaxPool2x2 | FirstConvolution)
-        ]
+        self._compilable = [layer for layer in self._layers if isinstance(layer, images.MaxPool2x2 | FirstConvolution)]
         self.can_compile = (bool(self._compilable) and self.is_channels_last) or network is not None
         self.network, self.break_even_s = network, LOOPS_S if network is None else NATIVE_S
-        descending = [layer for layer in self._layers if isinstance(layer, DESCENDING)]
+        descending = [layer for layer in self._layers if isinstance(layer, FUSED_SGD_LAYERS)]
         self.descends = frozenset(name for layer in descending for name in layer.names)
         self._minus_one = torch.full((1, 1, 1), -1.0, device=device)
         self._minus_ones = self._minus_one
@@ -130,7 +128,7 @@ class Kernels:
         for layer in self._layers:
             x = layer.forward(x, parameters)
         targets = batch.targets.unsqueeze(-1)
-        dy: Tensor | None = torch.softmax(x, -1) if x.size(-1) >= FEW else torch.softmax(x.mT, -2).mT
+        dy: Tensor | None = torch.softmax(x, -1) if x.size(-1) >= FEW_CLASSES else torch.softmax(x.mT, -2).mT
         assert dy is not None
         if self._minus_ones.shape != targets.shape:
             self._minus_ones = self._minus_one.expand(targets.shape)
@@ -177,7 +175,7 @@ def _kernel_parameters(module: nn.Module) -> list[str]:
 
 def has_default(task: Task, *names: str) -> bool:
     """Whether a task has these methods from ``Task``, overridden neither in its class nor on the instance."""
-    return not any(has_own(task, name) for name in names)
+    return not any(overrides(task, name) for name in names)
 
 
 def program_for(task: Task, training: TrainingConfig, device: torch.device) -> tuple[Program | None, str]:
@@ -188,7 +186,7 @@ def program_for(task: Task, training: TrainingConfig, device: torch.device) -> t
         return None, "the task has a custom optimiser"
     if has_fit(task):
         return None, "the task has a custom training loop"
-    if not has_default(task, "travels"):
+    if not has_default(task, "is_shared"):
         return None, "the task chooses which parameters are sent"
     precision: str = choose_precision(training.precision, device)
     model = task.model()
@@ -251,12 +249,17 @@ def _fused_layers(named: Sequence[tuple[str, nn.Module]]) -> Iterator[layers.Lay
         prefix, module = named[place]
         following = [module for _, module in named[place + 1 : place + 3]]
         is_rectified = type(following[0]) is nn.ReLU if following else False
-        if is_first and type(module) is nn.Conv2d and first.fits(module) and _is_pool(following[is_rectified:]):
+        if (
+            is_first
+            and type(module) is nn.Conv2d
+            and fused_convolution.is_fusable(module)
+            and _is_pool(following[is_rectified:])
+        ):
             place += 2 + is_rectified
             yield FirstConvolution(module, prefix, is_rectified=is_rectified)
         elif type(module) is nn.ReLU and _is_pool(following):
             place += 2
-            yield pictures.MaxPool2x2(is_rectified=True)
+            yield images.MaxPool2x2(is_rectified=True)
         else:
             place += 1
             yield _layer_of(module, prefix)
@@ -267,7 +270,7 @@ def _layer_of(module: nn.Module, prefix: str) -> layers.Layer:
     if type(module) is nn.Linear:
         return layers.Linear(module, prefix)
     if type(module) is nn.Conv2d:
-        return pictures.Conv2d(module, prefix)
+        return images.Conv2d(module, prefix)
     if type(module) is nn.Embedding:
         return layers.Embedding(module, prefix)
     if type(module) in (nn.LayerNorm, nn.GroupNorm):
@@ -276,19 +279,19 @@ def _layer_of(module: nn.Module, prefix: str) -> layers.Layer:
         return layers.ReLU()
     if type(module) is nn.Dropout:
         return layers.Dropout(module)
-    if pictures.flattens(module):
-        return pictures.Flatten()
-    if pictures.halves(module):
-        return pictures.MaxPool2x2(is_rectified=False)
+    if images.is_flatten(module):
+        return images.Flatten()
+    if images.is_max_pool_2x2(module):
+        return images.MaxPool2x2(is_rectified=False)
     return layers.Stateless(module)
 
 
 TRAINED = (*layers.TRAINED, FirstConvolution)
 """Layers that may have parameters."""
 
-DESCENDING = (layers.Linear, pictures.Conv2d, FirstConvolution)
+FUSED_SGD_LAYERS = (layers.Linear, images.Conv2d, FirstConvolution)
 """Layers that can fuse their SGD step into the backward pass."""
 
 
 def _is_pool(following: Sequence[nn.Module]) -> bool:
-    return bool(following) and pictures.halves(following[0])
+    return bool(following) and images.is_max_pool_2x2(following[0])

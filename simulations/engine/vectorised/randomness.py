@@ -9,7 +9,7 @@ from typing import TypeVar
 import numpy as np
 import torch
 
-from simulations.engine.flower.turn import seed_all
+from simulations.engine.flower.seeding import seed_all
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from edge.home import Home
 from edge.runner.pods import failures, spec
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
-from edge.runner.pods.spec import Owner, Wanted
+from edge.runner.pods.spec import Owner, PodParameters
 from fl.config import load
 from tests.support.charts import NEWEST, manifests, of_kind, tools
 from tests.support.cluster.kube import KUBECONFIG
@@ -44,7 +44,7 @@ PLUGIN = {
                         "requiredDuringSchedulingIgnoredDuringExecution": {
                             "nodeSelectorTerms": [
                                 {"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]}
-                                for key, value in nvidia.TAKEN.items()
+                                for key, value in nvidia.PLUGIN_NODE_LABELS.items()
                             ]
                         }
                     }
@@ -102,7 +102,7 @@ def task(kube, name, count):
     """A task's pod that asks for so many GPUs."""
     config = load(PodConfig, {"image": "localhost/pause:1", "namespace": NAMESPACE, "requests": {"cpu": "10m"},
                               "limits": {"memory": "64Mi", "nvidia.com/gpu": str(count)}})  # fmt: skip
-    wanted = Wanted(name=name, site="clinic", digest="a" * 64, address="x:1", home="/home", life_s=600)
+    wanted = PodParameters(name=name, site="clinic", digest="a" * 64, address="x:1", home="/home", life_s=600)
     uid = kube.get("ServiceAccount", "clinic", NAMESPACE)["metadata"]["uid"]
     kube.apply(text_of(spec.pod(config, wanted, Owner("ServiceAccount", "clinic", uid))))
     return lambda: kube.get("Pod", name, NAMESPACE)
@@ -111,8 +111,8 @@ def task(kube, name, count):
 def test_a_task_pod_gets_one_gpu_and_a_request_for_two_is_reported_as_unschedulable(cluster):
     one, two = task(cluster, "one", 1), task(cluster, "two", 2)
     cluster.wait(lambda: one()["spec"].get("nodeName") == NODE, "a place for the task", namespaces=(NAMESPACE,))
-    problem = cluster.wait(lambda: failures.look(two()), "a word on the other", namespaces=(NAMESPACE,))
-    assert problem.words == "no node can take its pod"
+    problem = cluster.wait(lambda: failures.diagnose(two()), "a word on the other", namespaces=(NAMESPACE,))
+    assert problem.summary == "no node can take its pod"
     assert "Insufficient nvidia.com/gpu" in problem.detail
 
 

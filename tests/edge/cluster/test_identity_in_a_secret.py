@@ -8,7 +8,7 @@ import tomli_w
 from edge.cluster import identity
 from edge.home import Home
 from fl.errors import ConfigError, RefusedError
-from fl.privacy.ledger import FILE, Ledger, Payment
+from fl.privacy.ledger import FILE, Charge, Ledger
 
 
 class Kept(dict):
@@ -41,7 +41,7 @@ def joined(path, site="berlin"):
 
 def test_an_empty_state_directory_is_restored_with_private_key_permissions(tmp_path):
     kept = Kept()
-    assert identity.keep(joined(tmp_path / "old"), kept)
+    assert identity.save(joined(tmp_path / "old"), kept)
     home = Home(tmp_path / "new")
     home.path.mkdir()
     assert identity.restore(home, kept)
@@ -52,17 +52,17 @@ def test_an_empty_state_directory_is_restored_with_private_key_permissions(tmp_p
 
 def test_nothing_is_written_when_nothing_has_changed(tmp_path):
     home, kept = joined(tmp_path / "home"), Kept()
-    assert [identity.keep(home, kept) for _ in range(2)] == [True, False]
-    before = identity.mark(home)
+    assert [identity.save(home, kept) for _ in range(2)] == [True, False]
+    before = identity.state_digest(home)
     home.chain.write_text("renewed")
-    assert identity.mark(home) != before
-    assert identity.keep(home, kept)
+    assert identity.state_digest(home) != before
+    assert identity.save(home, kept)
     assert kept["chain.pem"] == b"renewed"
 
 
 def test_a_state_directory_that_outlived_its_pod_keeps_its_own_ledger(tmp_path):
     home, kept = joined(tmp_path / "home"), Kept()
-    identity.keep(home, kept)
+    identity.save(home, kept)
     (home.secagg / "ledger.json").write_text("one, two")
     home.chain.write_text("older than the Secret")
     identity.restore(home, kept)
@@ -72,10 +72,10 @@ def test_a_state_directory_that_outlived_its_pod_keeps_its_own_ledger(tmp_path):
 
 def test_a_restored_site_keeps_its_spent_privacy_budget_or_refuses_private_runs(tmp_path, monkeypatch):
     old, kept = joined(tmp_path / "old"), Kept()
-    Ledger(old.secagg / FILE).pay(Payment(run="digits", round=1, rho=0.1, answers=9, terms="", question=""))
+    Ledger(old.secagg / FILE).charge(Charge(run="digits", round=1, rho=0.1, answers=9, terms="", question=""))
     for name, most in (("whole", 10_000), ("too long for a Secret", 10)):
-        monkeypatch.setattr(identity, "MOST_PAYMENTS_BYTES", most)
-        identity.keep(old, kept)
+        monkeypatch.setattr(identity, "MAX_LEDGER_BYTES", most)
+        identity.save(old, kept)
         new = Home(tmp_path / name)
         identity.restore(new, kept)
         if name == "whole":
@@ -112,7 +112,7 @@ def test_an_empty_secret_without_a_token_is_an_error(tmp_path):
 
 def test_the_token_is_ignored_once_the_secret_has_an_identity(tmp_path):
     kept = Kept()
-    identity.keep(joined(tmp_path / "old"), kept)
+    identity.save(joined(tmp_path / "old"), kept)
     said = []
     identity.enrol(Home(tmp_path / "new"), kept, "not a token", None, say=said.append)
     assert said == ["this site has joined before: its identity is in the Secret"]

@@ -11,10 +11,10 @@ import yaml
 
 from edge.fleet import bundle, plan
 from edge.fleet.config import Fleet
+from edge.fleet.desired_state import wanted
 from edge.fleet.distros import microk8s
 from edge.fleet.gpu import nvidia
 from edge.fleet.manifest import read_manifest
-from edge.fleet.wanted import wanted
 from fl.errors import ConfigError, InputError
 from tests.support.fleet import made
 
@@ -155,7 +155,7 @@ def test_the_examples_bundle_is_built_signed_and_has_all_that_its_sites_need(tmp
     bare = {"answers": {}, "changes": []}
     assert {name: plan.planned(site, bare, "").warnings for name, site in sites.items()} == dict.fromkeys(sites, ())
     snaps = {microk8s.snap_name(file.name) for file in sites["lyon"].files if file.kind == "snap"}
-    assert snaps == {"microk8s", *microk8s.stands_on(sites["lyon"].site.kubernetes.channel)}
+    assert snaps == {"microk8s", *microk8s.prerequisite_snaps(sites["lyon"].site.kubernetes.channel)}
     packages = {file.name.partition("_")[0] for file in sites["porto"].files if file.kind == "gpu-package"}
     assert packages == {*nvidia.TOOLKIT_PACKAGES}
 

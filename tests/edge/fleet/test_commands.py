@@ -11,11 +11,11 @@ from paramiko import SSHConfig
 
 from edge.fleet import bundle
 from edge.fleet.config import Fleet
+from edge.fleet.desired_state import wanted
 from edge.fleet.inventory import hosts, inventory_text, ssh_config, write_ssh_config
 from edge.fleet.session import open_fleet
 from edge.fleet.state import begin
 from edge.fleet.trust import HostKey, pin, pinned
-from edge.fleet.wanted import wanted
 from fl import console
 from fl.cli import run
 from fl.errors import ConfigError

@@ -158,7 +158,7 @@ def test_a_site_waiting_for_approval_stays_installed_and_enrols_once_approved(fl
     with fleet.session.connect(executes=True) as connections:
         (answer,) = connections.each(["asking"], "health", parallel=1)
     assert "secret/fl-site-identity" in gate.objects_of(answer.result)
-    assert gate.trouble(answer.result, fleet.session.wanted["asking"], None, asks_centre=False) == ""
+    assert gate.health_problem(answer.result, fleet.session.wanted["asking"], None, asks_centre=False) == ""
 
 
 def test_the_hosts_own_helm_3_is_neither_used_nor_removed(fleet):

@@ -7,8 +7,8 @@ import yaml
 
 from edge.fleet import bundle
 from edge.fleet import rollout as machine
-from edge.fleet.centre import Seen
-from edge.fleet.gate import Watch
+from edge.fleet.centre import CentreSiteStatus
+from edge.fleet.gate import HealthGate
 from edge.fleet.rollout import Rollout
 from edge.fleet.session import open_fleet
 from edge.fleet.state import begin
@@ -30,7 +30,7 @@ class Centre:
         return "0.3.1"
 
     def sites(self):
-        return {name: Seen(True, "0.3.1") for name in SITES} | (self.seen or {})
+        return {name: CentreSiteStatus(True, "0.3.1") for name in SITES} | (self.seen or {})
 
     def open_rounds(self):
         self.asked += 1
@@ -47,7 +47,7 @@ class Centre:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr(machine, "LOOK_S", 0.01)
+    monkeypatch.setattr(machine, "POLL_S", 0.01)
 
 
 @pytest.fixture
@@ -146,9 +146,9 @@ def test_a_site_whose_pods_are_offered_no_gpu_is_found_before_a_round_waits_for_
 @pytest.mark.parametrize(
     ("seen", "words"),
     [
-        (Seen(False, "0.3.1"), "the link is down"),
-        (Seen(True, "0.3.0"), "the site reports 0.3.0, not 0.3.1"),
-        (Seen(True, ""), "reports no version"),
+        (CentreSiteStatus(False, "0.3.1"), "the link is down"),
+        (CentreSiteStatus(True, "0.3.0"), "the site reports 0.3.0, not 0.3.1"),
+        (CentreSiteStatus(True, ""), "reports no version"),
     ],
 )
 def test_the_link_must_be_up_with_the_right_version(fleet, seen, words):
@@ -256,7 +256,7 @@ def test_a_new_site_gets_one_token_which_is_then_deleted(fleet):
     assert "token-of" not in (session.store.directory / "rollout.json").read_text()
 
 
-ASKING = Seen(False, "", is_waiting=True, fingerprint="ab12")
+ASKING = CentreSiteStatus(False, "", is_waiting=True, fingerprint="ab12")
 
 
 class Careful(Centre):
@@ -285,11 +285,11 @@ def test_a_canary_wave_without_an_approved_site_pauses_with_the_reason(fleet):
 
 
 def test_a_site_approved_during_the_gate_gets_the_full_time_to_become_healthy():
-    watch = Watch(["s0"], soak_s=0, gate_s=10, at_s=0)
-    watch.asks("s0", "fl site approve s0", at_s=9)
-    watch.saw("s0", "pod fl-site-0 is not ready", {})
+    watch = HealthGate(["s0"], soak_s=0, gate_s=10, at_s=0)
+    watch.record_join_request("s0", "fl site approve s0", at_s=9)
+    watch.record_check("s0", "pod fl-site-0 is not ready", {})
     assert not watch.is_over(18)
-    watch.saw("s0", "", {})
+    watch.record_check("s0", "", {})
     assert watch.is_over(19)
     assert watch.unhealthy == {}
 

@@ -7,7 +7,7 @@ from edge.link import limits, outbox, renewal, status, trust
 def soon(monkeypatch):
     """Poll ten times as often as a real site, to keep the tests fast."""
     monkeypatch.setattr(status, "TICK_S", 0.1)
-    monkeypatch.setattr(limits, "LOOK_AGAIN_S", 0.1)
-    monkeypatch.setattr(renewal, "LOOK_EVERY_S", 0.1)
-    monkeypatch.setattr(trust, "LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr(limits, "POLL_S", 0.1)
+    monkeypatch.setattr(renewal, "POLL_S", 0.1)
+    monkeypatch.setattr(trust, "POLL_S", 0.1)
     monkeypatch.setattr(outbox, "LONGEST_PAUSE_S", 1.0)

@@ -39,7 +39,7 @@ def test_the_link_reconnects_when_the_gateway_is_back(tmp_path):
         async with world(tmp_path) as it:
             await it.server.stop(0)
             await until(lambda: channel(it).connection is None)
-            await until(lambda: "connection refused" in channel(it).words)
+            await until(lambda: "connection refused" in channel(it).wait_reason)
             async with serving(it.centre, it.authority, port=it.centre_port):
                 await it.connected()
                 it.centre.post([b"mail"])
@@ -138,7 +138,7 @@ def test_a_proxy_that_refuses_is_named(tmp_path):
             keys = {"proxy": f"http://127.0.0.1:{proxy.port}"}
             named = lambda port: ["gateway.invalid:443"]  # noqa: E731
             async with world(tmp_path, start=False, gateways=named, **keys) as it, link(it):
-                await until(lambda: "proxy" in channel(it).words.lower())
+                await until(lambda: "proxy" in channel(it).wait_reason.lower())
 
     asyncio.run(scenario())
 
@@ -153,7 +153,7 @@ def test_a_revoked_site_reports_it_and_reconnects_after_approval(tmp_path):
             await until(lambda: it.home.status.exists() and read(it.home.status)["state"] == "refused")
             assert "revoked on 2026-01-31" in read(it.home.status)["waits_for"]
             it.centre.denied = ""
-            channel(it).hurry()
+            channel(it).retry_now()
             await it.connected()
             it.centre.post([b"mail"])
             assert (await pulling).messages_list
@@ -322,7 +322,7 @@ def test_a_gateway_of_another_ca_is_not_trusted(tmp_path):
         async with world(tmp_path, start=False) as it:
             it.home.authorities.write_bytes(real.Authority("another").pem)
             async with link(it):
-                await until(lambda: "not signed by a CA that this site trusts" in channel(it).words)
+                await until(lambda: "not signed by a CA that this site trusts" in channel(it).wait_reason)
             assert not it.centre.hellos
 
     asyncio.run(scenario())

@@ -7,7 +7,7 @@ import httpx
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from edge.datagrams import Mailbox
+from edge.datagrams import NotificationSocket
 from tests.support.link.fleet_centre import NODE_ID, object_id, reply_to
 from tests.support.link.world import SuperNode, answered, until, world
 
@@ -72,7 +72,7 @@ def test_the_next_poll_waits_until_the_last_reply_is_uploaded(tmp_path):
 def test_the_runner_is_notified_of_a_message_and_its_reply_releases_the_confirmation(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
-            runner = Mailbox(it.home.runner_socket)
+            runner = NotificationSocket(it.home.runner_socket)
             node = SuperNode(it)
             message_id = it.centre.post([b"work"])
             await node.pull()

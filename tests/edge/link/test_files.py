@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from edge.datagrams import Mailbox
+from edge.datagrams import NotificationSocket
 from fl.flower.wire import messages
 from tests.support.link.file_centre import FileCentre
 from tests.support.link.fleet_centre import reply_to
@@ -117,7 +117,7 @@ def test_the_runner_is_notified_if_the_centre_no_longer_has_the_model(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
-            runner = Mailbox(it.home.runner_socket)
+            runner = NotificationSocket(it.home.runner_socket)
             centre.post_model(CONTENT)
             (centre.files.directory / "7" / DIGEST).unlink()
             await SuperNode(it).pull()
@@ -189,7 +189,7 @@ def test_a_round_that_would_not_fit_is_refused_before_any_transfer(tmp_path, pol
             pulling = asyncio.create_task(SuperNode(it).pull())
             await until(lambda: centre.replies)
             (reply,) = centre.replies.values()
-            reason, until_s = messages.until(reply.error.reason)
+            reason, until_s = messages.split_retry_time(reply.error.reason)
             assert words in reason
             assert (until_s is not None) == is_for_now
             assert centre.counters.total.down_bytes == 0
@@ -223,7 +223,7 @@ def test_a_full_disk_during_a_download_is_reported_without_a_path(tmp_path, monk
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
-            runner, notes = Mailbox(it.home.runner_socket), []
+            runner, notes = NotificationSocket(it.home.runner_socket), []
             centre.post_model(CONTENT)
             await SuperNode(it).pull()
             await until(lambda: notes.extend(runner.receive()) or any("missing" in note for note in notes))

@@ -111,7 +111,9 @@ def test_a_long_partition_in_the_middle_of_an_upload(tmp_path):
                 await until(lambda: it.centre.is_whole(reply), 120)
                 print_timing(f"whole again after {began - cut_at:.0f} s of silence", began, it)
                 assert all(it.centre.received[name] == 1 for name in had), "an acknowledged object was sent again"
-                assert it.centre.bytes_in <= (COUNT + 1 + outbox.AT_ONCE) * KIB * 1024 * (2 if not had else 1)
+                assert it.centre.bytes_in <= (COUNT + 1 + outbox.CONCURRENT_UPLOADS) * KIB * 1024 * (
+                    2 if not had else 1
+                )
 
     asyncio.run(scenario())
 

@@ -47,7 +47,7 @@ def test_an_upload_resumes_at_the_next_object_after_a_partition(tmp_path):
             assert before
             assert set(it.centre.received.values()) == {1}, "an acknowledged object was sent again"
             # Only objects in flight during the outage are sent twice: at most one per worker.
-            assert it.centre.bytes_in <= size(contents) + outbox.AT_ONCE * 64 * KIB + 100
+            assert it.centre.bytes_in <= size(contents) + outbox.CONCURRENT_UPLOADS * 64 * KIB + 100
             assert acknowledged < set(contents)
 
     asyncio.run(scenario())
@@ -232,7 +232,7 @@ def test_a_reply_waits_while_the_site_is_refused(tmp_path):
             await until(lambda: it.status.centre.channel.refused)
             assert list(it.home.outbox.iterdir())
             it.centre.denied = ""
-            it.status.centre.channel.hurry()
+            it.status.centre.channel.retry_now()
             await until(lambda: it.centre.is_whole(reply))
 
     asyncio.run(scenario())

@@ -57,7 +57,7 @@ def test_the_link_sends_an_error_reply_for_a_message_that_the_policy_refuses(tmp
             assert FAILURES[reply.error.code] == "refused"
             assert words in reply.error.reason
             assert "the policy of site site-1" in reply.error.reason
-            reason, until_s = messages.until(reply.error.reason)
+            reason, until_s = messages.split_retry_time(reply.error.reason)
             assert (until_s is not None) == ("[hours]" in policy)
             assert until_s is None or time.time() < until_s < time.time() + 86_400
             assert "again from" not in reason

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from edge.runner import clientapp
-from edge.runner.record import InHand, Record
+from edge.runner.record import ClaimedTask, Record
 from fl.flower.wire.runtime import RuntimeApi
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
@@ -184,7 +184,7 @@ def test_a_restarted_runner_finishes_pushing_an_announced_reply(make_site, pushe
     session, wanted = api.announce(reply.head, reply.tree)
     for object_id, piece in list(reply.pieces)[:pushed]:
         assert api.push(task, session, object_id, piece)
-    Record(site.work / "task.json").write(InHand(task, session, tuple(wanted)))
+    Record(site.work / "task.json").write(ClaimedTask(task, session, tuple(wanted)))
     api.close()
     site.start()
     assert error_of(site.node.take(SOON_S)).reason == "the app's own words"

@@ -15,7 +15,7 @@ from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
 from fl.config import load
-from server.views.condition import gpu_words
+from server.views.condition import describe_gpus
 
 IMAGE = "registry.example/fl-site@sha256:" + "0" * 64
 
@@ -94,7 +94,7 @@ def test_gpus_are_shown_as_the_cluster_offers_them(site):
     site[1][""] = (200, [{"nvidia.com/gpu": "6"}, {"nvidia.com/gpu": "2"}])
     _, shown, gpus = look(site, {"nvidia.com/gpu": "1"})
     assert shown == ["8 × nvidia.com/gpu in the cluster"]
-    assert gpu_words(gpus) == "8 × nvidia.com/gpu"
+    assert describe_gpus(gpus) == "8 × nvidia.com/gpu"
 
 
 def test_available_and_missing_devices_are_reported_to_the_centre(site):
@@ -102,7 +102,7 @@ def test_available_and_missing_devices_are_reported_to_the_centre(site):
     look(site, {"nvidia.com/gpu": "1"})
     home = Home(site[0])
     limits = SimpleNamespace(policy=SimpleNamespace(now=lambda: None, error=""), closed=lambda: "")
-    centre = SimpleNamespace(channel=SimpleNamespace(refused="", words=""), limits=limits)
+    centre = SimpleNamespace(channel=SimpleNamespace(refused="", wait_reason=""), limits=limits)
     status = Status(home, home.site(), centre, SimpleNamespace(waiting=()), facts={"cores": 4, "gpus": []})
     status.node_seen_s = time.time()
     assert status.facts["gpus"] == [{"name": "nvidia.com/mig-1g.10gb", "count": 7}]

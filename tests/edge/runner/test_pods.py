@@ -16,23 +16,23 @@ import numpy as np
 import pytest
 from flwr.app import Message
 
-from edge.runner import clientapp, parcel
-from edge.runner.pods import failures, paid_answers, secagg_files, spec
+from edge.runner import clientapp, task_file
+from edge.runner.pods import cached_answers, failures, secagg_files, spec
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Endpoint, Job
-from edge.runner.pods.spec import Owner, Wanted
+from edge.runner.pods.spec import Owner, PodParameters
 from fl.arrays import Layout, flat_blocks, write_arrays
 from fl.config import load
 from fl.errors import ConfigError, StorageError
 from fl.flower import records
 from fl.flower.wire import messages
 from fl.flower.wire.runtime import Task
-from fl.privacy.ledger import FILE, Ledger, Payment
+from fl.privacy.ledger import FILE, Charge, Ledger
 from fl.protocol.port import Request
 from tests.support.supernode import app_of
 
 IMAGE = "registry.example/fl-site@sha256:" + "0" * 64
-WANTED = Wanted(
+WANTED = PodParameters(
     name="fl-task-berlin-1", site="berlin", digest="a" * 64, address="10.1.2.3:9443", home="/var/lib/site", life_s=99.5
 )  # fmt: skip
 OWNER = Owner("ServiceAccount", "fl-task", "uid-1")
@@ -123,7 +123,7 @@ def test_optional_settings_appear_in_the_manifest_only_when_set():
     ],
 )
 def test_a_pod_with_a_gpu_is_not_kept_warm_unless_configured(keys, kept_s):
-    assert load(PodConfig, {"image": IMAGE, **keys}).keeps_s == kept_s
+    assert load(PodConfig, {"image": IMAGE, **keys}).idle_timeout_s == kept_s
 
 
 def state(**status):
@@ -219,8 +219,8 @@ def container(**now):
     ],
 )
 def test_a_pod_failure_is_described_and_classified(pod, words, kind):
-    problem = failures.look(pod)
-    assert re.search(words, f"{problem.words}: {problem.detail}")
+    problem = failures.diagnose(pod)
+    assert re.search(words, f"{problem.summary}: {problem.detail}")
     assert kind == ("lost" if problem.is_lost else "waiting" if problem.is_waiting else "final")
 
 
@@ -234,7 +234,7 @@ def test_a_pod_failure_is_described_and_classified(pod, words, kind):
     ],
 )
 def test_a_starting_or_running_pod_has_no_problem(pod):
-    assert failures.look(pod) is None
+    assert failures.diagnose(pod) is None
 
 
 @pytest.fixture
@@ -289,7 +289,7 @@ def test_a_token_is_revoked_with_its_pod(endpoint, tmp_path):
     seat = endpoint.seat()
     seat.offer(job_of(tmp_path))
     assert ask(endpoint, seat.token, "/v1/task")[0] == 200
-    endpoint.leave(seat)
+    endpoint.unregister(seat)
     assert ask(endpoint, seat.token, "/v1/task")[0] == 410
 
 
@@ -332,33 +332,33 @@ def test_a_pod_of_an_earlier_release_gets_the_model_inside_its_message(endpoint,
     messages.ensure_identity()
     model = {"weight": np.arange(6, dtype=np.float32).reshape(2, 3), "bias": np.ones(2, np.float32)}
     received = tmp_path / "received.parcel"
-    digest = write_arrays(parcel.file_beside(received), Layout.of(model), flat_blocks(model))
+    digest = write_arrays(task_file.attachment_path(received), Layout.of(model), flat_blocks(model))
     asked = records.Job(request=Request(phase="train", round=2, attempt=1, seed=4), task={"name": "own"}, training={})
     message = Message(records.encode_job(asked, None, files=True), 7, "train", group_id=messages.with_file("2", digest))
-    parts = messages.take_apart(message)
+    parts = messages.split_message(message)
     task = Task("", 1, 2, 7, True, "a" * 64, parts.head.SerializeToString(), parts.tree.SerializeToString())
-    writer = parcel.Writer(received)
+    writer = task_file.Writer(received)
     clientapp.write_input(writer, task, b"what the app keeps")
     for object_id, piece in parts.objects.items():
         writer.add(clientapp.OBJECT + object_id, piece.deflate())
     writer.finish()
     seat, job = endpoint.seat(), job_of(tmp_path)
-    job.inputs |= {"received": received, "model": parcel.file_beside(received)}
+    job.inputs |= {"received": received, "model": task_file.attachment_path(received)}
     seat.offer(job)
 
     (tmp_path / "whole").write_bytes(ask(endpoint, seat.token, "/v1/task/1/received")[1])
-    pieces = dict(parcel.read(tmp_path / "whole"))
+    pieces = dict(task_file.read(tmp_path / "whole"))
     assert Task.from_json(json.loads(pieces.pop("task"))) == task
     assert pieces.pop("context") == b"what the app keeps"
     contents = {name.removeprefix(clientapp.OBJECT): data for name, data in pieces.items()}
-    found = messages.put_together(task.message_id, contents)
+    found = messages.assemble_message(task.message_id, contents)
     assert (found.metadata.message_id, found.metadata.group_id) == (task.message_id, "2")
-    assert not records.takes_files(found.content)
+    assert not records.accepts_files(found.content)
     job_found, arrays, _ = records.decode_job(found.content)
     assert job_found == asked
     assert {name: array.tolist() for name, array in arrays.items()} == {name: model[name].tolist() for name in model}
 
-    assert ask(endpoint, seat.token, "/v1/task/1/model")[1] == parcel.file_beside(received).read_bytes()
+    assert ask(endpoint, seat.token, "/v1/task/1/model")[1] == task_file.attachment_path(received).read_bytes()
     assert ask(endpoint, seat.token, "/v1/task/1/received")[1] == received.read_bytes()  # this pod has the model
     assert not received.with_suffix(".whole").exists()
 
@@ -398,7 +398,7 @@ def test_the_agent_executes_a_task_and_exits_when_dismissed(endpoint, tmp_path):
             assert job.outputs["file"].read_bytes() == b"a model, trained"
             secagg_files.keep(job.outputs["secagg"], kept)
             assert (kept / "ledger.json").read_text() == "old and key"
-            assert seat.heard_at is not None
+            assert seat.last_request_at is not None
             seat.dismiss()
             assert process.wait(30) == 0
         finally:
@@ -439,7 +439,7 @@ def write_message(path, digest):
     head.metadata.message_id = message.object_id
     task = Task("", 1, 5, 7, True, digest, head.SerializeToString(), tree.SerializeToString())
     context = Context(run_id=5, node_id=7, node_config={}, state=RecordDict(), run_config={})
-    writer = parcel.Writer(path)
+    writer = task_file.Writer(path)
     clientapp.write_input(writer, task, context_to_proto(context).SerializeToString())
     for key, piece in pieces.items():
         writer.add(clientapp.OBJECT + key, piece)
@@ -451,13 +451,13 @@ def test_a_pod_can_only_append_to_the_privacy_ledger(tmp_path):
     home.mkdir()
 
     def payment(number):
-        return Payment(run="digits", round=number, rho=0.1, answers=9, terms="", question="")
+        return Charge(run="digits", round=number, rho=0.1, answers=9, terms="", question="")
 
-    Ledger(home / FILE).pay(payment(1))
+    Ledger(home / FILE).charge(payment(1))
     secagg_files.pack(home, parcelled)
     before = secagg_files.unpack(parcelled, pod)
     first = (pod / FILE).read_bytes()
-    Ledger(pod / FILE).pay(payment(2))
+    Ledger(pod / FILE).charge(payment(2))
     assert secagg_files.changed(pod, before, parcelled)
     secagg_files.keep(parcelled, home)
     assert Ledger(home / FILE).read().runs["digits"].answers == 2
@@ -472,14 +472,14 @@ def test_a_pod_can_only_append_to_the_privacy_ledger(tmp_path):
 def test_a_cached_answer_needs_a_valid_name_and_expires_after_a_day(tmp_path):
     home, brought = tmp_path / "home", tmp_path / "brought"
     home.mkdir()
-    assert paid_answers.newest(home) is None
+    assert cached_answers.newest(home) is None
     for name in ("a" * 32, "b" * 32, "../identity.key", "", None):
         brought.write_text(str(name))
-        paid_answers.keep(brought, name, home)
+        cached_answers.keep(brought, name, home)
     (kept,) = (path for path in home.rglob("*") if path.is_file())
-    assert (paid_answers.newest(home), kept.read_text()) == (kept, "b" * 32)
+    assert (cached_answers.newest(home), kept.read_text()) == (kept, "b" * 32)
     os.utime(kept, (0, time.time() - 25 * 3600))
-    assert paid_answers.newest(home) is None
+    assert cached_answers.newest(home) is None
 
 
 def test_a_pod_may_upload_only_ledgers_and_receipts(tmp_path):
@@ -487,7 +487,7 @@ def test_a_pod_may_upload_only_ledgers_and_receipts(tmp_path):
     home.mkdir()
     (home / "identity.key").write_text("mine")
     for name in ("identity.key", "policy.toml", "../policy.toml", "receipts/../../x.json", "receipts/a.json"):
-        writer = parcel.Writer(tmp_path / "forged")
+        writer = task_file.Writer(tmp_path / "forged")
         writer.add(name, b"forged")
         writer.finish()
         with pytest.raises(StorageError, match="which it may not change"):

@@ -11,7 +11,7 @@ import pytest
 from flwr.app import ArrayRecord, RecordDict
 from flwr.supercore.run import RunNotRunningException
 
-from edge.datagrams import Mailbox
+from edge.datagrams import NotificationSocket
 from edge.runner.clientapp import AppError, unpack
 from edge.runner.config import parse
 from fl.errors import ConfigError
@@ -211,7 +211,7 @@ def test_the_runner_waits_for_a_messages_late_objects(site):
 
 
 def test_the_runner_notifies_the_link_of_a_reply(site):
-    link = Mailbox(site.home / "link.sock")
+    link = NotificationSocket(site.home / "link.sock")
     message_id = site.deliver(app_of(ECHO))
     assert not site.node.take().has_error()
     wait_until(lambda: {"answered": message_id} in link.receive())

@@ -207,6 +207,6 @@ def test_findings_cross_the_wire_and_a_site_of_an_earlier_release_is_reported():
 def test_a_centre_of_an_earlier_release_gets_the_split_that_it_expects():
     job = records.Job(request=Request(phase="train", round=1, attempt=1, seed=1), task={}, training={})
     content = records.encode_job(job, None)
-    assert records.split_in(content) == "hash"
+    assert records.read_split(content) == "hash"
     del content.config_records["request"][records.SPLIT]
-    assert records.split_in(content) == "position"
+    assert records.read_split(content) == "position"

@@ -16,7 +16,7 @@ from fl.aggregation.secure import Credentials
 from fl.errors import ConfigError, TooFewSitesError
 from fl.journal import events
 from fl.journal.event_log import EVENTS, load_state, read
-from fl.protocol.hours import Spans, first_together
+from fl.protocol.hours import Spans, first_overlap_s
 from fl.protocol.port import Failure, Request
 from tests.fl.workflows.test_training import final_model, happened, run
 from tests.support.rounds.killed import in_child, kill_at
@@ -339,7 +339,7 @@ def hours(*spans: tuple[float, float]) -> Spans:
     ],
 )
 def test_the_first_overlap_of_enough_training_windows(known, needed: int, least_h: float, first_h) -> None:
-    found = first_together(known, ["a", "b", "c"], needed, least_s=least_h * HOUR_S, now_s=NOON_S)
+    found = first_overlap_s(known, ["a", "b", "c"], needed, least_s=least_h * HOUR_S, now_s=NOON_S)
     assert found == (None if first_h is None else NOON_S + first_h * HOUR_S)
 
 

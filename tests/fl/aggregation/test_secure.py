@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fl.arrays import ArrayFile
 from fl.errors import ConfigError, RunError, TooFewSitesError
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, load_state, read
@@ -603,7 +603,7 @@ def test_a_sum_that_is_damaged_on_disk_is_recomputed_from_the_stored_session(tmp
 
     Journal.create(tmp_path / "run", config.to_dict(), clock=simulator.time.clock).close()
     with Dies(tmp_path / "run", clock=simulator.time.clock) as journal, pytest.raises(Killed):
-        Engine(journal, config, simulator, folding_for(config.strategy), credentials=credentials).run()
+        Engine(journal, config, simulator, create_aggregator(config.strategy), credentials=credentials).run()
     (landed,) = (tmp_path / "run").rglob("update-_sum.safetensors")
     landed.write_bytes(landed.read_bytes()[:-4] + b"\0\0\0\0")
     again = SecureSimulator(simulator.sites, simulator.secure, simulator.time)

@@ -12,7 +12,7 @@ from edge.fleet.bundle import BundleSource
 from edge.fleet.config import Fleet
 from edge.policy import Policy
 from fl.config import load
-from fl.config.toml import MOST_BYTES, MOST_DEPTH, read_toml
+from fl.config.toml import MAX_BYTES, MAX_DEPTH, read_toml
 from fl.config.yaml import dump_yaml, read_yaml
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
@@ -68,7 +68,7 @@ def test_a_file_parses_the_same_however_an_editor_saves_it(tmp_path, sample):
         ("a".encode("utf-16-le"), "UTF-16 without a byte order mark; save it as UTF-8"),
         (codecs.BOM_UTF16_LE + b"a", "not valid UTF-16"),
         (bytes(100), "only zero bytes"),
-        (b"#" * (MOST_BYTES + 1), "exceeds 4 MiB"),
+        (b"#" * (MAX_BYTES + 1), "exceeds 4 MiB"),
     ],
 )
 def test_another_encoding_is_named(tmp_path, read, content, words):
@@ -93,7 +93,7 @@ def test_toml_past_a_limit_is_refused_before_it_is_parsed(tmp_path, text, words)
 
 def test_brackets_in_strings_and_comments_do_not_count_as_depth(tmp_path):
     text = "# [[[[{{{{" + "." * 99 + f'\na = "{"[" * 99}"\nb = \'{"." * 99}\'\nc = """\n"{"{" * 99}\\""""\n'
-    text += "d = " + "[" * MOST_DEPTH + "]" * MOST_DEPTH
+    text += "d = " + "[" * MAX_DEPTH + "]" * MAX_DEPTH
     assert set(read_toml(written(tmp_path / "run.toml", text))) == {"a", "b", "c", "d"}
 
 

@@ -96,18 +96,18 @@ def test_an_attached_update_is_bit_identical_to_an_embedded_one(tmp_path: Path) 
     assert begun.arrays
     request = Request(phase="train", round=1, attempt=1, seed=4)
     inside = ask(request, dict(begun.arrays)).arrays
-    store = files.Desk(tmp_path / "model", tmp_path / "update")
+    store = files.SiteBlobStore(tmp_path / "model", tmp_path / "update")
     digest = write_arrays(store.model, Layout.of(begun.arrays), flat_blocks(begun.arrays))
     job = records.Job(
         request=request, task={"name": "digits", "network": "mlp"}, training={"epochs": 1, "learning_rate": 0.05}
     )
     content = records.encode_job(job, None, files=True)
     message = Message(content, 7, "train", group_id=with_file("1", digest))
-    with files.at(store):
+    with files.use_blob_store(store):
         reply = app(message, context(site="ward-7", **{"partition-id": 0, "num-partitions": 3}))
     assert not reply.content.array_records
     named = file_named(reply.metadata.group_id)
     assert named == file_digest(store.reply)
-    update = files.update_in(store.reply, named)
+    update = files.read_update(store.reply, named)
     assert inside
     assert all(inside[name].tobytes() == update[name].tobytes() for name in inside)

@@ -45,7 +45,7 @@ def test_a_heartbeat_is_sent_immediately_for_the_task_on_the_command_line(tmp_pa
             str(tmp_path / "token"),
             "--parent-pid=1",
         ]
-        with lease.held(argv):
+        with lease.keep_alive(argv):
             assert is_heard.wait(30)
         server.shutdown()
     assert heard == [(lease.HEARTBEAT, "of-the-task", 0)]
@@ -57,6 +57,6 @@ def test_the_module_does_not_import_flower():
 
 
 def test_command_line_errors_are_left_to_flower(capsys):
-    with lease.held(["--token"]):
+    with lease.keep_alive(["--token"]):
         pass
     assert capsys.readouterr().err == ""

@@ -40,11 +40,15 @@ def failure_of(code, reason):
 @pytest.mark.parametrize(
     ("code", "reason", "failure"),
     [
-        (messages.REFUSED, messages.for_now(WORDS, UNTIL_S), Failure(code="refused", reason=WORDS, until_s=UNTIL_S)),
+        (
+            messages.REFUSED,
+            messages.with_retry_time(WORDS, UNTIL_S),
+            Failure(code="refused", reason=WORDS, until_s=UNTIL_S),
+        ),
         # A site of the previous release, an invalid date, and a task whose exception looks like a retry time.
-        (messages.REFUSED, messages.for_now(WORDS, None), Failure(code="refused", reason=WORDS)),
+        (messages.REFUSED, messages.with_retry_time(WORDS, None), Failure(code="refused", reason=WORDS)),
         (messages.REFUSED, "at [again from 2026-02-31T00:00:00Z]", None),
-        (messages.RAISED, messages.for_now(WORDS, UNTIL_S), None),
+        (messages.RAISED, messages.with_retry_time(WORDS, UNTIL_S), None),
     ],
 )
 def test_only_a_temporary_refusal_has_a_retry_time(code, reason, failure):
@@ -53,9 +57,9 @@ def test_only_a_temporary_refusal_has_a_retry_time(code, reason, failure):
 
 
 def test_truncating_a_long_reason_keeps_the_retry_time():
-    found = failure_of(messages.REFUSED, messages.for_now("x" * 1000, UNTIL_S))
+    found = failure_of(messages.REFUSED, messages.with_retry_time("x" * 1000, UNTIL_S))
     assert found == Failure(code="refused", reason="x" * 256, until_s=UNTIL_S)
 
 
 def test_an_older_centre_sees_the_retry_time_as_text():
-    assert messages.for_now(WORDS, UNTIL_S) == f"{WORDS} [again from 2026-01-05T21:00:00Z]"
+    assert messages.with_retry_time(WORDS, UNTIL_S) == f"{WORDS} [again from 2026-01-05T21:00:00Z]"

@@ -132,10 +132,10 @@ def test_messages_use_the_current_identity_and_the_previous_one_is_restored():
 def test_a_split_message_can_be_reassembled():
     with messages.identity(7, 1234):
         message = Message(RecordDict({"words": ConfigRecord({"a": "b"})}), 5, "train")
-    parts = messages.take_apart(message)
+    parts = messages.split_message(message)
     contents = {object_id: it.deflate() for object_id, it in parts.objects.items()}
     assert fleet.object_ids(parts.tree) == list(contents)
-    again = messages.put_together(message.object_id, contents)
+    again = messages.assemble_message(message.object_id, contents)
     assert again.content["words"]["a"] == "b"
     assert again.metadata.message_id == message.object_id
 

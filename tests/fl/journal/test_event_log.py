@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from fl.arrays import ArrayFile
 from fl.errors import BusyError, JournalError
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import EVENTS, Journal, Reader, load_config, load_state, read
@@ -24,7 +24,7 @@ def make(directory: Path, rounds: int = 2) -> Path:
     """A whole, completed journal."""
     sites, config = SiteSimulator(federation(3)), run_config(rounds, journal={"keep_models": 9})
     with Journal.create(directory, config.to_dict(), clock=sites.time.clock) as journal:
-        Engine(journal, config, sites, folding_for(config.strategy)).run()
+        Engine(journal, config, sites, create_aggregator(config.strategy)).run()
     return directory
 
 
@@ -40,7 +40,7 @@ def unfinished(directory: Path) -> Path:
 def resume(directory: Path, rounds: int = 2) -> bytes:
     sites, config = SiteSimulator(federation(3)), run_config(rounds)
     with Journal(directory, clock=sites.time.clock) as journal:
-        Engine(journal, config, sites, folding_for(config.strategy)).run()
+        Engine(journal, config, sites, create_aggregator(config.strategy)).run()
     with ArrayFile(model_path(directory, rounds)) as file:
         return file.vector_P.tobytes()
 
@@ -198,7 +198,7 @@ def test_a_damaged_update_is_asked_for_again_and_the_model_is_the_same(tmp_path:
     directory = tmp_path / "run"
     sites, config = SiteSimulator(federation(3)), run_config(2, journal={"keep_updates": True})
     with Journal.create(directory, config.to_dict(), clock=sites.time.clock) as journal:
-        Engine(journal, config, sites, folding_for(config.strategy)).run()
+        Engine(journal, config, sites, create_aggregator(config.strategy)).run()
     lines = (directory / EVENTS).read_bytes().splitlines(keepends=True)
     closed = [i for i, line in enumerate(lines) if b'"event":"round_closed"' in line]
     (directory / EVENTS).write_bytes(b"".join(lines[: closed[1] + 1]))
@@ -208,7 +208,7 @@ def test_a_damaged_update_is_asked_for_again_and_the_model_is_the_same(tmp_path:
     path.write_bytes(content)
     sites = SiteSimulator(federation(3))
     with Journal(directory, clock=sites.time.clock) as journal:
-        Engine(journal, config, sites, folding_for(config.strategy)).run()
+        Engine(journal, config, sites, create_aggregator(config.strategy)).run()
     assert [name for name, site in sites.sites.items() if site.asked] == ["site-2"]
     with ArrayFile(model_path(directory, 2)) as file:
         assert file.vector_P.tobytes() == whole

@@ -26,14 +26,16 @@ def examples(classes: int, number: int = 3000, share: float = 0.04, scale: float
 def at_sites(scores, targets, names):
     """Return the sums of three non-IID sites, only one of which has the last class."""
     place = np.where(targets == scores.shape[1] - 1, 0, RANDOM.integers(0, 3, len(targets)))
-    return [pooled.sums_of_classes(names, scores[place == one], targets[place == one]) for one in range(3)]
+    return [pooled.classification_sums(names, scores[place == one], targets[place == one]) for one in range(3)]
 
 
 @pytest.mark.parametrize("classes", [2, 5])
 @pytest.mark.parametrize("scale", [0.05, 1.0, 40.0])
 def test_classification_metrics_equal_those_of_the_pooled_examples(classes, scale):
     scores, targets = examples(classes, scale=scale)
-    found = pooled.values(pooled.OF_CLASSES, pooled.added(at_sites(scores, targets, pooled.OF_CLASSES)))
+    found = pooled.values(
+        pooled.CLASSIFICATION_METRICS, pooled.add_sums(at_sites(scores, targets, pooled.CLASSIFICATION_METRICS))
+    )
     said = scores.argmax(1)
     assert found["balanced_accuracy"] == pytest.approx(expected.balanced_accuracy_score(targets, said))
     assert found["f1"] == pytest.approx(expected.f1_score(targets, said, average="macro"))
@@ -50,44 +52,46 @@ def test_classification_metrics_equal_those_of_the_pooled_examples(classes, scal
 def test_regression_metrics_equal_those_of_the_pooled_examples():
     targets = RANDOM.normal(240, 60, 500)
     outputs = targets + RANDOM.normal(5, 20, 500)
-    whole = pooled.added(pooled.sums_of_numbers(outputs[some], targets[some]) for some in (slice(9), slice(9, 500)))
-    found = pooled.values(pooled.OF_NUMBERS, whole)
+    whole = pooled.add_sums(pooled.regression_sums(outputs[some], targets[some]) for some in (slice(9), slice(9, 500)))
+    found = pooled.values(pooled.REGRESSION_METRICS, whole)
     assert found["rmse"] == pytest.approx(expected.root_mean_squared_error(targets, outputs))
     assert found["r2"] == pytest.approx(expected.r2_score(targets, outputs))
 
 
 def test_masked_sums_give_the_same_metrics_and_have_the_names_that_were_agreed():
     scores, targets = examples(3)
-    sites = at_sites(scores, targets, pooled.OF_CLASSES)
+    sites = at_sites(scores, targets, pooled.CLASSIFICATION_METRICS)
     weights = [40, 700, 90]
-    names = pooled.masked_names(pooled.OF_CLASSES, 3)
-    masked = [pooled.masked(pooled.OF_CLASSES, 3, sums, n) for sums, n in zip(sites, weights, strict=True)]
+    names = pooled.masked_names(pooled.CLASSIFICATION_METRICS, 3)
+    masked = [pooled.masked(pooled.CLASSIFICATION_METRICS, 3, sums, n) for sums, n in zip(sites, weights, strict=True)]
     assert all(tuple(one) == names for one in masked)
     means = {name: np.average([one[name] for one in masked], weights=weights) for name in names}
-    plain = pooled.values(pooled.OF_CLASSES, pooled.added(sites))
-    assert pooled.values(pooled.OF_CLASSES, pooled.unmasked(means, sum(weights))) == pytest.approx(plain)
+    plain = pooled.values(pooled.CLASSIFICATION_METRICS, pooled.add_sums(sites))
+    assert pooled.values(pooled.CLASSIFICATION_METRICS, pooled.unmasked(means, sum(weights))) == pytest.approx(plain)
 
 
 @pytest.mark.parametrize("scale", [1e-3, 1.0, 1e5])
 def test_sums_of_any_magnitude_survive_the_digit_encoding(scale):
     targets = scale * RANDOM.normal(1, 1, 50)
-    sums = pooled.sums_of_numbers(targets * 1.1, targets)
-    masked = pooled.masked(pooled.OF_NUMBERS, 0, sums, 50)
-    assert tuple(masked) == pooled.masked_names(pooled.OF_NUMBERS, 0)
+    sums = pooled.regression_sums(targets * 1.1, targets)
+    masked = pooled.masked(pooled.REGRESSION_METRICS, 0, sums, 50)
+    assert tuple(masked) == pooled.masked_names(pooled.REGRESSION_METRICS, 0)
     assert all(abs(value) < pooled.BASE for value in masked.values())
-    plain = pooled.values(pooled.OF_NUMBERS, sums)
-    assert pooled.values(pooled.OF_NUMBERS, pooled.unmasked(masked, 50)) == pytest.approx(plain, rel=1e-5)
+    plain = pooled.values(pooled.REGRESSION_METRICS, sums)
+    assert pooled.values(pooled.REGRESSION_METRICS, pooled.unmasked(masked, 50)) == pytest.approx(plain, rel=1e-5)
 
 
 def test_an_undefined_metric_is_nan():
     scores, targets = examples(2)
-    healthy = pooled.sums_of_classes(["auroc"], scores[targets == 0], targets[targets == 0])
+    healthy = pooled.classification_sums(["auroc"], scores[targets == 0], targets[targets == 0])
     assert math.isnan(pooled.values(["auroc"], healthy)["auroc"])
     scores[3, 1] = np.nan
-    found = pooled.values(pooled.OF_CLASSES, pooled.sums_of_classes(pooled.OF_CLASSES, scores, targets))
+    found = pooled.values(
+        pooled.CLASSIFICATION_METRICS, pooled.classification_sums(pooled.CLASSIFICATION_METRICS, scores, targets)
+    )
     assert all(math.isnan(value) for value in found.values())
     with pytest.raises(TaskError, match="a score for each class"):
-        pooled.sums_of_classes(["f1"], scores[:, 0], targets)
+        pooled.classification_sums(["f1"], scores[:, 0], targets)
 
 
 @pytest.mark.parametrize(

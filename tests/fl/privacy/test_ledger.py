@@ -11,7 +11,7 @@ import pytest
 
 from fl.errors import ConfigError, RefusedError
 from fl.privacy.cost import epsilon_of, rho_of
-from fl.privacy.ledger import BudgetSpentError, Ledger, NewerLedgerError, Payment
+from fl.privacy.ledger import BudgetSpentError, Charge, Ledger, NewerLedgerError
 from fl.system.hash_chain import encode_line
 from tests.support.rounds.killed import in_child, kill_at
 
@@ -19,7 +19,7 @@ RHO = rho_of(4.0, 1e-5)
 
 
 def payment(round=1, run="digits", attempt=1, answers=4, rho=None, terms="aa", question=None):
-    return Payment(
+    return Charge(
         run=run,
         round=round,
         attempt=attempt,
@@ -38,7 +38,7 @@ def path(tmp_path):
 def test_charges_add_up_over_rounds_and_runs(path):
     for run in ("one", "two"):
         for number in range(1, 5):
-            Ledger(path).pay(payment(number, run))
+            Ledger(path).charge(payment(number, run))
     book = Ledger(path).read()
     assert [(run.run, run.answers) for run in book.runs.values()] == [("one", 4), ("two", 4)]
     assert epsilon_of(book.rho, 1e-5) == pytest.approx(5.96, abs=0.01)
@@ -48,8 +48,8 @@ def test_charges_add_up_over_rounds_and_runs(path):
 def test_a_run_that_exceeds_the_budget_is_refused_before_its_first_answer(path):
     ledger = Ledger(path, epsilon=5.0)
     for number in range(1, 5):
-        ledger.pay(payment(number))
-    for ask in (ledger.check, ledger.pay):
+        ledger.charge(payment(number))
+    for ask in (ledger.check, ledger.charge):
         with pytest.raises(
             BudgetSpentError, match=r"privacy.epsilon = 5, of which 4.00 is spent; this run would raise that to 5.96"
         ):
@@ -58,51 +58,51 @@ def test_a_run_that_exceeds_the_budget_is_refused_before_its_first_answer(path):
 
 
 def test_a_budget_that_other_runs_have_spent_ends_a_run_half_way(path):
-    Ledger(path, epsilon=5.0).pay(payment(1, "slow"))
+    Ledger(path, epsilon=5.0).charge(payment(1, "slow"))
     for number in range(1, 5):
-        Ledger(path).pay(payment(number, "other"))  # for a while the owner sets no limit
+        Ledger(path).charge(payment(number, "other"))  # for a while the owner sets no limit
     with pytest.raises(BudgetSpentError, match="another answer would raise that to"):
-        Ledger(path, epsilon=4.5).pay(payment(2, "slow"))
+        Ledger(path, epsilon=4.5).charge(payment(2, "slow"))
 
 
 def test_a_run_gets_no_more_answers_than_its_terms_allow(path):
     for attempt in range(1, 5):
-        Ledger(path).pay(payment(1, attempt=attempt))
+        Ledger(path).charge(payment(1, attempt=attempt))
     with pytest.raises(RefusedError, match="has used all 4 answers"):
-        Ledger(path).pay(payment(2))
+        Ledger(path).charge(payment(2))
 
 
 def test_a_run_keeps_its_terms(path):
-    Ledger(path).pay(payment(1))
+    Ledger(path).charge(payment(1))
     with pytest.raises(RefusedError, match=r"settings of run .* have changed"):
-        Ledger(path).pay(payment(2, terms="bb"))
+        Ledger(path).charge(payment(2, terms="bb"))
 
 
 def test_a_repeated_request_gets_the_same_bytes_and_is_charged_once(path):
     ledger = Ledger(path)
-    assert ledger.answer_before(payment(1)) is None
-    assert ledger.pay(payment(1), b"noised\n\0") == b"noised\n\0"
-    assert ledger.answer_before(payment(1)) == b"noised\n\0"
-    assert ledger.pay(payment(1), b"noised again") == b"noised\n\0"
+    assert ledger.stored_answer(payment(1)) is None
+    assert ledger.charge(payment(1), b"noised\n\0") == b"noised\n\0"
+    assert ledger.stored_answer(payment(1)) == b"noised\n\0"
+    assert ledger.charge(payment(1), b"noised again") == b"noised\n\0"
     assert ledger.read().runs["digits"].answers == 1
-    assert ledger.pay(payment(2), b"next") == b"next"
-    assert ledger.answer_before(payment(1)) is None
+    assert ledger.charge(payment(2), b"next") == b"next"
+    assert ledger.stored_answer(payment(1)) is None
 
 
 def test_an_answer_that_was_changed_on_disk_is_not_resent(path, tmp_path):
-    Ledger(path).pay(payment(1), b"noised")
+    Ledger(path).charge(payment(1), b"noised")
     (kept,) = (tmp_path / "privacy-answers").iterdir()
     kept.write_bytes(kept.read_bytes() + b"!")
-    assert Ledger(path).answer_before(payment(1)) is None
-    assert Ledger(path).pay(payment(1), b"again") == b"again"
+    assert Ledger(path).stored_answer(payment(1)) is None
+    assert Ledger(path).charge(payment(1), b"again") == b"again"
     assert Ledger(path).read().runs["digits"].answers == 2
 
 
 def test_only_the_newest_runs_keep_an_answer(path, tmp_path):
     for number in range(12):
-        Ledger(path).pay(payment(1, f"run {number}"), b"noised")
+        Ledger(path).charge(payment(1, f"run {number}"), b"noised")
     assert len(list((tmp_path / "privacy-answers").iterdir())) == 8
-    assert Ledger(path).answer_before(payment(1, "run 11")) == b"noised"
+    assert Ledger(path).stored_answer(payment(1, "run 11")) == b"noised"
 
 
 def lose(path):
@@ -124,19 +124,19 @@ def cheapen(path):
 @pytest.mark.parametrize("harm", [lose, cut, tear, cheapen])
 def test_a_damaged_ledger_refuses_charges_until_the_owner_resets_it(path, harm):
     for number in (1, 2, 3):
-        Ledger(path).pay(payment(number))
+        Ledger(path).charge(payment(number))
     harm(path)
     with pytest.raises(RefusedError, match="missing or damaged") as refused:
-        Ledger(path).pay(payment(4))
+        Ledger(path).charge(payment(4))
     assert "fl site privacy new" in refused.value.hint
     Ledger(path).begin("2027", "restored from nothing")
-    Ledger(path).pay(payment(4))
+    Ledger(path).charge(payment(4))
     assert Ledger(path).read().data == "2027"
     assert len(list(path.parent.glob("privacy-2*.jsonl"))) == (harm is not lose)
 
 
 def test_a_new_data_set_has_a_fresh_budget_and_old_charges_stay(path):
-    Ledger(path).pay(payment(1))
+    Ledger(path).charge(payment(1))
     Ledger(path).begin("2027", "another year's patients")
     book = Ledger(path).read()
     assert (book.data, book.rho, len(book.names)) == ("2027", 0, 2)
@@ -155,12 +155,12 @@ def test_after_a_crash_at_any_step_every_sent_answer_is_charged(path, tmp_path):
         folder = tmp_path / str(step)
         folder.mkdir()
         path, left = folder / "privacy.jsonl", folder / "left"
-        Ledger(path).pay(payment(1), b"first")
+        Ledger(path).charge(payment(1), b"first")
 
         def site(path=path, left=left, step=step):
             kill_at(step)
             with left.open("ab", buffering=0) as line:
-                line.write(Ledger(path).pay(payment(2), b"second") + b"\n")
+                line.write(Ledger(path).charge(payment(2), b"second") + b"\n")
 
         child = in_child(site)
         child.join(30)
@@ -169,7 +169,7 @@ def test_after_a_crash_at_any_step_every_sent_answer_is_charged(path, tmp_path):
         sent = left.read_bytes().splitlines() if left.exists() else []
         charged = Ledger(path).read().runs["digits"].answers
         assert charged - 1 >= len(sent)
-        again = Ledger(path).pay(payment(2), b"noised again")
+        again = Ledger(path).charge(payment(2), b"noised again")
         assert {*sent, again} in ({b"second"}, {b"noised again"})
         assert Ledger(path).read().runs["digits"].answers == 2
         if is_over:
@@ -181,7 +181,7 @@ def test_concurrent_runs_cannot_overspend(path):
     def run(name):
         try:
             for number in range(1, 41):
-                Ledger(path, epsilon=5.0).pay(payment(number, name, answers=40))
+                Ledger(path, epsilon=5.0).charge(payment(number, name, answers=40))
         except BudgetSpentError:
             pass
 
@@ -208,17 +208,17 @@ def append_as_another_release(path, **more):
 
 def test_lines_with_and_without_a_format_number_share_one_chain(path):
     append_as_another_release(path)
-    Ledger(path).pay(payment(rho=0.125))
+    Ledger(path).charge(payment(rho=0.125))
     append_as_another_release(path)
     assert [json.loads(line).get("format") for line in path.read_text().splitlines()] == [None, 1, None]
     assert Ledger(path).read().rho == 0.625
 
 
 def test_a_newer_format_is_refused_and_never_replaced(path):
-    Ledger(path).pay(payment())
+    Ledger(path).charge(payment())
     append_as_another_release(path, format=2)
     before, ledger = path.read_bytes(), Ledger(path)
-    for action in (ledger.read, lambda: ledger.pay(payment(2)), lambda: ledger.begin("new", "new patients")):
+    for action in (ledger.read, lambda: ledger.charge(payment(2)), lambda: ledger.begin("new", "new patients")):
         with pytest.raises(NewerLedgerError, match=r"line 2 of privacy\.jsonl has format 2, but .* reads up to 1"):
             action()
     assert path.read_bytes() == before

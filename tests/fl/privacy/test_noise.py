@@ -17,8 +17,8 @@ from scipy import stats
 
 from fl.errors import ConfigError
 from fl.privacy.cost import Cost
-from fl.privacy.grid import Grid
 from fl.privacy.noise import BLOCK, DiscreteGaussian, decode, encode, keystream_bytes
+from fl.privacy.quantisation import Quantisation
 from fl.secagg.ciphers import cipher, fill
 from fl.secagg.profiles import AES_SUITE
 
@@ -30,7 +30,7 @@ def keystream(key=None):
 
 
 def grid_of(elements, sites=10, noisy_sites=None, z=COST.noise_multiplier, **options):
-    return Grid.of(
+    return Quantisation.of(
         sites=sites,
         elements=elements,
         noise_multiplier=z,

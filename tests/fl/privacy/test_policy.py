@@ -10,7 +10,7 @@ from edge.policy import Policy
 from fl.cli import main
 from fl.errors import ConfigError, RefusedError
 from fl.privacy.cost import Cost
-from fl.privacy.ledger import FILE, BudgetSpentError, Payment
+from fl.privacy.ledger import FILE, BudgetSpentError, Charge
 from fl.privacy.policy import PrivacyPolicy
 from fl.secagg.policy import SitePolicy
 
@@ -26,14 +26,14 @@ def policy(tmp_path):
 
 def test_without_a_policy_spending_is_recorded_but_not_limited(policy, tmp_path):
     for found in (PrivacyPolicy.from_file(tmp_path / "none.toml"), policy("[hours]\n# any")):
-        found.check_plain()
+        found.check_non_private()
         found.check(Cost.of(50.0, 1e-5, 10), "local")
 
 
 def test_required_can_be_set_in_either_table(policy, tmp_path):
     for text in ("[privacy]\nrequired = true", "[secagg]\nprivacy_required = true"):
         with pytest.raises(RefusedError, match=r"policy has privacy.required = true; the run has no \[privacy\]"):
-            policy(text).check_plain()
+            policy(text).check_non_private()
         assert SitePolicy.from_file(tmp_path / "policy.toml").privacy_required
 
 
@@ -56,18 +56,18 @@ def test_an_owner_can_require_local_noise(policy):
 
 def test_the_ledger_enforces_the_owners_budget(policy, tmp_path):
     cost = Cost.of(4.0, 1e-5, 63)
-    payment = Payment(run="digits", round=1, rho=cost.each, answers=63, terms="aa", question="bb")
+    payment = Charge(run="digits", round=1, rho=cost.each, answers=63, terms="aa", question="bb")
     with pytest.raises(BudgetSpentError):
-        policy("[privacy]\nepsilon = 3").ledger(tmp_path / FILE).pay(payment)
-    policy("[privacy]\nepsilon = 4").ledger(tmp_path / FILE).pay(payment)
+        policy("[privacy]\nepsilon = 3").ledger(tmp_path / FILE).charge(payment)
+    policy("[privacy]\nepsilon = 4").ledger(tmp_path / FILE).charge(payment)
 
 
 def test_the_owner_sees_the_spent_budget_and_resets_it_for_new_data(tmp_path, capsys):
     (tmp_path / "secagg").mkdir()
     (tmp_path / "policy.toml").write_text("[privacy]\nepsilon = 5")
     cost = Cost.of(4.0, 1e-5, 1)
-    payment = Payment(run="digits", round=1, rho=cost.each, answers=1, terms="aa", question="bb")
-    Policy.from_file(tmp_path / "policy.toml").privacy.ledger(tmp_path / "secagg" / FILE).pay(payment)
+    payment = Charge(run="digits", round=1, rho=cost.each, answers=1, terms="aa", question="bb")
+    Policy.from_file(tmp_path / "policy.toml").privacy.ledger(tmp_path / "secagg" / FILE).charge(payment)
 
     def site(*arguments):
         with pytest.raises(SystemExit) as end:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from fl import disclosure
 from fl.errors import ConfigError, RunError, TaskError
-from fl.queries import Moments, Statistics, question_of
+from fl.queries import Moments, Statistics, query_of
 from fl.queries.limbs import digits_of, number_of
 from fl.queries.noised import NoisedStatistics
 from fl.report import data
@@ -45,7 +45,7 @@ class Given:
 
 def summed(question, sites):
     """The sum of the sites' answers; the query and the answers are encoded as on the wire."""
-    received = question_of(question.to_options())
+    received = query_of(question.to_options())
     answers = [received.answer(Given(values), None, TrainingConfig(), None) for values in sites]
     return sum(question.as_arrays(answer)[question.kind].astype(np.int64) for answer in answers)
 
@@ -158,12 +158,12 @@ def test_infinite_values_an_infinite_deviation_and_a_clipped_count_raise():
 
 def test_a_query_is_serialised_as_plain_data():
     asked = Statistics(columns=(Column(name="ward", kind="category", values=("a", "b")), *COLUMNS))
-    assert question_of(asked.to_options()) == asked
+    assert query_of(asked.to_options()) == asked
 
 
 def test_an_unknown_version_is_refused_with_a_reason_for_the_centre():
     with pytest.raises(ConfigError) as refusal:
-        question_of(Moments(columns=COLUMNS).to_options() | {"version": 3})
+        query_of(Moments(columns=COLUMNS).to_options() | {"version": 3})
     assert disclosure.public(refusal.value) == "unknown query moments, version 3; upgrade fedfleet at this site"
 
 
@@ -171,14 +171,14 @@ def test_a_refinement_counts_each_column_of_its_first_pass_at_most_once():
     options = QUESTION.refinement(QUESTION.decode(summed(QUESTION, [[2015, 2016]]))).to_options()
     for windows in (options["windows"] * 2, [options["windows"][0] | {"column": "salary"}]):
         with pytest.raises(ConfigError, match="once each"):
-            question_of(options | {"windows": windows})
+            query_of(options | {"windows": windows})
 
 
 # ---- centres of earlier releases ----
 
 
 def answer_to_version_1(kind, values):
-    question = question_of({"kind": kind, "columns": [{"name": "x", "kind": "number"}]})
+    question = query_of({"kind": kind, "columns": [{"name": "x", "kind": "number"}]})
     answer = question.answer(Given(values), None, TrainingConfig(), None)
     assert answer.shape == (question.size,)
     return answer

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fl.report import charts, words
+from fl.report import charts, formatting
 from fl.report.charts import HEIGHT, WIDTH, Band, Series
 
 
@@ -17,11 +17,11 @@ def line(*values: float | None, bands: tuple[Band, ...] = ()) -> Series:
 
 
 def number(value: float | None) -> str:
-    return words.metric("loss", value)
+    return formatting.metric("loss", value)
 
 
 def test_the_doctests_of_the_formatting_module_pass() -> None:
-    result = doctest.testmod(words)
+    result = doctest.testmod(formatting)
     assert result.attempted
     assert not result.failed
 
@@ -34,7 +34,7 @@ def test_ticks_are_round_numbers_around_the_values() -> None:
 
 def test_ticks_of_sizes_are_round_in_their_unit() -> None:
     units = [1024.0**power for power in range(4)]
-    chart = charts.bars("traffic", [1, 2], [line(3.1 * 2**20, 2**20)], words.size, units=units)
+    chart = charts.bars("traffic", [1, 2], [line(3.1 * 2**20, 2**20)], formatting.size, units=units)
     assert [tick.label for tick in chart.y_ticks] == ["0", "1 MiB", "2 MiB", "3 MiB", "4 MiB"]
 
 
@@ -64,12 +64,14 @@ def test_one_outlier_among_sites_does_not_squash_the_line() -> None:
     assert [tick.label for tick in chart.y_ticks][-1] == "3"
 
 
-@pytest.mark.parametrize("count", [1, 2, charts.MOST_BARS, charts.MOST_BARS + 1, 1000])
+@pytest.mark.parametrize("count", [1, 2, charts.MAX_BARS, charts.MAX_BARS + 1, 1000])
 def test_many_rounds_share_bars_and_say_so(count: int) -> None:
-    chart = charts.bars("sites selected", list(range(1, count + 1)), [line(*[4.0] * count)], words.count, whole=True)
+    chart = charts.bars(
+        "sites selected", list(range(1, count + 1)), [line(*[4.0] * count)], formatting.count, whole=True
+    )
     (drawn,) = chart.shapes
-    assert 1 <= drawn.path.count("M") <= charts.MOST_BARS
-    assert bool(chart.note) == (count > charts.MOST_BARS)
+    assert 1 <= drawn.path.count("M") <= charts.MAX_BARS
+    assert bool(chart.note) == (count > charts.MAX_BARS)
     assert set(chart.hover["rows"][0][2]) == {"4"}
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from fl.errors import ConfigError, JournalError
 from fl.journal import events
 from fl.journal.event_log import Journal, load_state
-from fl.report import advice, words
+from fl.report import advice, formatting
 from fl.report.facts import Answer, Facts
 from fl.report.gather import gather
 from fl.report.page import render
@@ -218,8 +218,8 @@ def test_wrongly_typed_resource_usage_from_a_site_is_ignored(tmp_path: Path) -> 
     assert (answer.cpu_s, site.cpu_s) == (0.5, 0.5)
     (tile,) = [one for one in tiles(facts) if one.label == "training CPU time"]
     assert (tile.value, tile.under) == (
-        words.seconds(0.5 * len(facts.sites)),
-        f"at {words.plural(len(facts.sites), 'site')}",
+        formatting.seconds(0.5 * len(facts.sites)),
+        f"at {formatting.plural(len(facts.sites), 'site')}",
     )
 
 

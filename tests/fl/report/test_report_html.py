@@ -138,17 +138,17 @@ def test_the_page_of_a_large_run_is_bounded_and_notes_the_truncation(
     html = render(grown(facts, num_rounds, num_sites))
     assert len(html) < 4_000_000
     text = Page(html).text
-    if num_rounds > view.MOST_ROUNDS:
+    if num_rounds > view.MAX_ROUNDS:
         assert "Showing the latest 1 000 of 5 000 rounds." in text
-    if num_sites > view.MOST_SITES:
+    if num_sites > view.MAX_SITES:
         assert "Showing the 500 of 5 000 sites with the most problems." in text
         assert "4 000 more sites" in text
-    if num_rounds * num_sites > timeline.MOST_LANES:
+    if num_rounds * num_sites > timeline.MAX_LANES:
         assert re.search("Showing the latest .* rounds", text)
 
 
 def test_the_timeline_of_a_huge_round_shows_sites_with_problems_first(facts: Facts) -> None:
-    (entry,) = grown(facts, 1, timeline.MOST_LANES_A_ROUND + 500).rounds
+    (entry,) = grown(facts, 1, timeline.MAX_LANES_PER_ROUND + 500).rounds
     broken = dataclasses.replace(entry.answers[-1], outcome="failed", reason="broken", site="zzz")
     shown = timeline.timeline(dataclasses.replace(entry, answers=(*entry.answers[:-1], broken)))
     assert shown.lanes[0].site == "zzz"

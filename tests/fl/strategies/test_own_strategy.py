@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from fl.errors import ConfigError, RunError
-from fl.flower.folding import folding_for
-from fl.journal.checkpoint import Streaming
+from fl.flower.strategy_factory import create_aggregator
+from fl.journal.checkpoint import StreamingAggregator
 from fl.journal.event_log import Journal, load_state
 from fl.workflows.training import Engine
 from tests.support.pages import ROOT
@@ -58,12 +58,12 @@ def folder(tmp_path):
 
 
 def test_the_example_strategies_behave_as_documented():
-    shorter = folding_for({"name": "strategies:ShorterSteps", "half_life": 1.0}, EXAMPLE)
+    shorter = create_aggregator({"name": "strategies:ShorterSteps", "half_life": 1.0}, EXAMPLE)
     updates = updates_of(np.array([[1.0, 2.0], [3.0, 4.0], [50.0, 60.0]], np.float32))
-    assert isinstance(shorter, Streaming)
+    assert isinstance(shorter, StreamingAggregator)
     np.testing.assert_allclose(folded_update(shorter.strategy, updates), [18, 22], rtol=1e-6)
     np.testing.assert_allclose(folded_update(shorter.strategy, updates, round=2), [9, 11], rtol=1e-6)
-    without = folding_for({"name": "strategies:WithoutTheLongest"}, EXAMPLE).strategy
+    without = create_aggregator({"name": "strategies:WithoutTheLongest"}, EXAMPLE).strategy
     np.testing.assert_allclose(folded_update(without, updates), [2, 3])
 
 
@@ -116,13 +116,13 @@ def test_only_a_strategy_that_needs_the_mean_works_with_secure_aggregation(tmp_p
 )
 def test_an_invalid_custom_strategy_is_refused_with_a_hint(folder, table, message, hint):
     with pytest.raises(ConfigError) as caught:
-        folding_for(table, folder)
+        create_aggregator(table, folder)
     assert (caught.value.message, caught.value.hint) == (message, hint and hint.format(folder=folder))
 
 
 def test_the_hint_for_an_unknown_name_shows_the_custom_strategy_syntax():
     with pytest.raises(ConfigError) as caught:
-        folding_for({"name": "xyz"})
+        create_aggregator({"name": "xyz"})
     assert caught.value.hint.endswith("a custom strategy is written as my_module:MyStrategy")
 
 
@@ -131,6 +131,6 @@ def test_a_strategy_that_raises_fails_the_run_with_its_error(folder):
     sites = SiteSimulator(federation(3))
     Journal.create(folder / "run", config.to_dict(), clock=sites.time.clock).close()
     with Journal(folder / "run", clock=sites.time.clock) as journal, pytest.raises(RunError) as caught:
-        Engine(journal, config, sites, folding_for(config.strategy, folder)).run()
+        Engine(journal, config, sites, create_aggregator(config.strategy, folder)).run()
     assert caught.value.message == "round 1: strategy Breaks: KeyError: 'second_moment'"
     assert load_state(folder / "run").status == "failed"

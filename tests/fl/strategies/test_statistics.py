@@ -7,8 +7,8 @@ import pytest
 
 from fl.arrays import Layout
 from fl.strategies import create
-from fl.strategies.fold import fold
-from fl.strategies.statistics import statistics
+from fl.strategies.blockwise import aggregate
+from fl.strategies.statistics import find_running_statistics
 from tests.support.strategies import updates_of
 
 SIZE = 70_001
@@ -29,7 +29,14 @@ def aggregated(name, rounds=3):
         updates_NP = random.normal(0, 0.01, (3, size)).astype(np.float32)
         expected_P += np.average(updates_NP.astype(np.float64), axis=0, weights=COUNTS)
         blocks = list(
-            fold(strategy, model_P, updates_of(updates_NP, COUNTS), state, round=number, statistics=statistics(LAYOUT))
+            aggregate(
+                strategy,
+                model_P,
+                updates_of(updates_NP, COUNTS),
+                state,
+                round=number,
+                statistics=find_running_statistics(LAYOUT),
+            )
         )
         model_P = np.concatenate([block.model for block in blocks])
         state = {key: np.concatenate([block.state[key] for block in blocks]) for key in strategy.state_names}
@@ -48,7 +55,12 @@ def test_running_statistics_are_averaged_and_other_parameters_take_the_server_st
 def test_a_variance_never_becomes_negative():
     layout = Layout((("running_mean", (2,)), ("running_var", (2,))))
     updates = updates_of(np.full((2, 4), -1.0, np.float32), (1, 1))
-    (block,) = fold(
-        create("fedavg", {}), np.full(4, 0.5, np.float32), updates, {}, round=1, statistics=statistics(layout)
+    (block,) = aggregate(
+        create("fedavg", {}),
+        np.full(4, 0.5, np.float32),
+        updates,
+        {},
+        round=1,
+        statistics=find_running_statistics(layout),
     )
     assert block.model.tolist() == [-0.5, -0.5, 0.0, 0.0]

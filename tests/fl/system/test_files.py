@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from fl.errors import BusyError, StorageError
-from fl.system.files import Lock, dated, write_atomic
+from fl.system.files import Lock, timestamped_path, write_atomic
 
 HOLDER = """
 import sys, pathlib, time
@@ -91,7 +91,7 @@ def test_a_write_that_fails_leaves_the_old_file_and_no_part(tmp_path):
 def test_a_dated_directory_truncates_a_long_name_and_is_always_new(tmp_path):
     names = []
     for name in ("digits", "digits", "ä" * 128):
-        directory = dated(tmp_path, name)
+        directory = timestamped_path(tmp_path, name)
         directory.mkdir()
         names.append(directory.name)
     assert len(set(names)) == 3

@@ -22,7 +22,7 @@ while not select.select([0], [], [], 0.05)[0]:  # Python misses a signal that co
 def answer(code, directory):
     (directory / "asked.py").write_text(code)
     return subprocess.check_output(
-        fork_server.shared([sys.executable, "-P", "asked.py"]), cwd=directory, text=True
+        fork_server.forked_command([sys.executable, "-P", "asked.py"]), cwd=directory, text=True
     ).strip()
 
 
@@ -40,7 +40,7 @@ def test_a_fork_has_its_own_environment_and_exits_with_its_proxy(tmp_path, monke
                 server.kill()
                 server.wait()
             monkeypatch.setenv("WORD", "later")
-            argv = fork_server.shared([sys.executable, "-P", "program.py", "one"])
+            argv = fork_server.forked_command([sys.executable, "-P", "program.py", "one"])
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
             with subprocess.Popen(argv, cwd=tmp_path, process_group=0, **pipes) as program:
                 assert program.stdout.readline() == f"{is_served} one later {tmp_path} {program.pid}\n"

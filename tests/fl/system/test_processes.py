@@ -170,7 +170,7 @@ def test_a_program_that_does_not_exist_is_named(tmp_path, group):
 
 
 def test_logs_are_private_and_do_not_grow_for_ever(tmp_path, start, group, monkeypatch):
-    monkeypatch.setattr(processes, "LONGEST_LOG_BYTES", 3)
+    monkeypatch.setattr(processes, "MAX_LOG_BYTES", 3)
     start("child", SLEEPER)
     log = tmp_path / "child.log"
     assert log.stat().st_mode & 0o077 == 0
@@ -207,7 +207,7 @@ def test_programs_of_this_install_are_found():
 def test_a_background_job_of_a_script_can_be_stopped(number):
     before = signal.signal(signal.SIGINT, signal.SIG_IGN), signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with processes.ending_politely():
+        with processes.interrupt_on_signals():
             os.kill(os.getpid(), signal.SIGHUP)  # as after nohup
             with pytest.raises(KeyboardInterrupt):
                 signal.raise_signal(number)

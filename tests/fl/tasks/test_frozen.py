@@ -11,7 +11,7 @@ from torch import nn
 from fl.arrays import Layout, flat_blocks, write_arrays
 from fl.errors import TaskError
 from fl.tasks import Site, TrainingConfig, load_model
-from fl.tasks.frozen import OtherBaseError, base_of
+from fl.tasks.frozen import BaseMismatchError, base_of
 from fl.tasks.trainer import parameters
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 from tests.support.tasks import Largest
@@ -59,11 +59,11 @@ def test_a_whole_model_brings_its_frozen_part():
 def test_one_changed_weight_is_a_base_mismatch_that_reports_both_digests():
     other = Frozen(changed=1e-6)
     both = f"base model mismatch: .* {base_of(lean(other)).digest[:16]} here, but {base_of(lean(Frozen())).digest[:16]}"
-    with pytest.raises(OtherBaseError, match=both):
+    with pytest.raises(BaseMismatchError, match=both):
         train(other, lean(Frozen()), SITE, CPU, seed=1)
-    with pytest.raises(OtherBaseError, match=both):
+    with pytest.raises(BaseMismatchError, match=both):
         evaluate(other, lean(Frozen()), other.evaluation_data(SITE), CPU)
-    with pytest.raises(OtherBaseError):
+    with pytest.raises(BaseMismatchError):
         parameters.set(other.model(), lean(Frozen()))
 
 
@@ -75,7 +75,7 @@ def test_the_file_of_what_was_trained_names_its_base_and_gives_the_whole_model(t
 
 
 class KeepsFirst(Largest):
-    def travels(self, name, tensor):
+    def is_shared(self, name, tensor):
         return not name.startswith("0.")
 
 

@@ -11,7 +11,7 @@ from fl.protocol.port import Request
 from fl.secagg.ciphers import cipher, fill
 from fl.secagg.profiles import AES_SUITE
 from fl.tasks import Site, TrainingConfig, create
-from fl.updates import ClipNorm, LocalUpdate, Quantise, Step, UnfitUpdateError, Weigh, at_server, at_site
+from fl.updates import ClipNorm, InvalidUpdateError, LocalUpdate, Quantise, Step, Weigh, at_server, at_site
 from fl.worker.worker import Worker
 
 
@@ -63,7 +63,7 @@ def test_all_steps_together_yield_the_mean_of_two_sites():
     ],
 )
 def test_an_invalid_update_is_refused_with_the_cause(update, message):
-    with pytest.raises(UnfitUpdateError) as caught:
+    with pytest.raises(InvalidUpdateError) as caught:
         quantise(bytes(32)).at_site(update)
     assert caught.value.message == message
 

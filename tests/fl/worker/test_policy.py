@@ -70,7 +70,7 @@ def request_for(name, model, *, is_private):
         else Evaluation(model=digest, metrics=("accuracy",))
     )
     fields = {"FetchBase": {"entry": "none"}, "RunQuery": {"query": query.to_options()}}.get(name, {})
-    terms = section.question_terms(1) if name == "RunQuery" else section.terms(1)
+    terms = section.query_terms(1) if name == "RunQuery" else section.terms(1)
     privacy = {"run": "run", "terms": to_dict(terms)} if is_private else None
     return getattr(operations, name)(**fields).request(round=1, attempt=1, seed=1, cohort=3, privacy=privacy)
 

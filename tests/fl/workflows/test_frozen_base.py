@@ -116,7 +116,7 @@ def test_a_complete_file_is_evaluated_like_the_checkpoint(tmp_path):
 
 @dataclasses.dataclass(frozen=True)
 class Chosen(Head):
-    def travels(self, name, tensor):
+    def is_shared(self, name, tensor):
         return tensor.requires_grad
 
 

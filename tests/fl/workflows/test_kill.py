@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from fl.arrays import ArrayFile
-from fl.journal.checkpoint import Streaming, model_path
+from fl.journal.checkpoint import StreamingAggregator, model_path
 from fl.journal.event_log import EVENTS, Journal, load_state
 from fl.runfile import RunConfig
 from fl.strategies import registry
@@ -39,7 +39,7 @@ def serve(directory: Path, config: RunConfig, sites: dict[str, SimulatedSite], p
     with Journal(directory, clock=simulator.time.clock) as journal:
         if journal.state.created is None:
             raise RuntimeError("a journal without its first event")
-        Engine(journal, config, simulator, Streaming(registry.create("fedadam", {}))).run()
+        Engine(journal, config, simulator, StreamingAggregator(registry.create("fedadam", {}))).run()
 
 
 def model_of(directory: Path) -> bytes:
@@ -133,7 +133,7 @@ def test_a_resumed_round_asks_only_the_sites_whose_reply_is_missing(tmp_path: Pa
     def killed() -> None:
         simulator = SiteSimulator(sites)
         with Journal.create(directory, config.to_dict(), clock=simulator.time.clock) as journal:
-            Engine(journal, config, simulator, Streaming(registry.create("fedavg", {}))).run()
+            Engine(journal, config, simulator, StreamingAggregator(registry.create("fedavg", {}))).run()
 
     child = in_child(killed)
     child.join(60)
@@ -142,7 +142,7 @@ def test_a_resumed_round_asks_only_the_sites_whose_reply_is_missing(tmp_path: Pa
 
     simulator = SiteSimulator(federation(4))
     with Journal(directory, clock=simulator.time.clock) as journal:
-        Engine(journal, config, simulator, Streaming(registry.create("fedavg", {}))).run()
+        Engine(journal, config, simulator, StreamingAggregator(registry.create("fedavg", {}))).run()
     assert {name: len(site.asked) for name, site in simulator.sites.items()} == {
         "site-1": 0,
         "site-2": 0,

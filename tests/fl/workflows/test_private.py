@@ -7,9 +7,9 @@ import pytest
 
 from fl.aggregation.private import option, terms_of
 from fl.errors import BudgetError, ConfigError, TaskError
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
-from fl.privacy.ledger import FILE, Ledger, Payment
+from fl.privacy.ledger import FILE, Charge, Ledger
 from fl.protocol.operations import PRIVACY
 from fl.protocol.port import Request
 from fl.runfile import RunConfig
@@ -69,7 +69,7 @@ class Sites:
 
 def run(directory, sites, what):
     with Journal.create(directory, what.to_dict(), durable=False) as journal:
-        engine = Engine(journal, what, sites, folding_for(what.strategy, None), credentials=sites.credentials)
+        engine = Engine(journal, what, sites, create_aggregator(what.strategy, None), credentials=sites.credentials)
         try:
             return engine.run()
         except BudgetError as err:
@@ -142,8 +142,8 @@ def test_a_spent_budget_ends_the_run_with_its_last_model(tmp_path, mode):
 
     def other_run(site, request):
         if request.round == 3 and not len(sites.ledger(site).read().runs) > 1:
-            other = Payment(run="other", round=1, rho=0.4, answers=1, terms="", question="")
-            sites.ledger(site).pay(other)  # another run was accepted during this one
+            other = Charge(run="other", round=1, rho=0.4, answers=1, terms="", question="")
+            sites.ledger(site).charge(other)  # another run was accepted during this one
 
     sites.before_each = other_run
     err, state = run(tmp_path / "run", sites, config(5, mode=mode))

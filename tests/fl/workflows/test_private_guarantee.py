@@ -15,11 +15,11 @@ from torch.utils.data import TensorDataset
 from fl.aggregation.private import terms_of
 from fl.arrays import ArrayFile, vector_of
 from fl.errors import ConfigError, TaskError, TooFewSitesError
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, read
-from fl.privacy.ledger import Ledger, Payment
+from fl.privacy.ledger import Charge, Ledger
 from fl.protocol.operations import COUNT, NUMBERS, QUESTION
 from fl.protocol.port import Request
 from fl.queries import Statistics
@@ -123,9 +123,9 @@ def test_a_patient_under_record_level_clipping_moves_the_sum_further():
 def test_one_backward_pass_gives_the_per_example_gradients(task, monkeypatch):
     inputs, targets = Digits().train_data(SITE).tensors
     inputs[3] = math.nan
-    assert per_example_layers.knows(task.model())
+    assert per_example_layers.is_supported(task.model())
     at_once = summed(task, inputs, targets)
-    monkeypatch.setattr(per_example_layers, "knows", lambda model: False)
+    monkeypatch.setattr(per_example_layers, "is_supported", lambda model: False)
     assert np.abs(at_once).max() > 0.1
     assert np.allclose(at_once, summed(task, inputs, targets), atol=1e-4)
 
@@ -138,25 +138,25 @@ def test_metrics_of_a_batch_are_those_of_each_record_alone(monkeypatch):
         ).vector
 
     at_once = measure()
-    monkeypatch.setattr(per_example_layers, "knows", lambda model: False)
+    monkeypatch.setattr(per_example_layers, "is_supported", lambda model: False)
     assert at_once == pytest.approx(measure())
 
 
 def test_a_layer_with_a_hook_that_could_mix_records_gets_them_one_by_one():
     model = LINEAR.model()
     model[1].register_forward_hook(lambda layer, inputs, outputs: outputs - outputs.mean(0))
-    assert not per_example_layers.knows(model)
+    assert not per_example_layers.is_supported(model)
 
 
 def test_gradients_that_share_memory_are_clipped_once():
     both = torch.full((1, 4), 0.01)
-    assert torch.cat(per_example.cut_and_add([both, both], 0.001)).norm() <= 1
+    assert torch.cat(per_example.clip_and_sum([both, both], 0.001)).norm() <= 1
 
 
 @pytest.mark.parametrize("rate", [0.5, 1e38])
 def test_a_whole_site_moves_the_sum_by_no_more_than_1_and_one_that_diverges_by_nothing(rate):
     task, training = Digits(network="mlp"), TrainingConfig(device="cpu", epochs=3, learning_rate=rate)
-    found = per_example.cut_update(task, initial_arrays(task, 1), SITE, training, clip=0.01, seed=1)
+    found = per_example.clipped_update(task, initial_arrays(task, 1), SITE, training, clip=0.01, seed=1)
     assert np.linalg.norm(found.vector) == pytest.approx(float(rate < 1), abs=1e-5)
     assert np.linalg.norm(found.vector) < 1
 
@@ -219,12 +219,12 @@ class FrozenBody(Digits):
 
 
 class BodyStays(FrozenBody):
-    def travels(self, name, tensor):
+    def is_shared(self, name, tensor):
         return tensor.requires_grad
 
 
 class BodyTravels(FrozenBody):
-    def travels(self, name, tensor):
+    def is_shared(self, name, tensor):
         return True
 
 
@@ -290,7 +290,7 @@ def test_a_run_that_exceeds_the_budget_is_refused_with_the_owners_numbers(tmp_pa
     sites = Sites(tmp_path)
     for name, worker in sites.workers.items():
         allow(worker, "epsilon = 5")
-        sites.ledger(name).pay(Payment(run="before", round=1, rho=0.3731, answers=1, terms="", question=""))
+        sites.ledger(name).charge(Charge(run="before", round=1, rho=0.3731, answers=1, terms="", question=""))
     words = "refused by the policy of site site-0: privacy.epsilon = 5, of which 4.00 is spent; "
     words += "this run would raise that to 5.96"
     with pytest.raises(TooFewSitesError, match=words):
@@ -316,14 +316,14 @@ def kill(*arguments):
 def test_a_stored_but_uncharged_answer_is_not_resent_for_free(tmp_path, monkeypatch):
     ledger, due = (
         Ledger(tmp_path / "privacy.jsonl"),
-        Payment(run="r", round=1, rho=0.1, answers=5, terms="", question="q"),
+        Charge(run="r", round=1, rho=0.1, answers=5, terms="", question="q"),
     )
-    ledger.pay(due, b"first")
+    ledger.charge(due, b"first")
     next((tmp_path / "privacy-answers").iterdir()).unlink()
     monkeypatch.setattr(ledger, "_append", kill)
     with pytest.raises(Killed):
-        ledger.pay(due, b"second")
-    assert ledger.answer_before(due) is None
+        ledger.charge(due, b"second")
+    assert ledger.stored_answer(due) is None
 
 
 class Watched(Sites):
@@ -352,7 +352,7 @@ def test_a_server_that_is_killed_at_any_step_gets_no_uncharged_answer(tmp_path, 
                 journal.listener, sites.asked = sites.step, []
                 try:
                     state = Engine(
-                        journal, what, sites, folding_for(what.strategy, None), credentials=sites.credentials
+                        journal, what, sites, create_aggregator(what.strategy, None), credentials=sites.credentials
                     ).run()
                     break
                 except Killed:
@@ -443,7 +443,7 @@ def test_an_unreadable_table_reveals_neither_row_nor_column_nor_reason(tmp_path)
 
 def test_a_centre_refuses_to_add_the_noise_itself(tmp_path):
     with pytest.raises(ConfigError, match='"central" is for fl sim only'):
-        journals.checked(config(mode="central"), tmp_path)
+        journals.validate_config(config(mode="central"), tmp_path)
 
 
 # ---- queries ----

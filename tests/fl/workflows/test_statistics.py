@@ -299,6 +299,6 @@ def test_a_cohort_with_an_earlier_release_is_still_evaluated(tmp_path):
 
 @pytest.mark.parametrize(("target", "cause"), [(7e9, "too large"), (1.5e-11, "too small")])
 def test_the_earlier_encoding_of_metrics_raises_outside_of_its_range(target, cause):
-    sums = pooled.sums_of_numbers(np.array([1.0, 1.1]) * target, np.array([1.0, 1.2]) * target)
+    sums = pooled.regression_sums(np.array([1.0, 1.1]) * target, np.array([1.0, 1.2]) * target)
     with pytest.raises(TaskError, match=cause):
         pooled.masked(["r2"], 0, sums, 2)

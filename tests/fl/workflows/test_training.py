@@ -9,7 +9,7 @@ import pytest
 
 from fl.arrays import ArrayFile
 from fl.errors import TooFewSitesError
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, read
@@ -32,7 +32,7 @@ def run(directory: Path, sites: SiteSimulator, config: RunConfig | None = None) 
     if not directory.exists():
         Journal.create(directory, config.to_dict(), clock=sites.time.clock).close()
     with Journal(directory, clock=sites.time.clock) as journal:
-        return Engine(journal, config, sites, folding_for(config.strategy)).run()
+        return Engine(journal, config, sites, create_aggregator(config.strategy)).run()
 
 
 def final_model(directory: Path, rounds: int = 3) -> np.ndarray:

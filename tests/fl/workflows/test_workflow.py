@@ -17,7 +17,7 @@ from fl.journal import events
 from fl.journal.event_log import Journal, load_state
 from fl.journal.spool import SUMS
 from fl.protocol.operations import RunQuery, computes, operation_of
-from fl.queries import Question
+from fl.queries import Query
 from fl.queries.base import HEAD
 from fl.workflows.workflow import Result, Runner, Step, Workflow
 from tests.support.rounds.hospitals import TASK, answer, write_tables
@@ -31,7 +31,7 @@ STEPS = 3
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class CountBelow(Question):
+class CountBelow(Query):
     bound: int
 
     kind: ClassVar[str] = "count below"
@@ -67,7 +67,7 @@ class MedianBin(Workflow):
         return Result({"low": low}, last) if high - low == 128 >> STEPS else Step(CountBelow(bound=(low + high) // 2))
 
     def absorb(self, state, total):
-        (low, high, _), (rows, _) = state, Question.examples(total.vector_P)
+        (low, high, _), (rows, _) = state, Query.examples(total.vector_P)
         middle = (low + high) // 2
         return (middle, high, total) if 2 * total.vector_P[HEAD] < rows else (low, middle, total)
 

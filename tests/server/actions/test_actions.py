@@ -271,7 +271,7 @@ def test_labels_are_added_changed_and_removed(actions):
 
 def test_the_number_of_labels_is_limited(actions):
     actions.sites.invite(ADA, "north")
-    actions.sites.label(ADA, "north", {f"l{number}": "x" for number in range(names.MOST_LABELS)})
+    actions.sites.label(ADA, "north", {f"l{number}": "x" for number in range(names.MAX_LABELS)})
     with pytest.raises(ConfigError, match="north would have 51 labels, but the limit is 50"):
         actions.sites.label(ADA, "north", {"one": "more"})
     actions.sites.label(ADA, "north", {"l0": None, "one": "instead"})

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from server.api.errors import TooOftenError
+from server.api.errors import RateLimitError
 from server.api.limits import Limit
 from server.store import audit
 from server.store.tables import AccessToken, WebSession
@@ -299,13 +299,13 @@ def test_a_rate_limit_refills_and_evicts_the_least_recently_used_bucket():
     limit = Limit(60, now=lambda: now[0])
     for _ in range(60):
         limit.check("a", what="requests")
-    with pytest.raises(TooOftenError, match="too many requests") as refused:
+    with pytest.raises(RateLimitError, match="too many requests") as refused:
         limit.check("a", what="requests")
     assert refused.value.again_after_s == pytest.approx(1)
     now[0] += 2.0
     limit.check("a", what="requests")
     limit.check("a", what="requests")
-    with pytest.raises(TooOftenError):
+    with pytest.raises(RateLimitError):
         limit.check("a", what="requests")
     for number in range(20_000):
         limit.count(f"b{number}")

@@ -68,7 +68,7 @@ def test_an_unreachable_provider_is_reported_with_a_workaround(tmp_path):
 
 
 def test_keys_that_rotate_are_fetched(tmp_path, monkeypatch):
-    monkeypatch.setattr("server.api.oidc.AGAIN_S", 0.0)
+    monkeypatch.setattr("server.api.oidc.MIN_KEY_REFRESH_S", 0.0)
     with idp.serving("dex", BACK) as issuer:
         room, _, answer = sign_in(tmp_path, issuer, roles={"fl-admins": "admin"})
         assert answer.headers.get("location") == "/runs", answer.text

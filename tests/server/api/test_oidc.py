@@ -91,10 +91,10 @@ def test_groups_are_taken_from_userinfo_where_the_token_has_none_unless_it_is_so
 def test_rotated_keys_are_fetched_with_a_minimum_interval(room, idp, monkeypatch):
     sign_in(room, idp)
     idp.rotate()
-    monkeypatch.setattr(oidc, "AGAIN_S", 60.0)
+    monkeypatch.setattr(oidc, "MIN_KEY_REFRESH_S", 60.0)
     _, answer = sign_in(room, idp)
     assert answer.status_code == 401
-    monkeypatch.setattr(oidc, "AGAIN_S", 0.0)
+    monkeypatch.setattr(oidc, "MIN_KEY_REFRESH_S", 0.0)
     _, answer = sign_in(room, idp)
     assert answer.status_code == 303, answer.text
 

@@ -202,7 +202,7 @@ def test_the_demo_is_compared_with_central_training_on_the_centres_data(monkeypa
     assert config.evaluation.centre_every == 1
     assert config.round.min_online == 3
     pytest.importorskip("torch")
-    reference = demo_run.centrally(config)
+    reference = demo_run.train_centralised(config)
     assert reference["accuracy"] > 0.5
 
 
@@ -215,4 +215,4 @@ def test_the_demo_comes_within_a_point_of_central_training(tmp_path):
     scenario = Scenario.from_dict({**config.to_dict(), "population": {"sites": 3}, "split": to_dict(demo_run.SPLIT)})
     state = simulate(scenario, tmp_path / "run", exact=True)
     reached = state.rounds[demo.ROUNDS].evaluated["centre"].metrics["accuracy"]
-    assert reached > demo_run.centrally(config)["accuracy"] - 0.01
+    assert reached > demo_run.train_centralised(config)["accuracy"] - 0.01

@@ -27,7 +27,7 @@ def room(tmp_path_factory):
 @pytest.fixture(scope="module")
 def drawn(room):
     with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=room.client()._transport) as client:
-        return exports.drawn(client, "1")
+        return exports.fetch_run(client, "1")
 
 
 @pytest.fixture(scope="module")

@@ -41,7 +41,7 @@ def announced(client, capsys):
                 before = report.from_json(site.report or "{}")
                 site.report, site.holds_until_s = dataclasses.replace(before, hours=spans).to_json(), 0.0
         tables = {"task": {"name": "digits"}, **round_.pop("tables", {}), "round": round_}
-        first_round.tell(client, RunConfig.from_dict(tables), {}, start_s=at_s)
+        first_round.announce(client, RunConfig.from_dict(tables), {}, start_s=at_s)
         return capsys.readouterr().err.splitlines()
 
     return announced

@@ -57,7 +57,7 @@ def test_each_threshold_is_checked_in_its_scope(client, answers, read):
     )
     model = plain_model(client)
     other = next(str(one.number) for one in client.models() if str(one.number) != model)
-    verdicts = gate.judge(client, model, wanted, against=other)
+    verdicts = gate.check_gate(client, model, wanted, against=other)
     assert [(verdict.where, verdict.holds) for verdict in verdicts] == [
         ("sites", True),
         ("worst_site", False),
@@ -71,12 +71,12 @@ def test_each_threshold_is_checked_in_its_scope(client, answers, read):
 
 def test_a_metric_that_is_not_finite_passes_no_gate(client, answers, read):
     answers[0] = a_result(None)
-    (verdict,) = gate.judge(client, plain_model(client), read("[sites.accuracy]\nat_most = 1\n"), against=None)
+    (verdict,) = gate.check_gate(client, plain_model(client), read("[sites.accuracy]\nat_most = 1\n"), against=None)
     assert (verdict.holds, verdict.words) == (False, "not finite")
 
 
 def test_a_comparison_passes_if_there_is_no_baseline(client, answers, read):
-    (verdict,) = gate.judge(client, plain_model(client), read("[against.accuracy]\nat_least = 0\n"), against=None)
+    (verdict,) = gate.check_gate(client, plain_model(client), read("[against.accuracy]\nat_least = 0\n"), against=None)
     assert (verdict.holds, verdict.words) == (True, "nothing to compare with")
 
 
@@ -100,7 +100,7 @@ def test_an_empty_or_invalid_gate_is_refused(read, text, words):
 def test_a_missing_vote_counts_as_no(client, read, monkeypatch, wanted, holds):
     found = {"yes": 2, "sites": ["berlin", "lyon", "oslo"], "without": {"rome": "did not answer"}}
     monkeypatch.setattr(model_client, "vote", lambda client, model, *, secagg: found)
-    (verdict,) = gate.judge(client, plain_model(client), read(f"[votes]\nat_least = {wanted}\n"), against=None)
+    (verdict,) = gate.check_gate(client, plain_model(client), read(f"[votes]\nat_least = {wanted}\n"), against=None)
     assert (verdict.holds, verdict.words) == (holds, "2 of 4, 1 without a vote")
 
 

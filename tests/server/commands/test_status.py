@@ -18,7 +18,7 @@ def client(tmp_path, monkeypatch):
     rooms.fill(room.store, tmp_path)
     with Client("https://fl.example.org", rooms.LOCAL_TOKEN, transport=room.client()._transport) as client:
         client.room = room
-        monkeypatch.setattr(status, "needed", lambda *asked: contextlib.nullcontext(client))
+        monkeypatch.setattr(status, "required_client", lambda *asked: contextlib.nullcontext(client))
         yield client
     room.store.close()
 

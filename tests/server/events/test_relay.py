@@ -8,7 +8,7 @@ import pytest
 
 from server.events import relay
 from server.events.hub import EventHub
-from server.events.relay import MOST_BYTES, Relay
+from server.events.relay import MAX_PAYLOAD_BYTES, Relay
 from server.store import Store
 from server.store.backends import from_url
 from tests.support.waiting import wait_until
@@ -57,7 +57,7 @@ def test_a_change_reaches_the_other_replicas_in_order_and_is_not_echoed(replicas
 
 def test_an_oversized_change_makes_the_other_replicas_reload(replicas):
     marks = [live.now for _, live, _, _ in replicas]
-    replicas[2][1].publish("metric", "digits", values="é" * MOST_BYTES)
+    replicas[2][1].publish("metric", "digits", values="é" * MAX_PAYLOAD_BYTES)
     assert since(replicas[2][1], marks[2]) == (["digits"], False)
     for index in (0, 1):
         assert since(replicas[index][1], marks[index]) == ([], True)
@@ -86,14 +86,14 @@ def test_a_postgresql_outage_makes_watchers_reload_and_the_relay_then_resumes(re
 
 
 def test_the_queue_stays_bounded_during_a_long_postgresql_outage(replicas, postgres, monkeypatch):
-    monkeypatch.setattr("server.events.relay.MOST_WAITING", 100)
+    monkeypatch.setattr("server.events.relay.MAX_QUEUED", 100)
     postgres.stop()
     wait_until(
         lambda: not any(one.listening.is_set() for _, _, _, one in replicas), 20, "all relays to notice the outage"
     )
     for number in range(1000):
         replicas[0][1].publish("run", f"run-{number}")
-    assert replicas[0][3].waiting <= 100 + relay.TOGETHER
+    assert replicas[0][3].waiting <= 100 + relay.BATCH_SIZE
     marks = [live.now for _, live, _, _ in replicas]
     postgres.start()
     for index in (1, 2):

@@ -50,7 +50,7 @@ class SuperLinkSimulator:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr("server.flower.direct.LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr("server.flower.direct.POLL_INTERVAL_S", 0.0)
     monkeypatch.setattr(direct, "TICK_S", 0.001)
 
 
@@ -178,7 +178,7 @@ def test_a_brief_superlink_outage_is_tolerated(superlink, journal):
 
 
 def test_a_long_superlink_outage_is_an_error(superlink, journal, monkeypatch):
-    monkeypatch.setattr("server.flower.direct.PATIENCE_S", -1.0)
+    monkeypatch.setattr("server.flower.direct.UNAVAILABLE_TIMEOUT_S", -1.0)
 
     def look():
         raise UnreachableError("away")

@@ -13,7 +13,7 @@ from fl.flower.wire.messages import with_file
 from fl.link import files as growing
 from fl.link import link_pb2 as link
 from server.gateway.counters import Counters
-from server.gateway.files import FORGOTTEN_S, Files
+from server.gateway.files import RETENTION_S, Files
 from server.gateway.ledger import Delivery
 from server.gateway.nodes import Node
 from server.settings.gateway import GatewayConfig
@@ -133,7 +133,7 @@ def test_the_files_of_a_run_are_deleted_an_hour_after_its_serverapp_disconnects(
     for run in ("7", "8"):
         (files.directory / run).mkdir()
         (files.directory / run / DIGEST).write_bytes(CONTENT)
-        before = time.time() - FORGOTTEN_S - 1
+        before = time.time() - RETENTION_S - 1
         os.utime(files.directory / run, (before, before))
     files.sweep(lambda run: run == 7)
     assert [path.parent.name for path in left(files)] == ["7"]

@@ -94,12 +94,12 @@ def test_a_model_that_many_nodes_get_is_kept_once():
 
 
 def test_an_empty_response_has_no_message():
-    assert fleet.mail(b"") is None
-    assert fleet.mail(fleet_pb2.PullMessagesResponse().SerializeToString()) is None
+    assert fleet.parse_pending_message(b"") is None
+    assert fleet.parse_pending_message(fleet_pb2.PullMessagesResponse().SerializeToString()) is None
 
 
 def test_a_message_is_parsed_with_the_fields_that_its_reply_needs():
-    mail = fleet.mail(mail_for(4))
+    mail = fleet.parse_pending_message(mail_for(4))
     assert (mail.message_id, mail.run_id, mail.expires_s) == ("m1", 7, 1e9 + 60.0)
 
 
@@ -122,7 +122,9 @@ def test_a_lost_message_is_answered_with_an_error_in_the_nodes_name():
     body = fleet_pb2.PullMessagesResponse(
         messages_list=[head], message_object_trees=[message_pb2.ObjectTree(object_id=message.object_id)]
     ).SerializeToString()
-    announce, object_id, content = fleet.error_reply(fleet.mail(body).head, messages.CRASHED, "power failure")
+    announce, object_id, content = fleet.error_reply(
+        fleet.parse_pending_message(body).head, messages.CRASHED, "power failure"
+    )
     request = fleet.parse("push-messages", announce, fleet.METHODS)
     reply = fleet.reply(request)
     assert (reply.reply_to, reply.src_node_id, reply.message_id) == (message.object_id, 11, object_id)

@@ -10,7 +10,7 @@ import types
 import pytest
 
 from fl.errors import RefusedError, StorageError
-from server.gateway.long_poll import LOOK_S, LongPolls, Polled, Turns
+from server.gateway.long_poll import CHECK_INTERVAL_S, LongPolls, Polled, RoundRobin
 from server.settings.gateway import GatewayConfig
 
 
@@ -25,7 +25,7 @@ class Counting:
         self.asked.append(node.node_id)
         await asyncio.sleep(0)
         body = self.mail.pop(node.node_id, b"") if self.status == 200 else b""
-        return Polled(self.status, body, has_mail=bool(body), is_noticed=self.noticed)
+        return Polled(self.status, body, has_message=bool(body), is_noticed=self.noticed)
 
     def undelivered(self):
         self.looks += 1
@@ -156,14 +156,14 @@ class Clock:
     def __init__(self, monkeypatch, **config):
         self.now = 1000.0
         monkeypatch.setattr("time.monotonic", lambda: self.now)
-        self.turns = Turns(GatewayConfig(**config))
+        self.turns = RoundRobin(GatewayConfig(**config))
 
     def taken(self, waiting, seconds):
         """Return the nodes that are polled within a period, in order."""
         found = []
-        for _ in range(round(seconds / LOOK_S)):
+        for _ in range(round(seconds / CHECK_INTERVAL_S)):
             found += self.turns.take(waiting)
-            self.now += LOOK_S
+            self.now += CHECK_INTERVAL_S
         return found
 
 

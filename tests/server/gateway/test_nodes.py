@@ -8,7 +8,7 @@ from fl.errors import RefusedError, StorageError
 from fl.flower.wire import fleet
 from fl.link import link_pb2 as link
 from server.gateway.ledger import Ledger
-from server.gateway.nodes import MOST_GIVEN, Nodes
+from server.gateway.nodes import MAX_DELIVERIES, Nodes
 from tests.support.gateway.mail import mail_for, tree
 
 
@@ -17,7 +17,7 @@ def admitted(site="site-1", node_id=2**64 - 5, key=b"KEY 1", state="active"):
 
 
 def mail(message_id="m1", run_id=7, expires_s=None):
-    return fleet.Mail(message_id, run_id, 1, time.time() + 60 if expires_s is None else expires_s, b"head")
+    return fleet.PendingMessage(message_id, run_id, 1, time.time() + 60 if expires_s is None else expires_s, b"head")
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def test_the_same_reply_may_be_announced_again_and_another_one_may_not(nodes, no
 def test_a_complete_reply_cannot_be_sent_again(nodes, node):
     it = nodes.deliver(node, mail(), mail_for(1))
     nodes.announce(it, "r1", "session", ["o1"])
-    nodes.land(node, it)
+    nodes.complete(node, it)
     with pytest.raises(RefusedError, match="or is already answered"):
         node.check_reply(reply(node))
     with pytest.raises(RefusedError, match="no reply of site site-1 has announced object o1"):
@@ -112,7 +112,7 @@ def test_a_node_cannot_access_a_run_in_which_it_has_no_message(nodes, node):
 
 def test_an_unconfirmed_message_is_redelivered_a_limited_number_of_times(nodes, node):
     it = nodes.deliver(node, mail(), mail_for(1))
-    for _ in range(MOST_GIVEN):
+    for _ in range(MAX_DELIVERIES):
         assert node.unconfirmed() is it
         it.given += 1
     assert node.unconfirmed() is None
@@ -132,7 +132,7 @@ def test_deliveries_are_restored_after_a_restart(nodes, node, path):
     nodes.confirm(nodes.deliver(node, mail("m2"), body))
     nodes.announce(nodes.deliver(node, mail("m3"), body), "r3", "session", ["o1", "o2"])
     answered = nodes.deliver(node, mail("m4"), body)
-    nodes.land(node, answered)
+    nodes.complete(node, answered)
     nodes.deliver(node, mail("m5", expires_s=time.time() - 1), body)
 
     again = Ledger(path)

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from fl.flower.mail import GatewayLine
+from fl.flower.gateway_client import GatewayClient
 from fl.system.files import socket_name
 from server.gateway.notices import Notices
 from tests.support.waiting import wait_until
@@ -49,7 +49,7 @@ def gateway(tmp_path):
 
 
 def test_the_gateway_is_notified_of_pending_messages(gateway):
-    line = GatewayLine(gateway.path, 7)
+    line = GatewayClient(gateway.path, 7)
     line.mail([1, 2**64 - 1])
     wait_until(lambda: gateway.mail == [[1, 2**64 - 1]])
     assert gateway.notices.is_noticed(7)
@@ -59,16 +59,16 @@ def test_the_gateway_is_notified_of_pending_messages(gateway):
 
 
 def test_a_run_can_request_the_training_windows(gateway):
-    gateway.notices.heard_of("berlin", ((100.0, 200.0), (300.0, 400.0)))
-    gateway.notices.heard_of("porto", ((100.0, 200.0),))
-    gateway.notices.heard_of("porto", None)
-    assert GatewayLine(gateway.path, 7).hours() == {"berlin": ((100.0, 200.0), (300.0, 400.0))}
-    assert GatewayLine(None, 7).hours() == {}
-    assert GatewayLine(gateway.path.with_name("nobody"), 7).hours() == {}
+    gateway.notices.set_training_windows("berlin", ((100.0, 200.0), (300.0, 400.0)))
+    gateway.notices.set_training_windows("porto", ((100.0, 200.0),))
+    gateway.notices.set_training_windows("porto", None)
+    assert GatewayClient(gateway.path, 7).hours() == {"berlin": ((100.0, 200.0), (300.0, 400.0))}
+    assert GatewayClient(None, 7).hours() == {}
+    assert GatewayClient(gateway.path.with_name("nobody"), 7).hours() == {}
 
 
 def test_a_run_is_notified_of_its_own_replies_only(gateway):
-    mine, other = GatewayLine(gateway.path, 7), GatewayLine(gateway.path, 8)
+    mine, other = GatewayClient(gateway.path, 7), GatewayClient(gateway.path, 8)
     mine.mail([1])
     other.mail([1])
     wait_until(lambda: len(gateway.mail) == 2)
@@ -80,7 +80,7 @@ def test_a_run_is_notified_of_its_own_replies_only(gateway):
 
 
 def test_a_notice_for_many_nodes_is_split_into_several_lines(gateway):
-    line = GatewayLine(gateway.path, 7)
+    line = GatewayClient(gateway.path, 7)
     line.mail(range(25_000))
     wait_until(lambda: sum(map(len, gateway.mail)) == 25_000)
     assert len(gateway.mail) == 3
@@ -97,7 +97,7 @@ def test_a_command_can_report_a_registry_change(gateway):
 
 @pytest.mark.parametrize("line", [b"nonsense\n", b"[]\n", b'{"changed": 1}\n', b'{"mail": "x"}\n', b"x" * 2_000_000])
 def test_an_invalid_line_ends_only_its_own_connection(gateway, line):
-    good = GatewayLine(gateway.path, 7)
+    good = GatewayClient(gateway.path, 7)
     good.mail([1])
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as bad:
         with socket_name(gateway.path) as name:
@@ -114,7 +114,7 @@ def test_an_invalid_line_ends_only_its_own_connection(gateway, line):
 
 
 def test_without_a_gateway_waiting_just_sleeps(tmp_path):
-    for line in (GatewayLine(None, 7), GatewayLine(tmp_path / "nobody.sock", 7)):
+    for line in (GatewayClient(None, 7), GatewayClient(tmp_path / "nobody.sock", 7)):
         line.mail([1])
         began = time.monotonic()
         assert line.wait(0.05) is False
@@ -123,7 +123,7 @@ def test_without_a_gateway_waiting_just_sleeps(tmp_path):
 
 
 def test_a_gateway_that_comes_later_is_found(tmp_path, monkeypatch):
-    line = GatewayLine(tmp_path / "gateway.sock", 7)
+    line = GatewayClient(tmp_path / "gateway.sock", 7)
     line.mail([1])
     assert not line.is_open
     made = Gateway(tmp_path / "gateway.sock")

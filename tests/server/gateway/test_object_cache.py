@@ -7,7 +7,7 @@ import pytest
 
 from fl.flower.wire.fleet import NO_CONTENT_BYTES
 from server.gateway import object_cache
-from server.gateway.object_cache import LONGEST_BYTES, Fetched, ObjectCache
+from server.gateway.object_cache import MAX_OBJECT_BYTES, Fetched, ObjectCache
 from server.settings.gateway import MIB
 
 
@@ -88,7 +88,7 @@ def test_a_cancelled_request_does_not_cancel_the_shared_fetch():
 
 
 def test_memory_is_bounded_and_the_least_recently_used_object_is_evicted():
-    kept, long = ObjectCache(), Fetched(200, bytes(LONGEST_BYTES))
+    kept, long = ObjectCache(), Fetched(200, bytes(MAX_OBJECT_BYTES))
     for number in range(8):
         asked_by(1, long, object_id=str(number), kept=kept)
     assert asked_by(1, long, object_id="0", kept=kept)[1] == 0
@@ -99,7 +99,7 @@ def test_memory_is_bounded_and_the_least_recently_used_object_is_evicted():
 
 
 def test_memory_held_for_slow_sites_is_bounded_too():
-    kept, long = ObjectCache(), Fetched(200, bytes(LONGEST_BYTES))
+    kept, long = ObjectCache(), Fetched(200, bytes(MAX_OBJECT_BYTES))
     with contextlib.ExitStack() as sites:
         for number in range(9):
             for _ in range(100):  # an object sent to many sites is in memory only once

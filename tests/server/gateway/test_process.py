@@ -9,7 +9,7 @@ import stat
 import httpx
 import pytest
 
-from fl.flower.mail import GatewayLine
+from fl.flower.gateway_client import GatewayClient
 from fl.link.identity import GATEWAY_NAME
 from fl.system import ports
 from fl.system.processes import Group
@@ -83,7 +83,7 @@ def test_only_tls_1_3_is_accepted(home, group):
 
 
 def test_a_killed_gateway_is_restarted_and_a_serverapp_reconnects(home, group):
-    line = GatewayLine(home.socket, 7)
+    line = GatewayClient(home.socket, 7)
     line.mail([1])
     assert line.is_open
     child = group.children[GATEWAY]

@@ -30,7 +30,7 @@ class Clocked:
     def after(self, seconds):
         """Advance the clock, poll, and return all notifications that are due."""
         self.now_s += seconds
-        self.notifier.look()
+        self.notifier.collect()
         return [(one.kind, one.summary) for one in self.notifier.outbox.due(self.config.name)]
 
     def seen(self, *sites):
@@ -50,7 +50,7 @@ def store(tmp_path):
 
 def now(store, now_s=None, certificates=()):
     with store.read() as session:
-        return list(conditions.now(session, now_s or time.time(), certificates))
+        return list(conditions.current_conditions(session, now_s or time.time(), certificates))
 
 
 def test_an_offline_site_is_notified_once_per_outage(store):

@@ -10,7 +10,7 @@ from sqlalchemy import select
 from fl.config import load
 from fl.errors import StorageError
 from server.notifications.notifier import Notifier
-from server.notifications.outbox import AGAIN_AFTER_S, waiting
+from server.notifications.outbox import RETRY_DELAYS_S, waiting
 from server.settings.notify import NotifyConfig
 from server.store.tables import Notification
 from tests.support.play import ADA, Play
@@ -40,9 +40,9 @@ def notifier(play, *recipients):
 
 
 def poll_and_deliver(notifier, *recipients):
-    notifier.outbox.look()
+    notifier.outbox.collect()
     for one in recipients:
-        notifier.tell(one)
+        notifier.deliver(one)
 
 
 def fail_a_run(play, reason="round 1: 0 sites online"):
@@ -103,7 +103,7 @@ def test_a_crash_before_recording_the_response_resends_with_the_same_id(play, tm
         monkeypatch.setattr(it.outbox, "answered", die)
         with pytest.raises(KeyboardInterrupt):
             poll_and_deliver(it, one)
-        play.at_s += AGAIN_AFTER_S[0]
+        play.at_s += RETRY_DELAYS_S[0]
         poll_and_deliver(notifier(play, one), one)
         first, second = (headers["webhook-id"] for headers, _ in server.heard)
         assert first == second
@@ -115,7 +115,7 @@ def test_a_rejected_notification_is_retried_with_backoff_and_then_abandoned(play
         one = to_webhook(tmp_path, server.url)
         it = notifier(play, one)
         fail_a_run(play)
-        for number, pause_s in enumerate((*AGAIN_AFTER_S, 10 * 86_400.0), 1):
+        for number, pause_s in enumerate((*RETRY_DELAYS_S, 10 * 86_400.0), 1):
             poll_and_deliver(it, one)
             assert len(server.heard) == number
             play.at_s += pause_s - 1
@@ -123,7 +123,7 @@ def test_a_rejected_notification_is_retried_with_backoff_and_then_abandoned(play
             assert len(server.heard) == number
             play.at_s += 1
         poll_and_deliver(it, one)
-        assert len(server.heard) == len(AGAIN_AFTER_S) + 1
+        assert len(server.heard) == len(RETRY_DELAYS_S) + 1
     assert len({headers["webhook-id"] for headers, _ in server.heard}) == 1
     assert "127.0.0.1 answered 500 Oh no; retrying in 5.0 s" in caplog.text
     assert caplog.messages[-1].endswith("giving up")
@@ -136,7 +136,7 @@ def test_a_full_disk_causes_no_flood_of_notifications(play, tmp_path, monkeypatc
         one = to_webhook(tmp_path, server.url)
         it = notifier(play, one)
         fail_a_run(play)
-        it.outbox.look()
+        it.outbox.collect()
 
         @contextlib.contextmanager
         def refuse():
@@ -147,9 +147,9 @@ def test_a_full_disk_causes_no_flood_of_notifications(play, tmp_path, monkeypatc
             full.setattr(play.store, "write", refuse)
             for _ in range(3):
                 with pytest.raises(StorageError):
-                    it.tell(one)
+                    it.deliver(one)
         assert server.heard == []
-        it.tell(one)
+        it.deliver(one)
         assert len(server.heard) == 1
 
 
@@ -161,7 +161,7 @@ def test_a_rejected_notification_does_not_block_the_others(play, tmp_path):
         names = [fail_a_run(play), fail_a_run(play)]
         poll_and_deliver(it, one)
         assert [summary.split()[1] for summary in delivered(server)] == names
-        play.at_s += AGAIN_AFTER_S[0]
+        play.at_s += RETRY_DELAYS_S[0]
         poll_and_deliver(it, one)
         assert [summary.split()[1] for summary in delivered(server)] == [*names, names[0]]
 

@@ -8,7 +8,7 @@ import pytest
 
 from fl.errors import ConfigError, UnreachableError
 from server.notifications import email, webhook
-from server.notifications.errors import NotTakenError
+from server.notifications.errors import DeliveryRejectedError
 from server.notifications.messages import Message
 from server.settings.notify import EmailConfig, WebhookConfig
 from tests.support.pages import ROOT
@@ -98,7 +98,7 @@ def test_a_hanging_or_slow_webhook_times_out(hook, short, talk):
 def test_status_500_is_a_failed_delivery(hook):
     with (
         Webhook(b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n") as server,
-        pytest.raises(NotTakenError, match="answered 500 Internal Server Error"),
+        pytest.raises(DeliveryRejectedError, match="answered 500 Internal Server Error"),
     ):
         hook(server.url)
 
@@ -107,14 +107,14 @@ def test_a_surplus_response_is_not_used_for_the_next_request(hook):
     bad = b"HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n"
     with Webhook(TAKEN + bad, bad + TAKEN) as server:
         assert "204" in hook(server.url)
-        with pytest.raises(NotTakenError, match="503 Busy"):
+        with pytest.raises(DeliveryRejectedError, match="503 Busy"):
             hook(server.url)
 
 
 def test_a_redirect_is_not_followed(hook):
     with Webhook() as other:
         away = f"HTTP/1.1 307 Temporary Redirect\r\nlocation: {other.url}\r\ncontent-length: 0\r\n\r\n"
-        with Webhook(away.encode()) as server, pytest.raises(NotTakenError, match="redirects are not followed"):
+        with Webhook(away.encode()) as server, pytest.raises(DeliveryRejectedError, match="redirects are not followed"):
             hook(server.url)
         assert other.heard == []
 
@@ -173,7 +173,7 @@ def test_several_messages_are_one_mail(mail):
 def test_a_wrong_password_is_reported_without_revealing_it(mail, tmp_path):
     certificate = Certificate(tmp_path, "127.0.0.1")
     wrong = secret_file(tmp_path, "correct horse")
-    with mail_server(certificate) as (address, mails), pytest.raises(NotTakenError) as caught:
+    with mail_server(certificate) as (address, mails), pytest.raises(DeliveryRejectedError) as caught:
         mail(address, ca_file=certificate.ca_file, password_file=wrong)
     assert caught.value.message == "127.0.0.1 refuses the user fedfleet or the password (535)"
     assert mails == []
@@ -208,7 +208,7 @@ def test_rejected_recipients_are_named_and_the_others_get_the_email(mail):
     with mail_server(takes=takes) as (address, mails):
         response = mail(address, to=("night@example.org", "day@example.org"), **options)
         assert response == "127.0.0.1 accepted the e-mail, but refuses day@example.org (550 no such mailbox)"
-        with pytest.raises(NotTakenError, match=r"refuses day@example\.org"):
+        with pytest.raises(DeliveryRejectedError, match=r"refuses day@example\.org"):
             mail(address, to=("day@example.org",), **options)
     assert len(mails) == 1
 
@@ -256,7 +256,7 @@ def test_the_example_prints_each_message_once_and_nothing_that_others_signed(hoo
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as receiver:
         try:
             url = receiver.stdout.readline().removeprefix("listening at ").strip()
-            with pytest.raises(NotTakenError, match="401 not signed with our secret"):
+            with pytest.raises(DeliveryRejectedError, match="401 not signed with our secret"):
                 hook(url, secret_file=secret_file(tmp_path, f"whsec_{'A' * 32}"))
             assert hook(url) == hook(url) == "127.0.0.1 answered 204 No Content"
         finally:

@@ -7,7 +7,7 @@ import pytest
 from fl import cli
 from fl.config import load
 from fl.errors import ConfigError
-from server.settings.control_room import ControlRoomConfig
+from server.settings.control_plane import ControlPlaneConfig
 from server.settings.server import ServerConfig
 from tests.support import members
 from tests.support.post import PASSWORD, SECRET, Webhook, mail_server, secret_file
@@ -17,7 +17,7 @@ EMAIL = {"to": ["night@example.org"], "sender": "fl@example.org", "server": "smt
 
 
 def read(*tables):
-    return ControlRoomConfig.of(load(ServerConfig, {"addresses": ["fl.example.org:1"], "notify": list(tables)})).notify
+    return ControlPlaneConfig.of(load(ServerConfig, {"addresses": ["fl.example.org:1"], "notify": list(tables)})).notify
 
 
 def test_a_recipients_name_defaults_to_its_type():

@@ -8,7 +8,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from fl.errors import ConfigError
-from fl.link.identity import GATEWAY_NAME, spki, who
+from fl.link.identity import GATEWAY_NAME, certificate_subject, spki
 from server.flower import certificates
 from server.registry.ca import TransportCA
 from tests.support import handshake
@@ -54,7 +54,7 @@ def test_a_missing_ca_is_reported(tmp_path):
 def test_a_site_certificate_names_its_site_and_is_for_client_authentication_only(ca):
     _, issued = site(ca)
     certificate = x509.load_der_x509_certificate(issued.der)
-    assert who(issued.der).name == "berlin"
+    assert certificate_subject(issued.der).name == "berlin"
     usage = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     assert list(usage) == [x509.ExtendedKeyUsageOID.CLIENT_AUTH]
     assert not certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca

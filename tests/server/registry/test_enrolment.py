@@ -8,7 +8,7 @@ import pytest
 from edge.identity import request_of
 from fl.errors import ConfigError, RefusedError
 from fl.link import link_pb2
-from fl.link.identity import sign_request, who
+from fl.link.identity import certificate_subject, sign_request
 from fl.secagg.roster import read_roster
 from server.registry import enrolment
 from server.registry.join_tokens import invite, reinvite
@@ -39,7 +39,7 @@ def later(centre, seconds):
 def test_a_site_with_a_token_is_admitted_registered_with_flower_and_added_to_the_roster(centre):
     joined = members.join(centre, "berlin")
     assert joined.reply.state == "approved"
-    assert who(joined.certificate).name == "berlin"
+    assert certificate_subject(joined.certificate).name == "berlin"
     admitted = centre.site_of_certificate(joined.certificate)
     assert (admitted.site, admitted.state) == ("berlin", "active")
     assert centre.superlink.names[admitted.node_id] == "berlin"

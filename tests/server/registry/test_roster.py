@@ -113,6 +113,6 @@ def test_an_expiring_roster_is_signed_again_if_the_key_is_here(here):
 
 
 def test_a_locked_roster_times_out(here, monkeypatch):
-    monkeypatch.setattr("server.registry.roster.PATIENCE_S", 0.1)
+    monkeypatch.setattr("server.registry.roster.LOCK_TIMEOUT_S", 0.1)
     with Lock(here.directory / "lock"), pytest.raises(BusyError, match="is held by"):
         here.update(dict)

@@ -13,7 +13,7 @@ from fl.system.files import Lock
 from server.actions import Actions
 from server.registry.registrar import Registrar
 from server.scheduler import journal_lock
-from server.scheduler.loop import MOST_DEATHS
+from server.scheduler.loop import MAX_CRASHES
 from server.scheduler.traces import Traces
 from server.store import audit
 from server.store.audit import Actor
@@ -146,7 +146,7 @@ def test_a_superlink_outage_changes_no_state_and_journals_are_still_ingested(pla
 @pytest.mark.variant
 def test_a_run_that_keeps_crashing_in_one_round_fails_and_can_be_resumed(play):
     name = play.submit()
-    for _ in range(MOST_DEATHS):
+    for _ in range(MAX_CRASHES):
         play.tick()
         assert play.run(name).state == "starting"
         play.app(name).die()

@@ -4,7 +4,7 @@ import pytest
 
 from fl.errors import BusyError
 from server.scheduler import states
-from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger, after, can_be
+from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger, after, allowed_actions
 
 STATES = typing.get_args(State)
 TRIGGERS = typing.get_args(Trigger)
@@ -54,7 +54,7 @@ def test_an_active_run_is_neither_waiting_nor_finished():
 
 
 def test_an_operator_is_offered_what_the_table_allows():
-    assert can_be("running") == ["pause", "stop"]
-    assert can_be("paused") == ["stop", "resume"]
-    assert can_be("completed") == []
-    assert all(trigger in states.ASKED for state in STATES for trigger in can_be(state))
+    assert allowed_actions("running") == ["pause", "stop"]
+    assert allowed_actions("paused") == ["stop", "resume"]
+    assert allowed_actions("completed") == []
+    assert all(trigger in states.OPERATOR_TRIGGERS for state in STATES for trigger in allowed_actions(state))

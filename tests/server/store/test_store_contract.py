@@ -11,7 +11,7 @@ from server.store import Store, audit
 from server.store.audit import Actor
 from server.store.backends import Postgres, SqliteFile, from_url
 from server.store.database import compare
-from server.store.rows import bump
+from server.store.rows import bump_revision
 from server.store.tables import Event, RoundReply, Run, Site
 from server.views.fleet import fleet
 from server.views.usage import usage
@@ -95,7 +95,7 @@ def test_writers_are_serialised_so_that_no_update_is_lost(store):
     def write():
         for _ in range(10):
             with store.write() as session:
-                bump(session)
+                bump_revision(session)
                 audit.append(session, ME, "count", "x")
 
     threads = [threading.Thread(target=write) for _ in range(6)]
@@ -137,7 +137,7 @@ def test_a_watcher_sees_what_others_commit(store):
     before = watch.version()
     assert watch.version() == before
     with store.write() as session:
-        bump(session)
+        bump_revision(session)
     assert watch.version() != before
     assert watch.revision() == 1
 
@@ -194,14 +194,14 @@ def test_a_password_in_the_url_never_appears_in_a_message():
 
 
 def test_the_url_is_read_from_a_file_that_only_its_owner_can_read(tmp_path, monkeypatch):
-    from server.store.backends import VARIABLE, place_of
+    from server.store.backends import VARIABLE, select_backend
 
     file = tmp_path / "store.url"
     file.write_text("postgresql://host/db\n")
     with pytest.raises(ConfigError, match="can be read by others"):
-        place_of(tmp_path / "store.db", file)
+        select_backend(tmp_path / "store.db", file)
     file.chmod(0o600)
-    assert isinstance(place_of(tmp_path / "store.db", file), Postgres)
-    assert isinstance(place_of(tmp_path / "store.db"), SqliteFile)
+    assert isinstance(select_backend(tmp_path / "store.db", file), Postgres)
+    assert isinstance(select_backend(tmp_path / "store.db"), SqliteFile)
     monkeypatch.setenv(VARIABLE, "postgresql://elsewhere/db")
-    assert place_of(tmp_path / "store.db").words == "PostgreSQL db at elsewhere"
+    assert select_backend(tmp_path / "store.db").words == "PostgreSQL db at elsewhere"

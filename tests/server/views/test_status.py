@@ -9,7 +9,7 @@ from fl.journal.event_log import Journal
 from fl.link.report import RUN_OVER, SiteReport
 from server.views.condition import clock
 from server.views.fleet import fleet
-from server.views.troubles import status, troubles
+from server.views.health import list_problems, status
 from tests.support import members, rooms
 from tests.support.ingest import CONFIG, take_all
 
@@ -77,7 +77,7 @@ def test_a_site_that_fails_in_every_round_is_red_until_it_succeeds(store, journa
     (once,) = now(store).troubles
     assert (once.level, once.count) == ("warn", 1)
     play(store, journal, 2, 10, failing=["berlin"])
-    (problem,) = troubles(store, time.time())
+    (problem,) = list_problems(store, time.time())
     assert (problem.kind, problem.level, problem.subject, problem.count) == ("failing", "bad", "berlin", 10)
     assert problem.since_s == pytest.approx(begun_s, abs=5)
     since = clock(problem.since_s, time.time())

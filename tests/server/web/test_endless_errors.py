@@ -9,7 +9,7 @@ import pytest
 from fl.protocol.port import Failure
 from server import web
 from server.views.fleet import fleet
-from server.views.troubles import troubles
+from server.views.health import list_problems
 from tests.fl.workflows.test_training import run
 from tests.support import rooms
 from tests.support.ingest import take_all
@@ -74,7 +74,7 @@ def test_each_page_stays_small_and_shows_the_failing_site(room, path):
 
 
 def test_repeated_failures_are_one_problem(room):
-    (problem,) = [one for one in troubles(room.store, time.time()) if one.kind == "failing"]
+    (problem,) = [one for one in list_problems(room.store, time.time()) if one.kind == "failing"]
     assert (problem.subject, problem.level, problem.count) == ("site-3", "bad", ROUNDS)
     with room.store.read() as session:
         assert fleet(session, time.time()).levels == {"bad": 1, "good": 2}

@@ -7,7 +7,7 @@ import pytest
 
 from fl import cli
 from fl.journal.event_log import load_state
-from fl.report.summary import MOST_MESSAGES, NewWarnings, group_by_message
+from fl.report.summary import MAX_MESSAGES, NewWarnings, group_by_message
 from tests.support.html_page import Page
 from tests.support.studies import AGES, ILL, study, troubled_study
 
@@ -130,4 +130,4 @@ def test_a_thousand_sites_with_one_warning_give_one_line_and_different_warnings_
     assert new.lines(same) == ["s000, s001, s002, s003, s004, s005 and 994 more: check age"]
     assert new.lines(same) == []
     different = group_by_message({f"s{number}": [f"check x{number}"] for number in range(1000)})
-    assert len(NewWarnings().lines(different)) == MOST_MESSAGES + 1
+    assert len(NewWarnings().lines(different)) == MAX_MESSAGES + 1

@@ -20,8 +20,8 @@ from fl import cli
 from fl.errors import ConfigError
 from fl.journal.event_log import load_state
 from simulations import Scenario, simulate
-from simulations.commands.crew import core_shares
-from simulations.commands.sweep import seeds_of
+from simulations.commands.sweep import parse_seeds
+from simulations.commands.sweep_pool import core_shares
 from tests.support.waiting import wait_until
 
 FL = str(Path(sys.executable).with_name("fl"))
@@ -95,7 +95,7 @@ def committed(directory: Path) -> int:
     ("text", "seeds"), [("1", [1]), ("1,2,7", [1, 2, 7]), ("3-5", [3, 4, 5]), (" 1-2 , 9 ", [1, 2, 9]), ("4-4", [4])]
 )
 def test_seeds_are_numbers_and_ranges(text: str, seeds: list[int]) -> None:
-    assert seeds_of(text) == seeds
+    assert parse_seeds(text) == seeds
 
 
 @pytest.mark.skipif(not hasattr(os, "sched_getaffinity"), reason="processes cannot choose their cores here")
@@ -114,7 +114,7 @@ def test_every_process_has_its_share_of_the_cores(processes: int) -> None:
 @pytest.mark.parametrize("text", ["", "a", "1,", "5-3", "1.5", "-1"])
 def test_seeds_that_cannot_be_read_are_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="cannot read the seeds"):
-        seeds_of(text)
+        parse_seeds(text)
 
 
 @pytest.mark.parametrize(

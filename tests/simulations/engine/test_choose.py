@@ -18,7 +18,7 @@ from fl.tasks import TrainingConfig
 from simulations import Scenario
 from simulations.engine.choose import FILE, Choice, choose, recorded, write
 from simulations.engine.config import EngineConfig
-from simulations.engine.ways import WIDEST, Plan, Ways
+from simulations.engine.executors import MAX_WIDTH, ExecutorFactory, Plan
 from simulations.engine.work import Executor
 from tests.support import made_up
 from tests.support.made_up import MadeUp, alone, distance, kept
@@ -57,7 +57,7 @@ def chosen(
 ) -> tuple[Executor, Choice]:
     task = task or MadeUp(make=mlp, sizes=(8,) * 12)
     model = made_up.start_of(task)
-    ways = Ways(task, training, alone(task, training), model.layout)
+    ways = ExecutorFactory(task, training, alone(task, training), model.layout)
     executor, choice = choose(config, ways, made_up.jobs_of(task), model, left=left, exact=exact)
     executor.close()
     return executor, choice
@@ -67,7 +67,7 @@ def test_a_tiny_model_is_vectorised(caplog: pytest.LogCaptureFixture, monkeypatc
     monkeypatch.setattr("simulations.engine.choose.UNIT_S", 1.0)  # too little work for a pool, even on a slow machine
     with caplog.at_level(logging.INFO):
         _, choice = chosen(EngineConfig(workers=1, compile=False))
-    assert choice.plan == Plan(side_by_side=True, width=WIDEST)
+    assert choice.plan == Plan(is_vectorised=True, width=MAX_WIDTH)
     assert choice.seconds["vectorised, 64 sites at once (batched kernels)"] < choice.seconds["sequential"]
     assert "engine: vectorised, 64 sites at once (batched kernels): fastest in the trial (ms per site:" in caplog.text
 
@@ -95,9 +95,9 @@ def test_exact_never_vectorises() -> None:
         (EngineConfig(mode="pool", workers=3), Plan(workers=3)),
         (
             EngineConfig(mode="vectorised", width=4, workers=2, compile=False),
-            Plan(side_by_side=True, width=4, workers=2),
+            Plan(is_vectorised=True, width=4, workers=2),
         ),
-        (EngineConfig(mode="vectorised", width=4, workers=1, compile=False), Plan(side_by_side=True, width=4)),
+        (EngineConfig(mode="vectorised", width=4, workers=1, compile=False), Plan(is_vectorised=True, width=4)),
     ],
     ids=lambda value: "",
 )
@@ -130,13 +130,13 @@ def test_a_task_that_cannot_be_vectorised_falls_back_and_logs_the_reason(make: A
 def test_every_plan_gives_the_same_updates() -> None:
     task = MadeUp(make=mlp, sizes=(8, 3, 9, 8, 5))
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
-    ways = Ways(task, TRAINING, alone(task, TRAINING), model.layout)
+    ways = ExecutorFactory(task, TRAINING, alone(task, TRAINING), model.layout)
     theirs = kept(ways.sequential.execute(jobs, model))
     for plan, tolerance in (
         (Plan(), 0),
         (Plan(workers=2), 0),
-        (Plan(side_by_side=True, width=2), 1e-4),
-        (Plan(side_by_side=True, width=2, workers=2), 1e-4),
+        (Plan(is_vectorised=True, width=2), 1e-4),
+        (Plan(is_vectorised=True, width=2, workers=2), 1e-4),
     ):
         executor = ways.executor(plan)
         try:
@@ -146,7 +146,7 @@ def test_every_plan_gives_the_same_updates() -> None:
 
 
 def test_the_choice_is_stored_with_the_journal_and_reused(tmp_path: Path) -> None:
-    choice = Choice(Plan(side_by_side=True, width=8, workers=2, is_compiled=True), "the fastest", {"sequential": 0.1})
+    choice = Choice(Plan(is_vectorised=True, width=8, workers=2, is_compiled=True), "the fastest", {"sequential": 0.1})
     write(tmp_path, choice)
     assert json.loads((tmp_path / FILE).read_text())["seconds_a_site"] == {"sequential": 0.1}
     kept_config = recorded(tmp_path, EngineConfig())
@@ -177,7 +177,7 @@ def test_a_cohort_is_divided_evenly_among_the_processes_that_are_tried(monkeypat
     def convolved() -> nn.Module:
         return nn.Sequential(nn.Conv2d(1, 8, 3, padding=1), nn.ReLU(), nn.Flatten(), nn.Linear(8 * 196, 3))
 
-    monkeypatch.setattr(Ways, "processors", lambda ways: 2)
+    monkeypatch.setattr(ExecutorFactory, "processors", lambda ways: 2)
     task = MadeUp(make=convolved, shape=(1, 14, 14), sizes=(100,) * 11)
     config, training = EngineConfig(mode="vectorised", compile=False), TrainingConfig(batch_size=10, device="cpu")
     _, choice = chosen(config, task, training=training)

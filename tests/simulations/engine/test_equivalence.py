@@ -27,8 +27,8 @@ from fl.tasks import TrainingConfig
 from simulations import Scenario, simulate
 from simulations.engine.choose import FILE, choose
 from simulations.engine.config import EngineConfig, Mode
+from simulations.engine.executors import ExecutorFactory, Plan
 from simulations.engine.vectorised.support import global_hooks
-from simulations.engine.ways import Plan, Ways
 from simulations.engine.work import Job, Model
 from tests.support import made_up
 
@@ -241,7 +241,7 @@ def train(module: Any, config: EngineConfig, *, before_round: Callable[[int], An
     """Federated averaging for some rounds: the model, all metrics, and the choice."""
     task = module.Case()
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
-    ways = Ways(task, TRAINING, made_up.alone(task, TRAINING), model.layout)
+    ways = ExecutorFactory(task, TRAINING, made_up.alone(task, TRAINING), model.layout)
     executor, choice = choose(config, ways, jobs, model, left=10**9, exact=False)
     metrics: list[float] = []
     try:
@@ -263,7 +263,7 @@ def engine(mode: Mode, **options: Any) -> EngineConfig:
 
 
 def assert_same(found: Any, expected: Any) -> None:
-    np.testing.assert_allclose(found[0], expected[0], atol=1e-5 if found[2].plan.side_by_side else 0, rtol=0)
+    np.testing.assert_allclose(found[0], expected[0], atol=1e-5 if found[2].plan.is_vectorised else 0, rtol=0)
     assert found[1] == pytest.approx(expected[1], abs=1e-4)
 
 
@@ -332,7 +332,7 @@ def test_randomness_that_the_comparison_does_not_reach_is_trained_sequentially(
     code: str, load: Any, caplog: Any
 ) -> None:
     found = train(load(code), engine("vectorised", width=1))
-    assert found[2].plan.side_by_side
+    assert found[2].plan.is_vectorised
     assert_same(found, train(load(code), engine("sequential")))
     assert "cannot vectorise" in caplog.text
 

@@ -17,7 +17,7 @@ RUN = {"run": {"rounds": 1}, "task": {"name": "digits", "network": "linear"}, "t
 
 @pytest.fixture(autouse=True)
 def forks_for_few(monkeypatch):
-    monkeypatch.setattr(secure, "MANY", 3)
+    monkeypatch.setattr(secure, "MIN_SITES_TO_FORK", 3)
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0, 1})
 
 
@@ -31,6 +31,6 @@ def test_the_sum_is_the_plain_one_and_no_process_is_left(tmp_path):
 
 
 def test_a_crashed_worker_raises_an_error(tmp_path, monkeypatch):
-    monkeypatch.setattr(secure.SideBySide, "_answer", lambda *arguments: os._exit(9))
+    monkeypatch.setattr(secure.ParallelStages, "_answer", lambda *arguments: os._exit(9))
     with pytest.raises(ProcessError, match="the process that simulated site-1 died"):
         simulate(RunConfig.from_dict(RUN | {"secagg": {}}), tmp_path / "run", sites=3)

@@ -108,10 +108,10 @@ def test_an_audit_detects_halved_noise_and_accepts_correct_noise():
         coins = random.random((100, 5000)) < 0.5
         return [Audit.of(random.normal(is_in * mu * factor), is_in, mu) for is_in in coins]
 
-    assert all(it.passed and it.least_epsilon < epsilon_of(mu**2 / 2, 1e-9) for it in audits(1))
+    assert all(it.passed and it.epsilon_lower_bound < epsilon_of(mu**2 / 2, 1e-9) for it in audits(1))
     assert not any(it.passed for it in audits(1.5))
     sure = 0.05 ** (1 / 50)  # with this chance at each, all 50 guesses are right one time in twenty
-    assert audits(20)[0].least_epsilon == pytest.approx(math.log(sure / (1 - sure)), abs=1e-3)
+    assert audits(20)[0].epsilon_lower_bound == pytest.approx(math.log(sure / (1 - sure)), abs=1e-3)
 
 
 @pytest.mark.variant

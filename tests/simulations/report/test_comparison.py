@@ -15,7 +15,7 @@ from simulations.report import compare
 from simulations.report.comparison import Comparison, as_dict, rows
 from simulations.report.comparison import compare as compare_found
 from simulations.report.find import Found, find
-from simulations.report.phrases import of_metric, of_size, prices
+from simulations.report.phrases import costs, of_metric, of_size
 from simulations.report.reach import best_common, first, reached
 from simulations.report.trial import Point, Trial, read_trial
 from simulations.report.variants import Stat, variants
@@ -87,7 +87,7 @@ def test_the_cost_is_a_mean_over_the_seeds_that_reached_the_target(trial: Trial)
     assert price.at_s.mean == 15
     assert price.energy_j is not None
     assert price.energy_j.mean == 3
-    assert prices(price, of=3) == ("1.5 ± 0.7 (2 of 3)", "150 ± 71 B", "15.0 ± 7.1 s", "3 ± 1 J")
+    assert costs(price, of=3) == ("1.5 ± 0.7 (2 of 3)", "150 ± 71 B", "15.0 ± 7.1 s", "3 ± 1 J")
 
 
 def test_the_default_target_is_the_best_value_that_all_runs_reached(trial: Trial) -> None:

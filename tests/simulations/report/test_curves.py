@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from simulations.report.curves import MOST_LINES, drawn_of, panels, spread
+from simulations.report.curves import MAX_CURVES, panels, plotted_variants, spread
 from simulations.report.find import find
 from simulations.report.trial import Point, Trial, read_trial
 from simulations.report.variants import Variant, variants
@@ -129,9 +129,9 @@ def test_time_is_drawn_only_if_it_is_simulated(sweep: Path, untimed: Path) -> No
 
 def test_only_the_best_variants_are_plotted_if_there_are_too_many(trial: Trial) -> None:
     many = [seeds(trial, [(1, number / 20)], label=str(number)) for number in (7, 3, 1, 9, 2, 4, 5, 6, 8, 10)]
-    drawn = drawn_of(many, "centre", "accuracy")
+    drawn = plotted_variants(many, "centre", "accuracy")
     assert [variant.label for _, variant in drawn] == ["7", "3", "9", "4", "5", "6", "8", "10"]
-    assert [key for key, _ in drawn] == [f"v{number}" for number in range(MOST_LINES)]
+    assert [key for key, _ in drawn] == [f"v{number}" for number in range(MAX_CURVES)]
 
 
 def test_the_spread_is_over_the_honest_sites_of_all_seeds(trial: Trial) -> None:

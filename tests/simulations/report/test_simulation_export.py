@@ -18,7 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fl.errors import ConfigError, JournalError, StorageError
-from fl.report import boards
+from fl.report import trackers
 from simulations.report import compare, export
 from simulations.report.find import find
 from simulations.report.trial import PLACES
@@ -157,25 +157,29 @@ def test_mlflow_has_one_run_per_seed_even_after_a_second_export(sweep: Path, tmp
 
 def test_mlflow_names_are_sanitised_and_a_failed_export_keeps_the_previous_one(tmp_path: Path, mlflow: Any) -> None:
     uri = (tmp_path / "mlruns").as_uri()
-    scalars = [boards.Scalar(1, 1.0, tag, float(i)) for i, tag in enumerate(["F1 (macro)/centre", "F1 [macro]/centre"])]
+    scalars = [
+        trackers.Scalar(1, 1.0, tag, float(i)) for i, tag in enumerate(["F1 (macro)/centre", "F1 [macro]/centre"])
+    ]
     settings = {f"task.a={i}": "x" for i in range(150)}
-    run = boards.Drawn(name="a", id="/a", began_s=1, status="completed", settings=settings, tags={}, scalars=scalars)
-    [first] = boards.to_mlflow([run], "odd names", tracking_uri=uri)
+    run = trackers.ExportedRun(
+        name="a", id="/a", began_s=1, status="completed", settings=settings, tags={}, scalars=scalars
+    )
+    [first] = trackers.to_mlflow([run], "odd names", tracking_uri=uri)
     client = mlflow.tracking.MlflowClient(uri)
     there = client.get_run(first).data
     assert there.metrics == {"F1 _macro_/centre": 0.0, "F1 _macro_/centre 2": 1.0}
     assert len(there.params) == 150
 
-    refused = dataclasses.replace(run, scalars=[boards.Scalar(1, 1.0, "loss", "no number")])
+    refused = dataclasses.replace(run, scalars=[trackers.Scalar(1, 1.0, "loss", "no number")])
     with pytest.raises(StorageError):
-        boards.to_mlflow([refused], "odd names", tracking_uri=uri)
+        trackers.to_mlflow([refused], "odd names", tracking_uri=uri)
     [left] = client.search_runs([client.get_experiment_by_name("odd names").experiment_id])
     assert left.info.run_id == first
 
 
 @given(st.lists(st.text(), unique=True, max_size=8))
 def test_distinct_names_stay_distinct_in_mlflow(names: list[str]) -> None:
-    found = boards.mlflow_names(names)
+    found = trackers.mlflow_names(names)
     assert list(found) == names
     assert len(set(found.values())) == len(names)
     for name in found.values():

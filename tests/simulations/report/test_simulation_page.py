@@ -13,7 +13,7 @@ import pytest
 from simulations.report import compare, write
 from simulations.report.comparison import compare as compare_found
 from simulations.report.find import Found, Unread
-from simulations.report.page import MOST_CONCERNS, render, status
+from simulations.report.page import MAX_CONCERNS, render, status
 from simulations.report.trial import read_trial
 from tests.support.html_page import Page
 
@@ -118,8 +118,8 @@ def test_text_from_run_files_and_journals_is_escaped(run: Path) -> None:
 def test_only_the_most_severe_of_many_problems_are_shown_with_a_note(run: Path) -> None:
     unread = tuple(Unread(Path(f"run-{number}"), "it is damaged") for number in range(1000))
     page = Page(render(compare_found(Found((read_trial(run),), unread)), title="many"))
-    assert sum("is excluded" in text for text in page.texts) == MOST_CONCERNS
-    assert f"Showing the {MOST_CONCERNS} most severe of 1 000." in page.text  # Page makes all white space alike
+    assert sum("is excluded" in text for text in page.texts) == MAX_CONCERNS
+    assert f"Showing the {MAX_CONCERNS} most severe of 1 000." in page.text  # Page makes all white space alike
 
 
 @pytest.mark.variant

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from fl.journal import events
 from fl.journal.event_log import read
 from fl.report.facts import Place
-from fl.report.words import is_better_higher
+from fl.report.formatting import is_better_higher
 from simulations import Scenario
 from simulations.report.trial import Point, Trial, badness, read_trial
-from simulations.world.attacks import Conspiracy
+from simulations.world.attacks import Attackers
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +72,7 @@ def test_a_point_has_the_clock_the_bytes_the_energy_and_the_metrics_of_its_round
 
 def test_every_site_that_is_hostile_is_known_also_if_it_never_trained(run: Path, trial: Trial) -> None:
     scenario = Scenario.from_journal(run)
-    conspiracy = Conspiracy(scenario.hostile, 1)
+    conspiracy = Attackers(scenario.hostile, 1)
     names = {site for sites in trial.at_sites.values() for site in sites}
     hostile = {site for site in names if conspiracy.of(site)}
     assert 0 < len(hostile) < len(names)

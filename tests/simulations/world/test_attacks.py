@@ -15,15 +15,15 @@ from torch.utils.data import TensorDataset
 from fl.errors import ConfigError, TaskError
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin.digits import Digits
-from simulations.world.attacks import FREE_RIDER_NOISE, Conspiracy, HostileConfig, PoisonedTask, marked_examples
+from simulations.world.attacks import FREE_RIDER_NOISE, Attackers, HostileConfig, PoisonedTask, marked_examples
 
 SITES = [f"site-{number:04d}" for number in range(1, 1001)]
 UPDATE_P = np.linspace(-1, 1, 1000, dtype=np.float32)
 
 
-def one(**table: Any) -> Conspiracy:
+def one(**table: Any) -> Attackers:
     """Return an assignment in which every site attacks."""
-    return Conspiracy([HostileConfig.from_dict({"share": 1.0, **table})], seed=1)
+    return Attackers([HostileConfig.from_dict({"share": 1.0, **table})], seed=1)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -54,28 +54,28 @@ def targets(task: Task, site: str = "site-0001") -> list[int]:
 
 def test_as_many_sites_as_asked_follow_each_table() -> None:
     tables = [HostileConfig(kind="noise", share=0.2), HostileConfig(kind="scale", share=0.3)]
-    kinds = [config.kind if (config := Conspiracy(tables, 1).of(site)) else None for site in SITES]
+    kinds = [config.kind if (config := Attackers(tables, 1).of(site)) else None for site in SITES]
     assert kinds.count("noise") == pytest.approx(200, abs=50)  # of 1,000: standard deviation 13
     assert kinds.count("scale") == pytest.approx(300, abs=58)
 
 
 def test_two_halves_leave_nobody_honest() -> None:
     tables = [HostileConfig(kind="noise", share=0.5), HostileConfig(kind="scale", share=0.5)]
-    assert all(Conspiracy(tables, 1).of(site) for site in SITES)
+    assert all(Attackers(tables, 1).of(site) for site in SITES)
     with pytest.raises(ConfigError, match=r"the sum of hostile.share is 1.1, must be at most 1"):
-        Conspiracy([HostileConfig(kind="noise", share=0.6), HostileConfig(kind="scale", share=0.5)], 1)
+        Attackers([HostileConfig(kind="noise", share=0.6), HostileConfig(kind="scale", share=0.5)], 1)
 
 
 @given(seed=st.integers(0, 1000), order=st.permutations(SITES[:8]))
 def test_the_assignment_depends_only_on_seed_and_name(seed: int, order: list[str]) -> None:
     tables = [HostileConfig(kind="noise", share=0.5)]
-    drawn = {site: Conspiracy(tables, seed).of(site) for site in order}
-    assert drawn == {site: Conspiracy(tables, seed).of(site) for site in SITES[:8]}
+    drawn = {site: Attackers(tables, seed).of(site) for site in order}
+    assert drawn == {site: Attackers(tables, seed).of(site) for site in SITES[:8]}
 
 
 def test_the_same_sites_are_hostile_for_any_attack() -> None:
     def hostile(kind: Any) -> list[str]:
-        return [site for site in SITES if Conspiracy([HostileConfig(kind=kind, share=0.3)], 1).of(site)]
+        return [site for site in SITES if Attackers([HostileConfig(kind=kind, share=0.3)], 1).of(site)]
 
     assert hostile("noise") == hostile("label_flip")
 
@@ -120,7 +120,7 @@ def test_noise_is_reproducible_and_differs_between_rounds_and_sites() -> None:
 
 
 def test_an_honest_site_sends_its_own_update() -> None:
-    assert Conspiracy([], 1).corrupt("site-1", 1, UPDATE_P) is UPDATE_P
+    assert Attackers([], 1).corrupt("site-1", 1, UPDATE_P) is UPDATE_P
 
 
 # ---- data poisoning ----
@@ -164,7 +164,7 @@ def test_the_mark_is_four_bright_pixels_and_nothing_else() -> None:
 
 def test_only_attackers_training_data_is_poisoned_and_the_rest_is_delegated() -> None:
     inner = Digits(network="mlp")
-    conspiracy = Conspiracy([HostileConfig(kind="label_flip", share=0.5)], seed=1)
+    conspiracy = Attackers([HostileConfig(kind="label_flip", share=0.5)], seed=1)
     poisoned = PoisonedTask(inner, conspiracy)
     sites = [Site(f"site-{i}", partition_id=i, num_partitions=20) for i in range(20)]
     for site in sites:

@@ -24,7 +24,7 @@ def equipment(
 def there(device: DeviceConfig, hour: float) -> float:
     """Return the share of a thousand sites that is online."""
     them = equipment([device])
-    return sum(them.is_there(name, hour * HOUR_S) for name in NAMES) / len(NAMES)
+    return sum(them.is_online(name, hour * HOUR_S) for name in NAMES) / len(NAMES)
 
 
 def test_a_requests_cost_matches_a_manual_calculation() -> None:
@@ -107,7 +107,7 @@ def test_availability_uses_the_sites_local_hour(offset_h: float) -> None:
     """The site is online only in its local hour 10, and is checked in the middle of each hour of the run."""
     by_hour = tuple(1.0 if hour == 10 else 0.0 for hour in range(24))
     them = equipment([DeviceConfig(name="shift", availability=by_hour, utc_offset_h=offset_h)])
-    hours = [hour for hour in range(48) if them.is_there("site-0001", (hour + 0.5) * HOUR_S)]
+    hours = [hour for hour in range(48) if them.is_online("site-0001", (hour + 0.5) * HOUR_S)]
     first = (10 - int(offset_h // 1)) % 24
     assert hours == [first, first + 24]
 
@@ -117,7 +117,7 @@ def test_availability_is_constant_within_an_hour(hour: int, within: float, offse
     device = DeviceConfig(name="a", availability=(0.5,) * 12 + (0.2,) * 12, utc_offset_h=offset_h)
     them = equipment([device])
     for name in NAMES[:10]:
-        assert them.is_there(name, hour * HOUR_S) == them.is_there(name, (hour + within) * HOUR_S)
+        assert them.is_online(name, hour * HOUR_S) == them.is_online(name, (hour + within) * HOUR_S)
 
 
 def test_availability_varies_between_hours_and_seeds() -> None:
@@ -125,7 +125,7 @@ def test_availability_varies_between_hours_and_seeds() -> None:
 
     def present(seed: int, hour: int) -> list[bool]:
         them = equipment([device], seed=seed)
-        return [them.is_there(name, hour * HOUR_S) for name in NAMES[:100]]
+        return [them.is_online(name, hour * HOUR_S) for name in NAMES[:100]]
 
     assert present(1, 0) != present(1, 1)
     assert present(1, 0) != present(2, 0)
@@ -133,9 +133,9 @@ def test_availability_varies_between_hours_and_seeds() -> None:
 
 
 def test_constant_availability_is_detected_without_checking_each_site() -> None:
-    assert equipment().is_always_there
-    assert equipment([DeviceConfig(name="a")]).is_always_there
-    assert not equipment([DeviceConfig(name="a"), DeviceConfig(name="b", availability="office")]).is_always_there
+    assert equipment().is_always_online
+    assert equipment([DeviceConfig(name="a")]).is_always_online
+    assert not equipment([DeviceConfig(name="a"), DeviceConfig(name="b", availability="office")]).is_always_online
 
 
 # ---- tables ----

@@ -9,18 +9,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fl.errors import ConfigError
-from simulations.world.faults import Fate, FaultConfig, fate
+from simulations.world.faults import FaultConfig, SampledFaults, sample_faults
 
 MANY = [(f"site-{site:03d}", number) for site in range(200) for number in range(1, 21)]
 """4,000 draws: a share of a half has a standard deviation of 0.008."""
 
 
 def share(config: FaultConfig, what: str, seed: int = 1) -> float:
-    return sum(bool(getattr(fate(config, seed, site, number, 1), what)) for site, number in MANY) / len(MANY)
+    return sum(bool(getattr(sample_faults(config, seed, site, number, 1), what)) for site, number in MANY) / len(MANY)
 
 
 def test_by_default_nothing_goes_wrong() -> None:
-    assert all(fate(FaultConfig(), 1, site, number, 1) == Fate() for site, number in MANY[:50])
+    assert all(sample_faults(FaultConfig(), 1, site, number, 1) == SampledFaults() for site, number in MANY[:50])
 
 
 @pytest.mark.variant
@@ -41,7 +41,7 @@ def test_a_straggler_is_one_in_every_round() -> None:
     config = FaultConfig(straggler_share=0.3, straggler_factor=8.0)
     slowdowns: dict[str, set[float]] = {}
     for site, number in MANY:
-        slowdowns.setdefault(site, set()).add(fate(config, 1, site, number, 1).slowdown)
+        slowdowns.setdefault(site, set()).add(sample_faults(config, 1, site, number, 1).slowdown)
     assert set(map(frozenset, slowdowns.values())) == {frozenset({1.0}), frozenset({8.0})}
     slow = sum(factors == {8.0} for factors in slowdowns.values())
     assert slow == pytest.approx(60, abs=26)  # of 200: standard deviation 6.5
@@ -50,7 +50,10 @@ def test_a_straggler_is_one_in_every_round() -> None:
 @given(jitter=st.floats(0.01, 1.0), seed=st.integers(0, 1000), round=st.integers(1, 50))
 def test_jitter_stays_within_its_bound_and_changes_from_round_to_round(jitter: float, seed: int, round: int) -> None:
     config = FaultConfig(jitter=jitter)
-    one, next_one = fate(config, seed, "site-1", round, 1).slowdown, fate(config, seed, "site-1", round + 1, 1).slowdown
+    one, next_one = (
+        sample_faults(config, seed, "site-1", round, 1).slowdown,
+        sample_faults(config, seed, "site-1", round + 1, 1).slowdown,
+    )
     assert 1 - jitter <= one <= 1 + jitter
     assert one != next_one
 
@@ -61,14 +64,14 @@ def test_jitter_stays_within_its_bound_and_changes_from_round_to_round(jitter: f
 )
 def test_the_same_seed_gives_the_same_faults_in_any_order(seed: int, order: list[tuple[str, int, int]]) -> None:
     config = FaultConfig(dropout=0.5, crash=0.5, straggler_share=0.5, jitter=0.5)
-    drawn = {asked: fate(config, seed, *asked) for asked in order}
-    assert drawn == {asked: fate(config, seed, *asked) for asked in sorted(order)}
+    drawn = {asked: sample_faults(config, seed, *asked) for asked in order}
+    assert drawn == {asked: sample_faults(config, seed, *asked) for asked in sorted(order)}
 
 
 def test_each_attempt_samples_its_faults_again() -> None:
     config = FaultConfig(dropout=0.5)
-    first = [fate(config, 1, site, number, 1).silent for site, number in MANY]
-    second = [fate(config, 1, site, number, 2).silent for site, number in MANY]
+    first = [sample_faults(config, 1, site, number, 1).silent for site, number in MANY]
+    second = [sample_faults(config, 1, site, number, 2).silent for site, number in MANY]
     assert sum(one and other for one, other in zip(first, second, strict=True)) / len(MANY) == pytest.approx(
         0.25, abs=0.04
     )

@@ -13,7 +13,7 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.tasks.base import Site
 from simulations.engine.work import Job, Model
 from simulations.world.clock import VirtualTime
-from simulations.world.port import SimulatedSites, Trip
+from simulations.world.port import RequestOutcome, SimulatedSites
 
 TRAIN = Request(phase="train", round=1, attempt=1, seed=7)
 NEXT = Request(phase="train", round=2, attempt=1, seed=8)
@@ -48,9 +48,11 @@ class Timetable:
     def site(self, name: str) -> Site:
         return Site(name)
 
-    def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> Trip:
+    def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> RequestOutcome:
         failure = Failure(code="task_failed", reason="broken") if name in self.failing else None
-        return Trip(seconds=self.seconds[name], failure=failure, facts={"down_bytes": down_bytes, "up_bytes": up_bytes})
+        return RequestOutcome(
+            seconds=self.seconds[name], failure=failure, facts={"down_bytes": down_bytes, "up_bytes": up_bytes}
+        )
 
     def disguise(self, reply: Reply) -> Reply:
         return reply

@@ -20,7 +20,7 @@ from pyinfra.context import ctx_host, ctx_state
 
 from edge.fleet.facts import certificates, cluster, gpu, network, release, runtime, system
 from edge.fleet.facts.survey import name_of
-from edge.fleet.operations.command import ASKED
+from edge.fleet.operations.command import FACT_CACHE
 
 CASES = Path(__file__).parents[2] / "edge" / "fleet" / "cases"
 MODULES = (certificates, cluster, gpu, network, release, runtime, system)
@@ -89,7 +89,7 @@ def run_case(name, case):
     state = State(inventory(), Config())
     host = next(iter(inventory()))
     with ctx_state.use(state), ctx_host.use(host):
-        host.connector_data[ASKED] = answers(case["facts"])
+        host.connector_data[FACT_CACHE] = answers(case["facts"])
         found = list(operation(name)._inner(**case["arguments"]))
     return [_shown(command) for command in found]
 

@@ -2,7 +2,7 @@
 
 import json
 
-from edge.fleet.centre import Seen
+from edge.fleet.centre import CentreSiteStatus
 
 
 class FakeCentre:
@@ -25,7 +25,7 @@ class FakeCentre:
         for path in (self.session.store.directory / "sites").glob("*.json"):
             state = json.loads(path.read_text())
             if "secret/fl-site-identity" in state["objects"] and state["revisions"]:
-                seen[path.stem] = Seen(path.stem not in self.offline, self.session.fleet.release.version)
+                seen[path.stem] = CentreSiteStatus(path.stem not in self.offline, self.session.fleet.release.version)
         return seen
 
     def join_token(self, site):

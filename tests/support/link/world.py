@@ -20,7 +20,7 @@ from edge.home import Home
 from edge.link import process
 from fl.link import link_pb2_grpc
 from fl.link.certificates import private_pem
-from fl.link.pieces import PieceInterceptor
+from fl.link.chunks import PieceInterceptor
 from fl.system import ports
 from tests.support import centre as real
 from tests.support.link.fleet_centre import NODE_ID, FleetCentre, object_id

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 from fl.errors import StorageError
-from fl.journal.checkpoint import Streaming, model_path
+from fl.journal.checkpoint import StreamingAggregator, model_path
 from fl.journal.event_log import Journal, load_state, read
 from fl.strategies import registry
 from fl.workflows.training import Engine
@@ -26,7 +26,7 @@ def serve(directory: Path) -> str | None:
         if not directory.exists():
             Journal.create(directory, config.to_dict(), clock=sites.time.clock).close()
         with Journal(directory, clock=sites.time.clock) as journal:
-            Engine(journal, config, sites, Streaming(registry.create("fedadam", {}))).run()
+            Engine(journal, config, sites, StreamingAggregator(registry.create("fedadam", {}))).run()
     except StorageError as err:
         return err.message
     return None

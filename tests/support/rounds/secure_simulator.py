@@ -16,7 +16,7 @@ import numpy as np
 from fl.aggregation.secure import Credentials
 from fl.arrays import ArrayFile, Arrays, vector_of
 from fl.errors import FLError
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.protocol.port import EVALUATION, Failure, Reply, Request
@@ -136,4 +136,4 @@ def run_securely(
     if not directory.exists():
         Journal.create(directory, config.to_dict(), clock=sites.time.clock).close()
     with Journal(directory, clock=sites.time.clock) as journal:
-        return Engine(journal, config, sites, folding_for(config.strategy), credentials=credentials).run()
+        return Engine(journal, config, sites, create_aggregator(config.strategy), credentials=credentials).run()

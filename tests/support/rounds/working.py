@@ -3,7 +3,7 @@
 import dataclasses
 from collections import deque
 
-from fl.flower.folding import folding_for
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
@@ -56,7 +56,7 @@ def serve(directory, config, sites, credentials=None):
     if not directory.exists():
         Journal.create(directory, config.to_dict()).close()
     with Journal(directory) as journal:
-        return Engine(journal, config, sites, folding_for(config.strategy), credentials=credentials).run()
+        return Engine(journal, config, sites, create_aggregator(config.strategy), credentials=credentials).run()
 
 
 def measuring(directory, tables, directories, *, secure=False):

@@ -15,7 +15,7 @@ from fl.arrays import vector_of
 from fl.errors import ConfigError, TaskError
 from fl.journal.checkpoint import model_path
 from fl.tasks import Site, TrainingConfig, create, load_model
-from fl.tasks.frozen import OtherBaseError
+from fl.tasks.frozen import BaseMismatchError
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 from simulations import Scenario, simulate
 from tests.support.pages import ROOT
@@ -134,7 +134,7 @@ def test_a_copy_of_the_base_is_taken_until_it_is_damaged(place, tmp_path, damage
     copy = task_in(place, base=shutil.copytree(place / "llama", tmp_path / "copy"))
     load_model(copy, arrays)
     damage(copy.base)
-    with pytest.raises(OtherBaseError if words == "base model mismatch" else TaskError, match=words):
+    with pytest.raises(BaseMismatchError if words == "base model mismatch" else TaskError, match=words):
         load_model(copy, arrays)
 
 

@@ -15,7 +15,7 @@ import torch
 from fl.errors import TaskError
 from fl.tasks import Site, TrainingConfig, create
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
-from fl.tasks.trainer.memory import explained, is_out_of_memory
+from fl.tasks.trainer.memory import explain_out_of_memory, is_out_of_memory
 from tests.support.tasks import Largest, examples
 
 SITE = Site("ward-3")
@@ -96,7 +96,7 @@ def test_other_errors_pass_as_they_are():
 
 def test_an_out_of_memory_error_outside_micro_batches_is_explained():
     message = "the model, its gradients and its optimiser do not fit into the memory of cpu"
-    with pytest.raises(TaskError, match=message), explained(torch.device("cpu")):
+    with pytest.raises(TaskError, match=message), explain_out_of_memory(torch.device("cpu")):
         raise MemoryError
 
 

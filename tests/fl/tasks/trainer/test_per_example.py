@@ -52,7 +52,7 @@ def test_the_sum_equals_the_sum_of_clipped_per_example_gradients():
         task.loss(model, inputs[None], target[None]).backward()
         one = torch.cat([parameter.grad.flatten() for parameter in model.parameters()]).double().numpy()
         lengths.append(np.linalg.norm(one))
-        expected = expected + per_example.FULL * one / max(lengths[-1], 1.5)
+        expected = expected + per_example.CLIP_NORM * one / max(lengths[-1], 1.5)
     assert min(lengths) < 1.5 < max(lengths)  # some gradients are clipped, others are not
     found = per_example.sum_gradients(task, arrays, SITE, CPU, clip=1.5, seed=1)
     assert found.num_examples == 150
@@ -130,7 +130,7 @@ def test_a_frozen_tensor_has_no_place_in_the_sum():
             return model
 
     task = HeadOnly()
-    assert per_example.trained(task.model()) == ("2.weight", "2.bias")
+    assert per_example.trainable_names(task.model()) == ("2.weight", "2.bias")
     assert gradients(task).shape == (8 * 3 + 3,)
 
 

@@ -18,7 +18,7 @@ from torch.utils.data import TensorDataset
 from fl.tasks import Site, TrainingConfig
 from simulations.engine.vectorised import network as networks
 from simulations.engine.vectorised.executor import TOLERANCE, Vectorised
-from simulations.engine.vectorised.lanes import drawn_by_torch
+from simulations.engine.vectorised.lanes import torch_permutations
 from simulations.engine.vectorised.network import Network, network_of
 from simulations.engine.vectorised.program import program_for
 from tests.support import made_up
@@ -213,15 +213,15 @@ def test_inputs_of_another_type_are_left_to_torch() -> None:
 def test_permutations_match_torch(size: int) -> None:
     network = _compiled()
     seeds = [0, 5, 1 << 32, (1 << 62) + 11]
-    assert (network.draw(seeds, 3, size) == drawn_by_torch(seeds, 3, size)).all()
+    assert (network.draw(seeds, 3, size) == torch_permutations(seeds, 3, size)).all()
     assert network._matches_torch
 
 
 def test_torch_shuffles_if_the_native_permutations_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     def backwards(seeds: Any, epochs: int, size: int) -> Any:
-        return drawn_by_torch(seeds, epochs, size)[..., ::-1]
+        return torch_permutations(seeds, epochs, size)[..., ::-1]
 
-    monkeypatch.setattr(networks, "drawn_by_torch", backwards)
+    monkeypatch.setattr(networks, "torch_permutations", backwards)
     network = _compiled()
     assert not network._matches_torch
     assert (network.draw([7], 2, 9) == backwards([7], 2, 9)).all()

@@ -9,7 +9,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from fl.flower.mail import GatewayLine
+from fl.flower.gateway_client import GatewayClient
 
 client = ClientApp()
 
@@ -38,7 +38,7 @@ def push(grid: Grid, nodes: list[int], content: dict[str, ConfigRecord | ArrayRe
 def main(grid: Grid, context: Context) -> None:
     """Send one message per node and round. A round starts once enough nodes are online."""
     config = context.run_config
-    line = GatewayLine.from_environment(grid.run.run_id) if config["tell"] else None
+    line = GatewayClient.from_environment(grid.run.run_id) if config["tell"] else None
     values = np.random.default_rng(0).standard_normal(int(float(config["size-mib"]) * 2**18), dtype=np.float32)
     for number in range(int(config["rounds"])):
         while len(nodes := sorted(grid.get_node_ids())) < int(config["nodes"]):

@@ -1,0 +1,122 @@
+"""The sets of facts that the worker collects from a host in one round trip, for deploys, the gate and the doctor."""
+
+from __future__ import annotations
+
+from edge.fleet import tools
+from edge.fleet.deploys import k3s_files
+from edge.fleet.deploys.site import PLUGIN
+from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
+from edge.fleet.distros import k3s
+from edge.fleet.facts import certificates, cluster, gpu, network, release, runtime, system
+from edge.fleet.facts.survey import Part
+from edge.fleet.operations.gpu import RUNTIME_MARKER
+from edge.fleet.operations.k3s import APPLIED
+from edge.fleet.site_config import split_address
+
+
+def survey(wanted: DesiredState) -> list[Part]:
+    """Return the facts that the site's deploys depend on."""
+    site = wanted.site
+    parts: list[Part] = [
+        (system.OsRelease, {}),
+        (system.CgroupVersion, {}),
+        (system.DiskOf, {"path": tools.HOME}),
+        (system.MainMemory, {}),
+        (system.Clock, {}),
+        (release.InstalledParts, {}),
+        (release.Blobs, {}),
+        (release.HelmVersion, {}),
+        (release.Images, {"ctr": wanted.distro.ctr}),
+        (certificates.CertificateEnds, {"paths": " ".join(wanted.distro.certificates)}),
+        (cluster.Nodes, {"kubectl": wanted.kubectl}),
+    ]
+    parts += [(system.FileOf, {"path": path}) for path in _files(wanted)]
+    if site.distro == "k3s":
+        parts += [(cluster.K3sState, {})]
+    elif site.distro == "microk8s":
+        parts += [(cluster.SnapState, {"snap": "microk8s"}), (cluster.MicroK8sState, {})]
+    if site.gpu.count:
+        parts += [(gpu.NvidiaGpus, {}), (gpu.ContainerToolkit, {}), (system.BootId, {})]
+    if wanted.has_release:
+        parts += [part for part in _of_release(wanted) if part not in parts]
+    return parts
+
+
+def health(wanted: DesiredState) -> list[Part]:
+    """Return the facts for the health gate."""
+    site = wanted.site
+    selector = f"app.kubernetes.io/instance={site.release_name}"
+    names = f"secret/{IDENTITY_SECRET} secret/{JOIN_SECRET}"
+    nodes: list[Part] = [(cluster.Nodes, {"kubectl": wanted.kubectl})] if site.gpu.count else []
+    return [
+        *nodes,
+        (cluster.Pods, {"kubectl": wanted.kubectl, "namespace": site.namespace, "selector": selector}),
+        (release.HelmRelease, _release(wanted)),
+        (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": site.namespace, "names": names}),
+    ]
+
+
+def joining(wanted: DesiredState) -> list[Part]:
+    """Return the facts about a site's pending join request."""
+    site = wanted.site
+    selector = f"app.kubernetes.io/instance={site.release_name}"
+    return [(cluster.JoiningKeys, {"kubectl": wanted.kubectl, "namespace": site.namespace, "selector": selector})]
+
+
+def examination(wanted: DesiredState, *, addresses: tuple[str, ...], proxy: str | None) -> list[Part]:
+    """Return the doctor's additional facts, which are slower and write a temporary file."""
+    host = split_address("gateway.addresses", addresses[0])[0]
+    parts: list[Part] = [
+        (system.Mtu, {}),
+        (system.DiskSpeed, {"path": tools.HOME}),
+        (runtime.ContainerRuntimes, {}),
+        (gpu.NvidiaGpus, {}),
+        (network.Resolves, {"host": host}),
+        *((network.Reaches, {"address": address, "proxy": proxy or ""}) for address in addresses),
+    ]
+    if wanted.distro.authority:
+        parts.append((certificates.CertificateAuthority, {"path": wanted.distro.authority}))
+    return parts
+
+
+def _of_release(wanted: DesiredState) -> list[Part]:
+    site = wanted.site
+    names = [f"namespace/{site.namespace}"]
+    if site.gpu.count:
+        names += [f"namespace/{PLUGIN}"]
+    parts: list[Part] = [
+        (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": "default", "names": name}) for name in names
+    ]
+    own = (f"secret/{JOIN_SECRET}", f"secret/{IDENTITY_SECRET}", f"configmap/{POLICY}")
+    parts += [
+        (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": site.namespace, "names": name}) for name in own
+    ]
+    parts += health(wanted)
+    parts += [(system.TextOf, {"path": f"{tools.HOME}/values-{site.release_name}.yaml"})]
+    if site.gpu.count:
+        runtime_class = "runtimeclass/nvidia"
+        parts += [(cluster.Objects, {"kubectl": wanted.kubectl, "namespace": "default", "names": runtime_class})]
+        plugin = {"helm": wanted.helm, "release": PLUGIN, "namespace": PLUGIN}
+        parts += [(release.HelmRelease, plugin)]
+    return parts
+
+
+def _release(wanted: DesiredState) -> dict[str, str]:
+    return {"helm": wanted.helm, "release": wanted.site.release_name, "namespace": wanted.site.namespace}
+
+
+def _files(wanted: DesiredState) -> list[str]:
+    site = wanted.site
+    files = [f"{tools.BUNDLE}/bundle.json"] if wanted.signers else []
+    if wanted.has_release:
+        files += [f"{tools.HOME}/values-{site.release_name}.yaml"]
+    if site.distro == "k3s":
+        files += [k3s_files.CONFIG, k3s_files.REGISTRIES, APPLIED, k3s.CREDENTIALS, k3s.ENCRYPTION]
+        if site.kubernetes.hardened:
+            files += [k3s_files.SYSCTL]
+            files += [k3s_files.PSA, k3s_files.AUDIT] if site.kubernetes.role == "server" else []
+        if airgap := wanted.first("k3s-images"):
+            files += [f"{k3s.IMAGES}/{airgap.name}"]
+    if site.gpu.count:
+        files += [RUNTIME_MARKER, f"{tools.HOME}/values-{PLUGIN}.yaml"]
+    return files

@@ -1,0 +1,74 @@
+"""The file format of a task execution's input and output: a sequence of named byte strings, read one at a time."""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import BinaryIO
+
+from fl.system.files import storage_error
+
+_HEAD = struct.Struct(">HQ")
+
+
+class Writer:
+    """Writes a task file atomically: it gets its final name only when it is complete.
+
+    Args:
+        path: The file, readable by its owner only.
+
+    Raises:
+        StorageError: If a write fails, here or in any method.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._part = path.with_suffix(path.suffix + ".part")
+        try:
+            self._file: BinaryIO = os.fdopen(os.open(self._part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
+        except OSError as err:
+            raise storage_error(self._part, err) from err
+
+    def add(self, name: str, data: bytes) -> None:
+        """Append an entry."""
+        encoded = name.encode()
+        try:
+            self._file.write(_HEAD.pack(len(encoded), len(data)) + encoded)
+            self._file.write(data)
+        except OSError as err:
+            raise storage_error(self._part, err) from err
+
+    def finish(self) -> None:
+        """Close the file and rename it to its final name.
+
+        It is not synced. It must survive a process crash, but after a reboot the SuperNode has lost the task anyway.
+        """
+        try:
+            self._file.close()
+            self._part.rename(self._path)
+        except OSError as err:
+            raise storage_error(self._part, err) from err
+
+
+def attachment_path(path: Path) -> Path:
+    """Return the path of the attachment (model, update or masked vector) that belongs to a task file."""
+    return path.with_suffix(".file")
+
+
+def read(path: Path) -> Iterator[tuple[str, bytes]]:
+    """Yield the entries of a task file in order.
+
+    Raises:
+        ValueError: If the file is truncated.
+    """
+    with path.open("rb") as file:
+        while head := file.read(_HEAD.size):
+            if len(head) < _HEAD.size:
+                raise ValueError(f"{path} is truncated")
+            name_bytes, size_bytes = _HEAD.unpack(head)
+            name, data = file.read(name_bytes), file.read(size_bytes)
+            if len(name) < name_bytes or len(data) < size_bytes:
+                raise ValueError(f"{path} is truncated")
+            yield name.decode(), data

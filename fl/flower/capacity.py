@@ -1,0 +1,49 @@
+"""Checks, before ``grid`` sends a round's requests, that the centre has the capacity to receive the updates."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from pathlib import Path
+
+from fl.arrays import ArrayFile
+from fl.console import human_bytes
+from fl.errors import RunError
+
+MIB = 1 << 20
+
+
+def check_reply_size(number: int, reply_bytes: int, most_bytes: int | None) -> None:
+    """Fail a round whose updates would exceed the gateway's size limit.
+
+    Raises:
+        RunError: With the configuration key and the required value.
+    """
+    if most_bytes is not None and reply_bytes > most_bytes:
+        raise RunError(
+            f"round {number}: an update has {human_bytes(reply_bytes)}, and gateway.reply_mib is {most_bytes // MIB}",
+            hint=f"set it to {math.ceil(reply_bytes / MIB)} in server.toml, restart the centre, then fl run resume",
+        )
+
+
+def check_disk(number: int, model: ArrayFile, sites: int, gateway: Path | None) -> None:
+    """Fail a round if a disk lacks space for one update per site, the next model and the strategy's state.
+
+    Args:
+        number: The round number.
+        model: The round's model, in the journal.
+        sites: The cohort size.
+        gateway: The gateway's upload directory, which may be on another disk.
+
+    Raises:
+        RunError: Naming the directory, what is free, and what is needed.
+    """
+    size, journal = model.layout.size_bytes, model.path.parent
+    needs = {journal: sites + 1 + len(list(journal.glob("state-*")))} | ({gateway: sites + 1} if gateway else {})
+    for directory, files in needs.items():
+        if (free := shutil.disk_usage(directory).free) < files * size:
+            raise RunError(
+                f"round {number} needs {human_bytes(files * size)} for {files} files of the model's size, "
+                f"and the disk of {directory} has {human_bytes(free)} free",
+                hint="free space, then fl run resume; or lower round.cohort or journal.keep_models for the next run",
+            )

@@ -1,0 +1,153 @@
+"""The ServerApp's client for the gateway's Unix socket.
+
+The ServerApp reports which nodes have pending messages, and is notified when replies are complete. Both only reduce
+latency: without the gateway, messages and replies are found by polling. It also queries training windows and file
+support.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import socket
+import time
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from fl.protocol.hours import Spans
+from fl.system.files import socket_name
+
+log = logging.getLogger(__name__)
+
+VARIABLE = "FEDFLEET_GATEWAY_SOCKET"
+"""Environment variable with the socket's path; SuperLink's executor passes it to ServerApps."""
+
+RECONNECT_S = 2.0
+SEND_S = 2.0
+CHUNK_BYTES = 65536
+NODES_PER_MESSAGE = 10_000
+
+
+class GatewayClient:
+    """A best-effort connection to the gateway. No method raises or blocks for long.
+
+    Args:
+        path: The gateway's socket; ``None`` if there is no gateway.
+        run_id: The run whose replies are of interest.
+    """
+
+    def __init__(self, path: Path | None, run_id: int) -> None:
+        self._path, self._run_id = path, run_id
+        self._socket: socket.socket | None = None
+        self._again_at = float("-inf")
+        self._unread = b""
+        self.complete_replies: set[str] = set()
+        """Messages whose replies the gateway has reported as complete; the consumer removes entries."""
+        self.most_bytes: int | None = None
+        """The gateway's maximum file size, from the last call of ``files``."""
+
+    @classmethod
+    def from_environment(cls, run_id: int) -> GatewayClient:
+        """Return a client for the socket in ``FEDFLEET_GATEWAY_SOCKET``, which may be unset."""
+        path = os.environ.get(VARIABLE)
+        return cls(Path(path) if path else None, run_id)
+
+    @property
+    def has_gateway(self) -> bool:
+        """Whether a gateway is configured, even if it is unreachable."""
+        return self._path is not None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the gateway was reachable at the last call."""
+        return self._socket is not None
+
+    def mail(self, node_ids: Iterable[int]) -> None:
+        """Notify the gateway that these nodes have pending messages."""
+        nodes = list(node_ids)
+        for start in range(0, len(nodes), NODES_PER_MESSAGE):
+            self._send({"mail": nodes[start : start + NODES_PER_MESSAGE]})
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait for a notification that a reply is complete; return ``False`` on timeout."""
+        connection = self._connection()
+        if connection is None:
+            time.sleep(timeout_s)
+            return False
+        try:
+            connection.settimeout(max(timeout_s, 0.001))
+            if data := connection.recv(CHUNK_BYTES):
+                *lines, self._unread = (self._unread + data).split(b"\n")
+                self.complete_replies.update(json.loads(line)["landed"] for line in lines)
+                return True
+        except TimeoutError:
+            return False
+        except (OSError, ValueError, LookupError):
+            pass
+        self._disconnect()
+        return False
+
+    def hours(self) -> Mapping[str, Spans]:
+        """Return the training windows of the sites that reported any; empty without a gateway."""
+        found = self._query("hours")
+        return {site: tuple((begins_s, ends_s) for begins_s, ends_s in spans) for site, spans in found.items()}
+
+    def files(self) -> tuple[Path | None, Mapping[int, bool]]:
+        """Return the gateway's file directory and, for each node that has connected, whether it supports files."""
+        found = self._query("files")
+        if not found:
+            return None, {}
+        self.most_bytes = found.get("most_bytes")
+        return Path(found["directory"]), {int(node): takes for node, takes in found["nodes"].items()}
+
+    def _query(self, topic: str) -> dict[str, Any]:
+        if self._path is None:
+            return {}
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as query_socket, socket_name(self._path) as name:
+                query_socket.settimeout(SEND_S)
+                query_socket.connect(name)
+                query_socket.sendall(json.dumps({topic: True}).encode() + b"\n")
+                return dict(json.loads(query_socket.makefile("rb").readline())[topic])
+        except (OSError, ValueError, LookupError) as err:
+            log.info("cannot query the gateway's %s: %s", topic, err)
+            return {}
+
+    def close(self) -> None:
+        """Close the connection."""
+        if self._socket is not None:
+            self._socket.close()
+            self._socket, self._unread = None, b""
+
+    def _send(self, note: dict[str, object]) -> None:
+        connection = self._connection()
+        if connection is None:
+            return
+        try:
+            connection.settimeout(SEND_S)
+            connection.sendall(json.dumps(note).encode() + b"\n")
+        except OSError:
+            self._disconnect()
+
+    def _connection(self) -> socket.socket | None:
+        """Return the open socket, reconnecting at most every two seconds."""
+        if self._path is None or self._socket is not None or time.monotonic() < self._again_at:
+            return self._socket
+        self._again_at = time.monotonic() + RECONNECT_S
+        opened = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            opened.settimeout(SEND_S)
+            with socket_name(self._path) as name:
+                opened.connect(name)
+            opened.sendall(json.dumps({"run": self._run_id}).encode() + b"\n")
+        except OSError:
+            opened.close()
+            return None
+        self._socket = opened
+        return opened
+
+    def _disconnect(self) -> None:
+        log.info("the gateway is unreachable; polling for replies instead")
+        self.close()

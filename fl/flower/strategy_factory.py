@@ -1,0 +1,57 @@
+"""Creates the aggregation strategy of a run file's ``[strategy]`` table. Imports Flower only for its strategies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from fl.arrays import F32, Layout
+from fl.config import plugins
+from fl.errors import ConfigError, FLError, RunError
+from fl.journal.checkpoint import BlockAggregator, StreamingAggregator
+from fl.runfile import options
+from fl.strategies import registry
+from fl.strategies.base import Strategy, Update
+from fl.strategies.blockwise import AggregatedBlock
+
+
+def create_aggregator(table: Mapping[str, Any], search_path: Path | None = None) -> BlockAggregator:
+    """Create a built-in strategy by name, or a custom or Flower strategy from ``package.module:Class``.
+
+    Args:
+        table: The ``[strategy]`` table.
+        search_path: Directory to search first for a custom module: the run file's or the journal's.
+
+    Raises:
+        ConfigError: If there is no such strategy, or it refuses its options.
+    """
+    name = str(table["name"])
+    if ":" not in name:
+        return StreamingAggregator(registry.create(name, options(table)))
+    module, class_name = plugins.import_module(name, "strategy", search_path, ConfigError), name.partition(":")[2]
+    found = getattr(module, class_name, None)
+    if isinstance(found, type) and issubclass(found, Strategy):
+        return CustomStrategyAggregator(registry.create(name, options(table)))
+    from fl.flower.strategy import FlowerAggregator, create
+
+    return FlowerAggregator(create(module, class_name, options(table)))
+
+
+class CustomStrategyAggregator(StreamingAggregator):
+    """Wraps a custom strategy, so that its exceptions fail the run with a readable error."""
+
+    def fold(
+        self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
+    ) -> Iterator[AggregatedBlock]:
+        """Aggregate the updates block by block.
+
+        Raises:
+            RunError: If the strategy raises anything.
+        """
+        try:
+            yield from super().fold(layout, model_P, updates, state, round=round)
+        except FLError:
+            raise
+        except Exception as err:
+            raise RunError(f"round {round}: strategy {self.strategy.name}: {type(err).__name__}: {err}") from err
