@@ -41,7 +41,9 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     site = [file for file in files if file.src_dir != config.docs_dir]
     for path in sorted({*pages, *filter(Path.is_file, linked)}):
         site.append(File(path.relative_to(ROOT).as_posix(), str(ROOT), config.site_dir, config.use_directory_urls))
-    site += [File.generated(config, _api_path(package), content=_api_page(package)) for package in PACKAGES]
+    documented: set[str] = set()
+    for package in PACKAGES:
+        site.append(File.generated(config, _api_path(package), content=_api_page(package, documented)))
     if MERMAID.is_file():
         site.append(File.generated(config, MERMAID.name, abs_src_path=str(MERMAID)))
     return Files(site)
@@ -69,12 +71,16 @@ def _api_path(package: str) -> str:
     return f"docs/reference/python/{package}.md"
 
 
-def _api_page(package: str) -> str:
-    """Return mkdocstrings directives for the names that a package exports, each resolved to its definition."""
+def _api_page(package: str, documented: set[str]) -> str:
+    """Return mkdocstrings directives for a package's exports, or links for those that an earlier page documents."""
     module = importlib.import_module(package)
     lines = [f"# Python API: `{package}`"]
     for name in module.__all__:
         value = getattr(module, name)
         path = f"{value.__module__}.{value.__name__}" if callable(value) else value.__name__
-        lines.append(f"::: {path}\n    options: {{heading: {name}, toc_label: {name}}}")
+        if path in documented:
+            lines.append(f"## {name}\n\nSee [`{name}`][{path}].")
+        else:
+            lines.append(f"::: {path}\n    options: {{heading: {name}, toc_label: {name}}}")
+        documented.add(path)
     return "\n\n".join(lines)

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from fl.config import check_range
+from fl.config import DOCUMENTED_KEYS, check_range
 from fl.errors import ConfigError
 
 SEEDS = "seeds"
@@ -115,7 +115,9 @@ def put(tables: dict[str, Any], key: str, value: Any) -> None:
     if isinstance(node, list):
         node[_entry(node, last, ".".join(parents))] = value
     else:
-        node[last] = value
+        # Replace the value under the key's other spelling, if the table has one.
+        spellings = next((pair for pair in DOCUMENTED_KEYS.items() if last in pair), ())
+        node[next((name for name in spellings if name in node), last)] = value
 
 
 def _entry(entries: Sequence[Any], word: str, where: str) -> int:

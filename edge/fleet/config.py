@@ -64,7 +64,7 @@ class CentreSection:
     """Control plane URL, ``https://host:8444``. If set, each rollout is recorded in the audit log."""
 
     token_file: Path | None = None
-    """File (mode 0600) with an access token for ``control_plane``, for an operator of all projects (``fl user token``)."""
+    """File (mode 0600) with the access token of an operator of all projects (``fl user token``)."""
 
     ca_file: Path | None = None
     """CA certificate for ``control_plane``, in PEM format. Unset: the system's CAs."""

@@ -39,7 +39,7 @@ class Cost:
     def of(cls, epsilon: float, delta: float, answers: int) -> Cost:
         """Return the cost of a run that is (``epsilon``, ``delta``)-DP over this many answers.
 
-        Example:
+        Examples:
             >>> cost = Cost.of(4.0, 1e-5, 63)
             >>> round(cost.noise_multiplier, 2)
             9.19
@@ -70,7 +70,7 @@ def epsilon_of(rho: float, delta: float) -> float:
         rho: ρ, at least 0.
         delta: δ, between 0 and 1.
 
-    Example:
+    Examples:
         >>> round(epsilon_of(60 / (2 * 9**2), 1e-5), 3)  # 60 answers with noise multiplier 9
         3.983
     """
@@ -103,7 +103,7 @@ def rho_of(epsilon: float, delta: float) -> float:
         epsilon: ε, above 0.
         delta: δ, between 0 and 1.
 
-    Example:
+    Examples:
         >>> round(rho_of(4.0, 1e-5), 4)
         0.3731
     """
@@ -125,7 +125,7 @@ def attack_tpr_percent(rho: float) -> float:
     Args:
         rho: The total zCDP cost of all releases, assuming Gaussian noise.
 
-    Example:
+    Examples:
         >>> [round(attack_tpr_percent(rho_of(epsilon, 1e-5))) for epsilon in (1, 2, 4, 8)]
         [2, 3, 7, 22]
     """

@@ -46,7 +46,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = 
         ConfigError: On an unknown strategy or key, a value out of its range, or a class that cannot be imported or is
             not a complete strategy.
 
-    Example:
+    Examples:
         >>> create("trimmed_mean", {"trimmed_fraction": 0.1})
         TrimmedMean(trimmed_fraction=0.1)
     """

@@ -31,7 +31,7 @@ class RunningStatistic:
 def find_running_statistics(layout: Layout) -> tuple[RunningStatistic, ...]:
     """Find the running statistics in a model's layout, in order.
 
-    Example:
+    Examples:
         >>> layout = Layout((("0.weight", (2, 2)), ("1.running_mean", (2,)), ("1.running_var", (2,))))
         >>> [(it.where.start, it.where.stop, it.is_variance) for it in find_running_statistics(layout)]
         [(4, 6, False), (6, 8, True)]

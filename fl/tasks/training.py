@@ -129,7 +129,7 @@ class TrainingConfig:
     def times(self, effort: float, num_examples: int) -> TrainingConfig:
         """Return a copy that trains ``effort`` times as many batches, at least one, spread evenly over epochs.
 
-        Example:
+        Examples:
             >>> TrainingConfig(epochs=2, batch_size=10).times(0.25, 100).max_batches
             5
         """
@@ -145,7 +145,7 @@ class TrainingConfig:
             number: The round number, from 1.
             rounds: The total number of rounds.
 
-        Example:
+        Examples:
             >>> halving = TrainingConfig(learning_rate=0.8, schedule="step", decay_factor=0.5, decay_rounds=2)
             >>> [halving.learning_rate_in(number, 6) for number in range(1, 7)]
             [0.8, 0.8, 0.4, 0.4, 0.2, 0.2]

@@ -60,7 +60,7 @@ def frame(directories: Path | Sequence[Path], *, sites: bool = False) -> pd.Data
         JournalError: If a directory contains no journal or cannot be read.
         ConfigError: If pandas is not installed.
 
-    Example:
+    Examples:
         >>> from simulations.report import export                                          # doctest: +SKIP
         >>> data = export.frame(Path("runs/sweep"))                                        # doctest: +SKIP
         >>> data[data.metric == "accuracy"].groupby(["variant", "round"]).value.mean()     # doctest: +SKIP
@@ -199,7 +199,7 @@ def write(directories: Path | Sequence[Path], path: Path) -> Path:
 def directory_names(labels: Sequence[str]) -> list[str]:
     """Convert labels to unique directory names.
 
-    Example:
+    Examples:
         >>> directory_names(["fedadam, learning_rate 0.1", "a/b", "a:b", ".."])
         ['fedadam, learning_rate 0.1', 'a_b', 'a_b 3', 'run']
     """

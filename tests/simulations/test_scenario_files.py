@@ -261,3 +261,10 @@ def test_an_invalid_sweep_is_rejected_before_anything_runs(sweep: dict[str, Any]
 def test_a_bound_is_checked_and_formatted(bound: Interval, value: float, holds: bool, words: str) -> None:
     assert bound.holds(value) is holds
     assert str(bound) == words
+
+
+@pytest.mark.parametrize("stored", ["teaches", "description"])
+@pytest.mark.parametrize("given", ["teaches", "description"])
+def test_an_override_replaces_a_key_under_either_spelling(stored, given):
+    scenario = Scenario.from_dict({"task": {"name": "digits"}, "scenario": {stored: "old"}})
+    assert scenario.changed({f"scenario.{given}": "new"}).scenario.teaches == "new"

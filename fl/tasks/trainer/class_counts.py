@@ -57,7 +57,7 @@ def count(task: DataSource, dataset: Dataset[Any]) -> tuple[int, ...]:
 def balanced(counts: Sequence[int]) -> tuple[float, ...]:
     """Return class weights that give each class the same total weight, and average 1 over the examples.
 
-    Example:
+    Examples:
         >>> balanced((90, 10))
         (0.5555555555555556, 5.0)
     """

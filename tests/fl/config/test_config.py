@@ -157,3 +157,16 @@ def test_a_share_of_sites_is_at_least_one_and_at_most_all(whole: int, share: flo
 def test_the_text_under_each_key_is_its_documentation() -> None:
     assert field_docs(Outer)["colour"] == "One of two."
     assert set(field_docs(Inner)) == {"depth"}
+
+
+def test_a_key_is_accepted_under_its_documented_and_its_old_name():
+    from fl.queries.policy import DataPolicy
+
+    new, old = (load(DataPolicy, {key: 3}, table="data") for key in ("queries_per_day", "questions_per_day"))
+    assert new == old
+    assert to_dict(new)["questions_per_day"] == 3  # as earlier releases read it
+    with pytest.raises(ConfigError, match=r"data\.queries_per_day is also set under its old name"):
+        load(DataPolicy, {"questions_per_day": 1, "queries_per_day": 2}, table="data")
+    with pytest.raises(ConfigError, match="unknown key") as caught:
+        load(DataPolicy, {"questions_a_day": 1}, table="data")
+    assert caught.value.hint == "did you mean data.queries_per_day?"
