@@ -233,13 +233,15 @@ class Aggregator:
         )
 
     def _masked(self, query: Query, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
-        def begin(attempt: int, left: Sequence[str]) -> tuple[AggregatorSession, PortTransport]:
+        def begin(attempt: int, remaining_sites: Sequence[str]) -> tuple[AggregatorSession, PortTransport]:
             def request(stage: str) -> Request:
                 encoded: Mapping[str, Any] = {} if stage == "forget" else {"number": self._queries}
                 return self._request(RunQuery(query=query.to_options() if stage == "mask" else encoded), attempt, stage)
 
             replies, open_model = partial(self._replies, excluded), partial(_open_model, model)
-            return self._session(query, left, attempt), PortTransport(self.exchange.sites, request, replies, open_model)
+            return self._session(query, remaining_sites, attempt), PortTransport(
+                self.exchange.sites, request, replies, open_model
+            )
 
         assert self.masking
         result = self.masking.sum(sites, begin, attempts=self._config.round.attempts, excluded=excluded)
@@ -252,9 +254,9 @@ class Aggregator:
         assert sum_P is not None
         return Sum(vector_P=sum_P, survivors=survivors, excluded=dict(excluded), receipt=result.receipt, noise=noise)
 
-    def _noise(self, survivors: int, sharing: int) -> float:
-        """Return the standard deviation of a sum's noise, if ``sharing`` sites together add that of central DP."""
-        return self.terms.cost.noise_multiplier * math.sqrt(survivors / sharing) if self.terms else 0.0
+    def _noise(self, survivors: int, noisy_sites: int) -> float:
+        """Return the standard deviation of a sum's noise, if ``noisy_sites`` sites together add that of central DP."""
+        return self.terms.cost.noise_multiplier * math.sqrt(survivors / noisy_sites) if self.terms else 0.0
 
     def _session(self, query: Query, sites: Sequence[str], attempt: int) -> AggregatorSession:
         from fl.secagg.profiles import profile_named
@@ -266,9 +268,9 @@ class Aggregator:
         is_free_to_repeat = attempt == 1 < self._config.round.attempts and not self.terms
         if is_free_to_repeat and len(sites) > ring.sparse_above:
             section = dataclasses.replace(section, max_dropout_fraction=min(section.max_dropout_fraction, FEW_DROPOUTS))
-        largest = ring.q_max(len(sites))
+        max_quantised = ring.q_max(len(sites))
         return self.masking.credentials.session(
-            dataclasses.replace(section, profile="standard", clip=float(largest), l2_clip=0.0, weight_cap=0),
+            dataclasses.replace(section, profile="standard", clip=float(max_quantised), l2_clip=0.0, weight_cap=0),
             query.layout,
             np.zeros(query.size, np.float32),
             # A run sends queries before its first round and after its last, each time counting from 1.
@@ -289,16 +291,16 @@ class Aggregator:
     def _replies(self, excluded: dict[str, str], request: Request, asked: Collection[str]) -> Iterator[Reply]:
         """Yield the successful replies as they arrive, and add the other sites to ``excluded``."""
         deadline_s = self._config.round.deadline_s
-        longest_s = self._config.round.deadline_max_s if deadline_s == "auto" else deadline_s
+        timeout_s = self._config.round.deadline_max_s if deadline_s == "auto" else deadline_s
         if request.stage not in ("", "mask") and self._config.secagg:
-            longest_s = self._config.secagg.stage_deadline_s
+            timeout_s = self._config.secagg.stage_deadline_s
 
         def on_failure(reply: Reply, failure: Failure, _waited_s: float) -> None:
             if not reply.capabilities and failure.code == "task_failed":
                 failure = dataclasses.replace(failure, reason=f"{OLD_SITE}: {failure.reason}")
             self.exclude(reply, failure, excluded)
 
-        window = self.exchange.window(longest_s)
+        window = self.exchange.window(timeout_s)
         for site in (yield from self._collect(request, asked, window, on_failure, count_failures=True)):
             excluded[site] = f"did not answer within {window.passed_s:.0f} s"
 

@@ -38,8 +38,8 @@ class Plan:
 
 def needed(config: RoundConfig, online: int, *, minimum: int = 1) -> int:
     """Return how many sites must be online to open a round: ``min_online``, and enough for the quorum."""
-    wanted = share_or_count(config.cohort, max(online, config.min_online))
-    return max(minimum, config.min_online, share_or_count(config.quorum, wanted))
+    target_size = share_or_count(config.cohort, max(online, config.min_online))
+    return max(minimum, config.min_online, share_or_count(config.quorum, target_size))
 
 
 def plan(config: RoundConfig, online: Sequence[str], landed: Iterable[str], *, seed: int, minimum: int = 1) -> Plan:
@@ -54,12 +54,12 @@ def plan(config: RoundConfig, online: Sequence[str], landed: Iterable[str], *, s
     """
     landed = set(landed)
     candidates = sorted(landed | set(online)) if landed else online
-    wanted = min(len(candidates), max(minimum, share_or_count(config.cohort, len(candidates))))
-    quorum = max(minimum, share_or_count(config.quorum, wanted))
-    asked = min(len(candidates), math.ceil(wanted * (1 + config.over_selection) - 1e-9))
+    target_size = min(len(candidates), max(minimum, share_or_count(config.cohort, len(candidates))))
+    quorum = max(minimum, share_or_count(config.quorum, target_size))
+    cohort_size = min(len(candidates), math.ceil(target_size * (1 + config.over_selection) - 1e-9))
     others = [site for site in candidates if site not in landed] if landed else candidates
-    cohort = tuple(sorted(landed.union(draw(others, max(0, asked - len(landed)), seed=seed))))
-    return Plan(cohort=cohort, wanted=wanted, quorum=quorum)
+    cohort = tuple(sorted(landed.union(draw(others, max(0, cohort_size - len(landed)), seed=seed))))
+    return Plan(cohort=cohort, wanted=target_size, quorum=quorum)
 
 
 def draw(sites: Sequence[str], number: int, *, seed: int) -> tuple[str, ...]:
@@ -81,8 +81,10 @@ def deadline_s(config: RoundConfig, earlier: Iterable[RoundState]) -> float:
     """
     if config.deadline_s != "auto":
         return float(config.deadline_s)
-    known = (_slowest_s(entry, entry.closed.survivors) for entry in earlier if entry.closed)
-    slowest = list(itertools.islice((waited_s for waited_s in known if waited_s is not None), HISTORY_ROUNDS))
+    slowest_per_round = (_slowest_s(entry, entry.closed.survivors) for entry in earlier if entry.closed)
+    slowest = list(
+        itertools.islice((waited_s for waited_s in slowest_per_round if waited_s is not None), HISTORY_ROUNDS)
+    )
     if not slowest:
         return config.deadline_max_s
     expected = config.deadline_factor * statistics.median(slowest)
@@ -102,16 +104,16 @@ def equal_work(
         earlier: Earlier rounds, the newest first.
         sites: The cohort.
     """
-    pace: dict[str, tuple[int, float]] = {}
+    speeds: dict[str, tuple[int, float]] = {}
     for entry in itertools.islice(earlier, HISTORY_ROUNDS):
         for site, landed in entry.landed.items():
-            if site in pace or landed.late_from or landed.waited_s <= 0:
+            if site in speeds or landed.late_from or landed.waited_s <= 0:
                 continue
             epoch_batches = math.ceil(landed.num_examples / training.batch_size)
             epoch_batches = min(epoch_batches, training.max_batches or epoch_batches)
             epochs, batches = entry.opened[landed.attempt - 1].work.get(site, (training.epochs, epoch_batches))
-            pace[site] = epoch_batches, landed.waited_s / (epochs * batches)
-    known = {site: pace[site] for site in sites if site in pace}
+            speeds[site] = epoch_batches, landed.waited_s / (epochs * batches)
+    known = {site: speeds[site] for site in sites if site in speeds}
     if not known:
         return {}
     time_s = statistics.median(training.epochs * epoch_batches * batch_s for epoch_batches, batch_s in known.values())
@@ -132,17 +134,20 @@ def equal_effort(earlier: Iterable[RoundState], sites: Iterable[str]) -> dict[st
         earlier: Earlier rounds, the newest first.
         sites: The cohort.
     """
-    pace: dict[str, float] = {}
+    speeds: dict[str, float] = {}
     for entry in itertools.islice(earlier, HISTORY_ROUNDS):
-        for closed in entry.stages:
-            for site, waited_s in closed.each_s.items():
+        for stage_event in entry.stages:
+            for site, waited_s in stage_event.each_s.items():
                 if waited_s > 0:
-                    pace.setdefault(site, waited_s / entry.opened[-1].effort.get(site, 1.0))
-    known = {site: pace[site] for site in sites if site in pace}
+                    speeds.setdefault(site, waited_s / entry.opened[-1].effort.get(site, 1.0))
+    known = {site: speeds[site] for site in sites if site in speeds}
     if not known:
         return {}
     time_s = statistics.median(known.values())
-    return {site: round(min(MAX_EFFORT, max(MIN_EFFORT, time_s / whole_s)), 3) for site, whole_s in known.items()}
+    return {
+        site: round(min(MAX_EFFORT, max(MIN_EFFORT, time_s / full_effort_s)), 3)
+        for site, full_effort_s in known.items()
+    }
 
 
 def _slowest_s(entry: RoundState, survivors: Sequence[str]) -> float | None:
@@ -151,8 +156,8 @@ def _slowest_s(entry: RoundState, survivors: Sequence[str]) -> float | None:
     Times beyond the deadline are ignored, because they include a wait for the site's training window.
     """
     if entry.sum:
-        return next((closed.waited_s for closed in entry.stages if closed.stage == "mask"), None)
+        return next((stage_event.waited_s for stage_event in entry.stages if stage_event.stage == "mask"), None)
     if not survivors or not set(survivors) <= entry.landed.keys():
         return None
     waited_s = [entry.landed[site].waited_s for site in survivors if not entry.landed[site].late_from]
-    return max((it for it in waited_s if it <= entry.opened[-1].deadline_s), default=None)
+    return max((latency_s for latency_s in waited_s if latency_s <= entry.opened[-1].deadline_s), default=None)

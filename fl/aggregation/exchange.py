@@ -95,7 +95,7 @@ class Exchange:
         """Called for each late reply; returns whether it counts as the site's update for the open round."""
         self._checked_s, self._open_checks = -math.inf, Counter[str]()
         self.agreed: Mapping[str, Any] = {}
-        """Keys of ``[task]`` that override those of the run file at the sites."""
+        """Overrides of the run file's ``[task]`` that all sites apply; see ``fl.workflows.standardisation``."""
         self.split = data_checks.HASH
         """The train/evaluation split method."""
         self._lineage: data_checks.Lineage | None = None
@@ -120,13 +120,21 @@ class Exchange:
         fingerprint = reply.fingerprint if HASH_SPLIT in reply.capabilities else OLDER_RELEASE
         if reply.failure or not (computes(reply.request) and operation_of(reply.request).uses_split):
             fingerprint = ""
-        earlier, known = state.fingerprints.get(site, []), state.data_warnings.get(site, [])
+        earlier_fingerprints, known_warnings = state.fingerprints.get(site, []), state.data_warnings.get(site, [])
         if fingerprint:
-            warnings.append(data_checks.split_warning(site, fingerprint, self.split, self._lineage, earlier))
+            warnings.append(
+                data_checks.split_warning(site, fingerprint, self.split, self._lineage, earlier_fingerprints)
+            )
         is_training = state.initialised is not None
-        if not is_training or fingerprint in (STABLE, UNCHECKED, *earlier) or len(earlier) >= MAX_WARNINGS:
+        if (
+            not is_training
+            or fingerprint in (STABLE, UNCHECKED, *earlier_fingerprints)
+            or len(earlier_fingerprints) >= MAX_WARNINGS
+        ):
             fingerprint = ""
-        new = tuple(dict.fromkeys(it for it in warnings if it and it not in known))[: MAX_WARNINGS - len(known)]
+        new = tuple(dict.fromkeys(warning for warning in warnings if warning and warning not in known_warnings))[
+            : MAX_WARNINGS - len(known_warnings)
+        ]
         if new or fingerprint:
             self.journal.append(events.DataChecked(site=site, warnings=new, fingerprint=fingerprint))
 
@@ -178,40 +186,43 @@ class Exchange:
         window = self.window(self.config.wait_s)
         while True:
             self.refresh_windows()
-            present = self.online()
-            left_out, closed = without(present), self.closed(ahead_s)
-            online = present
-            if left_out or closed:
-                online = [site for site in present if site not in left_out and site not in closed]
+            connected = self.online()
+            excluded, unavailable = without(connected), self.closed(ahead_s)
+            online = connected
+            if excluded or unavailable:
+                online = [site for site in connected if site not in excluded and site not in unavailable]
             shortfall = cohort.needed(self.config, len(online), minimum=self.minimum) - len(online)
-            expected = [site for site in returning if site not in present]
+            expected = [site for site in returning if site not in connected]
             if shortfall <= 0 and (not expected or window.passed_s >= self.config.rejoin_s):
                 return online
-            later = sorted(closed[site] for site in present if site in closed and site not in left_out)
+            opens_at = sorted(unavailable[site] for site in connected if site in unavailable and site not in excluded)
             # From this time on there are enough sites, unless one goes offline.
-            enough_s = later[shortfall - 1] if 0 < shortfall <= len(later) else None
-            if enough_s and self.config.wait_s == OFFLINE_S:
+            enough_sites_at_s = opens_at[shortfall - 1] if 0 < shortfall <= len(opens_at) else None
+            if enough_sites_at_s and self.config.wait_s == OFFLINE_S:
                 window = self.window(OFFLINE_S)  # a wait for training windows does not count
             if shortfall > 0 and not window.left_s:
-                reasons = "".join(f"; without {site}: {reason}" for site, reason in sorted(left_out.items())[:1])
-                if later:
-                    reasons += f"; {_sites_are(len(later))} outside the training window until {_format_time(later[0])}"
+                reasons = "".join(f"; without {site}: {reason}" for site, reason in sorted(excluded.items())[:1])
+                if opens_at:
+                    until = _format_time(opens_at[0])
+                    reasons += f"; {_sites_are(len(opens_at))} outside the training window until {until}"
                 raise TooFewSitesError(
                     f"{purpose}: {len(online)} sites online, {len(online) + shortfall} needed, "
                     f"after {window.passed_s:.0f} s{reasons}",
-                    hint=f"{'wait for the training windows' if later else 'bring sites online'}, then fl run resume; "
-                    "or raise round.wait_s for the next run",
+                    hint=f"{'wait for the training windows' if opens_at else 'bring sites online'}, "
+                    "then fl run resume; or raise round.wait_s for the next run",
                 )
             awaited = (
-                f"the sites' training windows, until {_format_time(enough_s)}"
-                if enough_s
+                f"the sites' training windows, until {_format_time(enough_sites_at_s)}"
+                if enough_sites_at_s
                 else f"{shortfall} more sites"
             )
             message = f"{purpose}: waiting for {', '.join(expected) or awaited}"
             if message != logged:
                 log.info(message)
                 logged = message
-            pause_s = min(WINDOW_POLL_S, enough_s - clock.of_day(), window.left_s) if enough_s else 0.0
+            pause_s = (
+                min(WINDOW_POLL_S, enough_sites_at_s - clock.of_day(), window.left_s) if enough_sites_at_s else 0.0
+            )
             clock.sleep(max(clock.poll_s, pause_s))
 
     def await_window_overlap(
@@ -224,25 +235,25 @@ class Exchange:
         Raises:
             TooFewSitesError: If there is no such overlap in the next days, or within ``round.wait_s``.
         """
-        clock, patience, logged_s = self.journal.clock, self.patience(), 0.0
-        while isinstance(self.sites, ReportsTrainingWindows) and (known := self.sites.hours()):
-            present, now_s = self.online(), clock.of_day()
-            left_out = without(present)
-            sites = [site for site in present if site not in left_out]
+        clock, max_wait, logged_s = self.journal.clock, self.patience(), 0.0
+        while isinstance(self.sites, ReportsTrainingWindows) and (windows := self.sites.hours()):
+            connected, now_s = self.online(), clock.of_day()
+            excluded = without(connected)
+            sites = [site for site in connected if site not in excluded]
             needed = cohort.needed(self.config, 0, minimum=self.minimum)
             if len(sites) < needed:
                 return  # await_sites waits for offline sites
-            opens_s = first_overlap_s(known, sites, needed, least_s=least_s, now_s=now_s)
-            if opens_s is None or opens_s - now_s > patience.left_s:
+            opens_s = first_overlap_s(windows, sites, needed, least_s=least_s, now_s=now_s)
+            if opens_s is None or opens_s - now_s > max_wait.left_s:
                 when = "in the next days" if opens_s is None else f"before {_format_time(opens_s)}"
                 raise TooFewSitesError(
                     f"round {number}: no {needed} sites share a training window of {least_s / 60:.0f} min {when}",
                     hint="ask the owners for overlapping windows, or set a shorter round.deadline_s for the next run",
                 )
-            closed = self.closed()
+            unavailable = self.closed()
             for site in sites:
-                until_s = next_s(known.get(site), least_s=least_s, now_s=now_s)
-                if until_s > now_s and site not in closed:
+                until_s = next_s(windows.get(site), least_s=least_s, now_s=now_s)
+                if until_s > now_s and site not in unavailable:
                     self.journal.append(
                         events.SiteWaits(
                             round=number,
@@ -275,19 +286,19 @@ class Exchange:
 
     def refresh_windows(self) -> None:
         """Stop waiting for sites whose training window was changed since their refusal, and is open now."""
-        clock, closed = self.journal.clock, self.closed()
+        clock, unavailable = self.journal.clock, self.closed()
         if (
-            not closed
+            not unavailable
             or clock.monotonic() - self._checked_s < WINDOW_POLL_S
             or not isinstance(self.sites, ReportsWindowChanges)
         ):
             return
         self._checked_s, now_s = clock.monotonic(), clock.of_day()
-        allowing = self.sites.allowing(closed, now_s)
+        open_sites = self.sites.allowing(unavailable, now_s)
         # A site that refuses despite an open window, as with a wrong clock, is retried only once.
-        before = {site: checks for site, checks in self._open_checks.items() if site not in closed}
-        self._open_checks = Counter(before | {site: self._open_checks[site] + 1 for site in allowing})
-        for site in sorted(site for site in allowing if self._open_checks[site] == CONFIRMATIONS):
+        unchanged_counts = {site: checks for site, checks in self._open_checks.items() if site not in unavailable}
+        self._open_checks = Counter(unchanged_counts | {site: self._open_checks[site] + 1 for site in open_sites})
+        for site in sorted(site for site in open_sites if self._open_checks[site] == CONFIRMATIONS):
             log.info("%s is available again: its training window has changed", site)
             wait = self.journal.state.waits[site]
             reason = "its training window has changed and is open now"
@@ -333,16 +344,20 @@ class Exchange:
         """
         waiting, clock = set(asked), self.journal.clock
         while True:
-            moment_s = until_s()
-            left_s = (window.left_s if waiting else 0.0) if moment_s is None else moment_s - clock.of_day()
+            read_until_s = until_s()
+            left_s = (window.left_s if waiting else 0.0) if read_until_s is None else read_until_s - clock.of_day()
             if left_s <= 0:
                 return
             for reply in self.sites.replies(min(clock.poll_s, left_s)):
-                earlier = reply.request
-                if earlier.stage == "forget" or (earlier is not request and _is_query(earlier) and earlier != request):
+                replied_to = reply.request
+                if replied_to.stage == "forget" or (
+                    replied_to is not request and _is_query(replied_to) and replied_to != request
+                ):
                     continue  # this reply is no longer needed
-                if earlier is not request and earlier != request:
-                    self.journal.append(events.ReplyLate(round=earlier.round, phase=earlier.phase, site=reply.site))
+                if replied_to is not request and replied_to != request:
+                    self.journal.append(
+                        events.ReplyLate(round=replied_to.round, phase=replied_to.phase, site=reply.site)
+                    )
                     if self.on_late_reply(reply) and request.phase == "train":
                         waiting.discard(reply.site)
                 elif reply.site in waiting:

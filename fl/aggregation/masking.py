@@ -91,16 +91,16 @@ class SecureAggregator:
         for attempt in range(1, attempts + 1):
             known = self.roster()
             excluded |= {site: NOT_IN_ROSTER for site in sites if site not in known}
-            left = [site for site in sites if site not in excluded]
-            if len(left) < MIN_SITES:
-                few = f"{len(left)} sites can take part, but secure aggregation needs {MIN_SITES}"
+            remaining_sites = [site for site in sites if site not in excluded]
+            if len(remaining_sites) < MIN_SITES:
+                message = f"{len(remaining_sites)} sites can take part, but secure aggregation needs {MIN_SITES}"
                 raise TooFewSitesError(
-                    few + list_reasons(excluded),
+                    message + list_reasons(excluded),
                     hint="add sites, or run without secure aggregation if the owners allow it",
                 )
-            session, transport = begin(attempt, left)
+            session, transport = begin(attempt, remaining_sites)
             try:
-                result = self.attempt(session, transport, left)
+                result = self.attempt(session, transport, remaining_sites)
             except SecAggError as err:
                 cause = err.message
                 log.warning("attempt %d failed: %s", attempt, cause)

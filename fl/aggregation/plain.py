@@ -76,8 +76,8 @@ class PlainCollector:
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
         """See ``Collector``."""
-        because = self._collect(opened)
-        return Collected(because, tuple(sorted(self.journal.state.round(opened.round).landed)))
+        reason = self._collect(opened)
+        return Collected(reason, tuple(sorted(self.journal.state.round(opened.round).landed)))
 
     def _collect(self, opened: events.RoundOpened) -> str:
         """Request the updates that the journal does not have yet, and return why the attempt ended."""
@@ -92,45 +92,45 @@ class PlainCollector:
         if len(entry.landed) >= opened.wanted:
             return WANTED
         clock, linger_s = self.journal.clock, self.exchange.config.linger_s
-        closed = self.exchange.closed()
-        due = [site for site in opened.cohort if site not in entry.landed | entry.failed | closed]
+        unavailable = self.exchange.closed()
+        to_ask = [site for site in opened.cohort if site not in entry.landed | entry.failed | unavailable]
         # The sites whose training window opens while the round is open.
-        later = {site for site in opened.cohort if closed.get(site, math.inf) < opened.open_until_s}
+        opening_later = {site for site in opened.cohort if unavailable.get(site, math.inf) < opened.open_until_s}
 
         def next_s() -> float | None:
             """Return the time at which the first of those sites becomes available."""
-            if not later:
+            if not opening_later:
                 return None
             self.exchange.refresh_windows()
-            return min(self.journal.state.waits[site].until_s for site in later)
+            return min(self.journal.state.waits[site].until_s for site in opening_later)
 
-        asked: dict[str, float] = {}
+        sent_at: dict[str, float] = {}
         while True:
             with checkpoint.open_model(self.journal) as model:
                 layout = model.layout
-                if due:
-                    log.info("round %d: asking %d of %d sites", opened.round, len(due), len(opened.cohort))
-                    self.exchange.sites.ask(due, request, model)
-            asked |= dict.fromkeys(due, clock.monotonic())
+                if to_ask:
+                    log.info("round %d: asking %d of %d sites", opened.round, len(to_ask), len(opened.cohort))
+                    self.exchange.sites.ask(to_ask, request, model)
+            sent_at |= dict.fromkeys(to_ask, clock.monotonic())
             window = self.exchange.window(opened.deadline_s)
-            for reply, _ in self.exchange.replies(request, asked, window, next_s):
-                waited_s = round(clock.monotonic() - asked.pop(reply.site), 3)
+            for reply, _ in self.exchange.replies(request, sent_at, window, next_s):
+                waited_s = round(clock.monotonic() - sent_at.pop(reply.site), 3)
                 self.exchange.take(reply, waited_s, partial(self._store, layout, waited_s))
                 if len(entry.landed) >= opened.wanted:
                     return WANTED
-                waits = self.journal.state.waits.get(reply.site)
-                if waits and waits.until_s < opened.open_until_s:
-                    later.add(reply.site)
+                wait = self.journal.state.waits.get(reply.site)
+                if wait and wait.until_s < opened.open_until_s:
+                    opening_later.add(reply.site)
                 if len(entry.landed) >= opened.quorum and linger_s is not None:
                     window.end_after(linger_s)
-                    later.clear()
+                    opening_later.clear()
             if len(entry.landed) >= opened.wanted:  # reached with a late update
                 return WANTED
-            if not later:
+            if not opening_later:
                 break
-            due = sorted(later - self.exchange.closed().keys())
-            later.difference_update(due)
-        if asked.keys() <= entry.landed.keys():
+            to_ask = sorted(opening_later - self.exchange.closed().keys())
+            opening_later.difference_update(to_ask)
+        if sent_at.keys() <= entry.landed.keys():
             return ALLOWED if self.exchange.closed().keys() & {*opened.cohort} else "every site had answered"
         return "the quorum had answered" if window.shortened else f"the deadline of {opened.deadline_s:g} s had passed"
 
@@ -144,7 +144,7 @@ class PlainCollector:
             return False
         if reply.site in entry.landed:
             return False
-        late = number - request.round
+        staleness = number - request.round
         with checkpoint.open_model(self.journal) as model:
             layout = model.layout
         try:
@@ -158,7 +158,7 @@ class PlainCollector:
                 attempt=max(1, len(entry.opened)),
                 site=reply.site,
                 digest=digest,
-                num_examples=max(1, round(reply.num_examples / math.sqrt(1 + late))),
+                num_examples=max(1, round(reply.num_examples / math.sqrt(1 + staleness))),
                 metrics=dict(reply.metrics),
                 report=dict(reply.report),
                 size_bytes=spool.sent_bytes(reply.arrays, layout),

@@ -39,8 +39,8 @@ def guaranteed_noisy_sites(config: RunConfig, sites: int) -> int:
     if config.privacy.mode != "distributed":
         return 1 if config.privacy.mode == "local" else sites
     assert config.secagg
-    fraction, most = config.secagg.max_dropout_fraction, config.privacy.max_dropouts
-    return thresholds(sites, max_dropout_fraction=fraction, most_dropouts=most).honest_survivors
+    fraction, max_dropouts = config.secagg.max_dropout_fraction, config.privacy.max_dropouts
+    return thresholds(sites, max_dropout_fraction=fraction, most_dropouts=max_dropouts).honest_survivors
 
 
 def describe_guarantee(tables: Mapping[str, Any]) -> str:
@@ -66,10 +66,10 @@ def run_option(terms: Terms | None, state: RunState) -> dict[str, Any] | None:
 
 def epsilon_so_far(terms: Terms, state: RunState, number: int) -> float:
     """Return an upper bound on the ε spent by the end of a round. Every attempt counts."""
-    asked = Counter[int]()
-    for before in range(1, number + 1):
-        asked[terms.turn(before)] += len(state.round(before).opened)
-    return round(terms.epsilon_after(min(max(asked.values(), default=0), terms.answers)), 6)
+    attempts_per_partition = Counter[int]()
+    for round_number in range(1, number + 1):
+        attempts_per_partition[terms.turn(round_number)] += len(state.round(round_number).opened)
+    return round(terms.epsilon_after(min(max(attempts_per_partition.values(), default=0), terms.answers)), 6)
 
 
 def charge_event(terms: Terms, state: RunState, opened: events.RoundOpened) -> events.PrivacyPaid:
@@ -82,8 +82,8 @@ def skipped_sites(terms: Terms | None, number: int, sites: Sequence[str]) -> dic
     """Return the sites that skip a round under site-level ``rounds_each``. This depends only on their names."""
     if not (terms and terms.turns and terms.protects == "site"):
         return {}
-    others = (site for site in sites if seeding.derive(0, "turn", site) % terms.turns != terms.turn(number))
-    return dict.fromkeys(others, "it is not its turn (privacy.rounds_each)")
+    skipping = (site for site in sites if seeding.derive(0, "turn", site) % terms.turns != terms.turn(number))
+    return dict.fromkeys(skipping, "it is not its turn (privacy.rounds_each)")
 
 
 def check_deployed(config: RunConfig) -> None:

@@ -97,7 +97,7 @@ class SecureCollector:
         """See ``Collector``."""
         entry = self.journal.state.round(opened.round)
         if entry.sum:
-            self._note_evaluation(entry.sum)
+            self._record_evaluation(entry.sum)
             return Collected("every site had answered", entry.sum.survivors)
         if not resumed:
             for site in self.exchange.online():
@@ -195,7 +195,7 @@ class SecureCollector:
         except spool.UnusableError as err:
             raise RunError(f"round {opened.round}: the sum cannot be used: {err.message}") from err
         self.masking.save_receipt(result, directory / "receipt.json", directory / ROSTER)
-        landed = events.SumLanded(
+        sum_event = events.SumLanded(
             round=opened.round,
             attempt=opened.attempt,
             survivors=result.survivors,
@@ -208,18 +208,18 @@ class SecureCollector:
             size_bytes=session.config.length * session.config.ring.dtype.itemsize,
             waited_s=round(waited_s, 3),
         )
-        self.journal.append(landed)
-        self._note_evaluation(landed)
+        self.journal.append(sum_event)
+        self._record_evaluation(sum_event)
 
     def _side_names(self, number: int) -> tuple[str, ...]:
         """Return the names of a round's side values: metrics, non-finite flags, and the sums behind pooled metrics."""
-        names, asked = self.section.metrics, self.config.evaluation.metrics
+        names, requested_metrics = self.section.metrics, self.config.evaluation.metrics
         if self._evaluates(number):
             names += tuple(EVALUATION + name for name in names)
         flagged = names if 2 * len(names) <= LEGACY_MAX_METRICS else ()  # within the limit of 0.1.0 sites
         names += tuple(NOT_FINITE + name for name in flagged)
-        if asked and self._evaluates(number):
-            names += tuple(EVALUATION + name for name in pooled.masked_names(asked, self._classes))
+        if requested_metrics and self._evaluates(number):
+            names += tuple(EVALUATION + name for name in pooled.masked_names(requested_metrics, self._classes))
         return names
 
     @property
@@ -233,41 +233,41 @@ class SecureCollector:
         non_finite = {
             name.removeprefix(NOT_FINITE) for name, share in side.metrics.items() if share and NOT_FINITE in name
         }
-        asked, sums = self.config.evaluation.metrics or (), dict[str, float]()
-        found: dict[str, float] = {}
+        requested_metrics, sums = self.config.evaluation.metrics or (), dict[str, float]()
+        metrics: dict[str, float] = {}
         for name, value in side.metrics.items():
             if name in self.section.metrics or name.removeprefix(EVALUATION) in self.section.metrics:
-                found[name] = value
+                metrics[name] = value
             elif name.startswith(EVALUATION):
                 sums[name.removeprefix(EVALUATION)] = value
         if sums:
-            pooled_metrics = pooled.values(asked, pooled.unmasked(sums, side.num_examples))
-            found |= {EVALUATION + name: value for name, value in pooled_metrics.items()}
-        return found | dict.fromkeys(sorted(non_finite), math.nan)
+            pooled_metrics = pooled.values(requested_metrics, pooled.unmasked(sums, side.num_examples))
+            metrics |= {EVALUATION + name: value for name, value in pooled_metrics.items()}
+        return metrics | dict.fromkeys(sorted(non_finite), math.nan)
 
     def _evaluates(self, number: int) -> bool:
         """Return whether sites also evaluate the global model that they receive in this round."""
-        every = 0 if self.terms else self.config.evaluation.sites_every  # a private sum always includes this
-        return number > 1 and bool(every) and (number - 1) % every == 0
+        interval = 0 if self.terms else self.config.evaluation.sites_every  # a private sum always includes this
+        return number > 1 and bool(interval) and (number - 1) % interval == 0
 
-    def _note_evaluation(self, landed: events.SumLanded) -> None:
+    def _record_evaluation(self, sum_event: events.SumLanded) -> None:
         """Journal the evaluation metrics in a round's sum as the evaluation of the previous round."""
-        number = landed.round - 1
-        if not self._evaluates(landed.round) or "sites" in self.journal.state.round(number).evaluated:
+        number = sum_event.round - 1
+        if not self._evaluates(sum_event.round) or "sites" in self.journal.state.round(number).evaluated:
             return
-        found = {
+        metrics = {
             name.removeprefix(EVALUATION): value
-            for name, value in landed.metrics.items()
+            for name, value in sum_event.metrics.items()
             if name.startswith(EVALUATION)
         }
         self.journal.append(
             events.Evaluated(
                 round=number,
                 at="sites",
-                num_examples=landed.num_examples,
-                sites=len(landed.survivors),
-                metrics=found,
-                undefined=undefined_in(found, self.config.evaluation.metrics or ()),
+                num_examples=sum_event.num_examples,
+                sites=len(sum_event.survivors),
+                metrics=metrics,
+                undefined=undefined_in(metrics, self.config.evaluation.metrics or ()),
             )
         )
 
@@ -278,7 +278,7 @@ class _Attempt(SessionCallbacks):
     def __init__(
         self, collecting: SecureCollector, opened: events.RoundOpened, session: AggregatorSession, store: SessionStore
     ) -> None:
-        self._collecting, self._opened, self._session, self._store = collecting, opened, session, store
+        self._collector, self._opened, self._session, self._store = collecting, opened, session, store
         self._reply: tuple[Reply, float] | None = None
         """The reply that the session is processing, with its latency in seconds."""
         self._latency_s: dict[str, float] = {}
@@ -286,10 +286,10 @@ class _Attempt(SessionCallbacks):
 
     def replies(self, request: Request, asked: Collection[str]) -> Iterator[Reply]:
         """Yield a stage's successful replies, until all sites have replied or the deadline has passed."""
-        opened, exchange, masking = self._opened, self._collecting.exchange, request.stage == "mask"
+        opened, exchange, is_mask_stage = self._opened, self._collector.exchange, request.stage == "mask"
         log.info("round %d, %s: sending to %d sites", opened.round, request.stage, len(asked))
-        stage_s = self._collecting.section.stage_deadline_s
-        window = exchange.window(opened.deadline_s if masking else min(opened.deadline_s, stage_s))
+        stage_s = self._collector.section.stage_deadline_s
+        window = exchange.window(opened.deadline_s if is_mask_stage else min(opened.deadline_s, stage_s))
         linger_s = exchange.config.linger_s
         for reply, waited_s in exchange.replies(request, asked, window):
             if reply.failure:
@@ -297,7 +297,11 @@ class _Attempt(SessionCallbacks):
             else:
                 self._reply = reply, waited_s
                 yield reply
-            if masking and linger_s is not None and len(self._latency_s) >= max(self._session.needed, opened.quorum):
+            if (
+                is_mask_stage
+                and linger_s is not None
+                and len(self._latency_s) >= max(self._session.needed, opened.quorum)
+            ):
                 window.end_after(linger_s)
         self._reply = None  # its vector is as large as the model
 
@@ -309,7 +313,7 @@ class _Attempt(SessionCallbacks):
             self._latency_s[reply.site] = waited_s
         else:
             failure = Failure(code="refused" if fault.refused else fault.error, reason=fault.reason)
-            self._collecting.exchange.record_failure(reply, failure, waited_s)
+            self._collector.exchange.record_failure(reply, failure, waited_s)
         self._store.keep(self._session)
 
     def closed(self, stage: str) -> None:
@@ -322,15 +326,15 @@ class _Attempt(SessionCallbacks):
         # Checked before any share is revealed, because afterwards the same updates cannot be summed again.
         if session.stage in ("share", "mask", "agree") and len(session.asked) < opened.quorum:
             raise TooFewSurvivorsError(f"{len(session.asked)} sites are left after {stage}, quorum is {opened.quorum}")
-        adapts = stage == "mask" and self._collecting.config.round.work == "equal_time"
-        self._collecting.journal.append(
+        needs_latencies = stage == "mask" and self._collector.config.round.work == "equal_time"
+        self._collector.journal.append(
             events.StageClosed(
                 round=opened.round,
                 attempt=opened.attempt,
                 stage=stage,
                 sites=session.asked,
                 waited_s=max(self._latency_s.values(), default=0.0),
-                each_s=dict(sorted(self._latency_s.items())) if adapts else {},
+                each_s=dict(sorted(self._latency_s.items())) if needs_latencies else {},
             )
         )
         self._latency_s = {}

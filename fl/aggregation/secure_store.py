@@ -69,9 +69,9 @@ class SessionStore:
             SecAggError: If the stored session does not match, for example because the roster has been replaced.
         """
         events = self._events.read_bytes()
-        kept = complete_prefix_length(events)
-        if kept < len(events):
-            os.truncate(self._events, kept)
+        valid_bytes = complete_prefix_length(events)
+        if valid_bytes < len(events):
+            os.truncate(self._events, valid_bytes)
         vector = np.frombuffer(self._sum.read_bytes(), session.config.ring.dtype).copy()
-        replay(session, events[:kept], vector)
+        replay(session, events[:valid_bytes], vector)
         self._stored_events = session.events

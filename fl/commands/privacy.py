@@ -103,7 +103,7 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
     from fl.privacy.plan import GOOD_RATIO
 
     unit = facts["protects"]
-    against = {
+    comparison = {
         "distributed": f"the server and any {facts['colluding_sites']} of {estimate.sites} sites, colluding",
         "local": "the server and all other sites, colluding",
         "central": "anyone who receives a model; the server is trusted",
@@ -113,7 +113,7 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
                          f"{facts['spare_rounds']} of them may be repeated"),
         ("in an attack", f"the best membership inference attack finds {facts['found_of_100']:.0f} of 100 {unit}s, "
                          "at a false positive rate of 1 %"),
-        ("against", against[facts["mode"]]),
+        ("against", comparison[facts["mode"]]),
         ("noise", f"standard deviation of {estimate.noise:.1f} clipped {unit}s per sum; "
                   f"{estimate.noise_vs_central_dp:.2f} times that with a trusted server"),
     ]  # fmt: skip
@@ -132,12 +132,12 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
     if facts["initial_model_is_outside"]:
         rows.append(("not protected", "the training data of run.initial_model"))
     if estimate.ratio > GOOD_RATIO:
-        better = f"{estimate.enough_examples:,} {unit}s per round or {estimate.few_parameters:,} trained parameters"
-        rows.append(("to improve", f"{better} give a ratio of {GOOD_RATIO}"))
-    if tried := facts.get("tried"):
-        for name, value in tried["with_noise"].items():
-            both = f"{value:.3f} with noise, {tried['without_noise'][name]:.3f} without"
-            rows.append((f"{name} simulated", f"{both}, from {tried['examples']:,} {unit}s a round"))
+        remedy = f"{estimate.enough_examples:,} {unit}s per round or {estimate.few_parameters:,} trained parameters"
+        rows.append(("to improve", f"{remedy} give a ratio of {GOOD_RATIO}"))
+    if trial_result := facts.get("tried"):
+        for name, value in trial_result["with_noise"].items():
+            scores = f"{value:.3f} with noise, {trial_result['without_noise'][name]:.3f} without"
+            rows.append((f"{name} simulated", f"{scores}, from {trial_result['examples']:,} {unit}s a round"))
     return rows
 
 

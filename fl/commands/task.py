@@ -58,7 +58,7 @@ def train(
 
     Use it to check a task before a federated run, or as a centralised baseline.
     """
-    the_task, training, local = _read(task)
+    task_instance, training, local = _read(task)
     if device is not None:
         training = dataclasses.replace(training, device=device)  # type: ignore[arg-type]  # ``choose`` refuses others
     check_exists(data)
@@ -78,7 +78,7 @@ def train(
         bar = bars.add_task(task, total=None)
         try:
             result = centralised(
-                the_task,
+                task_instance,
                 training,
                 epochs=epochs,
                 seed=seed,
@@ -89,8 +89,8 @@ def train(
             if data is None and "for /: 'NoneType'" in str(err):  # site.data_dir / "name"
                 raise ConfigError(f"{task} reads a site's data directory", hint="name one with --data") from err
             raise
-    without_value = [name for name in training.metrics or () if math.isnan(result.metrics[name])]
-    undefined = pooled.undefined_causes(without_value, result.sums)
+    undefined_names = [name for name in training.metrics or () if math.isnan(result.metrics[name])]
+    undefined = pooled.undefined_causes(undefined_names, result.sums)
     warnings = [warning.message for warning in found]
     if as_json:
         console.print_json({**_facts(result), "undefined": undefined, "warnings": warnings})
@@ -113,10 +113,10 @@ def check(
 
     The output contains data values and is not sent anywhere. Exits with status 2 if a run would refuse the data.
     """
-    the_task, _, local = _read(task)
+    task_instance, _, local = _read(task)
     check_exists(data)
-    own = load(SiteTask, read_toml(site).get("task", {}), table="task") if site else SiteTask()
-    summary = check_data(the_task, dataclasses.replace(local, data_dir=data, task=own))
+    site_options = load(SiteTask, read_toml(site).get("task", {}), table="task") if site else SiteTask()
+    summary = check_data(task_instance, dataclasses.replace(local, data_dir=data, task=site_options))
     if as_json:
         console.print_json(dataclasses.asdict(summary))
         raise typer.Exit(TaskError.exit_status if summary.refused else 0)

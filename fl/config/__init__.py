@@ -112,8 +112,8 @@ def to_dict(config: Any) -> dict[str, Any]:
 def unknown(kind: str, name: str, known: Iterable[str]) -> ConfigError:
     """Return the error for an unknown name, with the closest known name as the hint."""
     known = sorted(known)
-    near = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
-    hint = f"did you mean {near[0]}?" if near else f"known: {', '.join(known) or 'none'}"
+    close_matches = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
+    hint = f"did you mean {close_matches[0]}?" if close_matches else f"known: {', '.join(known) or 'none'}"
     return ConfigError(f"unknown {kind} {name}", hint=hint)
 
 
@@ -146,8 +146,8 @@ def check_range(
     ]
     if not math.isfinite(value):
         raise ConfigError(f"{name} is {value}, must be a finite number")
-    for bound, holds in bounds:
-        if not holds:
+    for bound, is_satisfied in bounds:
+        if not is_satisfied:
             raise ConfigError(f"{name} is {value}, must be {bound}")
 
 
@@ -241,8 +241,8 @@ def _convert(hint: Any, value: Any, name: str) -> Any:
     if origin in (dict, Mapping) or hint in (dict, Mapping) or getattr(origin, "__name__", "") == "Mapping":
         if not isinstance(value, Mapping):
             raise ConfigError(f"{name} is {value!r}, must be a table")
-        held = (get_args(hint) or [Any])[-1]
-        return {key: as_typed(held, item, dotted(name, str(key))) for key, item in value.items()}
+        item_type = (get_args(hint) or [Any])[-1]
+        return {key: as_typed(item_type, item, dotted(name, str(key))) for key, item in value.items()}
     return _convert_scalar(hint, value, name)
 
 
@@ -259,8 +259,8 @@ def _convert_union(options: list[Any], value: Any, name: str) -> Any:
             errors.append(err)
     if len(errors) == 1:
         raise errors[0]
-    words = " or ".join(_describe_type(option) for option in options)
-    raise ConfigError(f"{name} is {value!r}, must be {words}")
+    description = " or ".join(_describe_type(option) for option in options)
+    raise ConfigError(f"{name} is {value!r}, must be {description}")
 
 
 _NUMBERS: Mapping[type, set[type]] = {RetypedBool: {bool}, RetypedInt: {int, float}, RetypedFloat: {float}}
@@ -306,5 +306,5 @@ def _describe_type(hint: Any) -> str:
         return " or ".join(repr(arg) for arg in get_args(hint))
     if get_origin(hint) in (tuple, list):
         return "a list"
-    words = {int: "an integer", float: "a number", str: "a string", bool: "true or false", Path: "a path"}
-    return words.get(hint, getattr(hint, "__name__", str(hint)))
+    description = {int: "an integer", float: "a number", str: "a string", bool: "true or false", Path: "a path"}
+    return description.get(hint, getattr(hint, "__name__", str(hint)))

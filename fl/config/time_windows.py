@@ -185,10 +185,10 @@ def _days(text: str, window: str) -> frozenset[int]:
         return frozenset(range(7))
     found: set[int] = set()
     for part in text.replace("–", "-").split(","):
-        ends = [_day(name.strip(), window) for name in part.split("-")]
-        if len(ends) > 2:
+        first_and_last = [_day(name.strip(), window) for name in part.split("-")]
+        if len(first_and_last) > 2:
             raise ConfigError(f"{window!r}: {part.strip()!r} is not a range of two days")
-        found.update((ends[0] + step) % 7 for step in range((ends[-1] - ends[0]) % 7 + 1))
+        found.update((first_and_last[0] + step) % 7 for step in range((first_and_last[-1] - first_and_last[0]) % 7 + 1))
     return frozenset(found)
 
 

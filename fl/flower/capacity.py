@@ -39,8 +39,10 @@ def check_disk(number: int, model: ArrayFile, sites: int, gateway: Path | None) 
         RunError: Naming the directory, what is free, and what is needed.
     """
     size, journal = model.layout.size_bytes, model.path.parent
-    needs = {journal: sites + 1 + len(list(journal.glob("state-*")))} | ({gateway: sites + 1} if gateway else {})
-    for directory, files in needs.items():
+    copies_needed = {journal: sites + 1 + len(list(journal.glob("state-*")))} | (
+        {gateway: sites + 1} if gateway else {}
+    )
+    for directory, files in copies_needed.items():
         if (free := shutil.disk_usage(directory).free) < files * size:
             raise RunError(
                 f"round {number} needs {human_bytes(files * size)} for {files} files of the model's size, "

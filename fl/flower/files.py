@@ -60,14 +60,14 @@ class ServerBlobStore:
 
         Waits briefly, because a restarted gateway learns about a node only when its link reconnects.
         """
-        until = time.monotonic() + (SETTLE_S if self._gateway.has_gateway else 0.0)
+        deadline = time.monotonic() + (SETTLE_S if self._gateway.has_gateway else 0.0)
         while True:
-            directory, known = self._gateway.files()
-            if known.keys() >= set(nodes) or time.monotonic() >= until:
+            directory, supports_files = self._gateway.files()
+            if supports_files.keys() >= set(nodes) or time.monotonic() >= deadline:
                 break
             time.sleep(0.1)
         self._directory = directory / self._run if directory else None
-        return [node for node in nodes if known.get(node)]
+        return [node for node in nodes if supports_files.get(node)]
 
     def offer(self, model: ArrayFile, in_use: Collection[str], digest: str = "") -> str:
         """Publish a model for download, by hard link if possible.
@@ -164,11 +164,11 @@ _store: SiteBlobStore | None = None
 def use_blob_store(store: SiteBlobStore) -> Iterator[None]:
     """Make ``store`` the current blob store while the ClientApp handles a message."""
     global _store
-    before, _store = _store, store
+    previous, _store = _store, store
     try:
         yield
     finally:
-        _store = before
+        _store = previous
 
 
 def attached_model() -> Arrays:
@@ -183,7 +183,7 @@ def attached_model() -> Arrays:
 
 
 def rounder(rounding: Rounding | None) -> ErrorFeedback | None:
-    """Return the rounder for the requested 16-bit format, with this site's stored error feedback."""
+    """Return the encoder for the requested 16-bit format, with this site's stored error feedback."""
     if rounding is None or _store is None:
         return None
     return ErrorFeedback(rounding, (_store.kept or _store.reply.parent) / DIRECTORY)
@@ -200,9 +200,9 @@ def write_attachment(reply: Reply) -> tuple[str, str]:
     """
     if _store is None:
         return "", ""
-    if isinstance(halves := reply.arrays, HalfArrays):
-        with ArrayWriter(_store.reply, halves.layout, durable=False, dtype=DTYPES[halves.kind]) as writer:
-            writer.write(halves.bits_P.data)
+    if isinstance(half_arrays := reply.arrays, HalfArrays):
+        with ArrayWriter(_store.reply, half_arrays.layout, durable=False, dtype=DTYPES[half_arrays.kind]) as writer:
+            writer.write(half_arrays.bits_P.data)
             return writer.finish(), UPDATE
     if reply.arrays is not None:
         layout = Layout.of(reply.arrays)

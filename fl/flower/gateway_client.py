@@ -42,7 +42,7 @@ class GatewayClient:
         self._path, self._run_id = path, run_id
         self._socket: socket.socket | None = None
         self._again_at = float("-inf")
-        self._unread = b""
+        self._receive_buffer = b""
         self.complete_replies: set[str] = set()
         """Messages whose replies the gateway has reported as complete; the consumer removes entries."""
         self.most_bytes: int | None = None
@@ -79,7 +79,7 @@ class GatewayClient:
         try:
             connection.settimeout(max(timeout_s, 0.001))
             if data := connection.recv(CHUNK_BYTES):
-                *lines, self._unread = (self._unread + data).split(b"\n")
+                *lines, self._receive_buffer = (self._receive_buffer + data).split(b"\n")
                 self.complete_replies.update(json.loads(line)["landed"] for line in lines)
                 return True
         except TimeoutError:
@@ -100,7 +100,7 @@ class GatewayClient:
         if not found:
             return None, {}
         self.most_bytes = found.get("most_bytes")
-        return Path(found["directory"]), {int(node): takes for node, takes in found["nodes"].items()}
+        return Path(found["directory"]), {int(node): supports_files for node, supports_files in found["nodes"].items()}
 
     def _query(self, topic: str) -> dict[str, Any]:
         if self._path is None:
@@ -119,15 +119,15 @@ class GatewayClient:
         """Close the connection."""
         if self._socket is not None:
             self._socket.close()
-            self._socket, self._unread = None, b""
+            self._socket, self._receive_buffer = None, b""
 
-    def _send(self, note: dict[str, object]) -> None:
+    def _send(self, notification: dict[str, object]) -> None:
         connection = self._connection()
         if connection is None:
             return
         try:
             connection.settimeout(SEND_S)
-            connection.sendall(json.dumps(note).encode() + b"\n")
+            connection.sendall(json.dumps(notification).encode() + b"\n")
         except OSError:
             self._disconnect()
 
@@ -136,17 +136,17 @@ class GatewayClient:
         if self._path is None or self._socket is not None or time.monotonic() < self._again_at:
             return self._socket
         self._again_at = time.monotonic() + RECONNECT_S
-        opened = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            opened.settimeout(SEND_S)
+            connection.settimeout(SEND_S)
             with socket_name(self._path) as name:
-                opened.connect(name)
-            opened.sendall(json.dumps({"run": self._run_id}).encode() + b"\n")
+                connection.connect(name)
+            connection.sendall(json.dumps({"run": self._run_id}).encode() + b"\n")
         except OSError:
-            opened.close()
+            connection.close()
             return None
-        self._socket = opened
-        return opened
+        self._socket = connection
+        return connection
 
     def _disconnect(self) -> None:
         log.info("the gateway is unreachable; polling for replies instead")

@@ -124,8 +124,8 @@ class GridSites:
         """Return those of ``sites`` whose reported training window is open."""
         if not self._gateway.has_gateway:
             return ()
-        known = self._gateway.hours()
-        return [site for site in sites if next_s(known.get(site), least_s=0.0, now_s=now_s) <= now_s]
+        windows = self._gateway.hours()
+        return [site for site in sites if next_s(windows.get(site), least_s=0.0, now_s=now_s) <= now_s]
 
     def ask(
         self,
@@ -152,38 +152,40 @@ class GridSites:
         for site in sites:
             sent.times[site] = sent.times.get(site, 0) + 1
         reachable = [site for site in sites if site in self._nodes]
-        takers = (
+        file_capable_nodes = (
             self._blob_store.file_capable_nodes([self._nodes[site] for site in reachable])
             if wire.can_stream(self.grid)
             else ()
         )
-        by_file = {site for site in reachable if self._nodes[site] in takers}
+        file_sites = {site for site in reachable if self._nodes[site] in file_capable_nodes}
         packed, digest = None, ""
         group = str(request.round)
-        if model is not None and by_file:
-            in_use = {self._models[it] for it in self._outstanding if it in self._models}
+        if model is not None and file_sites:
+            in_use = {
+                self._models[outstanding_id] for outstanding_id in self._outstanding if outstanding_id in self._models
+            }
             digest = self._blob_store.offer(model, in_use, self._digest_of(model.path))
             down_bytes, up_bytes = self._sizes(request, model, reachable[0])
             group = with_file(with_sizes(group, down_bytes, up_bytes), digest)
             if up_bytes:
                 capacity.check_reply_size(request.round, up_bytes, self._gateway.most_bytes)
                 capacity.check_disk(request.round, model, len(reachable), self._blob_store.place)
-        if model is not None and len(by_file) < len(reachable):
+        if model is not None and len(file_sites) < len(reachable):
             # Release the mapped pages after each pack, so that only one copy is in memory.
             packed = records.pack(model.arrays(), model.release)
         messages = [
             Message(
                 records.encode_job(
                     records.Job(request=as_sent(request, site), task=self._task, training=self._training),
-                    None if site in by_file else packed,
+                    None if site in file_sites else packed,
                     sent.payloads.get(site, b""),
-                    files=site in by_file,
-                    rounding=self._rounding(site, request) if site in by_file else None,
+                    files=site in file_sites,
+                    rounding=self._rounding(site, request) if site in file_sites else None,
                     split=self._split,
                 ),
                 self._nodes[site],
                 MESSAGE_TYPE[request.phase],
-                group_id=group if site in by_file else str(request.round),
+                group_id=group if site in file_sites else str(request.round),
             )
             for site in reachable
         ]
@@ -192,7 +194,7 @@ class GridSites:
             for site, message_id in zip(reachable, push(self.grid, messages), strict=True):
                 if message_id:
                     self._outstanding[message_id] = (site, request)
-                    if digest and site in by_file:
+                    if digest and site in file_sites:
                         self._models[message_id] = digest
                 else:
                     self._unreachable.append((site, request))
@@ -208,7 +210,7 @@ class GridSites:
 
     def replies(self, timeout_s: float) -> Iterator[Reply]:
         """Yield replies, pulling one at a time, until a poll has found some or the timeout has expired."""
-        end = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         pause_s, found = 0.0, False
         while True:
             if self._unreachable or not self._gateway.is_open or time.monotonic() >= self._poll_at:
@@ -216,7 +218,7 @@ class GridSites:
                     found = True
                     yield reply
                 self._poll_at = time.monotonic() + NOTIFIED_POLL_S
-            left_s = end - time.monotonic()
+            left_s = deadline - time.monotonic()
             if found or left_s <= 0:
                 return
             pause_s = min(POLL_MAX_S, max(POLL_MIN_S, pause_s * 1.5))
@@ -234,7 +236,7 @@ class GridSites:
         if not wire.can_stream(self.grid):
             yield from self._pull_one_by_one()
             return
-        if unseen := self._outstanding.keys() - {it.reply_to for it in self._received}:
+        if unseen := self._outstanding.keys() - {reply_head.reply_to for reply_head in self._received}:
             self._received += wire.pull_replies(self.grid, list(unseen))
         self._gateway.complete_replies.intersection_update(self._outstanding)
         if must_verify := not self._gateway.complete_replies or time.monotonic() >= self._verify_at:
@@ -329,19 +331,19 @@ def _lazy(arrays: wire.RemoteArrays, layout: Layout | None) -> LazyArrays:
     if layout is None:
         return LazyArrays(Layout(tuple(arrays.shapes())), fetch)
     packs = records.pack_names(layout)
-    where = {name: number for number, names in enumerate(packs) for name in names}
-    last: tuple[int, dict[str, F32]] = -1, {}
+    pack_of = {name: number for number, names in enumerate(packs) for name in names}
+    cached_pack: tuple[int, dict[str, F32]] = -1, {}
 
     def unpack(name: str) -> F32:
-        nonlocal last
-        number = where[name]
-        if last[0] != number:
-            last = -1, {}  # free the previous pack first
+        nonlocal cached_pack
+        number = pack_of[name]
+        if cached_pack[0] != number:
+            cached_pack = -1, {}  # free the previous pack first
             try:
-                last = number, records.unpack(layout, packs[number], fetch(str(number)))
+                cached_pack = number, records.unpack(layout, packs[number], fetch(str(number)))
             except records.MalformedRecordError as err:
                 raise UnusableError("malformed", f"pack {number}: {err.message}"[:256]) from err
-        return last[1][name]
+        return cached_pack[1][name]
 
     return LazyArrays(layout, unpack)
 

@@ -79,8 +79,8 @@ def clipped_sum(
     from fl.tasks.trainer.per_example import sum_of_tensors
 
     summed = sum_of_tensors(model, lambda model, x, y: loss_of_one(model(x), y), inputs, targets, clip, patients)
-    ends = np.cumsum([model.get_parameter(name).numel() for name in summed.names])
-    parts = zip(summed.names, np.split(summed.vector, ends[:-1]), strict=True)
+    offsets = np.cumsum([model.get_parameter(name).numel() for name in summed.names])
+    parts = zip(summed.names, np.split(summed.vector, offsets[:-1]), strict=True)
     facts = ConfigRecord({"protects": "record" if patients is None else "patient", "count": summed.num_examples})
     return RecordDict({"sums": ArrayRecord({name: records.encode_array(part) for name, part in parts}), BOUNDED: facts})
 

@@ -286,14 +286,14 @@ def pack(arrays: Arrays, release: Callable[[], None] = lambda: None) -> Packed:
 def pack_names(layout: Layout) -> list[list[str]]:
     """Return the names of the arrays in each pack, in order."""
     packs: list[list[str]] = []
-    room = 0
+    free_bytes = 0
     for name, shape in layout.entries:
         size = 4 * math.prod(shape)
-        if not packs or size > room:
+        if not packs or size > free_bytes:
             packs.append([])
-            room = PACK_BYTES
+            free_bytes = PACK_BYTES
         packs[-1].append(name)
-        room -= size
+        free_bytes -= size
     return packs
 
 

@@ -225,8 +225,8 @@ class Ledger:
         """
         with self._locked():
             state = self._read()
-            if answer is not None and (before := self._stored_answer(state, payment)) is not None:
-                return before
+            if answer is not None and (stored := self._stored_answer(state, payment)) is not None:
+                return stored
             self._check(state, payment)
             if answer is not None:
                 self._store_answer(state, payment, answer)
@@ -286,54 +286,57 @@ class Ledger:
     def _read(self) -> LedgerState:
         content = self.path.read_bytes() if self.path.exists() else b""
         head = self._head.read_text(encoding="ascii", errors="replace").split() if self._head.exists() else ["0", ""]
-        known, state = {0: ""}, LedgerState()
+        checksums, state = {0: ""}, LedgerState()
         *lines, _torn = content.split(b"\n")
         for number, line in enumerate(lines):
             fields = decode_line(line, number, state.check)
             if fields is None:
                 break
-            if (found := fields.get("format", 1)) > FORMAT:
+            if (line_format := fields.get("format", 1)) > FORMAT:
                 raise NewerLedgerError(
-                    f"line {number + 1} of {FILE} has format {found}, but this release reads up to {FORMAT}",
+                    f"line {number + 1} of {FILE} has format {line_format}, but this release reads up to {FORMAT}",
                     hint="upgrade fedfleet at the site and in its task pods",
                 )
-            known[number + 1] = state.check = fields["check"]
+            checksums[number + 1] = state.check = fields["check"]
             state.lines, state.whole_bytes = number + 1, state.whole_bytes + len(line) + 1
             _apply_line(state, fields)
         # Only the last line can be incomplete, and its answer was never sent. The head is written after each line.
-        is_whole = state.lines >= len(lines) - 1 and len(head) in (1, 2) and head[0].isdecimal()
-        if not is_whole or known.get(int(head[0])) != "".join(head[1:]):
+        is_intact = state.lines >= len(lines) - 1 and len(head) in (1, 2) and head[0].isdecimal()
+        if not is_intact or checksums.get(int(head[0])) != "".join(head[1:]):
             raise RefusedError(
                 DAMAGED_MESSAGE, hint="restore it from a backup, or: fl site privacy new NAME --reason TEXT"
             )
         return state
 
-    def _check(self, state: LedgerState, payment: Charge) -> None:
-        before = state.runs.get(payment.run)
-        if before and before.terms != payment.terms:
+    def _check(self, state: LedgerState, charge: Charge) -> None:
+        spending = state.runs.get(charge.run)
+        if spending and spending.terms != charge.terms:
             raise RefusedError(
-                f"the [privacy] settings of run {payment.run} have changed", hint="start a new run to change them"
+                f"the [privacy] settings of run {charge.run} have changed", hint="start a new run to change them"
             )
-        if before and payment.division not in ("", before.division):
+        if spending and charge.division not in ("", spending.division):
             raise RefusedError(
-                f"this site's records or key have changed since run {payment.run} partitioned the records",
+                f"this site's records or key have changed since run {charge.run} partitioned the records",
                 hint="start a new run",
             )
-        charged = before.turns.get(payment.turn, 0) if before else 0
-        if charged >= payment.answers:
+        charged = spending.turns.get(charge.turn, 0) if spending else 0
+        if charged >= charge.answers:
             raise BudgetSpentError(
-                f"run {payment.run} has used all {charged} answers that its [privacy] allows",
+                f"run {charge.run} has used all {charged} answers that its [privacy] allows",
                 hint="raise privacy.spare_rounds in the next run",
             )
         if self._epsilon is None:
             return
-        more = int(charged == max(before.turns.values())) if before else payment.answers
-        spent, asked = state.rho_of(self._unit), payment.rho * more * unit_cost_factor(payment.protects, self._unit)
-        if (would_be := epsilon_of(spent + asked, self._delta)) > self._epsilon * (1 + 1e-9):
-            what = "another answer" if before else "this run"
+        new_answers = int(charged == max(spending.turns.values())) if spending else charge.answers
+        spent, requested_rho = (
+            state.rho_of(self._unit),
+            charge.rho * new_answers * unit_cost_factor(charge.protects, self._unit),
+        )
+        if (epsilon_after := epsilon_of(spent + requested_rho, self._delta)) > self._epsilon * (1 + 1e-9):
+            what = "another answer" if spending else "this run"
             raise BudgetSpentError(
                 f"privacy.epsilon = {self._epsilon:g}, of which {epsilon_of(spent, self._delta):.2f} is spent; "
-                f"{what} would raise that to {would_be:.2f}",
+                f"{what} would raise that to {epsilon_after:.2f}",
                 hint="ask the site's owner, or lower privacy.epsilon",
             )
 
@@ -359,27 +362,27 @@ class Ledger:
             raise storage_error(self.path, err) from err
         write_atomic(self._head, f"{state.lines + 1} {check}", mode=0o600)
 
-    def _store_answer(self, state: LedgerState, payment: Charge, answer: bytes) -> None:
+    def _store_answer(self, state: LedgerState, charge: Charge, answer: bytes) -> None:
         """Store an answer before it is charged. It is ignored unless the charge follows."""
-        runs = [run for run in state.runs if run != payment.run][1 - KEPT_ANSWERS :]
-        wanted = {self._file_of(run) for run in [*runs, payment.run]}
+        runs = [run for run in state.runs if run != charge.run][1 - KEPT_ANSWERS :]
+        retained_paths = {self._file_of(run) for run in [*runs, charge.run]}
         try:
             self._answers.mkdir(mode=0o700, exist_ok=True)
             for path in self._answers.iterdir():
-                if path not in wanted:
+                if path not in retained_paths:
                     path.unlink()
         except OSError as err:
             raise storage_error(self._answers, err) from err
-        head = f"{payment.question} {hashlib.sha256(answer).hexdigest()}\n".encode()
-        write_atomic(self._file_of(payment.run), head + answer, mode=0o600)
+        head = f"{charge.question} {hashlib.sha256(answer).hexdigest()}\n".encode()
+        write_atomic(self._file_of(charge.run), head + answer, mode=0o600)
 
-    def _stored_answer(self, state: LedgerState, payment: Charge) -> bytes | None:
-        path = self._file_of(payment.run)
-        if state.questions.get(payment.run) != payment.question or not path.exists():
+    def _stored_answer(self, state: LedgerState, charge: Charge) -> bytes | None:
+        path = self._file_of(charge.run)
+        if state.questions.get(charge.run) != charge.question or not path.exists():
             return None
         head, _, answer = path.read_bytes().partition(b"\n")
-        is_intact = head.decode("ascii", "replace") == f"{payment.question} {hashlib.sha256(answer).hexdigest()}"
-        return answer if is_intact and state.given[payment.run] in ("", _digest(answer)) else None
+        is_intact = head.decode("ascii", "replace") == f"{charge.question} {hashlib.sha256(answer).hexdigest()}"
+        return answer if is_intact and state.given[charge.run] in ("", _digest(answer)) else None
 
     def _file_of(self, run: str) -> Path:
         return self._answers / hashlib.sha256(run.encode()).hexdigest()[:32]

@@ -103,17 +103,17 @@ class PrivacyPolicy:
             "the run identifies patients differently",
             "change task.group",
         )
-        would_be, limit = (
+        run_epsilon, limit = (
             epsilon_of(cost.rho * unit_cost_factor(protects, self.protects), self.delta),
             self.epsilon_per_run,
         )
         self._require(
-            limit is None or would_be <= limit * (1 + 1e-9),
+            limit is None or run_epsilon <= limit * (1 + 1e-9),
             f"epsilon_per_run = {limit}",
-            f"the run needs {would_be:.2f} at delta = {self.delta:g}",
+            f"the run needs {run_epsilon:.2f} at delta = {self.delta:g}",
             "lower privacy.epsilon",
         )
 
-    def _require(self, holds: bool, setting: str, requested: str, fix: str) -> None:
-        if not holds:
+    def _require(self, condition: bool, setting: str, requested: str, fix: str) -> None:
+        if not condition:
             raise RefusedError(f"the site's policy has privacy.{setting}; {requested}", hint=f"{fix}, or ask the owner")

@@ -74,8 +74,8 @@ class Quantisation:
         """
         if min(sites, elements, noisy_sites, aligned) < 1 or noisy_sites > sites or not noise_multiplier > 0:
             raise ValueError(f"cannot quantise {elements} elements for {sites} sites, of which {noisy_sites} add noise")
-        room = MAX_SUM // sites
-        scale = int(room / (aligned + 16 * noise_multiplier))
+        max_per_site = MAX_SUM // sites
+        scale = int(max_per_site / (aligned + 16 * noise_multiplier))
         sensitivity = _sensitivity(scale, elements, beta)
         if sensitivity > MAX_ROUNDING_FACTOR * scale:
             raise ConfigError(
@@ -89,7 +89,7 @@ class Quantisation:
                 f"each site's noise would be {sigma:.1f} quantisation steps, but {MIN_SIGMA:g} are needed",
                 hint="lower privacy.epsilon",
             )
-        largest = room - math.ceil(12 * sigma)
+        largest = max_per_site - math.ceil(12 * sigma)
         return cls(elements=elements, scale=scale, largest=largest, sensitivity=sensitivity, sigma=sigma)
 
 

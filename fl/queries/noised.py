@@ -260,8 +260,11 @@ def _distribution(column: Column, knots_K: F64, noisy_K: F64, noise: float, coun
     is_coarse = spacing > COARSEST * deviation
     clipped_below, clipped_above = (noisy_K[end] > SIGNIFICANT_SIGMAS * noise for end in (0, -1))
     if clipped_below or clipped_above:
-        least, most = knots_K[1] if clipped_below else -math.inf, knots_K[-2] if clipped_above else math.inf
-        inside = {share: quantile(share) for share in QUANTILES if least < quantile(share) < most}
+        lower_bound, upper_bound = (
+            knots_K[1] if clipped_below else -math.inf,
+            knots_K[-2] if clipped_above else math.inf,
+        )
+        inside = {share: quantile(share) for share in QUANTILES if lower_bound < quantile(share) < upper_bound}
         is_resolved = len(inside) == len(QUANTILES) and inside[0.75] - inside[0.25] > spacing
         limits = [display_value(column, knots_K[end]) for end in (0, -1)]
         return as_facts(column, quantiles=inside if is_resolved else None) | {"omitted": "clipped", "range": limits}

@@ -112,8 +112,12 @@ class Statistics(Query):
 
     def refinement(self, description: Description) -> Refinement | None:
         """The second pass that a decoded answer needs, if any."""
-        wanted = ((name, *distribution.finer_grids()) for name, distribution in description.distributions.items())
-        windows = tuple(Window(column=name, linear=linear, log=log) for name, linear, log in wanted if linear or log)
+        requested_grids = (
+            (name, *distribution.finer_grids()) for name, distribution in description.distributions.items()
+        )
+        windows = tuple(
+            Window(column=name, linear=linear, log=log) for name, linear, log in requested_grids if linear or log
+        )
         return Refinement(columns=self.columns, windows=windows) if windows else None
 
     def _size(self, column: Column) -> int:

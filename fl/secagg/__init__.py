@@ -8,6 +8,17 @@ The two state machines, ``aggregator.AggregatorSession`` and ``site.SiteSession`
 randomness. ``driver`` has the loop around each, and ``storage`` is the only module that accesses files. This file
 imports none of the modules, so that code that only needs their types does not import ``cryptography``.
 
+Terms
+-----
+* ``P``: the number of model parameters. The suffix ``_P`` marks an array of that length.
+* Trailer: the elements of a masked vector after the parameters: the site's weight, a 1 that sums to the number of
+  sites, and constant check values that show whether the masks cancelled (``profiles``).
+* Side vector: a second, short masked vector with the site's example count and metrics (``sidevector``).
+* Survivors: the sites whose masked vectors are in the sum.
+* Receipt: a signed record of which sites agreed to which sum, which can be verified offline (``receipt``).
+* Ledger: a site's durable record of its attempts, which ensures that it reveals shares at most once per round
+  (``ledger``). It is separate from the privacy ledger.
+
 How a round engine drives it
 ----------------------------
 One attempt at a round has five stages, each with one message to every site and one reply:

@@ -162,9 +162,11 @@ class Attempt:
             headers, pieces(request.ciphertexts, keys.CIPHERTEXT_BYTES, len(headers)), strict=True
         ):
             if dealer != site:
-                kept = state.channels.pop(dealer, bytearray())  # a session that an older release sealed has none
-                secret = bytes(kept) or keys.exchange(channel, cohort.members[dealer].channel_key, dealer)
-                kept[:] = bytes(len(kept))
+                cached_channel = state.channels.pop(
+                    dealer, bytearray()
+                )  # a session that an older release sealed has none
+                secret = bytes(cached_channel) or keys.exchange(channel, cohort.members[dealer].channel_key, dealer)
+                cached_channel[:] = bytes(len(cached_channel))
                 shares = keys.open_share(secret, config.suite, cohort.sid, dealer, site, ciphertext)
                 state.shares[dealer] = bytearray(b"".join(shares))
         neighbours = Neighbours(config, cohort, headers).of(site)

@@ -99,12 +99,12 @@ def _block(element: int) -> bytes:
     return int(f"{element:0128b}"[::-1], 2).to_bytes(16, "big")
 
 
-def _product(one: int, other: int) -> int:
+def _product(left: int, right: int) -> int:
     product = 0
-    while other:
-        lowest = other & -other
-        product ^= one * lowest  # a shift
-        other ^= lowest
+    while right:
+        lowest = right & -right
+        product ^= left * lowest  # a shift
+        right ^= lowest
     while (size := product.bit_length()) > 128:
         product ^= _POLYNOMIAL << (size - 129)
     return product
@@ -112,11 +112,11 @@ def _product(one: int, other: int) -> int:
 
 def _inverse(element: int) -> int:
     """Invert with the extended Euclidean algorithm. The element must not be 0; a hash key is, for 1 in 2**128 keys."""
-    one, other, factor, co_factor = element, _POLYNOMIAL, 1, 0
-    while one != 1:
-        shift = one.bit_length() - other.bit_length()
+    left, right, factor, co_factor = element, _POLYNOMIAL, 1, 0
+    while left != 1:
+        shift = left.bit_length() - right.bit_length()
         if shift < 0:
-            one, other, factor, co_factor, shift = other, one, co_factor, factor, -shift
-        one ^= other << shift
+            left, right, factor, co_factor, shift = right, left, co_factor, factor, -shift
+        left ^= right << shift
         factor ^= co_factor << shift
     return factor

@@ -136,8 +136,8 @@ class RoundConfig:
 
     def thresholds(self, n: int) -> Thresholds:
         """Return the thresholds of a session of ``n`` sites."""
-        most = self.terms.max_dropouts if self.terms else None
-        return thresholds(n, max_dropout_fraction=self.max_dropout_fraction, most_dropouts=most)
+        max_dropouts = self.terms.max_dropouts if self.terms else None
+        return thresholds(n, max_dropout_fraction=self.max_dropout_fraction, most_dropouts=max_dropouts)
 
     def is_sparse(self, n: int) -> bool:
         """Return whether a session of ``n`` sites uses the sparse mask graph."""

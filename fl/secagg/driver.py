@@ -68,7 +68,7 @@ def drive(
         session: A new or replayed session.
         exchange: Sends a stage's messages and yields the replies.
         checkpoint: Stores the session before each stage.
-        course: Callbacks.
+        course: Callbacks for each reply and for the end of each stage.
 
     Raises:
         TooFewSurvivorsError: If too few sites are left; the engine may begin another attempt.
@@ -86,10 +86,10 @@ def drive(
     return session.result()
 
 
-def _run_stage(session: AggregatorSession, exchange: Exchange, course: SessionCallbacks) -> None:
+def _run_stage(session: AggregatorSession, exchange: Exchange, callbacks: SessionCallbacks) -> None:
     requests = {site: session.request_for(site) for site in session.waiting}
     for site, payload, vector in exchange(session.stage, requests):
-        course.on_reply(site, _receive(session, site, payload, vector))
+        callbacks.on_reply(site, _receive(session, site, payload, vector))
 
 
 def _receive(session: AggregatorSession, site: str, payload: bytes, vector: Pieces | None) -> Fault | None:

@@ -45,12 +45,12 @@ def neighbour_count(n: int, corrupt: int, max_dropouts: int, bits: int) -> int:
     """
     total = math.comb
     for half in range(1, (n - 1) // 2 + 1):
-        everything = total(n, half)
+        all_subsets = total(n, half)
         # n * tail <= 2**-bits, in integers: tail counts windows with more than c corrupt sites.
         tail, worst = 0, min(half, corrupt)
         while worst >= 0:
             tail += total(corrupt, worst) * total(n - corrupt, half - worst)
-            if n * tail * 2**bits > everything:
+            if n * tail * 2**bits > all_subsets:
                 break
             worst -= 1
         # ``worst`` is now the largest count that is too likely to exclude: c*.

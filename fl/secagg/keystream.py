@@ -95,9 +95,9 @@ def _add_range(vector_P: Masked, start: int, stop: int, work: Sequence[tuple[Str
         while position < stop:
             segment_end = min(stop, (position // SEGMENT_BYTES + 1) * SEGMENT_BYTES)
             contexts = [(stream.context(position, segment_end - position), operation) for stream, operation in batch]
-            for here in range(position, segment_end, BLOCK_BYTES):
-                size = min(BLOCK_BYTES, segment_end - here)
-                block = vector_P[here // width : (here + size) // width]
+            for block_start in range(position, segment_end, BLOCK_BYTES):
+                size = min(BLOCK_BYTES, segment_end - block_start)
+                block = vector_P[block_start // width : (block_start + size) // width]
                 piece, bytes_ = (mask, view) if size == BLOCK_BYTES else (mask[: size // width], view[:size])
                 for context, operation in contexts:
                     fill(context, bytes_)

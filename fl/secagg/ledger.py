@@ -167,7 +167,7 @@ class Ledger:
                     str(subject): [tuple(map(str, sites)) for sites in known]
                     for subject, known in document.get("together", {}).items()
                 },
-                {str(day): list(map(str, given)) for day, given in document.get("answers", {}).items()},
+                {str(day): list(map(str, digests)) for day, digests in document.get("answers", {}).items()},
             )
         except (ValueError, KeyError, TypeError, AttributeError) as err:
             raise SecAggError(

@@ -160,11 +160,11 @@ class SitePolicy:
         """
         self._require(len(survivors) >= self.min_aggregate, "min_aggregate", len(survivors))
         difference = len(survivors ^ before)
-        alike = bool(before) and 0 < difference < self.min_difference
-        self._require(not alike, "min_difference", difference)
+        is_too_similar = bool(before) and 0 < difference < self.min_difference
+        self._require(not is_too_similar, "min_difference", difference)
 
-    def _require(self, holds: bool, key: str, proposed: object) -> None:
-        if not holds:
+    def _require(self, condition: bool, key: str, proposed: object) -> None:
+        if not condition:
             raise PolicyError(
                 f"the site's policy has secagg.{key} = {getattr(self, key)!r}, the server proposes {proposed}",
                 hint=f"change the run's [secagg] table, or ask the site owner about secagg.{key}",

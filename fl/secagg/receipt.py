@@ -56,11 +56,11 @@ class Findings:
     def in_words(self) -> list[str]:
         """Return sentences that state what the receipt proves and what it does not."""
         limits, config = self.thresholds, self.config
-        whose = "The server's receipt" if self.role == "server" else f"The receipt of site {self.signer}"
+        subject = "The server's receipt" if self.role == "server" else f"The receipt of site {self.signer}"
         key = f"key {fingerprint(bytes.fromhex(config.aggregator))}" if self.role == "server" else "its roster key"
         honest = limits.min_aggregate - limits.corrupt
         sentences = [
-            f"{whose} is about round {config.round}, attempt {config.attempt}, of run {config.run_id}, and is "
+            f"{subject} is about round {config.round}, attempt {config.attempt}, of run {config.run_id}, and is "
             f"signed with {key}.",
             f"Proved: {limits.n} sites of the roster signed keys for exactly this configuration (profile "
             f"{config.profile}, {config.parameters} parameters).",

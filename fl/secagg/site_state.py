@@ -55,8 +55,8 @@ class SiteState:
 
     def erase(self) -> None:
         """Overwrite the secrets and end the session."""
-        own = (self.mask_private, self.channel_private, self.self_secret, self.nonce)
-        for secret in (*own, *self.shares.values(), *self.channels.values()):
+        own_secrets = (self.mask_private, self.channel_private, self.self_secret, self.nonce)
+        for secret in (*own_secrets, *self.shares.values(), *self.channels.values()):
             secret[:] = bytes(len(secret))
         self.shares, self.channels = {}, {}
         self.stage = OVER
@@ -90,8 +90,8 @@ class SiteState:
 
     def share_of(self, dealer: str, *, of_self_mask: bool) -> bytes:
         """Return one of a dealer's two shares."""
-        both = self.shares[dealer]
-        return bytes(both[:SHARE_BYTES] if of_self_mask else both[SHARE_BYTES:])
+        share_pair = self.shares[dealer]
+        return bytes(share_pair[:SHARE_BYTES] if of_self_mask else share_pair[SHARE_BYTES:])
 
 
 def seal(state: SiteState, key: bytes, random: Random) -> bytes:

@@ -32,8 +32,8 @@ def write_private_key(path: Path, key: Ed25519PrivateKey, password: bytes | None
     """
     if path.exists():
         raise StorageError(f"{path} exists; a key is never overwritten")
-    how = serialization.BestAvailableEncryption(password) if password else serialization.NoEncryption()
-    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, how)
+    encryption = serialization.BestAvailableEncryption(password) if password else serialization.NoEncryption()
+    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption)
     write_atomic(path, pem, mode=0o600)
 
 
@@ -49,8 +49,8 @@ def read_identity(path: Path, name: str, password: bytes | None = None) -> Ident
     try:
         key = serialization.load_pem_private_key(data, password)
     except TypeError as err:  # raised for a missing or superfluous password
-        words = "needs no password" if password else "is encrypted and needs its password"
-        raise ConfigError(f"the private key {path} {words}", hint="--password-file FILE") from err
+        problem = "needs no password" if password else "is encrypted and needs its password"
+        raise ConfigError(f"the private key {path} {problem}", hint="--password-file FILE") from err
     except (ValueError, InvalidKey) as err:
         raise ConfigError(f"{path} is not a private key that this password decrypts") from err
     if not isinstance(key, Ed25519PrivateKey):

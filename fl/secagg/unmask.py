@@ -57,10 +57,10 @@ class Shares:
             self._factors[points] = dict(zip(points, shamir.lagrange_at_zero(points), strict=True))
         secret = shamir.secret_bytes(shamir.combine({point: good[point] for point in points}, self._factors[points]))
         if secret is not None and dealer in self._survivors:
-            right = keys.self_hash(self._cohort.sid, dealer, secret) == header.self_hash
+            is_valid = keys.self_hash(self._cohort.sid, dealer, secret) == header.self_hash
         else:
-            right = secret is not None and keys.public_key(secret) == self._cohort.members[dealer].mask_key
-        if secret is None or not right:
+            is_valid = secret is not None and keys.public_key(secret) == self._cohort.members[dealer].mask_key
+        if secret is None or not is_valid:
             raise UnmaskError(
                 f"the site {dealer} dealt shares that do not reconstruct its secret",
                 hint="the next attempt excludes that site",

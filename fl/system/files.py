@@ -14,7 +14,7 @@ from types import TracebackType
 
 from fl.errors import BusyError, ConfigError, StorageError
 
-_FULL = (errno.ENOSPC, errno.EDQUOT)
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 
 def check_exists(*paths: Path | None) -> None:
@@ -86,7 +86,7 @@ def storage_error(path: Path, err: OSError) -> StorageError:
         left = ""
     return StorageError(
         f"cannot write {path}: {err.strerror or err}{left}",
-        hint="free some disk space, then continue a run with fl run resume" if err.errno in _FULL else None,
+        hint="free some disk space, then continue a run with fl run resume" if err.errno in _DISK_FULL_ERRNOS else None,
     )
 
 

@@ -41,7 +41,7 @@ def server(modules: Sequence[str]) -> list[str]:
 def skip_torch_finalizers() -> None:
     """Skip torch's deregistration of its operators at exit, which takes longer than a small task."""
     for finalizer in list(getattr(weakref.finalize, "_registry", ())):
-        if (held := finalizer.peek()) and getattr(held[1], "__module__", "") == "torch.library":
+        if (registration := finalizer.peek()) and getattr(registration[1], "__module__", "") == "torch.library":
             finalizer.atexit = False
 
 

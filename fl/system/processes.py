@@ -70,7 +70,9 @@ class Child:
     again_at: float | None = None
     """Monotonic time of its next start; ``None`` while it runs."""
     deaths: deque[float] = dataclasses.field(default_factory=deque)
+    """Monotonic times of its recent crashes."""
     lives: int = 1
+    """How many times it has been started."""
     expected: str = ""
     """The message of its last exit, if that was expected; kept so that it is not repeated."""
 

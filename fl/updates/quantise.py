@@ -74,12 +74,12 @@ class Quantise(Step):
         worker = _Quantiser(update.weight * self.largest, self.dither)
         error_P = np.empty(size if update.keep_error else 0, np.float32)
         for tensor, clip in _merged(self.sizes_T, self.clips_T):
-            for here in range(start, start + tensor, BLOCK):
-                stop = min(here + BLOCK, start + tensor)
-                worker.block(vector_P[here:stop], clip, signed[here:stop])
+            for block_start in range(start, start + tensor, BLOCK):
+                stop = min(block_start + BLOCK, start + tensor)
+                worker.block(vector_P[block_start:stop], clip, signed[block_start:stop])
                 if update.keep_error:  # without the clipping error, which would accumulate
-                    sent_B = signed[here:stop] * (clip / (update.weight * self.largest))
-                    error_P[here:stop] = np.clip(vector_P[here:stop], -clip, clip) - sent_B
+                    sent_B = signed[block_start:stop] * (clip / (update.weight * self.largest))
+                    error_P[block_start:stop] = np.clip(vector_P[block_start:stop], -clip, clip) - sent_B
             start += tensor
         if update.keep_error:
             update.keep_error(error_P)
@@ -90,10 +90,12 @@ class Quantise(Step):
         signed, mean_P, start = _signed(sum_P), np.empty(sum(self.sizes_T), np.float32), 0
         for tensor, clip in _merged(self.sizes_T, self.clips_T):
             step = clip / (self.largest * weight)
-            for here in range(start, start + tensor, BLOCK):
-                stop = min(here + BLOCK, start + tensor)
+            for block_start in range(start, start + tensor, BLOCK):
+                stop = min(block_start + BLOCK, start + tensor)
                 # In float64: the integers have more digits than float32 keeps.
-                np.multiply(signed[here:stop], step, out=mean_P[here:stop], dtype=np.float64, casting="unsafe")
+                np.multiply(
+                    signed[block_start:stop], step, out=mean_P[block_start:stop], dtype=np.float64, casting="unsafe"
+                )
             start += tensor
         return mean_P
 

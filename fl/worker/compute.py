@@ -121,6 +121,6 @@ def _query(job: Job) -> Result:
 
 def _bounded_query(job: Job) -> Result:
     assert job.private
-    vector_P, number, rows = job.private.sum_query(job.request, job.query, job.arrays)
-    people = number if job.private.terms.protects == "patient" else None
-    return Result(vector_P=vector_P, num_examples=number, rows=rows, people=people)
+    vector_P, num_units, rows = job.private.sum_query(job.request, job.query, job.arrays)
+    people = num_units if job.private.terms.protects == "patient" else None
+    return Result(vector_P=vector_P, num_examples=num_units, rows=rows, people=people)

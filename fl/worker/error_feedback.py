@@ -67,10 +67,10 @@ class ErrorFeedback:
         previous = self._previous_error(layout.size)
         with self._writer(layout.size) as errors, np.errstate(invalid="ignore", over="ignore"):
             for _, update_B in named_blocks(update):
-                where = slice(start, start := start + update_B.size)
-                corrected_B = update_B + previous.vector_P[where] if previous else update_B
-                bits_P[where] = narrow(corrected_B, kind)
-                errors.write(corrected_B - widen(bits_P[where], kind))
+                span = slice(start, start := start + update_B.size)
+                corrected_B = update_B + previous.vector_P[span] if previous else update_B
+                bits_P[span] = narrow(corrected_B, kind)
+                errors.write(corrected_B - widen(bits_P[span], kind))
                 if previous:
                     previous.release()
             errors.finish()

@@ -74,7 +74,7 @@ class Job:
 
     @functools.cached_property
     def payment(self) -> Charge:
-        """What the result of a private job costs."""
+        """The privacy budget that this job spends; only defined under differential privacy."""
         assert self.private
         return self.private.payment(self.request, self.operation, self.arrays)
 
@@ -90,18 +90,21 @@ class Result:
 
     num_examples: int = 0
     metrics: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    """Means over the examples, such as the loss."""
     sums: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    """Sums over the examples, from which the server computes metrics that are not means; see ``fl.metrics.pooled``."""
     arrays: Arrays | None = None
     report: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
     vector_P: npt.NDArray[Any] | None = None
     """The numbers to mask or to add noise to, or the answer to a query."""
     effort: float = 1.0
-    """How many times ``training.epochs`` the site trained."""
+    """The epochs that the site trained, as a multiple of ``training.epochs``; see ``round.work = "equal_time"``."""
     rows: int = 0
+    """The number of rows that a query's answer covers."""
     people: int | None = None
-    """How many rows and people a query's answer is about."""
+    """The number of distinct people in those rows, if known."""
     division: str = ""
-    """See ``Payment.division``."""
+    """Digest of how ``privacy.rounds_each`` partitions the site's records; see ``Charge.division``."""
     noised: bytes | None = None
     """An unmasked private answer with its noise, as the ledger stores it."""

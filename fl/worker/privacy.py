@@ -86,12 +86,12 @@ class PrivateSite:
     def payment(self, request: Request, operation: Operation, arrays: Arrays | None) -> Charge:
         """Return the cost of a result. Each masked attempt is charged; an unmasked request is charged only once."""
         if request.phase == "secagg":
-            asked = os.urandom(16)
+            request_id = os.urandom(16)
         elif isinstance(operation, RunQuery):
-            asked = json.dumps(operation.query, sort_keys=True).encode()
+            request_id = json.dumps(operation.query, sort_keys=True).encode()
         else:
-            asked = vector_of(arrays or {}).tobytes()
-        return charge_for(self.terms, self.run, request, asked)
+            request_id = vector_of(arrays or {}).tobytes()
+        return charge_for(self.terms, self.run, request, request_id)
 
     def query(self, operation: RunQuery) -> Noised:
         """Decode a private query.
@@ -107,8 +107,8 @@ class PrivateSite:
         """Return a query's clipped answer without noise, its number of records or patients, and its number of rows."""
         assert isinstance(query, Noised)
         seed = self._seed(request)
-        vector, number, rows = query.bounded(self.task, self.site, self.training, arrays, self.terms.protects, seed)
-        return np.concatenate([[0.0], vector]), number, rows
+        vector, num_units, rows = query.bounded(self.task, self.site, self.training, arrays, self.terms.protects, seed)
+        return np.concatenate([[0.0], vector]), num_units, rows
 
     def sum_gradients(self, request: Request, arrays: Arrays) -> tuple[LocalUpdate, str]:
         """Return the sum of clipped gradients, or the clipped update, without noise; and ``Charge.division``."""
@@ -225,9 +225,11 @@ def sum_records(
     """Return the sum of the training records' gradients, followed by the sum of the evaluation records' metrics."""
     from fl.tasks.trainer import per_example
 
-    where, limits = (task, arrays, site, training), {name: terms.limits[name] for name in terms.metrics}
-    gradients = per_example.sum_gradients(*where, clip=terms.clip, seed=seed, records=parts[0])
-    metrics = per_example.sum_metrics(*where, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1])
+    common_args, limits = (task, arrays, site, training), {name: terms.limits[name] for name in terms.metrics}
+    gradients = per_example.sum_gradients(*common_args, clip=terms.clip, seed=seed, records=parts[0])
+    metrics = per_example.sum_metrics(
+        *common_args, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1]
+    )
     summed = expand_to_layout(arrays, gradients.names, gradients.vector, gradients.num_examples)
     metrics_M = metrics.vector * (noise.MAX_NORM / math.sqrt(max(1, len(limits))))
     side = {**summed.metrics, private_sum.EVALUATED: metrics.num_examples / gradients.num_examples}
@@ -237,11 +239,11 @@ def sum_records(
 def expand_to_layout(arrays: Arrays, names: Sequence[str], vector: F64, num_examples: int) -> LocalUpdate:
     """Expand a sum over the named tensors to the model's layout; other tensors are 0 and flagged as untrained."""
     is_trained = [name in names for name in arrays]
-    places = np.repeat(is_trained, [array.size for array in arrays.values()])
-    whole = np.zeros(places.size)
-    whole[places] = vector
-    side = {f"{private_sum.UNTRAINED_PREFIX}{place}": float(not it) for place, it in enumerate(is_trained)}
-    return LocalUpdate(vector_P=whole, num_examples=num_examples, metrics=side)
+    is_trained_P = np.repeat(is_trained, [array.size for array in arrays.values()])
+    vector_P = np.zeros(is_trained_P.size)
+    vector_P[is_trained_P] = vector
+    side = {f"{private_sum.UNTRAINED_PREFIX}{index}": float(not trained) for index, trained in enumerate(is_trained)}
+    return LocalUpdate(vector_P=vector_P, num_examples=num_examples, metrics=side)
 
 
 def redact_failure(err: Exception, failure: Failure, site: str) -> Failure:

@@ -126,8 +126,8 @@ def answer_securely(
     if request.stage == "forget":
         memory.clear()
         return Reply(site=site, request=request)
-    asked = hashlib.sha256(payload).digest()
-    if memory.get("asked") == asked:
+    request_digest = hashlib.sha256(payload).digest()
+    if memory.get("asked") == request_digest:
         return Reply(site=site, request=request, payload=memory["answer"])
     if request.stage != "advertise" and "session" not in memory:
         failure = Failure(code="session_lost", reason="the site has restarted since the round began")
@@ -154,9 +154,9 @@ def answer_securely(
     if not reply.refused and reply.receipt is None:
         memory["session"] = session
     if not reply.refused and reply.vector is None:
-        memory["asked"], memory["answer"] = asked, reply.payload
+        memory["asked"], memory["answer"] = request_digest, reply.payload
     if reply.receipt:
-        _keep_receipt(directory / "receipts", request, reply.receipt)
+        _store_receipt(directory / "receipts", request, reply.receipt)
     return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector)
 
 
@@ -185,7 +185,7 @@ def _sealing_key(files: SiteFiles) -> bytes:
     return HKDF(algorithm=SHA256(), length=32, salt=None, info=b"fedfleet sealed session").derive(secret)
 
 
-def _keep_receipt(directory: Path, request: Request, receipt: bytes) -> None:
+def _store_receipt(directory: Path, request: Request, receipt: bytes) -> None:
     """Store a receipt under the current time, and delete all but the newest ``RECEIPTS_KEPT``."""
     directory.mkdir(exist_ok=True)
     write_atomic(directory / f"{time.time_ns()}-round-{request.round}.json", receipt)

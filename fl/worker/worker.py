@@ -90,7 +90,7 @@ class Worker:
                 )
             except Exception as err:  # a user's task may raise anything
                 reply = Reply(site=self.site.id, request=request, failure=self._failure(request, err))
-        return self._with_findings(job, reply, warnings, recording) if job and (warnings or recording) else reply
+        return self._with_data_checks(job, reply, warnings, recording) if job and (warnings or recording) else reply
 
     def _decode(self, request: Request, arrays: Arrays | None) -> Job:
         return Job(
@@ -173,7 +173,7 @@ class Worker:
 
         return redact_failure(err, failure, self.site.id)
 
-    def _with_findings(
+    def _with_data_checks(
         self,
         job: Job,
         reply: Reply,
@@ -196,7 +196,9 @@ class Worker:
             return dataclasses.replace(reply, fingerprint=fingerprint)
         if recording and fingerprint:
             fingerprint = recording.keyed(self.fingerprint_key() if self.fingerprint_key else b"")
-        return dataclasses.replace(reply, warnings=tuple(it.public for it in warnings), fingerprint=fingerprint)
+        return dataclasses.replace(
+            reply, warnings=tuple(warning.public for warning in warnings), fingerprint=fingerprint
+        )
 
 
 def _charge(job: Job, rule: Rule, exact: Result, result: Result) -> Result:

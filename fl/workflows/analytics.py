@@ -1,7 +1,8 @@
 """Federated analytics: runs that query the sites' data, and the statistics that ``[data]`` needs before training.
 
 ``fl.workflows.training`` calls it. Each site first checks whether its data matches the run file. A workflow then runs
-on the sites that are ready. A site that fails or does not reply is listed in the result, and does not end the run.
+on the sites that are ready. A site that fails or does not reply is listed in the result. The run continues without it,
+unless too few sites remain.
 """
 
 from __future__ import annotations
@@ -44,17 +45,18 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 Needs = Literal["refused", "unreadable"] | None
+"""The key of a site's readiness report whose problems exclude the site; see ``Analytics.find_ready``."""
 
 RESULT, RECEIPT = "measured.json", "vote-receipt.json"
 
 
 @dataclasses.dataclass(slots=True)
 class Answers:
-    """The sites of a query run.
+    """Tracks which sites take part in a query run, and why the others do not.
 
     Attributes:
         ready: The reports of the sites that are ready.
-        without: Why the other sites are excluded.
+        without: The excluded sites, each with the reason.
         sites: The sites that the result describes.
         capabilities: The capabilities of each site that is ready.
     """
@@ -77,24 +79,24 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     """
     section = config.measure
     assert section
-    measuring, answers = Analytics(exchange, config, credentials), Answers()
-    measuring.runner.await_sites()
-    needs: dict[str, Needs] = {"readiness": "refused", "statistics": "unreadable"}
-    asked = measuring.draw(exchange.online(), section.cohort or 1.0)
-    measuring.find_ready(answers, needs.get(section.question), asked)
-    measuring.aggregator.quorum = share_or_count(section.quorum or 1, len(asked))
+    analytics, answers = Analytics(exchange, config, credentials), Answers()
+    analytics.runner.await_sites()
+    blocking_problem: dict[str, Needs] = {"readiness": "refused", "statistics": "unreadable"}
+    asked = analytics.draw(exchange.online(), section.cohort or 1.0)
+    analytics.find_ready(answers, blocking_problem.get(section.question), asked)
+    analytics.aggregator.quorum = share_or_count(section.quorum or 1, len(asked))
     result: dict[str, Any]
     if section.question == "readiness":
         answers.sites = tuple(sorted(answers.ready))
         result = {"ready": {site: Readiness.read(report) for site, report in sorted(answers.ready.items())}}
     elif section.question == "evaluation":
-        models = measuring.compare([Path(file) for file in section.models], section.metrics, answers)
+        models = analytics.compare([Path(file) for file in section.models], section.metrics, answers)
         result = {"rows": models[0]["rows"], "models": models}
     elif section.question == "vote":
-        result = measuring.vote(Path(section.models[0]), answers)
+        result = analytics.vote(Path(section.models[0]), answers)
     else:
-        result = measuring.describe(answers)
-    return measuring.write(section.question, result, answers)
+        result = analytics.describe(answers)
+    return analytics.write(section.question, result, answers)
 
 
 def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
@@ -104,22 +106,23 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
         RunError: If fewer than the quorum answer in ``round.attempts`` attempts, or fewer than two classes occur.
     """
     assert config.data
-    measuring = Analytics(exchange, config, credentials, linger_s=config.round.linger_s)
+    analytics = Analytics(exchange, config, credentials, linger_s=config.round.linger_s)
     purpose, cohort_size = "computing data statistics", config.data.cohort
 
-    def draw() -> Sequence[str]:
-        return measuring.draw(exchange.await_sites(purpose, ahead_s=config.round.open_for_s or 0.0), cohort_size)
+    def sample_cohort() -> Sequence[str]:
+        return analytics.draw(exchange.await_sites(purpose, ahead_s=config.round.open_for_s or 0.0), cohort_size)
 
     def attempt(asked: Sequence[str]) -> tuple[dict[str, Any], Answers]:
         answers = Answers()
-        measuring.find_ready(answers, "refused", asked)
-        allowing = len(set(asked) - exchange.closed().keys())
-        measuring.aggregator.quorum = min(allowing, share_or_count(config.round.quorum, allowing))
-        columns = measuring.agree_on_columns(answers)
+        analytics.find_ready(answers, "refused", asked)
+        num_available = len(set(asked) - exchange.closed().keys())
+        analytics.aggregator.quorum = min(num_available, share_or_count(config.round.quorum, num_available))
+        columns = analytics.agree_on_columns(answers)
         query = (MomentsV1 if answers.outdated() else Moments)(columns=columns)
-        return measuring.run(SingleQuery(Step(query)), answers).value, answers
+        return analytics.run(SingleQuery(Step(query)), answers).value, answers
 
-    result, answers = measuring.runner.retry(purpose, draw, attempt)
+    result, answers = analytics.runner.retry(purpose, sample_cohort, attempt)
+    # "agreed" holds the overrides of [task] that all sites then use, such as feature scales and classes.
     result["agreed"] = standardisation.from_moments(config.data, config.task, result["columns"])
     log.info(
         "computed statistics of %d rows at %d sites%s",
@@ -127,7 +130,7 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
         len(answers.sites),
         list_reasons(answers.without),
     )
-    return measuring.write(Moments.kind, result, answers)
+    return analytics.write(Moments.kind, result, answers)
 
 
 class Analytics:
@@ -192,25 +195,25 @@ class Analytics:
         with_counts = bool(self._config.measure and not self.aggregator.masking)
         operation = CheckData(with_counts=with_counts) if needs else Ping()
         for reply in self.aggregator.ask(operation, asked, answers.without):
-            if needs and (refused := reply.report.get(needs)):
-                failure = Failure(code="task_failed", reason="; ".join(map(str, refused)))
+            if needs and (problems := reply.report.get(needs)):
+                failure = Failure(code="task_failed", reason="; ".join(map(str, problems)))
                 self.aggregator.exclude(reply, failure, answers.without)
             else:
                 answers.ready[reply.site], answers.capabilities[reply.site] = reply.report, reply.capabilities
 
     def agree_on_columns(self, answers: Answers) -> tuple[Column, ...]:
-        """Return the columns that most sites report, and exclude the other sites, which must run another release.
+        """Return the columns that most sites report, and exclude the other sites, which may be running another release.
 
         Raises:
             TooFewSitesError: If no site is ready.
         """
-        found: dict[str, list[str]] = {}
+        sites_by_columns: dict[str, list[str]] = {}
         for site, report in sorted(answers.ready.items()):
-            found.setdefault(json.dumps(report.get("columns", [])), []).append(site)
-        if not found:
+            sites_by_columns.setdefault(json.dumps(report.get("columns", [])), []).append(site)
+        if not sites_by_columns:
             self.aggregator.check_quorum((), answers.without)
-        majority = max(found, key=lambda columns: len(found[columns]))
-        for site in [site for columns, sites in found.items() if columns != majority for site in sites]:
+        majority = max(sites_by_columns, key=lambda columns: len(sites_by_columns[columns]))
+        for site in [site for columns, sites in sites_by_columns.items() if columns != majority for site in sites]:
             answers.without[site] = "interprets the run file's columns differently; it may run another release"
             del answers.ready[site]
         try:
@@ -261,15 +264,15 @@ class Analytics:
         if self._config.privacy:
             limits = self._config.privacy.metric_limits
             return NoisedEvaluation(model=digest, metrics=tuple(limits), limits=tuple(limits.values()))
-        named = {**self._config.task, **self._exchange.agreed}.get("classes")
-        classes = classes or (len(named) if isinstance(named, (list, tuple)) else 0)
-        asked = [
+        class_names = {**self._config.task, **self._exchange.agreed}.get("classes")
+        classes = classes or (len(class_names) if isinstance(class_names, (list, tuple)) else 0)
+        pooled_metrics = [
             name
             for name in self._config.evaluation.metrics or ()
             if classes or name not in pooled.CLASSIFICATION_METRICS
         ]
-        version = Evaluation if outdated.intersection(last.survivors if last else outdated) else ExactEvaluation
-        return version(model=digest, metrics=tuple(metrics), asked=tuple(asked), classes=classes)
+        query_type = Evaluation if outdated.intersection(last.survivors if last else outdated) else ExactEvaluation
+        return query_type(model=digest, metrics=tuple(metrics), asked=tuple(pooled_metrics), classes=classes)
 
     def vote(self, file: Path, answers: Answers) -> dict[str, Any]:
         """Count the sites that accept a model. The receipt of a masked vote is kept in the journal."""

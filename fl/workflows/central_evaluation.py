@@ -44,10 +44,10 @@ def centre_evaluation(
     if not config.evaluation.centre_every or config.measure:
         return None
     guard = partial(_redacted, private_log, []) if private_log else contextlib.nullcontext
-    return _AtCentre(config, task or registry.create(config.task["name"], options(config.task)), guard)
+    return _CentralEvaluator(config, task or registry.create(config.task["name"], options(config.task)), guard)
 
 
-class _AtCentre:
+class _CentralEvaluator:
     def __init__(
         self, config: RunConfig, task: Task, guard: Callable[[], contextlib.AbstractContextManager[None]]
     ) -> None:

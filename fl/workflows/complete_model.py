@@ -99,9 +99,9 @@ def complete(journal: Journal, rounds: Iterable[int]) -> None:
         with ArrayFile(base_path) as base, ArrayFile(path) as model:
             arrays = base.arrays() | model.arrays()
             header = {**model.metadata, HEADER: json.dumps([name for name, _ in model.layout.entries])}
-            whole = LazyArrays(base.layout, arrays.__getitem__)
-            _, digest = spool.spool(path.with_name(PENDING), whole, None, metadata=header)
-            del arrays, whole
+            all_arrays = LazyArrays(base.layout, arrays.__getitem__)
+            _, digest = spool.spool(path.with_name(PENDING), all_arrays, None, metadata=header)
+            del arrays, all_arrays
         journal.append(events.ModelCompleted(round=number, model_digest=digest))
         install_pending(journal)
     base_path.unlink()

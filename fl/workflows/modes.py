@@ -102,11 +102,11 @@ class PrivateMode(Mode):
         """See ``Mode``; the noisy metrics are those of the model that the round began with."""
         assert self.terms
         state = self.journal.state
-        entry, before = state.round(number), state.round(number - 1)
+        entry, previous_round = state.round(number), state.round(number - 1)
         replies = [(entry.sum.num_examples, entry.sum.metrics)] if entry.sum else []
         replies += [(landed.num_examples, landed.metrics) for _, landed in sorted(entry.landed.items())]
         metrics = {name.removeprefix(EVALUATION): value for name, value in weighted_mean(replies).items()}
-        if metrics and number > 1 and "sites" not in before.evaluated:
+        if metrics and number > 1 and "sites" not in previous_round.evaluated:
             sites = len(entry.sum.survivors) if entry.sum else len(replies)
             record(number - 1, "sites", sum(examples for examples, _ in replies), sites, metrics)
         return {"epsilon": private.epsilon_so_far(self.terms, state, number)}

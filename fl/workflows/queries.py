@@ -73,14 +73,14 @@ class Describe(Workflow[_Passes]):
         if total.survivors == first.survivors and state.pending.matches(description, total.vector_P):
             state.pending.refine(description, total.vector_P)
             return _Passes(None, state.first)
-        cause = _first_loss(first, total.excluded) or "the sites' data changed between the passes"
+        cause = _first_dropout(first, total.excluded) or "the sites' data changed between the passes"
         failures = state.failures + 1
         return _Passes(self.query if failures < self.attempts else None, state.first, failures, cause)
 
     def recover(self, state: _Passes, error: TooFewSitesError, excluded: Mapping[str, str]) -> _Passes:  # noqa: D102
         if not state.first:
             raise error
-        return _Passes(None, state.first, cause=_first_loss(state.first[0], excluded) or error.message)
+        return _Passes(None, state.first, cause=_first_dropout(state.first[0], excluded) or error.message)
 
 
 @dataclasses.dataclass
@@ -130,6 +130,6 @@ def _read(query: Query, total: Sum) -> dict[str, Any]:
     return query.read(total.vector_P)
 
 
-def _first_loss(before: Sum, excluded: Mapping[str, str]) -> str:
+def _first_dropout(before: Sum, excluded: Mapping[str, str]) -> str:
     """Return the first site that dropped out since a sum, with its reason; later ones may have refused as a result."""
     return next((f"{site}: {reason}" for site, reason in excluded.items() if site not in before.excluded), "")

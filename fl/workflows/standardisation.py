@@ -36,15 +36,23 @@ def from_moments(data: DataSection, task: Mapping[str, Any], columns: Sequence[M
     if not columns:
         return {}
     *inputs, target = columns
-    agreed: dict[str, Any] = {}
-    counts = {it["name"]: [*it["values"].values(), it.get("other", 0)] for it in inputs if "values" in it}
+    overrides: dict[str, Any] = {}
+    counts = {
+        feature["name"]: [*feature["values"].values(), feature.get("other", 0)]
+        for feature in inputs
+        if "values" in feature
+    }
     if data.categories == "found":
         for name, values in task.get("categories", {}).items():
-            named = counts[name][:-1]
-            kept = [place for place, count in enumerate(named) if count >= min(data.min_count, max(named))]
-            agreed.setdefault("categories", {})[name] = [values[place] for place in kept]
-            of_kept = [named[place] for place in kept]
-            counts[name] = [*of_kept, sum(counts[name]) - sum(of_kept)]
+            category_counts = counts[name][:-1]
+            kept_indices = [
+                index
+                for index, count in enumerate(category_counts)
+                if count >= min(data.min_count, max(category_counts))
+            ]
+            overrides.setdefault("categories", {})[name] = [values[index] for index in kept_indices]
+            kept_counts = [category_counts[index] for index in kept_indices]
+            counts[name] = [*kept_counts, sum(counts[name]) - sum(kept_counts)]
     if data.classes == "found" and task.get("classes"):
         found = [name for name, count in zip(task["classes"], target["values"].values(), strict=True) if count]
         if len(found) < 2:
@@ -52,17 +60,19 @@ def from_moments(data: DataSection, task: Mapping[str, Any], columns: Sequence[M
                 f"only {len(found)} of task.classes occurs at the sites, but a classifier needs at least 2",
                 hint="fl data describe RUN.toml shows the count of each class",
             )
-        agreed["classes"] = found
+        overrides["classes"] = found
     if data.scale == "all":
         if scale := {column["name"]: _scale(column) for column in inputs if "values" not in column}:
-            agreed["scale"] = scale | task.get("scale", {})
+            overrides["scale"] = scale | task.get("scale", {})
         if counts and task.get("missing") == "mean":
             shares = {name: [count / max(1, sum(found)) for count in found] for name, found in counts.items()}
-            of_yes = {it["name"]: shares[it["name"]][1:2] for it in inputs if it["kind"] == "yes_no"}
-            agreed["shares"] = shares | of_yes | task.get("shares", {})
+            yes_shares = {
+                feature["name"]: shares[feature["name"]][1:2] for feature in inputs if feature["kind"] == "yes_no"
+            }
+            overrides["shares"] = shares | yes_shares | task.get("shares", {})
         if target["kind"] == "number" and not task.keys() & {"target_mean", "target_std"}:
-            agreed["target_mean"], agreed["target_std"] = _scale(target)
-    return agreed
+            overrides["target_mean"], overrides["target_std"] = _scale(target)
+    return overrides
 
 
 def as_header(agreed: Mapping[str, Any]) -> dict[str, str]:
@@ -77,12 +87,12 @@ def of_model(model: ArrayFile) -> dict[str, Any]:
         JournalError: If they are malformed, or contain a key that is not in ``KEYS``.
     """
     try:
-        agreed = json.loads(model.metadata.get(HEADER, "{}"))
+        overrides = json.loads(model.metadata.get(HEADER, "{}"))
     except (ValueError, TypeError, RecursionError):
-        agreed = None
-    if not isinstance(agreed, dict) or not agreed.keys() <= KEYS:
+        overrides = None
+    if not isinstance(overrides, dict) or not overrides.keys() <= KEYS:
         raise JournalError(f"{model.path}: {HEADER} in its header is invalid", hint="fl model download")
-    return agreed
+    return overrides
 
 
 def _scale(column: Mapping[str, Any]) -> list[float]:

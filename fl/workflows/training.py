@@ -129,10 +129,10 @@ class Engine:
                 self._evaluate(number)
                 self._prune()
         except RunError as err:
-            if spent := self.mode.budget_error():
+            if budget_error := self.mode.budget_error():
                 self._complete_models()
-                self._end("completed", spent.message)
-                raise spent from err
+                self._end("completed", budget_error.message)
+                raise budget_error from err
             self._end("failed", err.message)
             raise
         self._complete_models()
@@ -177,19 +177,19 @@ class Engine:
 
     def _standardise(self) -> None:
         """Apply global standardisation at the sites and the centre: the existing model's, or as ``[data]`` asks."""
-        found: Mapping[str, Any] = {}
+        overrides: Mapping[str, Any] = {}
         if self.state.initialised or self.config.run.initial_model:
             newest = checkpoint.model_path(self.journal.directory, self.state.committed_rounds)
             with ArrayFile(newest if self.state.initialised else Path(str(self.config.run.initial_model))) as model:
-                found = standardisation.of_model(model)
-        if not found and self.config.data and self.config.data.asks:
-            found = (
+                overrides = standardisation.of_model(model)
+        if not overrides and self.config.data and self.config.data.asks:
+            overrides = (
                 self.state.measured or analytics.compute_standardisation(self.exchange, self.config, self.credentials)
             ).agreed
-        self.exchange.amend(found)
+        self.exchange.amend(overrides)
         centre: object = self.evaluate_centre
-        if found and isinstance(centre, Amendable):
-            centre.amend(found)
+        if overrides and isinstance(centre, Amendable):
+            centre.amend(overrides)
 
     def _initialise(self) -> None:
         if self.state.initialised:
@@ -198,9 +198,9 @@ class Engine:
         path = checkpoint.model_path(self.journal.directory, 0)
         self.journal.round_directory(0)
         if self.config.run.initial_model:
-            given = FileArrays(Path(self.config.run.initial_model), "")  # releases its pages as they are read
-            with given.file:
-                layout, digest = self._spool_model(path, complete_model.trained_arrays(given.file) or given)
+            initial = FileArrays(Path(self.config.run.initial_model), "")  # releases its pages as they are read
+            with initial.file:
+                layout, digest = self._spool_model(path, complete_model.trained_arrays(initial.file) or initial)
             source = self.config.run.initial_model
         else:
             layout, digest, source = self._fetch_initial_model(path)
@@ -226,14 +226,14 @@ class Engine:
         seed = seeding.derive(self.config.run.seed, "initialise")
         request = Initialise(send_frozen=bool(self.config.run.send_frozen)).request(round=0, attempt=1, seed=seed)
         candidates: list[tuple[Layout, str, str]] = []
-        refused, patience = set[str](), self.exchange.patience()
+        refused, max_wait = set[str](), self.exchange.patience()
         while True:
             online = self.exchange.await_sites("initial parameters")  # possibly millions; one is needed
             site = next((site for site in online if site not in refused), None)
             if site is None:
                 if candidates:
                     return candidates[-1]
-                if self.exchange.await_hours("initial parameters", self.exchange.online(), patience):
+                if self.exchange.await_hours("initial parameters", self.exchange.online(), max_wait):
                     continue
                 raise TooFewSitesError(
                     "no site could create the initial parameters",
@@ -247,7 +247,7 @@ class Engine:
                     candidates.append((*spooled, f"site {site}"))
                     if is_agreed or len(candidates) == MAX_BASE_CANDIDATES or not base_of(dict(spooled[0].entries)):
                         return candidates[-1]
-            if site not in self.exchange.closed() or not patience.left_s:
+            if site not in self.exchange.closed() or not max_wait.left_s:
                 refused.add(site)
 
     # ---- train: from sites' updates to the next model ----
@@ -264,19 +264,19 @@ class Engine:
 
     def _collect_updates(self, number: int) -> None:
         """Make attempts until one reaches its quorum. Those that only failed on training windows are not counted."""
-        entry, failed, patience = self.state.round(number), 0, None
+        entry, failed, max_wait = self.state.round(number), 0, None
         while failed < self.config.round.attempts:
             resumed = entry.current
             opened = resumed or self._open_round(number)
             collected = self.collect(opened, resumed=resumed is not None)
-            because, survivors = collected.because, collected.survivors
+            reason, survivors = collected.because, collected.survivors
             if len(survivors) >= opened.quorum:
                 missing = tuple(site for site in opened.cohort if site not in survivors)
                 self.journal.append(
                     events.RoundClosed(
                         round=number,
                         attempt=opened.attempt,
-                        because=because,
+                        because=reason,
                         survivors=survivors,
                         missing=missing,
                     )
@@ -286,16 +286,16 @@ class Engine:
                 events.RoundAbandoned(
                     round=number,
                     attempt=opened.attempt,
-                    because=because,
+                    because=reason,
                     landed=len(survivors),
                     quorum=opened.quorum,
                 )
             )
-            log.warning("round %d attempt %d abandoned: %s", number, opened.attempt, because)
+            log.warning("round %d attempt %d abandoned: %s", number, opened.attempt, reason)
             closed = self.exchange.closed()
-            possible = len(survivors) + sum(site in closed for site in opened.cohort)
-            patience = patience or self.exchange.patience()
-            failed += possible < opened.quorum or not patience.left_s
+            max_survivors = len(survivors) + sum(site in closed for site in opened.cohort)
+            max_wait = max_wait or self.exchange.patience()
+            failed += max_survivors < opened.quorum or not max_wait.left_s
         reasons = "".join(f"; {site}: {failed.reason}" for site, failed in sorted(entry.failed.items())[:1])
         raise TooFewSitesError(
             f"round {number}: {len(survivors)} of {opened.quorum} needed sites answered "
@@ -306,12 +306,12 @@ class Engine:
     def _open_round(self, number: int) -> events.RoundOpened:
         """Select the cohort from the online sites, and journal it before any request is sent."""
         open_for_s = self.config.round.open_for_s or 0.0
-        self.mode.await_cohort(number, self._deadline_s(number), partial(self._left_out, number))
+        self.mode.await_cohort(number, self._deadline_s(number), partial(self._excluded_sites, number))
         online = self.exchange.await_sites(
             f"round {number}",
             ahead_s=open_for_s,
             returning=self._last_survivors(number),
-            without=partial(self._left_out, number),
+            without=partial(self._excluded_sites, number),
         )
         entry = self.state.round(number)
         attempt = len(entry.opened) + 1
@@ -342,7 +342,7 @@ class Engine:
         self.mode.charge(opened)
         return opened
 
-    def _left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
+    def _excluded_sites(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
         """Return the sites to exclude from a round, with the reasons."""
         return {**self.mode.left_out(number, sites), **self.collect.left_out(number, sites)}
 
@@ -392,7 +392,7 @@ class Engine:
         assert evaluation
         seed = seeding.derive(self.config.run.seed, "evaluate", number)
         request = Evaluate().request(round=number, attempt=1, seed=seed)
-        patience = self.exchange.patience()
+        max_wait = self.exchange.patience()
         while True:
             closed = self.exchange.closed()
             pending = {site for site in evaluation.opened.cohort if site not in evaluation.landed | evaluation.failed}
@@ -403,7 +403,7 @@ class Engine:
             window = self.exchange.window(evaluation.opened.deadline_s)
             for reply, waited_s in self.exchange.replies(request, asked, window):
                 self.exchange.take(reply, waited_s, partial(self._store_evaluation, waited_s))
-            if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", pending, patience):
+            if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", pending, max_wait):
                 break  # one reply is enough; do not wait a day for other training windows
         landed = [evaluation.landed[site] for site in sorted(evaluation.landed)]
         metrics = weighted_mean((entry.num_examples, entry.metrics) for entry in landed)
@@ -419,12 +419,12 @@ class Engine:
     def _evaluate_last(self, number: int) -> None:
         """Evaluate the last model with a masked query, because no further round carries its metrics."""
         assert self.config.secagg
-        measuring, answers = analytics.Analytics(self.exchange, self.config, self.credentials), analytics.Answers()
+        runner, answers = analytics.Analytics(self.exchange, self.config, self.credentials), analytics.Answers()
         classes = len(self.state.classes.counts) if self.state.classes else 0
         file, names = checkpoint.model_path(self.journal.directory, number), self.config.secagg.metrics
         try:
-            measuring.find_ready(answers, None)
-            found = measuring.evaluate(file, names, answers, classes=classes)
+            runner.find_ready(answers, None)
+            found = runner.evaluate(file, names, answers, classes=classes)
         except TooFewSitesError as err:  # the model is still valid
             self.exchange.warn(f"the last model was not evaluated at the sites: {err.message}")
             return
@@ -461,8 +461,8 @@ class Engine:
                 round=number, at=at, num_examples=num_examples, sites=sites, metrics=dict(metrics), undefined=undefined
             )
         )
-        if (wanted := self.config.evaluation.best_by) and metrics and wanted not in metrics:
-            self.exchange.warn(f"evaluation.best_by is {wanted}, but the metrics are {', '.join(metrics)}")
+        if (best_by := self.config.evaluation.best_by) and metrics and best_by not in metrics:
+            self.exchange.warn(f"evaluation.best_by is {best_by}, but the metrics are {', '.join(metrics)}")
         log.info("round %d evaluated at the %s: %s", number, at, _format_metrics(metrics))
 
     # ---- earlier rounds ----

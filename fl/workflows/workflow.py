@@ -112,16 +112,16 @@ class Runner:
         Raises:
             TooFewSitesError: After ``round.attempts`` failures, with ``purpose`` and ``hint``.
         """
-        failures, patience = 0, self._exchange.patience()
+        failures, max_wait = 0, self._exchange.patience()
         while True:
             closed, sites = self._exchange.closed(), cohort()
             try:
                 return attempt(sites)
             except TooFewSitesError as err:
                 if await_hours:
-                    failures += not self._exchange.await_hours(purpose, sites, patience)
+                    failures += not self._exchange.await_hours(purpose, sites, max_wait)
                 else:
-                    failures += self._exchange.closed().items() <= closed.items() or not patience.left_s
+                    failures += self._exchange.closed().items() <= closed.items() or not max_wait.left_s
                 if failures >= self._exchange.config.attempts:
                     raise TooFewSitesError(f"{purpose}: {err.message}", hint=hint) from err
 

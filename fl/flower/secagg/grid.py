@@ -86,8 +86,8 @@ class SecAggWorkflow:
         """Return the site names by node id of the nodes whose registered name is on the roster."""
         known = self._masking.roster()
         names = {node.node_id: site_id(node.name, node.node_id) for node in self.grid.get_nodes()}
-        for stranger in sorted(set(names.values()) - known):
-            log.warning("%s is excluded: %s", stranger, NOT_IN_ROSTER)
+        for unknown_site in sorted(set(names.values()) - known):
+            log.warning("%s is excluded: %s", unknown_site, NOT_IN_ROSTER)
         return {node_id: name for node_id, name in names.items() if name in known}
 
     def train(self, messages: Sequence[Message], *, timeout_s: float) -> RecordDict:
@@ -166,10 +166,10 @@ class SecAggWorkflow:
         self._stage, timeout_s = stage, self._timeout_s
         self._answers += stage == "mask"
         waiting = self._push(stage, payloads)
-        ends = time.monotonic() + (timeout_s if stage == "mask" else min(timeout_s, self.section.stage_deadline_s))
+        deadline = time.monotonic() + (timeout_s if stage == "mask" else min(timeout_s, self.section.stage_deadline_s))
         timed_out = False
         while waiting and not timed_out:
-            timed_out = time.monotonic() >= ends  # poll once more, so that replies received by now count
+            timed_out = time.monotonic() >= deadline  # poll once more, so that replies received by now count
             found = False
             for message_id, site in list(waiting.items()):
                 for reply in self.grid.pull_messages([message_id]):
@@ -180,7 +180,7 @@ class SecAggWorkflow:
                     else:
                         self._spent = _spent(reply) or self._spent
             if waiting and not found and not timed_out:
-                time.sleep(min(POLL_MAX_S, max(0.0, ends - time.monotonic())))
+                time.sleep(min(POLL_MAX_S, max(0.0, deadline - time.monotonic())))
         if waiting:
             log.warning("stage %s: no reply from: %s", stage, ", ".join(sorted(waiting.values())))
 

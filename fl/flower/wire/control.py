@@ -135,7 +135,7 @@ class Control:
         return sorted(nodes, key=lambda node: (node.name, node.node_id))
 
     def start_run(self, bundle: bytes, config: Mapping[str, bool | int | float | str]) -> int:
-        """Submit a bundled Flower app (see ``server.bundle``).
+        """Submit a bundled Flower app (see ``server.flower.fab``).
 
         Args:
             bundle: The FAB.

@@ -86,10 +86,10 @@ def push(grid: Grid, messages: Sequence[Message]) -> list[str | None]:
 
 def _push_objects(grid: HttpGrid, run_id: int, answer: Any, objects: Mapping[str, InflatableObject]) -> None:
     """Send the objects that SuperLink wants."""
-    wanted = set(answer.objects_to_push)
+    missing_ids = set(answer.objects_to_push)
     push_object = make_push_object_fn_protobuf(grid._runtime_client.PushObject, grid.node, run_id, answer.session_id)
     for object_id, found in objects.items():
-        if object_id in wanted:
+        if object_id in missing_ids:
             push_object(object_id, found.deflate())
 
 

@@ -48,7 +48,7 @@ _FILE = re.compile(r"(?s)(.*) file ([0-9a-f]{64})")
 
 _SIZES = re.compile(r" bytes (\d{1,18}) (\d{1,18})\b")
 
-_AGAIN = re.compile(r" \[again from (\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ)\]$")
+_RETRY_SUFFIX = re.compile(r" \[again from (\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ)\]$")
 """The retry time at the end of a temporary refusal's reason, because a Flower error has only a code and a text."""
 
 
@@ -63,7 +63,7 @@ def with_retry_time(reason: str, until_s: float | None) -> str:
 
 def split_retry_time(reason: str) -> tuple[str, float | None]:
     """Split a refusal's reason into its text and its retry time."""
-    found = _AGAIN.search(reason)
+    found = _RETRY_SUFFIX.search(reason)
     if found is None:
         return reason, None
     with contextlib.suppress(ValueError):  # an invalid date
@@ -88,12 +88,12 @@ def ensure_identity() -> None:
 @contextlib.contextmanager
 def identity(run_id: int, node_id: int) -> Iterator[None]:
     """Set the message identity for the duration of the context."""
-    kept = [getattr(TaskIdentity, f"_{part}") for part in _PARTS]
+    previous = [getattr(TaskIdentity, f"_{part}") for part in _PARTS]
     identify(run_id, 1, node_id)
     try:
         yield
     finally:
-        for part, value in zip(_PARTS, kept, strict=True):
+        for part, value in zip(_PARTS, previous, strict=True):
             setattr(TaskIdentity, f"_{part}", value)
 
 

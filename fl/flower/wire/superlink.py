@@ -59,9 +59,11 @@ def _long_poll(app: ASGIApp) -> ASGIApp:
     async def middleware(scope: Scope, receive: Receive, send: Send) -> None:
         async def send_delayed(message: Message) -> None:
             if (b"content-length", b"0") in message.get("headers", ()):
-                ends = [asyncio.ensure_future(it) for it in (started.wait(), _wait_for_disconnect(receive))]
-                await asyncio.wait(ends, timeout=LONG_POLL_S, return_when=asyncio.FIRST_COMPLETED)
-                for end in ends:
+                waiters = [
+                    asyncio.ensure_future(awaitable) for awaitable in (started.wait(), _wait_for_disconnect(receive))
+                ]
+                await asyncio.wait(waiters, timeout=LONG_POLL_S, return_when=asyncio.FIRST_COMPLETED)
+                for end in waiters:
                     end.cancel()
                 started.clear()
             await send(message)
