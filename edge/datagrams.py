@@ -47,15 +47,15 @@ class NotificationSocket:
 
     def receive(self) -> list[dict[str, Any]]:
         """Return all pending notifications, skipping any that are not JSON objects."""
-        notes = []
+        notifications = []
         with contextlib.suppress(BlockingIOError):
             while True:
                 datagram = self._socket.recv(LONGEST_BYTES)
                 with contextlib.suppress(ValueError):
-                    note = json.loads(datagram)
-                    if isinstance(note, dict):
-                        notes.append(note)
-        return notes
+                    notification = json.loads(datagram)
+                    if isinstance(notification, dict):
+                        notifications.append(notification)
+        return notifications
 
     def close(self) -> None:
         """Close and remove the socket."""

@@ -39,8 +39,8 @@ class Devices:
             if available >= count:
                 continue
             others = ", ".join(f"{number} {other}" for other, number in self.offered.items() if other != name)
-            has = f"no node has more than {available}" if available else "no node has one"
-            return f"{count} {name} for a task: {has}{f'; there are {others}' if others else ''}"
+            availability = f"no node has more than {available}" if available else "no node has one"
+            return f"{count} {name} for a task: {availability}{f'; there are {others}' if others else ''}"
         return ""
 
     @property

@@ -274,8 +274,8 @@ def split_address(address: str, default_port: int = DEFAULT_PORT) -> tuple[str, 
     bare = host[1:-1] if bracketed else host
     is_v6 = _is_v6(bare)
     is_name = is_v6 if bracketed else bare and not set(bare) & set(":/[] ") and not bare.isdigit()
-    fits = is_name and port.isdigit() and 0 < int(port) < 65536
-    if not fits:
+    is_valid = is_name and port.isdigit() and 0 < int(port) < 65536
+    if not is_valid:
         hint = f"[{address}]:{default_port}" if _is_v6(address) else f"gateway.example.org:{default_port}"
         raise ConfigError(f"{address!r} is not a host:port address", hint=hint)
     return bare, int(port)

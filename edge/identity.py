@@ -194,12 +194,12 @@ def install(reply: link_pb2.JoinReply, token: JoinToken, home: Home, keys: Keys,
     write_atomic(home.secagg / AUTHORITY, token.roster_authority.hex() + "\n")
     if reply.roster:
         write_atomic(home.secagg / ROSTER, reply.roster)
-    for source, place in (
+    for source, destination in (
         (joining / IDENTITY, home.secagg / IDENTITY),
         (joining / "node.key", home.node_key),
         (joining / "transport.key", home.transport_key),
     ):
-        write_atomic(place, source.read_bytes(), mode=0o600)
+        write_atomic(destination, source.read_bytes(), mode=0o600)
     write_atomic(home.path / "node.pub", keys.public.node)
     write_atomic(home.path / "identity.pub", keys.public.identity.hex() + "\n")
     write_atomic(home.authorities, reply.certificates.authorities, mode=0o600)
@@ -307,8 +307,10 @@ def _describe_tls_error(details: str) -> str:
 
 
 def _write_key(path: Path, key: ec.EllipticCurvePrivateKey, *, ssh: bool = False) -> None:
-    how = serialization.PrivateFormat.OpenSSH if ssh else serialization.PrivateFormat.PKCS8
-    write_atomic(path, key.private_bytes(serialization.Encoding.PEM, how, serialization.NoEncryption()), mode=0o600)
+    key_format = serialization.PrivateFormat.OpenSSH if ssh else serialization.PrivateFormat.PKCS8
+    write_atomic(
+        path, key.private_bytes(serialization.Encoding.PEM, key_format, serialization.NoEncryption()), mode=0o600
+    )
 
 
 def _read_key(path: Path) -> ec.EllipticCurvePrivateKey:

@@ -190,8 +190,8 @@ def _check_complete(path: Path) -> None:
     This happens after a full disk or an interrupted copy. A file of other comments is valid and allows everything.
     """
     text = read_text(path)
-    is_cut = FIRST_POLICY.startswith(text.strip()) and text.strip() != FIRST_POLICY.strip()
-    if is_cut or is_blank(text):
+    is_truncated = FIRST_POLICY.startswith(text.strip()) and text.strip() != FIRST_POLICY.strip()
+    if is_truncated or is_blank(text):
         raise ConfigError(
             f"{path} is {'truncated' if text.strip() else 'empty'}, so the site's restrictions are unknown",
             hint=TRUNCATED_HINT,

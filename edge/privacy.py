@@ -70,7 +70,7 @@ def rows(summary: dict[str, Any]) -> list[tuple[str, str, str, str]]:
     budget = summary["budget"]
     found.append(("total", "", f"{summary['epsilon']:.2f}", "no limit" if budget is None else f"of {budget:g}"))
     found += [(run, "", "", f"protected a smaller unit than a {summary['protects']}") for run in summary["hid_less"]]
-    for epsilon, would_be in summary["after_another"].items():
-        exceeds_budget = budget is not None and would_be > budget * (1 + 1e-9)
-        found.append((f"and a run of ε = {epsilon}", "", f"{would_be:.2f}", "refused" if exceeds_budget else ""))
+    for epsilon, projected in summary["after_another"].items():
+        exceeds_budget = budget is not None and projected > budget * (1 + 1e-9)
+        found.append((f"and a run of ε = {epsilon}", "", f"{projected:.2f}", "refused" if exceeds_budget else ""))
     return found

@@ -89,7 +89,7 @@ class Usage:
         Raises:
             NotNowError: Naming the budget and when it resets.
         """
-        limits, again = self.policy.limits, f"the budget resets at midnight, {self.policy.hours.time_zone}"
+        limits, reset_hint = self.policy.limits, f"the budget resets at midnight, {self.policy.hours.time_zone}"
         if self.bytes_left(now) == 0:
             spent, budget = f"the {limits.mib_per_day:g} MiB of limits.mib_per_day", limits.mib_per_day
         elif self.gpu_left_s(now=now) == 0:
@@ -101,7 +101,7 @@ class Usage:
             return
         # A budget of zero never allows work, so there is no time to wait for.
         until_s = allows_work_s(self.policy, self._midnight(now)) if budget else None
-        raise NotNowError(f"{spent} are spent; {again}", until_s=until_s)
+        raise NotNowError(f"{spent} are spent; {reset_hint}", until_s=until_s)
 
     def check_bytes(self, size_bytes: int, now: datetime.datetime | None = None) -> None:
         """Refuse work whose model and update exceed today's remaining traffic budget.

@@ -65,27 +65,27 @@ def write(home: Home, file: Path) -> list[Listed]:
     config = home.config()
     if file.exists():
         raise ConfigError(f"{file} already exists", hint="choose another file name: a backup is never overwritten")
-    place = select_backend(home.store, config.store.url_file)
+    backend = select_backend(home.store, config.store.url_file)
     journals = _journals(home.runs)
     part = file.with_name(f".{file.name}.part")
     try:
         with os.fdopen(os.open(part, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as raw:
             with tempfile.TemporaryDirectory(dir=file.resolve().parent) as folder:
                 copy = Path(folder) / STORE
-                _copy_store(place, copy)
+                _copy_store(backend, copy)
                 facts = {
                     "format": FORMAT,
                     "fedfleet": __version__,
                     "step": REVISION,
                     "at_s": round(time.time()),
-                    "journals": [dataclasses.asdict(one) for one in journals],
+                    "journals": [dataclasses.asdict(entry) for entry in journals],
                 }
                 with tarfile.open(fileobj=raw, mode="w:gz", compresslevel=3) as tar:
                     _add(tar, METADATA, json.dumps(facts, indent=2).encode())
                     tar.add(copy, STORE)
-                    for kept in INCLUDED:
-                        if (home.path / kept).exists():
-                            tar.add(home.path / kept, kept, filter=_exclude_transient)
+                    for included in INCLUDED:
+                        if (home.path / included).exists():
+                            tar.add(home.path / included, included, filter=_exclude_transient)
             raw.flush()
             os.fsync(raw.fileno())
         part.replace(file)
@@ -122,9 +122,9 @@ def restore(file: Path, home: Home) -> list[Listed]:
         with _opened(file) as tar:
             tar.extractall(part, filter="data")
         (part / METADATA).unlink()
-        place = select_backend(part / STORE, Home(part).config().store.url_file)
-        if isinstance(place, Postgres):
-            with contextlib.closing(Store(part / STORE)) as copied, contextlib.closing(Store(place)) as store:
+        backend = select_backend(part / STORE, Home(part).config().store.url_file)
+        if isinstance(backend, Postgres):
+            with contextlib.closing(Store(part / STORE)) as copied, contextlib.closing(Store(backend)) as store:
                 copying.copy(copied, store)
             for file_of_store in part.glob(f"{STORE}*"):
                 file_of_store.unlink()
@@ -137,7 +137,7 @@ def restore(file: Path, home: Home) -> list[Listed]:
         shutil.rmtree(part, ignore_errors=True)
     home.path.chmod(0o700)
     home.open_store().close()  # migrates the schema and checks that the store opens
-    return [Listed(**one) for one in facts["journals"]]
+    return [Listed(**entry) for entry in facts["journals"]]
 
 
 def read(file: Path) -> Mapping[str, Any]:
@@ -164,18 +164,18 @@ def read(file: Path) -> Mapping[str, Any]:
     return facts
 
 
-def _copy_store(place: Backend, copy: Path) -> None:
-    if isinstance(place, SqliteFile):
+def _copy_store(backend: Backend, copy: Path) -> None:
+    if isinstance(backend, SqliteFile):
         try:
             with (
-                contextlib.closing(sqlite3.connect(place.path)) as source,
+                contextlib.closing(sqlite3.connect(backend.path)) as source,
                 contextlib.closing(sqlite3.connect(copy)) as to,
             ):
                 source.backup(to)
         except sqlite3.Error as err:
-            raise StorageError(f"cannot copy {place.path}: {err}") from err
+            raise StorageError(f"cannot copy {backend.path}: {err}") from err
         return
-    with contextlib.closing(Store(place, upgrade=False)) as store, contextlib.closing(Store(copy)) as copied:
+    with contextlib.closing(Store(backend, upgrade=False)) as store, contextlib.closing(Store(copy)) as copied:
         copying.copy(store, copied)
 
 

@@ -205,11 +205,11 @@ def find_in(folder: Path, reference: str) -> Listed:
     raise unknown("run", reference, os.listdir(folder) if folder.is_dir() else [])
 
 
-def _checked_task(table: Mapping[str, Any], beside: Path) -> dict[str, Any]:
+def _checked_task(table: Mapping[str, Any], base_dir: Path) -> dict[str, Any]:
     """Validate the ``[task]`` table and make its paths absolute. A custom task is validated where it runs."""
     if ":" in table["name"]:
         return dict(table)
-    task = registry.create(table["name"], options(table), search_path=beside)
+    task = registry.create(table["name"], options(table), search_path=base_dir)
     return {
         key: str(value) if isinstance(value := getattr(task, key, given), Path) else given
         for key, given in table.items()

@@ -66,8 +66,8 @@ def restore(home: Home, store: Store) -> bool:
     Raises:
         StorageError: If the state directory cannot be written.
     """
-    kept = store.read()
-    for name, content in kept.items():
+    stored = store.read()
+    for name, content in stored.items():
         if name not in FILES:
             continue
         path = home.path / FILES[name]
@@ -141,16 +141,16 @@ def apply_settings(home: Home, settings: Path | None) -> None:
     if settings is None:
         return
     site: dict[str, Any] = read_toml(home.site_file)
-    wanted = read_toml(settings)
-    if wanted.get("id", site["id"]) != site["id"]:
+    requested = read_toml(settings)
+    if requested.get("id", site["id"]) != site["id"]:
         hint = "use a join token for that site, and a different Secret"
-        raise ConfigError(f"{settings} is for site {wanted['id']!r}, and the Secret is {site['id']!r}'s", hint=hint)
-    for key in [key for key in site if key not in wanted and key not in ("id", "gateways", "proxy")]:
+        raise ConfigError(f"{settings} is for site {requested['id']!r}, and the Secret is {site['id']!r}'s", hint=hint)
+    for key in [key for key in site if key not in requested and key not in ("id", "gateways", "proxy")]:
         del site[key]  # a setting that the chart has dropped falls back to its default
-    site |= wanted
+    site |= requested
     load(SiteFile, site)
     write_atomic(home.site_file, tomli_w.dumps(site), mode=0o600)
 
 
 def _paths(home: Home) -> dict[str, Path]:
-    return {name: home.path / place for name, place in FILES.items()}
+    return {name: home.path / relative_path for name, relative_path in FILES.items()}

@@ -26,8 +26,8 @@ def own_namespace() -> str:
     Raises:
         UnreachableError: If this is not a pod and ``FEDFLEET_NAMESPACE`` is unset.
     """
-    if given := os.environ.get("FEDFLEET_NAMESPACE"):
-        return given
+    if configured := os.environ.get("FEDFLEET_NAMESPACE"):
+        return configured
     try:
         return NAMESPACE_FILE.read_text(encoding="ascii").strip()
     except OSError as err:

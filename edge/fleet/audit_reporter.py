@@ -61,7 +61,7 @@ class AuditReporter:
         """Record the rollout's current status in the audit log."""
         if self._http is None:
             return
-        note = {
+        payload = {
             "rollout": state.id,
             "what": what,
             "version": state.version,
@@ -71,7 +71,7 @@ class AuditReporter:
             "sites": state.counts(),
         }
         try:
-            answer = self._http.post(f"fleets/{state.fleet}/rollouts", json=note)
+            answer = self._http.post(f"fleets/{state.fleet}/rollouts", json=payload)
         except httpx.HTTPError as err:
             self._warn_once(str(err) or type(err).__name__)
             return
@@ -83,9 +83,9 @@ class AuditReporter:
         if self._http is not None:
             self._http.close()
 
-    def _warn_once(self, why: str) -> None:
+    def _warn_once(self, reason: str) -> None:
         if not self._has_warned:
-            self._say(f"could not record this rollout in the control plane's audit log: {why}")
+            self._say(f"could not record this rollout in the control plane's audit log: {reason}")
         self._has_warned = True
 
 

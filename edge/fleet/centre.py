@@ -92,18 +92,18 @@ class CentreCommand:
     def join_token(self, site: str) -> str:
         """See ``Centre``."""
         known = self.sites()
-        words = ["site", "rejoin" if site in known else "add", site, "--json"]
-        return str(self._run(words)["token"])
+        args = ["site", "rejoin" if site in known else "add", site, "--json"]
+        return str(self._run(args)["token"])
 
     def smoke(self, run_file: Path, sites: Sequence[str], timeout_s: float) -> str:
         """See ``Centre``."""
         text = smoke.text_for(run_file, sites)
         try:
             # Pass the run file on standard input, because the command may run on another machine.
-            ended = self._run(["run", "start", "/dev/stdin", "--json"], timeout_s=timeout_s, stdin=text)
+            result = self._run(["run", "start", "/dev/stdin", "--json"], timeout_s=timeout_s, stdin=text)
         except UnreachableError as error:
             return error.message
-        return "" if ended["status"] == "completed" else f"run {ended['run']} {ended['status']}"
+        return "" if result["status"] == "completed" else f"run {result['run']} {result['status']}"
 
     def _run(self, args: Sequence[str], *, home: bool = True, timeout_s: float | None = None, stdin: str = "") -> Any:
         home_args = ["--home", self._config.home] if home and self._config.home else []

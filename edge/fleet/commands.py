@@ -119,7 +119,7 @@ def resume(
         session = dataclasses.replace(
             open_session(file, home, tuple(state.sites)), store=session.store
         )  # keep the store that holds the lock
-        changed = [name for name, one in session.wanted.items() if one.digest != state.digests.get(name)]
+        changed = [name for name, desired in session.wanted.items() if desired.digest != state.digests.get(name)]
         if changed:
             raise InputError(
                 f"the desired state of {changed[0]} has changed since rollout {state.id} started",
@@ -194,7 +194,7 @@ def status(
     plans = _plans(session, parallel) if drift else []
     if as_json:
         facts = None if state is None else {**_to_json(state), "reason": state.reason, "words": _status_text(state)}
-        console.print_json({"rollout": facts, "drift": [one.to_dict() for one in plans]})
+        console.print_json({"rollout": facts, "drift": [site_plan.to_dict() for site_plan in plans]})
     else:
         if state is None:
             console.say("nothing was rolled out yet")
@@ -203,7 +203,7 @@ def status(
             console.say(f"rollout {state.id} is {_status_text(state)}" + (f": {state.reason}" if state.reason else ""))
         if plans:
             _print_plans(plans, diff=False)
-    if any(one.is_changing for one in plans):
+    if any(site_plan.is_changing for site_plan in plans):
         raise typer.Exit(DIFFERENCES)
 
 
@@ -309,25 +309,27 @@ def _plans(session: Session, parallel: int) -> list[SitePlan]:
         console.say(f"versions are not compared: {error.message}")
         centre = ""
     return [
-        planned(session.wanted[one.site], one.result, centre) if one.ok else failed(one.site, one.kind, one.error)
-        for one in run_on_sites(session, "plan", parallel, executes=False)
+        planned(session.wanted[answer.site], answer.result, centre)
+        if answer.ok
+        else failed(answer.site, answer.kind, answer.error)
+        for answer in run_on_sites(session, "plan", parallel, executes=False)
     ]
 
 
 def _print_plans(plans: list[SitePlan], *, diff: bool) -> None:
     rows = []
-    for one in plans:
-        if one.error:
-            rows.append((one.site, one.kind, one.error))
-        elif not one.is_changing:
-            rows.append((one.site, "", "up to date"))
-        for kind, words in one.changes.items():
-            rows += [(one.site, kind, word) for word in words]
-        rows += [(one.site, "warning", words) for words in one.warnings]
+    for site_plan in plans:
+        if site_plan.error:
+            rows.append((site_plan.site, site_plan.kind, site_plan.error))
+        elif not site_plan.is_changing:
+            rows.append((site_plan.site, "", "up to date"))
+        for kind, description in site_plan.changes.items():
+            rows += [(site_plan.site, kind, word) for word in description]
+        rows += [(site_plan.site, "warning", description) for description in site_plan.warnings]
     console.print_table(["site", "", "what apply would do"], rows)
-    for one in plans if diff else []:
-        if one.diff or one.commands:
-            console.out.print(f"\n{one.site}:\n{one.diff}" + "\n".join(one.commands), markup=False)
+    for site_plan in plans if diff else []:
+        if site_plan.diff or site_plan.commands:
+            console.out.print(f"\n{site_plan.site}:\n{site_plan.diff}" + "\n".join(site_plan.commands), markup=False)
 
 
 def _report(state: RolloutState, *, as_json: bool) -> None:

@@ -178,10 +178,10 @@ def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[st
     for image in images:
         if image.value:
             repository, _, tag = image.reference.rpartition(":")
-            given: dict[str, Any] = {"repository": repository, "tag": tag, "digest": image.digest}
+            image_values: dict[str, Any] = {"repository": repository, "tag": tag, "digest": image.digest}
             for key in reversed(image.value.split(".")):
-                given = {key: given}
-            values = merged(values, given)
+                image_values = {key: image_values}
+            values = merged(values, image_values)
     return merged(values, site.values)
 
 
@@ -195,8 +195,8 @@ def _parts(manifest: Manifest, site: Site) -> tuple[tuple[File, ...], tuple[Imag
         kinds |= {"chart", "helm"}
     if site.gpu.count:
         kinds |= {"gpu-package"} | ({"gpu-chart"} if has_release else set())
-    takes = {"", site.distro} | ({"gpu"} if site.gpu.count else set())
-    images = tuple(image for image in manifest.images if image.only in takes)
+    applicable = {"", site.distro} | ({"gpu"} if site.gpu.count else set())
+    images = tuple(image for image in manifest.images if image.only in applicable)
     return tuple(file for file in manifest.files if file.kind in kinds), images
 
 

@@ -65,8 +65,8 @@ def _system(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) 
     if cgroup == 2:
         yield Finding("cgroup", "ok", "version 2")
     else:
-        words = f"version {cgroup}: Kubernetes 1.35 and later need 2" if cgroup else "none is mounted"
-        yield Finding("cgroup", "warning", words, CGROUP_2)
+        message = f"version {cgroup}: Kubernetes 1.35 and later need 2" if cgroup else "none is mounted"
+        yield Finding("cgroup", "warning", message, CGROUP_2)
     others = fact_value(answers, "ContainerRuntimes") or {}
     if others and site.distro != "existing":
         listed = ", ".join(f"{name} {version}".strip() for name, version in sorted(others.items()))
@@ -80,14 +80,16 @@ def _clock(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -
     if clock is None or "asked_at_s" not in answers:
         yield Finding("clock", "warning", "could not read the host's clock")
         return
-    off_s = clock["epoch_s"] - answers["asked_at_s"]
-    if abs(off_s) > CLOCK_S:
-        words = f"{abs(off_s):.0f} s {'ahead' if off_s > 0 else 'behind'}: certificates and signatures may be rejected"
-        yield Finding("clock", "problem", words, "timedatectl set-ntp true")
+    skew_s = clock["epoch_s"] - answers["asked_at_s"]
+    if abs(skew_s) > CLOCK_S:
+        message = (
+            f"{abs(skew_s):.0f} s {'ahead' if skew_s > 0 else 'behind'}: certificates and signatures may be rejected"
+        )
+        yield Finding("clock", "problem", message, "timedatectl set-ntp true")
     elif clock["is_synchronised"] is False:
         yield Finding("clock", "warning", "correct, but not synchronised", "timedatectl set-ntp true")
     else:
-        yield Finding("clock", "ok", f"{abs(off_s):.1f} s apart")
+        yield Finding("clock", "ok", f"{abs(skew_s):.1f} s apart")
 
 
 def _resources(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
@@ -95,24 +97,26 @@ def _resources(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetim
     if disk is None:
         yield Finding("disk", "warning", "could not determine the free space")
     elif disk["free_mib"] < needs.disk_free_mib:
-        words = f"{disk['free_mib']} MiB free on {disk['mount']}, needs.disk_free_mib is {needs.disk_free_mib}"
-        yield Finding("disk", "problem", words, f"du -xh --max-depth=2 {disk['mount']} | sort -h | tail")
+        message = f"{disk['free_mib']} MiB free on {disk['mount']}, needs.disk_free_mib is {needs.disk_free_mib}"
+        yield Finding("disk", "problem", message, f"du -xh --max-depth=2 {disk['mount']} | sort -h | tail")
     else:
         yield Finding("disk", "ok", f"{disk['free_mib']} MiB free on {disk['mount']}")
     speed = fact_value(answers, "DiskSpeed")
     if speed is None:
         yield Finding("disk speed", "warning", "could not be measured")
     elif speed < needs.disk_mib_per_s:
-        words = f"{speed:g} MiB/s with syncs, needs.disk_mib_per_s is {needs.disk_mib_per_s:g}"
-        yield Finding("disk speed", "problem", words, f"move {tools.HOME} to an SSD, or set kubernetes.low_write: true")
+        message = f"{speed:g} MiB/s with syncs, needs.disk_mib_per_s is {needs.disk_mib_per_s:g}"
+        yield Finding(
+            "disk speed", "problem", message, f"move {tools.HOME} to an SSD, or set kubernetes.low_write: true"
+        )
     else:
         yield Finding("disk speed", "ok", f"{speed:g} MiB/s with syncs")
     memory = fact_value(answers, "MainMemory")
     if memory is None:
         yield Finding("memory", "warning", "could not determine the memory size")
     elif memory["available_mib"] < needs.memory_mib:
-        words = f"{memory['available_mib']} of {memory['total_mib']} MiB available, the task needs {needs.memory_mib}"
-        yield Finding("memory", "problem", words, "ps -eo rss,args --sort=-rss | head")
+        message = f"{memory['available_mib']} of {memory['total_mib']} MiB available, the task needs {needs.memory_mib}"
+        yield Finding("memory", "problem", message, "ps -eo rss,args --sort=-rss | head")
     else:
         yield Finding("memory", "ok", f"{memory['available_mib']} of {memory['total_mib']} MiB available")
 
@@ -138,8 +142,8 @@ def _network(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime)
         reach = next((value for name, value in answers.items() if name.startswith(f"Reaches(address={address},")), None)
         through = f" through {proxy}" if proxy else ""
         if reach is None or reach["is_reached"] is None:
-            words = reach["reason"] if reach else "not checked"
-            yield Finding("egress", "warning", f"{address}: {words}", "apt-get install curl")
+            message = reach["reason"] if reach else "not checked"
+            yield Finding("egress", "warning", f"{address}: {message}", "apt-get install curl")
         elif reach["is_reached"]:
             yield Finding("egress", "ok", f"{address} is reachable{through}")
         else:
@@ -161,8 +165,8 @@ def _certificates(fleet: Fleet, site: Site, answers: Answers, now: datetime.date
             yield Finding("certificates", "ok", f"{path}: {days} days")
     authority = fact_value(answers, "CertificateAuthority")
     if authority is not None and not authority["has_key_usage"]:
-        words = "the MicroK8s CA has no keyUsage: Python 3.13 and other strict clients reject it"
-        yield Finding("authority", "warning", words, microk8s.RENEW_AUTHORITY)
+        message = "the MicroK8s CA has no keyUsage: Python 3.13 and other strict clients reject it"
+        yield Finding("authority", "warning", message, microk8s.RENEW_AUTHORITY)
 
 
 def _gpu(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> Findings:
@@ -174,35 +178,35 @@ def _gpu(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -> 
     if not nodes:
         return
     resource, kubectl = site.gpu.resource_name, distros.of(site).kubectl
-    offered, wanted = gpus(site, nodes)
-    if offered >= wanted:
+    offered, required = gpus(site, nodes)
+    if offered >= required:
         yield Finding("gpu in pods", "ok", f"{offered} {resource} are offered")
         return
     others = {name for node in nodes for name, count in devices_of(node).items() if count and name != resource}
-    words = f"pods are offered {offered} of {wanted} {resource}"
+    message = f"pods are offered {offered} of {required} {resource}"
     if others:
-        yield Finding("gpu in pods", "problem", f"{words}, but {', '.join(sorted(others))}", "set gpu.resource")
+        yield Finding("gpu in pods", "problem", f"{message}, but {', '.join(sorted(others))}", "set gpu.resource")
     elif site.gpu.vendor == "nvidia" and not any(node.get("takes_plugin", True) for node in nodes):
         label = f"{kubectl} label node {nodes[0]['name']} {nvidia.LABEL}=true"
-        yield Finding("gpu in pods", "problem", f"{words}: no node has the label that the device plugin needs", label)
+        yield Finding("gpu in pods", "problem", f"{message}: no node has the label that the device plugin needs", label)
     else:
         logs = f"{kubectl} {nvidia.LOGS}" if site.gpu.vendor == "nvidia" else f"{kubectl} describe nodes"
-        yield Finding("gpu in pods", "problem", f"{words}: the device plugin does not detect them", logs)
+        yield Finding("gpu in pods", "problem", f"{message}: the device plugin does not detect them", logs)
 
 
 def _nvidia(site: Site, answers: Answers) -> Findings:
     gpus = fact_value(answers, "NvidiaGpus") or {"devices": [], "problem": "no answer"}
     devices = gpus["devices"]
     if len(devices) < site.gpu.count:
-        words = f"{len(devices)} of {site.gpu.count} seen: {gpus['problem'] or 'the others are missing'}"
-        mismatch = "version mismatch" in words
-        yield Finding("gpu", "problem", words, "reboot" if mismatch else "nvidia-smi; dmesg | grep -i nvrm")
+        message = f"{len(devices)} of {site.gpu.count} seen: {gpus['problem'] or 'the others are missing'}"
+        mismatch = "version mismatch" in message
+        yield Finding("gpu", "problem", message, "reboot" if mismatch else "nvidia-smi; dmesg | grep -i nvrm")
         return
     driver = devices[0]["driver"]
     if numbers(driver) < numbers(site.gpu.min_driver):
-        words = f"driver {driver}, gpu.min_driver is {site.gpu.min_driver}"
+        message = f"driver {driver}, gpu.min_driver is {site.gpu.min_driver}"
         is_ubuntu = (fact_value(answers, "OsRelease") or {}).get("id") == "ubuntu"
-        yield Finding("gpu", "problem", words, nvidia.driver_installation(site.gpu.min_driver, is_ubuntu=is_ubuntu))
+        yield Finding("gpu", "problem", message, nvidia.driver_installation(site.gpu.min_driver, is_ubuntu=is_ubuntu))
     else:
         yield Finding("gpu", "ok", f"{len(devices)} × {devices[0]['name']}, driver {driver}")
 
@@ -215,16 +219,18 @@ def _cluster(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime)
         else:
             yield Finding("cluster", "ok", "not installed yet; fl fleet apply installs it")
     else:
-        bad = [node["name"] for node in nodes if not node["is_ready"]]
+        not_ready = [node["name"] for node in nodes if not node["is_ready"]]
         versions = ", ".join(sorted({node["version"] for node in nodes}))
-        if bad:
-            yield Finding("cluster", "problem", f"not ready: {', '.join(bad)}", f"kubectl describe node {bad[0]}")
+        if not_ready:
+            yield Finding(
+                "cluster", "problem", f"not ready: {', '.join(not_ready)}", f"kubectl describe node {not_ready[0]}"
+            )
         else:
             yield Finding("cluster", "ok", f"{len(nodes)} ready, {versions}")
     snap = fact_value(answers, "SnapState")
     if snap is not None and not snap["is_held"]:
-        words = "automatic snap refreshes can restart MicroK8s during a round"
-        yield Finding("refresh", "warning", words, "snap refresh --hold microk8s")
+        message = "automatic snap refreshes can restart MicroK8s during a round"
+        yield Finding("refresh", "warning", message, "snap refresh --hold microk8s")
     addons = fact_value(answers, "MicroK8sState")
     if addons is not None and addons["is_running"] and "rbac" not in addons["addons"]:
         yield Finding("rbac", "problem", "disabled: every pod has full permissions", f"{microk8s.PROGRAM} enable rbac")
@@ -249,10 +255,10 @@ def _versions(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime
         if not version:
             continue
         is_newer = numbers(version)[:2] > numbers(known)
-        words = f"{title} {version}, checked up to {known}"
+        message = f"{title} {version}, checked up to {known}"
         if is_newer:
             yield Finding(
-                "versions", "warning", f"{words}: try it at one site first", "fl fleet apply FLEET.yaml --site ID"
+                "versions", "warning", f"{message}: try it at one site first", "fl fleet apply FLEET.yaml --site ID"
             )
         else:
-            yield Finding("versions", "ok", words)
+            yield Finding("versions", "ok", message)

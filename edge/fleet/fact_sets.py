@@ -79,43 +79,43 @@ def examination(wanted: DesiredState, *, addresses: tuple[str, ...], proxy: str 
     return parts
 
 
-def _of_release(wanted: DesiredState) -> list[Part]:
-    site = wanted.site
+def _of_release(desired: DesiredState) -> list[Part]:
+    site = desired.site
     names = [f"namespace/{site.namespace}"]
     if site.gpu.count:
         names += [f"namespace/{PLUGIN}"]
     parts: list[Part] = [
-        (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": "default", "names": name}) for name in names
+        (cluster.Objects, {"kubectl": desired.kubectl, "namespace": "default", "names": name}) for name in names
     ]
     own = (f"secret/{JOIN_SECRET}", f"secret/{IDENTITY_SECRET}", f"configmap/{POLICY}")
     parts += [
-        (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": site.namespace, "names": name}) for name in own
+        (cluster.Objects, {"kubectl": desired.kubectl, "namespace": site.namespace, "names": name}) for name in own
     ]
-    parts += health(wanted)
+    parts += health(desired)
     parts += [(system.TextOf, {"path": f"{tools.HOME}/values-{site.release_name}.yaml"})]
     if site.gpu.count:
         runtime_class = "runtimeclass/nvidia"
-        parts += [(cluster.Objects, {"kubectl": wanted.kubectl, "namespace": "default", "names": runtime_class})]
-        plugin = {"helm": wanted.helm, "release": PLUGIN, "namespace": PLUGIN}
+        parts += [(cluster.Objects, {"kubectl": desired.kubectl, "namespace": "default", "names": runtime_class})]
+        plugin = {"helm": desired.helm, "release": PLUGIN, "namespace": PLUGIN}
         parts += [(release.HelmRelease, plugin)]
     return parts
 
 
-def _release(wanted: DesiredState) -> dict[str, str]:
-    return {"helm": wanted.helm, "release": wanted.site.release_name, "namespace": wanted.site.namespace}
+def _release(desired: DesiredState) -> dict[str, str]:
+    return {"helm": desired.helm, "release": desired.site.release_name, "namespace": desired.site.namespace}
 
 
-def _files(wanted: DesiredState) -> list[str]:
-    site = wanted.site
-    files = [f"{tools.BUNDLE}/bundle.json"] if wanted.signers else []
-    if wanted.has_release:
+def _files(desired: DesiredState) -> list[str]:
+    site = desired.site
+    files = [f"{tools.BUNDLE}/bundle.json"] if desired.signers else []
+    if desired.has_release:
         files += [f"{tools.HOME}/values-{site.release_name}.yaml"]
     if site.distro == "k3s":
         files += [k3s_files.CONFIG, k3s_files.REGISTRIES, APPLIED, k3s.CREDENTIALS, k3s.ENCRYPTION]
         if site.kubernetes.hardened:
             files += [k3s_files.SYSCTL]
             files += [k3s_files.PSA, k3s_files.AUDIT] if site.kubernetes.role == "server" else []
-        if airgap := wanted.first("k3s-images"):
+        if airgap := desired.first("k3s-images"):
             files += [f"{k3s.IMAGES}/{airgap.name}"]
     if site.gpu.count:
         files += [RUNTIME_MARKER, f"{tools.HOME}/values-{PLUGIN}.yaml"]

@@ -116,8 +116,8 @@ def restarted(before: Mapping[str, int], after: Mapping[str, int]) -> str:
             return f"pod {name} is new"
         if count > before[name]:
             return f"pod {name} restarted"
-    gone = sorted(set(before) - set(after))
-    return f"pod {gone[0]} is gone" if gone else ""
+    removed = sorted(set(before) - set(after))
+    return f"pod {removed[0]} is gone" if removed else ""
 
 
 class HealthGate:

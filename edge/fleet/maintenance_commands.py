@@ -59,7 +59,7 @@ def remove(
     with session.store.lock:
         answers = run_on_sites(session, "remove", parallel)
     if as_json:
-        console.print_json([{"site": it.site, "ok": it.ok, "error": it.error} for it in answers])
+        console.print_json([{"site": result.site, "ok": result.ok, "error": result.error} for result in answers])
     for answer in answers:
         if answer.ok and not as_json:
             console.say(f"{answer.site}: removed; at the centre: fl site revoke {answer.site}")
@@ -111,13 +111,19 @@ def doctor(
     answers = run_on_sites(session, "examine", parallel, arguments, executes=False)
     now = datetime.datetime.now(datetime.UTC)
     found = {
-        it.site: findings(session.fleet, session.fleet.site(it.site), it.result, now=now) for it in answers if it.ok
+        answer.site: findings(session.fleet, session.fleet.site(answer.site), answer.result, now=now)
+        for answer in answers
+        if answer.ok
     }
     if as_json:
         facts: dict[str, Any] = {
             name: [dataclasses.asdict(finding) for finding in site_findings] for name, site_findings in found.items()
         }
-        facts |= {it.site: [{"check": "ssh", "level": "problem", "words": it.error}] for it in answers if not it.ok}
+        facts |= {
+            answer.site: [{"check": "ssh", "level": "problem", "words": answer.error}]
+            for answer in answers
+            if not answer.ok
+        }
         console.print_json(facts)
     else:
         rows = [
@@ -125,12 +131,12 @@ def doctor(
             for name, site_findings in found.items()
             for finding in site_findings
         ]
-        rows += [(it.site, "ssh", "problem", it.error, "") for it in answers if not it.ok]
+        rows += [(answer.site, "ssh", "problem", answer.error, "") for answer in answers if not answer.ok]
         console.print_table(["site", "check", "", "found", "fix"], rows)
     with_problems = [
         name for name, site_findings in found.items() if any(finding.level == "problem" for finding in site_findings)
     ]
-    with_problems += [it.site for it in answers if not it.ok]
+    with_problems += [answer.site for answer in answers if not answer.ok]
     if with_problems:
         raise SitesError(
             f"{len(with_problems)} of {len(answers)} sites have a problem: {', '.join(sorted(with_problems)[:5])}"
@@ -208,8 +214,8 @@ def run_on_sites(
 
 
 def _raise_for_failures(answers: list[Any]) -> None:
-    bad = [answer for answer in answers if not answer.ok]
-    if len(bad) == len(answers) and all(answer.kind == "unreachable" for answer in bad):
-        raise UnreachableError(f"{bad[0].site}: {bad[0].error}")
-    if bad:
-        raise SitesError(f"{len(bad)} of {len(answers)} sites failed: {bad[0].site}: {bad[0].error}")
+    failures = [answer for answer in answers if not answer.ok]
+    if len(failures) == len(answers) and all(answer.kind == "unreachable" for answer in failures):
+        raise UnreachableError(f"{failures[0].site}: {failures[0].error}")
+    if failures:
+        raise SitesError(f"{len(failures)} of {len(answers)} sites failed: {failures[0].site}: {failures[0].error}")

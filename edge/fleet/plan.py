@@ -62,8 +62,8 @@ def planned(wanted: DesiredState, result: Mapping[str, Any], centre: str) -> Sit
     changes: dict[str, list[str]] = {kind: [] for kind in KINDS}
     commands = []
     for change in result["changes"]:
-        kind, _, words = change["name"].rpartition("| ")[2].partition(": ")
-        changes[kind].append(words)
+        kind, _, description = change["name"].rpartition("| ")[2].partition(": ")
+        changes[kind].append(description)
         commands += change["commands"]
     release = gate.release_of(answers, wanted)
     return SitePlan(
@@ -71,37 +71,37 @@ def planned(wanted: DesiredState, result: Mapping[str, Any], centre: str) -> Sit
         error="",
         kind="",
         version=str(release["app_version"]) if release else "",
-        changes={kind: words for kind, words in changes.items() if words},
+        changes={kind: description for kind, description in changes.items() if description},
         commands=tuple(commands),
         diff=_diff(answers, wanted),
         warnings=tuple(_warnings(answers, wanted, release, centre)),
     )
 
 
-def _diff(answers: Mapping[str, Any], wanted: DesiredState) -> str:
+def _diff(answers: Mapping[str, Any], desired: DesiredState) -> str:
     old = gate.fact_value(answers, "TextOf") or ""
     lines = difflib.unified_diff(
-        old.splitlines(keepends=True), wanted.values.splitlines(keepends=True), "current values", "desired values"
+        old.splitlines(keepends=True), desired.values.splitlines(keepends=True), "current values", "desired values"
     )
     return "".join(lines)
 
 
 def _warnings(
-    answers: Mapping[str, Any], wanted: DesiredState, release: Mapping[str, Any] | None, centre: str
+    answers: Mapping[str, Any], desired: DesiredState, release: Mapping[str, Any] | None, centre: str
 ) -> list[str]:
     found = []
     if release is not None and release["status"].startswith("pending"):
         found.append(f"the release is {release['status']}: helm was interrupted; apply rolls it back first")
-    if centre and (words := skew.problem(centre, wanted.version)):
-        found.append(words)
-    own = [("MicroK8s", name) for name in microk8s.OWN_IMAGES if wanted.first("snap")]
-    own += [("NVIDIA's device plugin", nvidia.PLUGIN_IMAGE)] if wanted.first("gpu-chart") else []
+    if centre and (warning := skew.problem(centre, desired.version)):
+        found.append(warning)
+    own = [("MicroK8s", name) for name in microk8s.OWN_IMAGES if desired.first("snap")]
+    own += [("NVIDIA's device plugin", nvidia.PLUGIN_IMAGE)] if desired.first("gpu-chart") else []
     for title, name in own:
-        if not any(f"{name}:" in image.reference for image in wanted.images):
+        if not any(f"{name}:" in image.reference for image in desired.images):
             found.append(f"the bundle has {title}, but not its image {name}: the host needs internet access")
             break
     disk = gate.fact_value(answers, "DiskOf")
-    missing = sum(size for name, size in wanted.blobs.items() if name not in (gate.fact_value(answers, "Blobs") or {}))
+    missing = sum(size for name, size in desired.blobs.items() if name not in (gate.fact_value(answers, "Blobs") or {}))
     # Allow for the blobs and for the images unpacked from them.
     if disk is not None and disk["free_mib"] < 3 * missing >> 20:
         found.append(f"{disk['free_mib']} MiB are free, about {3 * missing >> 20} are needed")

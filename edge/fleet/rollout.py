@@ -295,25 +295,24 @@ class Rollout:
     def _record_approval_status(self, watch: gate.HealthGate, sites: Iterable[str]) -> None:
         """Record which sites have started or stopped waiting for approval."""
         for name in sites:
-            words, was_asking = watch.awaiting_approval.get(name), self._status(name) == AWAITING_APPROVAL
-            if words and self.state.sites[name].reason != words:
-                self._set(name, AWAITING_APPROVAL, words)
-            elif was_asking and not words:
+            reason, was_pending = watch.awaiting_approval.get(name), self._status(name) == AWAITING_APPROVAL
+            if reason and self.state.sites[name].reason != reason:
+                self._set(name, AWAITING_APPROVAL, reason)
+            elif was_pending and not reason:
                 self._set(name, "released")
 
     def _check_approved(self, wave: WaveState, healthy: Sequence[str]) -> None:
         """Pause if no site of the wave was approved, because the wave has then not tested the release."""
-        asking = [name for name in wave.sites if self._status(name) == AWAITING_APPROVAL]
-        is_last = wave.name == LATER or all(one.is_done for one in self.state.waves if one is not wave)
-        if asking and not healthy and not is_last:
-            raise Paused(
-                f"wave {wave.name} is waiting for approval of {_listed(asking)}: {self.state.sites[asking[0]].reason}"
-            )
+        unapproved = [name for name in wave.sites if self._status(name) == AWAITING_APPROVAL]
+        is_last = wave.name == LATER or all(other.is_done for other in self.state.waves if other is not wave)
+        if unapproved and not healthy and not is_last:
+            reason = self.state.sites[unapproved[0]].reason
+            raise Paused(f"wave {wave.name} is waiting for approval of {_listed(unapproved)}: {reason}")
 
     def _check_health(self, wave: WaveState) -> None:
-        bad = [name for name in wave.sites if self._status(name) == "unhealthy"]
-        if bad and len(bad) >= share_or_count(self.fleet.rollout.abort.unhealthy, len(wave.sites)):
-            raise Stopped(f"{_listed(bad)} not healthy: {self.state.sites[bad[0]].reason}", wave, bad)
+        unhealthy = [name for name in wave.sites if self._status(name) == "unhealthy"]
+        if unhealthy and len(unhealthy) >= share_or_count(self.fleet.rollout.abort.unhealthy, len(wave.sites)):
+            raise Stopped(f"{_listed(unhealthy)} not healthy: {self.state.sites[unhealthy[0]].reason}", wave, unhealthy)
 
     def _sites_at_centre(self) -> Mapping[str, CentreSiteStatus]:
         if self._centre is None:
@@ -379,17 +378,17 @@ class Rollout:
         touched = [name for name in names if sites[name].is_known and sites[name].status not in UNTOUCHED]
         if touched:
             self._say(f"rolling back {_listed(touched)}")
-        everything = True
+        is_complete = True
         wave = WaveState(name="rollback", parallel=parallel, sites=tuple(touched))
         arguments = lambda name: {"revision": self.state.sites[name].before}  # noqa: E731
         for answer in self._each(wave, touched, "roll_back", arguments=arguments, stops=False):
             if answer.ok:
                 self._set(answer.site, "rolled back", self.state.sites[answer.site].reason)
             else:
-                everything = False
+                is_complete = False
                 self._say(f"{answer.site}: could not be rolled back: {answer.error}")
                 self._set(answer.site, "failed", f"not rolled back: {answer.error}")
-        return everything
+        return is_complete
 
     # ---- helpers ----
 

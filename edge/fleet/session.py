@@ -88,4 +88,4 @@ def open_fleet(
     selected = {site.id for site in chosen(fleet.sites, names, labels)}
     store = Store((home or HOME).resolve(), fleet.fleet.name)
     store.create()
-    return Session(fleet, {name: one for name, one in wanted(fleet).items() if name in selected}, store)
+    return Session(fleet, {name: desired for name, desired in wanted(fleet).items() if name in selected}, store)

@@ -86,13 +86,13 @@ class SshConfig:
     def __post_init__(self) -> None:
         check_range("ssh.port", self.port, at_least=1, at_most=65535)
         check_range("ssh.connect_timeout_s", self.connect_timeout_s, at_least=1, at_most=300)
-        for key, value, unfit in (
+        for key, value, forbidden in (
             ("user", self.user, UNFIT_WORD),
             ("jump", self.jump, UNFIT_WORD),
             ("key_file", self.key_file, UNFIT_PATH),
             ("known_hosts", self.known_hosts, UNFIT_PATH),
         ):
-            if value is not None and (found := unfit.search(str(value))):
+            if value is not None and (found := forbidden.search(str(value))):
                 raise ConfigError(f"ssh.{key} is {str(value)!r}, must not contain {found[0]!r}")
 
 

@@ -14,12 +14,12 @@ def problem(centre: str, site: str) -> str:
         >>> problem("0.5.0", "0.3.0")
         'the centre is 0.5.0 and the site 0.3.0: they may differ by at most one minor version'
     """
-    ours, theirs = _parts(centre), _parts(site)
-    if ours is None or theirs is None:
-        return f"{centre if ours is None else site} is not a valid version"
-    if ours[0] != theirs[0]:
+    centre_parts, site_parts = _parts(centre), _parts(site)
+    if centre_parts is None or site_parts is None:
+        return f"{centre if centre_parts is None else site} is not a valid version"
+    if centre_parts[0] != site_parts[0]:
         return f"the centre is {centre} and the site {site}: the major versions differ"
-    if abs(ours[1] - theirs[1]) > 1:
+    if abs(centre_parts[1] - site_parts[1]) > 1:
         return f"the centre is {centre} and the site {site}: they may differ by at most one minor version"
     return ""
 

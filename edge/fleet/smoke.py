@@ -46,9 +46,9 @@ def text_for(run_file: Path, sites: Sequence[str]) -> str:
     return tomli_w.dumps(_without_none(dataclasses.replace(config, round=rounds).to_dict()))
 
 
-def _at_most(wanted: int | float, count: int) -> int | float:
+def _at_most(requested: int | float, count: int) -> int | float:
     """Cap a count. A fraction is returned unchanged."""
-    return min(wanted, count) if isinstance(wanted, int) else wanted
+    return min(requested, count) if isinstance(requested, int) else requested
 
 
 def _without_none(table: dict[str, Any]) -> dict[str, Any]:

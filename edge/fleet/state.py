@@ -101,11 +101,11 @@ class RolloutState:
 
     def reopen(self) -> None:
         """Queue the unfinished sites for another attempt."""
-        again = self.unfinished
-        for name in again:
+        unfinished = self.unfinished
+        for name in unfinished:
             self.sites[name].status = "waiting"
         for wave in self.waves:
-            wave.is_done = wave.is_done and not any(name in again for name in wave.sites)
+            wave.is_done = wave.is_done and not any(name in unfinished for name in wave.sites)
 
     def counts(self) -> dict[str, int]:
         """How many sites have each status."""
@@ -127,7 +127,7 @@ def begin(fleet: Fleet, wanted: Mapping[str, DesiredState], *, force: bool) -> R
         id=started.strftime("%Y%m%d-%H%M%S"),
         fleet=fleet.fleet.name,
         version=fleet.release.version,
-        digests={name: one.digest for name, one in wanted.items()},
+        digests={name: desired.digest for name, desired in wanted.items()},
         force=force,
         started=now(),
         waves=waves,

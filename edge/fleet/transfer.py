@@ -91,9 +91,9 @@ def _send(host: Host, source: str, sha256: str, size_bytes: int) -> None:
 
 def _verify_and_rename(host: Host, part: str, target: str, sha256: str) -> None:
     """Verify the uploaded file's digest and move it into place."""
-    fits = f'[ "$({{ {HASH}; }} < {part} | cut -c1-64)" = {sha256} ]'
+    digest_matches = f'[ "$({{ {HASH}; }} < {part} | cut -c1-64)" = {sha256} ]'
     # Delete a file with the wrong digest, so that it is not resumed.
-    check = f"{fits} && sync {part} && mv {part} {target}"
+    check = f"{digest_matches} && sync {part} && mv {part} {target}"
     output = _shell(host, f"{{ {check}; }} || {{ rm -f {part}; echo mismatch; }}", timeout_s=CHECK_TIMEOUT_S)
     if output and output[-1] == "mismatch":
         raise TransferError(f"{Path(target).name} arrived damaged: its digest is not {sha256[:12]}")
@@ -102,30 +102,30 @@ def _verify_and_rename(host: Host, part: str, target: str, sha256: str) -> None:
 def ssh_command(host: Host) -> list[str]:
     """The ``ssh`` command of a host, from the data that pyinfra connects with."""
     data = host.data
-    words = ["ssh", "-T", "-o", "BatchMode=yes"]
+    argv = ["ssh", "-T", "-o", "BatchMode=yes"]
     if config := data.get("ssh_config_file"):
-        words += ["-F", config]
+        argv += ["-F", config]
     for option, value in (
         ("UserKnownHostsFile", data.get("ssh_known_hosts_file")),
         ("StrictHostKeyChecking", data.get("ssh_strict_host_key_checking")),
     ):
         if value:
-            words += ["-o", f"{option}={value}"]
+            argv += ["-o", f"{option}={value}"]
     for flag, value in (("-p", data.get("ssh_port")), ("-l", data.get("ssh_user")), ("-i", data.get("ssh_key"))):
         if value:
-            words += [flag, str(value)]
-    return [*words, "--", data.get("ssh_hostname") or host.name]
+            argv += [flag, str(value)]
+    return [*argv, "--", data.get("ssh_hostname") or host.name]
 
 
 @functools.cache
-def _faster_cipher(*words: str) -> tuple[str, ...]:
+def _faster_cipher(*argv: str) -> tuple[str, ...]:
     """Return SSH options that prefer AES-GCM among the ciphers that the configuration allows.
 
     OpenSSH prefers ChaCha20, which costs several times as much when both CPUs have AES instructions.
     """
     if subprocess.run(["sh", "-c", AES_COUNT], capture_output=True, check=False).stdout.strip() != b"1":
         return ()
-    found = subprocess.run([words[0], "-G", *words[1:]], capture_output=True, text=True, check=False).stdout
+    found = subprocess.run([argv[0], "-G", *argv[1:]], capture_output=True, text=True, check=False).stdout
     allowed = next((line.split()[1] for line in found.splitlines() if line.startswith("ciphers ")), "")
     ciphers = sorted(filter(None, allowed.split(",")), key=lambda name: "-gcm@" not in name)
     return ("-o", f"Ciphers={','.join(ciphers)}") if ciphers else ()
@@ -133,15 +133,15 @@ def _faster_cipher(*words: str) -> tuple[str, ...]:
 
 def _over_ssh(host: Host, source: Path, part: str, offset: int, *, has_aes: bool) -> None:
     """Append the rest of a file, from ``offset``, to the partial file on the host."""
-    program, *words = ssh_command(host)
+    program, *argv = ssh_command(host)
     if has_aes:
-        words = [*_faster_cipher(program, *words), *words]
-    become = "sudo -n " if host.data.get("_sudo") else ""
+        argv = [*_faster_cipher(program, *argv), *argv]
+    sudo = "sudo -n " if host.data.get("_sudo") else ""
     line = f"cat >> {part}"
     with source.open("rb") as file:
         file.seek(offset)
         process = subprocess.Popen(
-            [program, *words, f"{become}sh -c {shlex.quote(line)}"],
+            [program, *argv, f"{sudo}sh -c {shlex.quote(line)}"],
             stdin=file,  # no byte goes through Python
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

@@ -42,9 +42,9 @@ def scan(site: Site, *, timeout_s: int = 10) -> list[HostKey]:
     Raises:
         UnreachableError: If it presents none.
     """
-    words = ["ssh-keyscan", "-T", str(timeout_s), "-p", str(site.ssh.port), "-t", TYPES, "--", site.host]
+    argv = ["ssh-keyscan", "-T", str(timeout_s), "-p", str(site.ssh.port), "-t", TYPES, "--", site.host]
     try:
-        done = subprocess.run(words, capture_output=True, text=True, timeout=6 * timeout_s, check=False)
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=6 * timeout_s, check=False)
     except (OSError, subprocess.TimeoutExpired) as err:
         raise ProcessError(f"cannot run ssh-keyscan: {err}", hint="install OpenSSH's client") from err
     keys = []
@@ -77,8 +77,8 @@ def pin(site: Site, keys: list[HostKey]) -> None:
         lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
     except OSError as err:
         raise StorageError(f"cannot read {path}: {err.strerror}") from err
-    kept = [line for line in lines if line.split()[:1] != [_name(site)]]
-    write_atomic(path, "\n".join([*kept, *(key.line for key in keys)]) + "\n")
+    other_hosts = [line for line in lines if line.split()[:1] != [_name(site)]]
+    write_atomic(path, "\n".join([*other_hosts, *(key.line for key in keys)]) + "\n")
 
 
 def _name(site: Site) -> str:

@@ -22,11 +22,11 @@ def waves_of(waves: Sequence[WaveConfig], sites: Sequence[Site]) -> list[tuple[W
     left = list(sites)
     found = []
     for wave in [*waves, LAST]:
-        most = math.ceil(wave.share * len(sites) - 1e-9)
-        taken = [site for site in left if has_labels(site, wave.select)][:most]
-        if taken:
-            found.append((wave, [site.id for site in taken]))
-            left = [site for site in left if site not in taken]
+        max_sites = math.ceil(wave.share * len(sites) - 1e-9)
+        selected = [site for site in left if has_labels(site, wave.select)][:max_sites]
+        if selected:
+            found.append((wave, [site.id for site in selected]))
+            left = [site for site in left if site not in selected]
     return found
 
 
@@ -41,16 +41,16 @@ def chosen(sites: Sequence[Site], names: Sequence[str], labels: Sequence[str]) -
     Raises:
         ConfigError: If a label is malformed or no site matches.
     """
-    wanted = {}
+    selector = {}
     for label in labels:
         key, equals, value = label.partition("=")
         if not equals:
             raise ConfigError(f"--label is {label!r}, must be key=value")
-        wanted[key] = value
-    for key, value in wanted.items():
+        selector[key] = value
+    for key, value in selector.items():
         if not any(site.has_labels({key: value}) for site in sites):
             raise ConfigError(f"no site matches: none has {key}={value}", hint="fl fleet status lists them")
-    found = [site for site in sites if (not names or site.id in names) and site.has_labels(wanted)]
+    found = [site for site in sites if (not names or site.id in names) and site.has_labels(selector)]
     if not found:
         raise ConfigError("no site matches", hint="fl fleet status lists them")
     return found

@@ -158,8 +158,8 @@ class Worker:
     # ---- actions ----
 
     def _survey(self, host: Host) -> dict[str, Any]:
-        wanted = self._connect(host)
-        return self._collect_facts(host, fact_sets.survey(wanted), SURVEY_TIMEOUT_S, remember=True)
+        desired = self._connect(host)
+        return self._collect_facts(host, fact_sets.survey(desired), SURVEY_TIMEOUT_S, remember=True)
 
     def _plan(self, host: Host) -> dict[str, Any]:
         answers = self._survey(host)
@@ -174,8 +174,8 @@ class Worker:
 
     def _stage(self, host: Host) -> dict[str, Any]:
         answers = self._survey(host)
-        wanted = DesiredState.from_dict(host.data.get("fedfleet"))
-        before = {"good_revision": gate.good_revision(answers, wanted), "is_enrolled": gate.is_enrolled(answers)}
+        desired = DesiredState.from_dict(host.data.get("fedfleet"))
+        before = {"good_revision": gate.good_revision(answers, desired), "is_enrolled": gate.is_enrolled(answers)}
         return self._run(host, site.stage) | before
 
     def _release(self, host: Host, token: str | None = None) -> dict[str, Any]:
@@ -199,22 +199,22 @@ class Worker:
         return self._run(host, removal.remove)
 
     def _health(self, host: Host, joining: bool = False) -> dict[str, Any]:
-        wanted = self._connect(host)
-        more = fact_sets.joining(wanted) if joining else []
-        return self._collect_facts(host, fact_sets.health(wanted) + more, SURVEY_TIMEOUT_S)
+        desired = self._connect(host)
+        more = fact_sets.joining(desired) if joining else []
+        return self._collect_facts(host, fact_sets.health(desired) + more, SURVEY_TIMEOUT_S)
 
     def _examine(self, host: Host, addresses: list[str], proxy: str | None) -> dict[str, Any]:
-        wanted = self._connect(host)
+        desired = self._connect(host)
         began = time.time()
-        answers = self._collect_facts(host, fact_sets.survey(wanted), SURVEY_TIMEOUT_S)
+        answers = self._collect_facts(host, fact_sets.survey(desired), SURVEY_TIMEOUT_S)
         answers["asked_at_s"] = (began + time.time()) / 2
-        more = fact_sets.examination(wanted, addresses=tuple(addresses), proxy=proxy)
+        more = fact_sets.examination(desired, addresses=tuple(addresses), proxy=proxy)
         return answers | self._collect_facts(host, more, EXAMINATION_TIMEOUT_S)
 
     def _collect(self, host: Host, since: str, lines: int) -> dict[str, str]:
-        wanted = self._connect(host)
+        desired = self._connect(host)
         texts = {}
-        for name, line in collection.commands(wanted, since=since, lines=lines).items():
+        for name, line in collection.commands(desired, since=since, lines=lines).items():
             _, output = host.run_shell_command(f"{line} 2>&1", _timeout=SURVEY_TIMEOUT_S, **self._privileges(host))
             texts[name] = output.output
         return texts
@@ -261,12 +261,12 @@ class Worker:
         before = set(self.state.ops[host])
         host.connector_data.pop(FAILURE, None)
         deploy(**arguments)
-        ran = [data.operation_meta for key, data in self.state.ops[host].items() if key not in before]
+        operations = [data.operation_meta for key, data in self.state.ops[host].items() if key not in before]
         changed = [
             key for key, data in self.state.ops[host].items() if key not in before and data.operation_meta.executed
         ]
         names = [name_of(host, key) for key in changed]
-        return {"operations": len(ran), "changed": names}
+        return {"operations": len(operations), "changed": names}
 
     def _privileges(self, host: Host) -> dict[str, Any]:
         return {"_sudo": True} if host.data.get("_sudo") else {}
@@ -351,9 +351,9 @@ def main(path: str) -> None:
     # Otherwise pyinfra would prompt for the sudo password in the middle of a rollout.
     connectors.__dict__["getpass"] = _refuse_password_prompt
     os.umask(0o077)
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(
-        resource.RLIMIT_NOFILE, (most, most)
+        resource.RLIMIT_NOFILE, (hard_limit, hard_limit)
     )  # a connection is an open file, and 1024 is the usual limit
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(path)

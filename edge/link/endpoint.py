@@ -1,5 +1,10 @@
 """The link's stand-in for SuperLink: an ASGI application that serves Flower's Fleet API to the SuperNode on loopback.
 
+The *link* is the site's process that connects to the gateway of the *centre*, the deployment that runs SuperLink. The
+*runner* is the site's process that executes the ClientApp. The link notifies the runner with datagrams: ``waits`` (a
+long poll is open), ``mail`` (a message was delivered to the SuperNode) and ``whole`` (the SuperNode has received all
+of that message's objects).
+
 Flower's client waits 30 s for a response, sleeps 3 s after an empty ``pull-messages``, and polls for a finished reply
 every 0.5 s after its confirmation returns. To avoid those delays, ``pull-messages`` is held until a message arrives,
 and a confirmation is held until the runner reports that the reply is ready. A call that would exceed Flower's timeout
@@ -39,7 +44,9 @@ SMALL_BYTES, LARGE_BYTES = 8 * MIB, 2048 * MIB
 HOLD_S = 24.0
 """Maximum time to hold a request; Flower's client times out after 30 s."""
 CONFIRM_S = 20.0
+"""Maximum time to hold a confirmation while the runner computes the reply."""
 ACTIVATIONS = 8
+"""Maximum attempts to forward ``activate-node`` while the centre responds with status 503."""
 HEARTBEAT_S = 3.0
 """Flower waits 5 s for the answer to a heartbeat."""
 FORWARDED_HEADERS = ("flwr-package-name", "flwr-package-version", "flwr-component-name")
@@ -58,9 +65,9 @@ class Endpoint:
 
     def __init__(self, centre: CentreClient, outbox: Outbox, files: Files, status: Status, *, runner: Path) -> None:
         self._centre, self._outbox, self._files, self._status, self._runner = centre, outbox, files, status, runner
-        self._answered: dict[str, asyncio.Event] = {}
+        self._reply_ready: dict[str, asyncio.Event] = {}
         self._fetches: dict[tuple[str, bytes], asyncio.Task[Response]] = {}
-        self._apps: dict[int, str] = {}
+        self._app_digests: dict[int, str] = {}
         self._message: fleet.PendingMessage | None = None
         self._background: set[asyncio.Task[None]] = set()
         self._methods: dict[str, Callable[[bytes], Awaitable[Response]]] = {
@@ -98,9 +105,11 @@ class Endpoint:
             return
         self._status.node_seen_s = time.time()
         self._centre.versions = {name: headers[name] for name in FORWARDED_HEADERS if name in headers}
-        answer = await _unless_disconnected(self._answer(method, handler, body), receive)
-        if answer is not None:
-            await _send(send, answer.status, answer.body or (_error_body(answer.refusal) if answer.refusal else b""))
+        response = await _unless_disconnected(self._answer(method, handler, body), receive)
+        if response is not None:
+            await _send(
+                send, response.status, response.body or (_error_body(response.refusal) if response.refusal else b"")
+            )
 
     async def _answer(self, method: str, handler: Callable[[bytes], Awaitable[Response]], body: bytes) -> Response:
         try:
@@ -109,7 +118,7 @@ class Endpoint:
                 return Response(503, _error_body(self._centre.channel.refused))
             return await asyncio.wait_for(handler(body), HOLD_S + 2)
         except (LostError, TimeoutError) as err:
-            log.info("%s: %s", method, err or "timed out")
+            log.info("%s: %s", method, str(err) or "timed out")
             return Response(503, _error_body(str(err) or "the centre has not answered yet"))
         except RefusedError as err:
             log.warning("%s: refused: %s", method, err.message)
@@ -121,7 +130,7 @@ class Endpoint:
 
     def answered(self, message_id: str) -> None:
         """Release the held confirmation, because the runner has pushed the message's reply to the SuperNode."""
-        if (event := self._answered.get(message_id)) is not None:
+        if (event := self._reply_ready.get(message_id)) is not None:
             event.set()
 
     async def _deactivate(self, body: bytes) -> Response:
@@ -130,22 +139,25 @@ class Endpoint:
     async def _activate(self, body: bytes) -> Response:
         """Handle a SuperNode start. Replies that its previous process had not fully pushed are lost."""
         self._outbox.forget_unfinished()
-        holds = {"fedfleet-holds": ",".join(self._outbox.answered_message_ids())} if self._outbox.waiting else {}
+        # The header lists the messages whose replies await upload, so that the gateway does not report them as lost.
+        headers = {"fedfleet-holds": ",".join(self._outbox.answered_message_ids())} if self._outbox.waiting else {}
         self._status.run_id, self._message = 0, None
-        self._answered.clear()
+        self._reply_ready.clear()
         for _ in range(ACTIVATIONS):  # a starting centre is ready soon, and Flower's own backoff is exponential
-            answer = await self._centre.call("activate-node", body, wait_s=HOLD_S - 10, timeout_s=10.0, headers=holds)
-            if answer.status != 503:
+            response = await self._centre.call(
+                "activate-node", body, wait_s=HOLD_S - 10, timeout_s=10.0, headers=headers
+            )
+            if response.status != 503:
                 break
             await asyncio.sleep(0.5)
-        return answer
+        return response
 
     async def _heartbeat(self, body: bytes) -> Response:
         """Forward a heartbeat if connected. Report success anyway, so that an outage does not stop the SuperNode."""
         with contextlib.suppress(LostError, RefusedError):
-            answer = await self._centre.call("send-node-heartbeat", body, wait_s=0.2, timeout_s=HEARTBEAT_S)
-            if answer.status == 401:
-                return answer  # the node was replaced: the SuperNode exits and is restarted
+            response = await self._centre.call("send-node-heartbeat", body, wait_s=0.2, timeout_s=HEARTBEAT_S)
+            if response.status == 401:
+                return response  # the node was replaced: the SuperNode exits and is restarted
         return Response(200, fleet.heartbeat_response())
 
     async def _pull_messages(self, body: bytes) -> Response:
@@ -162,16 +174,16 @@ class Endpoint:
                 continue
             left_s = ends_at - time.monotonic()
             try:
-                answer = await self._centre.call("pull-messages", body, wait_s=left_s, hold_s=max(0.0, left_s - 1))
+                response = await self._centre.call("pull-messages", body, wait_s=left_s, hold_s=max(0.0, left_s - 1))
             except (LostError, RefusedError):
                 await asyncio.sleep(0.1)
                 continue
-            if answer.status == 401:
-                return answer
-            if answer.status != 200:
+            if response.status == 401:
+                return response
+            if response.status != 200:
                 await asyncio.sleep(min(1.0, left_s))
                 continue
-            pending = fleet.parse_pending_message(answer.body)
+            pending = fleet.parse_pending_message(response.body)
             if pending is None:
                 continue
             try:
@@ -180,12 +192,12 @@ class Endpoint:
                 await self._refuse(pending, err)
                 continue
             self._deliver(pending)
-            return answer
+            return response
         return Response(200, fleet.NO_MESSAGES)
 
     def _deliver(self, pending: fleet.PendingMessage) -> None:
         self._message, self._status.run_id = pending, pending.run_id
-        self._answered = {pending.message_id: asyncio.Event()}
+        self._reply_ready = {pending.message_id: asyncio.Event()}
         datagrams.send(self._runner, {"mail": pending.message_id, "run": pending.run_id})
         if digest := attachment_digest(pending.head):
             self._files.prefetch(pending.message_id, digest)  # download while the SuperNode and the runner prepare
@@ -203,13 +215,13 @@ class Endpoint:
 
     async def _app_of(self, pending: fleet.PendingMessage) -> str:
         """Return the digest of the app of a message's run."""
-        if pending.run_id not in self._apps:
-            answer = await self._centre.call("get-run", fleet.get_run(pending), wait_s=5.0)
-            if answer.status != 200:
+        if pending.run_id not in self._app_digests:
+            response = await self._centre.call("get-run", fleet.get_run(pending), wait_s=5.0)
+            if response.status != 200:
                 return ""  # an unidentified app matches no allow list
-            self._apps = dict([*self._apps.items()][-99:])
-            self._apps[pending.run_id] = fleet.app_of(answer.body)
-        return self._apps[pending.run_id]
+            self._app_digests = dict([*self._app_digests.items()][-99:])
+            self._app_digests[pending.run_id] = fleet.app_of(response.body)
+        return self._app_digests[pending.run_id]
 
     async def _refuse(self, pending: fleet.PendingMessage, refusal: RefusedError) -> None:
         """Send an error reply on the SuperNode's behalf, so that the run does not wait."""
@@ -222,31 +234,33 @@ class Endpoint:
         await self._outbox.answer(*fleet.error_reply(pending.head, REFUSED, with_retry_time(reason, until_s)))
 
     async def _push_messages(self, body: bytes) -> Response:
-        answer = self._outbox.announce(body)
+        response = self._outbox.announce(body)
         self._status.run_id = 0
-        return Response(200, answer)
+        return Response(200, response)
 
     async def _push_object(self, body: bytes) -> Response:
         try:
-            is_wanted = await self._outbox.take(*fleet.pushed(body))
+            is_stored = await self._outbox.take(*fleet.pushed(body))
         except AbandonedError as err:
             return Response(403, _error_body(err.message))  # Flower's status for a finished run
-        return Response(200, fleet.stored(is_wanted))
+        return Response(200, fleet.stored(is_stored))
 
     async def _get_run(self, body: bytes) -> Response:
         return await self._centre.call("get-run", body, wait_s=HOLD_S - 10, timeout_s=10.0)
 
     async def _get_fab(self, body: bytes) -> Response:
         """Download the app, and refuse it if its digest differs from the run's."""
-        answer = await self._fetch("get-fab", body)
-        if answer.status != 200:
-            return answer
-        _, named = fleet.parse_fab_request(body)
-        found = fleet.fab_digest(answer.body)
-        if found != named and self._message is not None:
-            await self._refuse(self._message, RefusedError(f"the received app is {found}, but the run names {named}"))
+        response = await self._fetch("get-fab", body)
+        if response.status != 200:
+            return response
+        _, expected = fleet.parse_fab_request(body)
+        actual = fleet.fab_digest(response.body)
+        if actual != expected and self._message is not None:
+            await self._refuse(
+                self._message, RefusedError(f"the received app is {actual}, but the run names {expected}")
+            )
             return Response(403, _error_body("the app is not the one that the run names"))
-        return answer
+        return response
 
     async def _pull_object(self, body: bytes) -> Response:
         return await self._fetch("pull-object", body)
@@ -256,17 +270,17 @@ class Endpoint:
         key = (method, body)
         task = self._fetches.get(key)
         if task is None:
-            task = self._fetches[key] = asyncio.create_task(self._fetch_whole(method, body))
+            task = self._fetches[key] = asyncio.create_task(self._fetch_with_retries(method, body))
         try:
-            answer = await asyncio.wait_for(asyncio.shield(task), HOLD_S)
+            response = await asyncio.wait_for(asyncio.shield(task), HOLD_S)
         except TimeoutError:
             raise LostError("the download is still in progress") from None
         finally:
             if task.done():
                 self._fetches.pop(key, None)
-        return answer
+        return response
 
-    async def _fetch_whole(self, method: str, body: bytes) -> Response:
+    async def _fetch_with_retries(self, method: str, body: bytes) -> Response:
         while True:
             try:
                 return await self._centre.pull(method, body)
@@ -278,15 +292,15 @@ class Endpoint:
         message_id = fleet.confirmed(body)
         datagrams.send(self._runner, {"whole": message_id})
         try:
-            answer = await self._centre.call("confirm-message-received", body, wait_s=2.0, timeout_s=5.0)
-            if is_final(answer) and answer.status != 200:
-                return answer
-            is_confirmed = answer.status == 200
+            response = await self._centre.call("confirm-message-received", body, wait_s=2.0, timeout_s=5.0)
+            if is_final(response) and response.status != 200:
+                return response
+            is_confirmed = response.status == 200
         except LostError:
             is_confirmed = False
         if not is_confirmed:
             self._in_background(self._retry_confirm(body))
-        event = self._answered.get(message_id)
+        event = self._reply_ready.get(message_id)
         if event is not None and self._runner.exists():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(event.wait(), CONFIRM_S)
@@ -334,23 +348,23 @@ async def _unless_disconnected(work: Any, receive: Receive) -> Response | None:
     """Await ``work``. If the client disconnects first, cancel it and return ``None``, so that no message is lost."""
     task = asyncio.ensure_future(work)
 
-    async def gone() -> None:
+    async def wait_for_disconnect() -> None:
         while (await receive())["type"] != "http.disconnect":
             pass
 
-    watch = asyncio.ensure_future(gone())
+    disconnect = asyncio.ensure_future(wait_for_disconnect())
     try:
-        await asyncio.wait({task, watch}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({task, disconnect}, return_when=asyncio.FIRST_COMPLETED)
         return task.result() if task.done() else None
     finally:
-        for future in (task, watch):
+        for future in (task, disconnect):
             future.cancel()
-        await asyncio.gather(task, watch, return_exceptions=True)
+        await asyncio.gather(task, disconnect, return_exceptions=True)
 
 
 async def _send(send: Send, status: int, body: bytes) -> None:
-    kind = fleet.PROTOBUF if status == 200 else "application/json"
-    headers = [(b"content-type", kind.encode()), (b"content-length", str(len(body)).encode())]
+    content_type = fleet.PROTOBUF if status == 200 else "application/json"
+    headers = [(b"content-type", content_type.encode()), (b"content-length", str(len(body)).encode())]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})
 

@@ -72,7 +72,7 @@ class Files:
         if 0 < reply_bytes < model_bytes:  # a 16-bit update, whose rounding error is stored as float32
             needed += model_bytes
         if shutil.disk_usage(self.directory).free < needed:
-            self._evict(path, kept=1)
+            self._evict(path, max_cached=1)
         if (free := shutil.disk_usage(self.directory).free) < needed:
             raise RefusedError(f"the round needs {human_bytes(needed)} of disk, and {human_bytes(free)} are free")
 
@@ -125,7 +125,7 @@ class Files:
         """
         limits = self._centre.limits
         await limits.wait_until_allowed()
-        ask = link.FileAsk(
+        file_request = link.FileAsk(
             message_id=self._named_by[file.digest],
             digest=file.digest,
             offset=file.size_bytes,
@@ -135,7 +135,7 @@ class Files:
         try:
             async with (
                 self._centre.channel.calling() as stub,
-                contextlib.aclosing(_pieces(stub, ask)) as pieces,
+                contextlib.aclosing(_pieces(stub, file_request)) as pieces,
                 file.appending() as append,
             ):
                 async for piece in pieces:
@@ -158,13 +158,15 @@ class Files:
             return False
         return size is not None and file.size_bytes >= size
 
-    def _evict(self, newest: Path, kept: int = CACHED_MODELS) -> None:
+    def _evict(self, newest: Path, max_cached: int = CACHED_MODELS) -> None:
         """Remove all but the newest models, and abandoned partial downloads."""
         found = [path for path in self.directory.iterdir() if DIGEST.match(path.name) and path != newest]
-        whole = sorted((path for path in found if DIGEST.fullmatch(path.name)), key=lambda path: path.stat().st_mtime)
-        coming = {f"{digest}.part" for digest in (*self._downloads, newest.name)}
-        parts = [path for path in found if path not in whole and path.name not in coming]
-        for path in (*whole[: max(0, len(whole) + 1 - kept)], *parts):
+        complete = sorted(
+            (path for path in found if DIGEST.fullmatch(path.name)), key=lambda path: path.stat().st_mtime
+        )
+        downloading = {f"{digest}.part" for digest in (*self._downloads, newest.name)}
+        parts = [path for path in found if path not in complete and path.name not in downloading]
+        for path in (*complete[: max(0, len(complete) + 1 - max_cached)], *parts):
             path.unlink(missing_ok=True)
 
     # ---- uploads ----
@@ -196,14 +198,14 @@ class Files:
         """
         limits, size = self._centre.limits, path.stat().st_size
         digest = path.name.rpartition(".")[2]
-        ask = link.FileAsk(message_id=message_id, digest=digest, size_bytes=size)
+        file_request = link.FileAsk(message_id=message_id, digest=digest, size_bytes=size)
         await limits.wait_until_allowed()
         async with self._centre.channel.calling() as stub:
-            state = await stub.FindFile(ask, timeout=STALLED_S)
+            state = await stub.FindFile(file_request, timeout=STALLED_S)
         if not state.is_whole and not state.refusal:
-            ask.offset = state.offset
+            file_request.offset = state.offset
             async with self._centre.channel.calling() as stub:
-                state = await stub.PutFile(self._read(path, ask), timeout=STALLED_S)  # type: ignore[arg-type]
+                state = await stub.PutFile(self._read(path, file_request), timeout=STALLED_S)  # type: ignore[arg-type]
         if state.status == DAMAGED and await asyncio.to_thread(file_digest, path) != digest:
             raise RefusedError("its file was damaged on this site's disk")
         if state.status == FORBIDDEN:
@@ -214,12 +216,12 @@ class Files:
             _discard(path)
         return state.is_whole
 
-    async def _read(self, path: Path, ask: link.FileAsk) -> AsyncIterator[Piece]:
+    async def _read(self, path: Path, file_request: link.FileAsk) -> AsyncIterator[Piece]:
         """Yield the remaining chunks of a file while the owner's limits allow."""
         limits = self._centre.limits
-        yield link.FilePiece(ask=ask)
+        yield link.FilePiece(ask=file_request)
         with path.open("rb", buffering=0) as file:
-            file.seek(ask.offset)
+            file.seek(file_request.offset)
             while not limits.closed():
                 data = file.read(limits.up.piece_bytes(PIECE_BYTES))
                 if not data:
@@ -242,9 +244,9 @@ def _discard(path: Path) -> None:
         asyncio.get_running_loop().run_in_executor(None, file.close)
 
 
-async def _pieces(stub: link_pb2_grpc.LinkAsyncStub, ask: link.FileAsk) -> AsyncGenerator[link.FilePiece]:
+async def _pieces(stub: link_pb2_grpc.LinkAsyncStub, file_request: link.FileAsk) -> AsyncGenerator[link.FilePiece]:
     """Yield a file's chunks, and cancel the call when the generator is closed."""
-    call = stub.GetFile(ask, timeout=STALLED_S)
+    call = stub.GetFile(file_request, timeout=STALLED_S)
     try:
         async for piece in call:
             yield piece

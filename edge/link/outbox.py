@@ -183,8 +183,8 @@ class Outbox:
             self._write(directory / ANNOUNCEMENT, body)
             self._find_file(reply)
             self._start(reply)
-        lacking = [name for name in head.objects if name not in reply.received_objects]
-        return fleet.request_objects(head.message_id, head.message_id, lacking)
+        missing = [name for name in head.objects if name not in reply.received_objects]
+        return fleet.request_objects(head.message_id, head.message_id, missing)
 
     async def take(self, message_id: str, object_id: str, content: bytes) -> bool:
         """Store one object of a reply. Return ``False`` if no reply needs it.

@@ -86,9 +86,9 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     outbox = Outbox(home.outbox, centre, files, limit_bytes=site.outbox_mib * MIB, on_message=log.info)
     status = Status(home, site, centre, outbox, facts=await asyncio.to_thread(probe.facts, home.path))
     endpoint = Endpoint(centre, outbox, files, status, runner=home.runner_socket)
-    mailbox = NotificationSocket(home.link_socket)
+    notifications = NotificationSocket(home.link_socket)
     loop = asyncio.get_running_loop()
-    loop.add_reader(mailbox.fileno(), _handle_notifications, mailbox, endpoint, files, status)
+    loop.add_reader(notifications.fileno(), _handle_notifications, notifications, endpoint, files, status)
     certificate, key = home.certificates / LOCAL[0], home.keys / LOCAL[1]
     if not (certificate.exists() and key.exists()):
         local_certificate(home)
@@ -118,8 +118,8 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        loop.remove_reader(mailbox.fileno())
-        mailbox.close()
+        loop.remove_reader(notifications.fileno())
+        notifications.close()
         limits.flush()
 
 
@@ -150,11 +150,11 @@ def _server(app: Any, host: str, port: int, **options: Any) -> _Server:
     return _Server(config)
 
 
-def _handle_notifications(mailbox: NotificationSocket, endpoint: Endpoint, files: Files, status: Status) -> None:
-    for note in mailbox.receive():
-        if isinstance(failed := note.get("failed"), str):
-            status.fail(failed, int(note.get("run", 0)))
-        if isinstance(digest := note.get("wanted"), str):
-            files.prefetch(str(note.get("message")), digest)
-        if isinstance(answered := note.get("answered"), str):
-            endpoint.answered(answered)
+def _handle_notifications(notifications: NotificationSocket, endpoint: Endpoint, files: Files, status: Status) -> None:
+    for notification in notifications.receive():
+        if isinstance(failed := notification.get("failed"), str):
+            status.fail(failed, int(notification.get("run", 0)))
+        if isinstance(digest := notification.get("wanted"), str):
+            files.prefetch(str(notification.get("message")), digest)
+        if isinstance(message_id := notification.get("answered"), str):
+            endpoint.answered(message_id)

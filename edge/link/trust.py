@@ -20,21 +20,21 @@ RETRY_S = 60.0
 
 async def follow(home: Home, centre: CentreClient, *, on_message: Callable[[str], None]) -> None:
     """Fetch a newer roster whenever the centre announces one, until cancelled."""
-    asked = _version(home)
+    requested_version = _version(home)
     while True:
-        wanted = centre.channel.roster_version
-        if wanted <= asked:
+        announced_version = centre.channel.roster_version
+        if announced_version <= requested_version:
             await asyncio.sleep(POLL_S)
             continue
         try:
             async with centre.channel.calling() as stub:
-                reply = await stub.Trust(link_pb2.TrustRequest(roster_version=asked), timeout=30)
+                reply = await stub.Trust(link_pb2.TrustRequest(roster_version=requested_version), timeout=30)
             take(home, reply)
-            asked = wanted
+            requested_version = announced_version
         except LostError:
             await asyncio.sleep(POLL_S)
         except FLError as err:
-            on_message(f"the roster of version {wanted} was rejected: {err.message}")
+            on_message(f"the roster of version {announced_version} was rejected: {err.message}")
             await asyncio.sleep(RETRY_S)
 
 

@@ -54,10 +54,10 @@ def nvidia_gpus() -> tuple[list[dict[str, Any]], str]:
         return [], "no nvidia-smi: no NVIDIA driver, or this container was not given one"
     argv = [program, f"--query-gpu={','.join(GPU_FIELDS)}", "--format=csv,noheader,nounits"]
     try:
-        ran = subprocess.run(argv, capture_output=True, text=True, timeout=GPU_S, check=False)
+        result = subprocess.run(argv, capture_output=True, text=True, timeout=GPU_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as err:
         return [], f"nvidia-smi: {type(err).__name__}"
-    return read_gpus(ran.stdout + ran.stderr)
+    return read_gpus(result.stdout + result.stderr)
 
 
 def read_gpus(output: str) -> tuple[list[dict[str, Any]], str]:

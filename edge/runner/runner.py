@@ -166,14 +166,14 @@ class Runner:
 
     def _read_notifications(self) -> None:
         """Process the link's notifications about messages and downloads, in order."""
-        for note in self._mailbox.receive():
+        for notification in self._mailbox.receive():
             self._is_notified = True
-            self._received_message_id = note.get("whole", self._received_message_id)
-            if "mail" in note:
-                self._last_run = note.get("run")
+            self._received_message_id = notification.get("whole", self._received_message_id)
+            if "mail" in notification:
+                self._last_run = notification.get("run")
                 self._fast_poll_until = time.monotonic() + AFTER_MESSAGE_S
-            if "missing" in note:
-                self._missing = str(note["missing"]), str(note.get("reason"))
+            if "missing" in notification:
+                self._missing = str(notification["missing"]), str(notification.get("reason"))
 
     def _check_not_dropped(self, task: Task) -> None:
         """Detect that the SuperNode has dropped this task's message, because it has moved on to another run.
@@ -259,8 +259,8 @@ class Runner:
             self._count_gpu(outcome.passed_s)
         full_error = ": ".join(filter(None, (outcome.failure, outcome.detail))) or outcome.raised
         if full_error:
-            note = {"failed": full_error[:MAX_FAILURE_CHARS], "run": task.run_id}
-            datagrams.send(self._home.link_socket, note)
+            notification = {"failed": full_error[:MAX_FAILURE_CHARS], "run": task.run_id}
+            datagrams.send(self._home.link_socket, notification)
         if outcome.failure:
             clientapp.write_error(self._answered, task, messages.CRASHED, outcome.failure)
             return f"answered with an error: {full_error}"
@@ -329,8 +329,8 @@ class Runner:
         reply = clientapp.read_reply(self._answered)
         if not claimed.session:
             self._queue_attachment(reply)
-            session, wanted = self._api.announce(reply.head, reply.tree)
-            claimed = dataclasses.replace(claimed, session=session, wanted=tuple(wanted))
+            session, objects_to_push = self._api.announce(reply.head, reply.tree)
+            claimed = dataclasses.replace(claimed, session=session, wanted=tuple(objects_to_push))
             self._record.write(claimed)
         wanted_ids = set(claimed.wanted)
         for object_id, piece in reply.pieces:

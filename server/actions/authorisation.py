@@ -130,7 +130,12 @@ class RunAuthoriser:
 
         if trained.get("name") == name:
             map_paths(cls, trained, "task", inherit)
-        return map_paths(cls, table, "task", lambda it: it.value if it in inherited else self._check(it))
+        return map_paths(
+            cls,
+            table,
+            "task",
+            lambda path_setting: path_setting.value if path_setting in inherited else self._check(path_setting),
+        )
 
     def _trained_task(self, config: RunConfig) -> Mapping[str, Any]:
         """The ``[task]`` table of the run whose model is evaluated or voted on; empty for any other run."""

@@ -49,7 +49,9 @@ def map_paths(
             }
         if isinstance(value, (list, tuple)):
             return [visit([arg for hint in hints for arg in get_args(hint)], item, key) for item in value]
-        if not isinstance(value, str) or any(get_origin(it) is Literal and value in get_args(it) for it in hints):
+        if not isinstance(value, str) or any(
+            get_origin(alternative) is Literal and value in get_args(alternative) for alternative in hints
+        ):
             return value
         is_model = ModelPath in hints
         if is_model or any(map(_is_path_type, hints)) or (not trust_types and _looks_like_path(value)):

@@ -197,10 +197,10 @@ class RunActions:
         """Insert a new run and its audit log entry."""
         row.state, row.submitted_by, row.submitted_s = "queued", actor.who, self._context.now()
         row.changed_s = row.submitted_s
-        asked = {"project": row.project, "priority": row.priority, "start_s": row.start_s, **facts}
+        details = {"project": row.project, "priority": row.priority, "start_s": row.start_s, **facts}
         with self._context.store.write() as session:
             session.add(row)
-            audit.append(session, actor, "run.start", row.name, after=asked)
+            audit.append(session, actor, "run.start", row.name, after=details)
         self._context.publish("run", row.name, row.project, state="queued")
 
     def _runs_dir(self) -> Path:
@@ -223,22 +223,26 @@ class RunActions:
             project, state = row.project, row.state
         self._context.publish("run", name, project, state=state)
 
-    def _sites_with_labels(self, labels: Mapping[str, str], among: Collection[str]) -> tuple[str, ...]:
+    def _sites_with_labels(self, labels: Mapping[str, str], candidates: Collection[str]) -> tuple[str, ...]:
         """Return the sites that have all the labels now. The run stores their ids, so resuming keeps the selection."""
         with self._context.store.read() as session:
             rows = session.execute(select(Site.id, Site.labels).where(Site.state != "revoked").order_by(Site.id)).all()
-        found = [site for site, of in rows if labels.items() <= json.loads(of).items() and (not among or site in among)]
+        found = [
+            site
+            for site, labels_json in rows
+            if labels.items() <= json.loads(labels_json).items() and (not candidates or site in candidates)
+        ]
         if not found:
-            words = ", ".join(f"{key}={value}" for key, value in sorted(labels.items()))
-            raise ConfigError(f"no site has the labels {words[:200]}", hint="add one: fl site label SITE KEY=VALUE")
+            selector = ", ".join(f"{key}={value}" for key, value in sorted(labels.items()))
+            raise ConfigError(f"no site has the labels {selector[:200]}", hint="add one: fl site label SITE KEY=VALUE")
         return tuple(found)
 
     def _modules_of(self, model: Path) -> Path | None:
         """The directory with the custom task of the run that produced a model, if it has one."""
         with self._context.store.read() as session:
             run = run_of_model(session, self._context.home, model)
-            kept = self._context.home.runs.resolve() / run.name / plugins.MODULES_DIRECTORY if run else None
-        return kept if kept and kept.is_dir() else None
+            saved_modules = self._context.home.runs.resolve() / run.name / plugins.MODULES_DIRECTORY if run else None
+        return saved_modules if saved_modules and saved_modules.is_dir() else None
 
     def _authorised(self, actor: Actor, project: str, config: RunConfig) -> RunConfig:
         """Authorise what a new run names. The local operator can read the centre's files anyway."""
@@ -282,10 +286,10 @@ def _removed_on_failure(folder: Path) -> Iterator[None]:
         raise
 
 
-def _tables(wanted: str | Mapping[str, Any]) -> dict[str, Any]:
-    if not isinstance(wanted, str):
-        return dict(wanted)
-    return parse_toml(wanted, "the run file")
+def _tables(run_file: str | Mapping[str, Any]) -> dict[str, Any]:
+    if not isinstance(run_file, str):
+        return dict(run_file)
+    return parse_toml(run_file, "the run file")
 
 
 def _run(session: Session, name: str) -> Run:

@@ -280,8 +280,8 @@ class UserActions:
 def person(user: User) -> Person:
     """Convert a user row to a ``Person``."""
     projects = tuple(json.loads(user.projects))
-    everything = user.role == "admin" or "*" in projects
-    return Person(user.number, user.name, cast(Role, user.role), None if everything else projects)
+    sees_all_projects = user.role == "admin" or "*" in projects
+    return Person(user.number, user.name, cast(Role, user.role), None if sees_all_projects else projects)
 
 
 def find_user(session: Session, name: str) -> User:

@@ -104,16 +104,16 @@ def install(app: FastAPI) -> None:
     def _invalid(request: Request, error: RequestValidationError) -> Response:
         first = error.errors()[0]
         where = ".".join(str(part) for part in first["loc"])
-        words = str(first["msg"])
-        message = f"{where}: {words[:1].lower()}{words[1:]}"[:300]
+        detail = str(first["msg"])
+        message = f"{where}: {detail[:1].lower()}{detail[1:]}"[:300]
         if (page := _page(request, InputError(message), 422)) is not None:
             return page
         return _problem_response(request, 422, "InputError", message, "see /api/v1/openapi.json", {})
 
     @app.exception_handler(HTTPException)
     def _http(request: Request, error: HTTPException) -> Response:
-        words = {404: "not found", 405: f"method {request.method} is not allowed"}
-        message = words.get(error.status_code, str(error.detail).lower())
+        detail = {404: "not found", 405: f"method {request.method} is not allowed"}
+        message = detail.get(error.status_code, str(error.detail).lower())
         if (page := _page(request, InputError(message), error.status_code)) is not None:
             return page
         return _problem_response(request, error.status_code, "InputError", message, None, dict(error.headers or {}))

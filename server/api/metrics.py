@@ -123,7 +123,7 @@ class _Collector:
 
     def collect(self) -> Iterator[Family]:
         """Yield all metric families."""
-        begun, now_s = time.perf_counter(), time.time()
+        started, now_s = time.perf_counter(), time.time()
         yield InfoMetricFamily("fedfleet", "The running fedfleet version.", value={"version": __version__})
         with self._context.store.read() as session:
             yield from _sites(session, now_s)
@@ -134,7 +134,7 @@ class _Collector:
                 yield from self._totals(session)
         yield from self._certificates(now_s)
         yield _gauge("live_viewers", "Open event streams.", self._context.live.watching)
-        took = time.perf_counter() - begun
+        took = time.perf_counter() - started
         yield _gauge("scrape_seconds", "Time taken to read the store for this scrape.", took)
 
     def _certificates(self, now_s: float) -> Iterator[Family]:
@@ -143,8 +143,8 @@ class _Collector:
         )
         chain = self._context.home.gateway / "server.crt"
         if chain.exists():
-            ends = x509.load_pem_x509_certificate(chain.read_bytes()).not_valid_after_utc.timestamp()
-            family.add_metric(["gateway"], ends - now_s)
+            expires_s = x509.load_pem_x509_certificate(chain.read_bytes()).not_valid_after_utc.timestamp()
+            family.add_metric(["gateway"], expires_s - now_s)
         yield family
 
     def _totals(self, session: Session) -> Iterator[Family]:
@@ -190,13 +190,13 @@ def _add(session: Session, to: _History, run: int, until: int) -> None:
 
 
 def _families(histories: list[_History]) -> Iterator[Family]:
-    yield _counter("rounds", "Committed rounds.", sum(one.rounds for one in histories))
-    yield _counter("received_bytes", "Bytes of updates received.", sum(one.received_bytes for one in histories))
+    yield _counter("rounds", "Committed rounds.", sum(history.rounds for history in histories))
+    yield _counter("received_bytes", "Bytes of updates received.", sum(history.received_bytes for history in histories))
     replies: Count[tuple[str, str]] = Count()
     codes: Count[str] = Count()
-    for one in histories:
-        replies += one.replies
-        codes += one.codes
+    for history in histories:
+        replies += history.replies
+        codes += history.codes
     family = CounterMetricFamily(
         "fedfleet_replies", "Site replies by round phase and outcome.", labels=["phase", "outcome"]
     )
@@ -212,15 +212,15 @@ def _families(histories: list[_History]) -> Iterator[Family]:
     steps = HistogramMetricFamily("fedfleet_step_seconds", "Duration of each step of a round.", labels=["step"])
     for step in STEPS:
         total, buckets = 0, []
-        for place, bound in enumerate((*BUCKETS_S, math.inf)):
-            total += sum(one.buckets[step][place] for one in histories)
+        for index, bound in enumerate((*BUCKETS_S, math.inf)):
+            total += sum(history.buckets[step][index] for history in histories)
             buckets.append(("+Inf" if bound == math.inf else f"{bound:g}", float(total)))
-        steps.add_metric([step], buckets, sum(one.seconds[step] for one in histories))
+        steps.add_metric([step], buckets, sum(history.seconds[step] for history in histories))
     yield steps
 
 
 def _sites(session: Session, now_s: float) -> Iterator[Family]:
-    conditions, named = problems(session, now_s, most=MAX_NAMED)
+    conditions, problem_sites = problems(session, now_s, most=MAX_NAMED)
     family = GaugeMetricFamily("fedfleet_sites", "Sites by current condition.", labels=["condition"])
     for condition in get_args(Condition):
         family.add_metric([condition], conditions.get(condition, 0))
@@ -230,18 +230,18 @@ def _sites(session: Session, now_s: float) -> Iterator[Family]:
         f"1 for each of up to {MAX_NAMED} sites that need attention.",
         labels=["site", "condition"],
     )
-    for site, condition in named:
+    for site, condition in problem_sites:
         family.add_metric([site, condition], 1)
     yield family
-    ends = (
+    expiries = (
         select(func.max(Certificate.expires_s).label("end_s"))
         .join(Site, Site.number == Certificate.site)
         .where(Certificate.ended_s.is_(None), Site.state == "active")
         .group_by(Certificate.site)
         .subquery()
     )
-    is_soon = case((ends.c.end_s < now_s + SOON_S, 1), else_=0)
-    soon, first_s = session.execute(select(func.sum(is_soon), func.min(ends.c.end_s))).one()
+    is_soon = case((expiries.c.end_s < now_s + SOON_S, 1), else_=0)
+    soon, first_s = session.execute(select(func.sum(is_soon), func.min(expiries.c.end_s))).one()
     yield _gauge(
         "certificates_ending_sites",
         "Active sites whose certificate has expired or expires within two days.",
@@ -284,8 +284,8 @@ def _runs(session: Session, now_s: float) -> Iterator[Family]:
 def _active(session: Session, now_s: float, active: Any) -> Iterator[Family]:
     labels = ["run", "project"]
     families = {
-        name: GaugeMetricFamily(f"fedfleet_run_{name}", words, labels=labels)
-        for name, words in (
+        name: GaugeMetricFamily(f"fedfleet_run_{name}", help_text, labels=labels)
+        for name, help_text in (
             ("rounds_done", "Rounds that an active run has committed."),
             ("rounds_wanted", "Rounds that the run is configured for."),
             ("lives", "Submissions of the run to SuperLink; more than 1 after a crash or a pause."),
@@ -305,11 +305,11 @@ def _active(session: Session, now_s: float, active: Any) -> Iterator[Family]:
     waiting = waits(session, now_s, active)
     for run in active:
         names = [run.name, run.project]
-        held = waiting.get(run.number)
-        is_late = held is not None and held.is_held_up and not held.is_for_hours
-        families["waits_seconds"].add_metric(names, now_s - held.since_s if held and is_late else 0.0)
-        if held and held.is_held_up and held.until_s:
-            families["waits_until_seconds"].add_metric(names, held.until_s)
+        wait = waiting.get(run.number)
+        is_late = wait is not None and wait.is_held_up and not wait.is_for_hours
+        families["waits_seconds"].add_metric(names, now_s - wait.since_s if wait and is_late else 0.0)
+        if wait and wait.is_held_up and wait.until_s:
+            families["waits_until_seconds"].add_metric(names, wait.until_s)
         families["rounds_done"].add_metric(names, run.rounds_done)
         families["rounds_wanted"].add_metric(names, run.rounds_wanted)
         families["lives"].add_metric(names, run.lives)

@@ -108,7 +108,7 @@ def check_alias(request: Request, current: CurrentUser, name: str, *, must_exist
     """Refuse to move an alias away from a model that the user cannot see, or, with ``must_exist``, back to one."""
     with context_of(request).store.read() as session:
         exists = any(alias.name == name for alias in views.aliases(session))
-        alias = next((it for it in views.aliases(session, visible=current.visible) if it.name == name), None)
+        alias = next((row for row in views.aliases(session, visible=current.visible) if row.name == name), None)
     if alias is None and (exists or must_exist):
         raise NotFoundError(f"no alias {name}", hint="fl model list")
     if alias is not None and must_exist and alias.before is None:

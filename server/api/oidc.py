@@ -164,9 +164,9 @@ class Provider:
             "POST", str(self.addresses()["token_endpoint"]), data=form, auth=auth if self._secret else None
         )
         claims = self._verify_id_token(str(answer.get("id_token", "")), pending.nonce)
-        wanted = (self.config.groups_claim, self.config.name_claim)
+        required_claims = (self.config.groups_claim, self.config.name_claim)
         userinfo = self.addresses().get("userinfo_endpoint")
-        if userinfo and any(name not in claims for name in wanted) and answer.get("access_token"):
+        if userinfo and any(name not in claims for name in required_claims) and answer.get("access_token"):
             bearer = {"Authorization": f"Bearer {answer['access_token']}"}
             try:
                 more = self._json("GET", str(userinfo), headers=bearer)
@@ -222,13 +222,13 @@ class Provider:
             answer = self._client.request(method, url, headers=options.pop("headers", None), **options)
             found = answer.json()
         except (httpx.HTTPError, ValueError) as err:
-            words = f"the identity provider {host} cannot be reached: {type(err).__name__}"
-            raise UnreachableError(words, hint="sign in with an access token instead") from err
+            message = f"the identity provider {host} cannot be reached: {type(err).__name__}"
+            raise UnreachableError(message, hint="sign in with an access token instead") from err
         if not isinstance(found, dict) or answer.status_code >= 500:
             raise UnreachableError(f"the identity provider {host} returned status {answer.status_code}")
         if answer.status_code >= 400:
-            words = str(found.get("error_description") or found.get("error") or answer.status_code)[:200]
-            raise SignInError(f"the identity provider refused: {words}", hint="sign in again")
+            message = str(found.get("error_description") or found.get("error") or answer.status_code)[:200]
+            raise SignInError(f"the identity provider refused: {message}", hint="sign in again")
         return found
 
 
@@ -239,11 +239,11 @@ def key_set(found: Any) -> KeySet:
         SignInError: If no key is supported.
     """
     keys = []
-    for one in found if isinstance(found, list) else ():
+    for entry in found if isinstance(found, list) else ():
         try:
-            keys.append(JWKRegistry.import_key(one))
+            keys.append(JWKRegistry.import_key(entry))
         except (JoseError, ValueError, KeyError, TypeError) as err:
-            kind = {name: one.get(name) for name in ("kty", "crv", "kid")} if isinstance(one, dict) else one
+            kind = {name: entry.get(name) for name in ("kty", "crv", "kid")} if isinstance(entry, dict) else entry
             log.info("skipping an unsupported key of the identity provider: %s: %r", str(kind)[:200], err)
     if not keys:
         raise SignInError("the identity provider has no supported signing key", hint="ask an admin to check the log")
@@ -321,8 +321,8 @@ def install(app: FastAPI, config: OidcConfig) -> None:
         name = next((str(claims[key]) for key in (config.name_claim, "email", "sub") if claims.get(key)), "user")
         if not role:
             shown = ", ".join(groups[:10]) or "none"
-            why = ": too many for the token, configure the provider to send only this application's groups"
-            message = f"{name} has no role here; groups: {shown}{why if has_groups_overage(config, claims) else ''}"
+            cause = ": too many for the token, configure the provider to send only this application's groups"
+            message = f"{name} has no role here; groups: {shown}{cause if has_groups_overage(config, claims) else ''}"
             raise SignInError(message[:300], hint="ask an admin to set [oidc] roles")
         projects = projects_of(config, groups) if role != "admin" else ["*"]
         if not projects:
@@ -355,8 +355,10 @@ def groups_of(config: OidcConfig, claims: Mapping[str, Any]) -> list[str]:
 
 def has_groups_overage(config: OidcConfig, claims: Mapping[str, Any]) -> bool:
     """Return whether the provider omitted the list of groups, as Entra ID does for more than 200."""
-    elsewhere = claims.get("_claim_names")
-    return claims.get("hasgroups") is True or (isinstance(elsewhere, dict) and config.groups_claim in elsewhere)
+    distributed_claims = claims.get("_claim_names")
+    return claims.get("hasgroups") is True or (
+        isinstance(distributed_claims, dict) and config.groups_claim in distributed_claims
+    )
 
 
 def local_path(to: str) -> str:

@@ -69,8 +69,8 @@ class Security:
             if is_refused:  # the application saw a disconnect; discard its response
                 return
             if message["type"] == "http.response.start":
-                given = {name.lower() for name, _ in message.get("headers", ())}
-                extra = [header for header in (*self._headers, PRIVATE) if header[0] not in given]
+                present = {name.lower() for name, _ in message.get("headers", ())}
+                extra = [header for header in (*self._headers, PRIVATE) if header[0] not in present]
                 message = {**message, "headers": [*message.get("headers", ()), *extra]}
             await send(message)
 

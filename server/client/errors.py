@@ -33,11 +33,11 @@ def translated_errors(url: str) -> Iterator[None]:
     try:
         yield
     except httpx.HTTPError as err:
-        words = str(err) or type(err).__name__
+        message = str(err) or type(err).__name__
         hint = None
-        if "CERTIFICATE_VERIFY_FAILED" in words:
+        if "CERTIFICATE_VERIFY_FAILED" in message:
             hint = "pass the CA certificate with --ca: gateway/authorities.pem in the centre's state directory"
-        raise UnreachableError(f"the control plane at {url} is unreachable: {words}", hint=hint) from err
+        raise UnreachableError(f"the control plane at {url} is unreachable: {message}", hint=hint) from err
     except ValidationError as err:
         hint = "use the same release of fedfleet at both ends"
         raise UnreachableError(f"{url} sent a response that this release cannot parse", hint=hint) from err
@@ -50,8 +50,8 @@ def error_from_response(url: str, answer: httpx.Response) -> FLError:
     except ValueError:
         facts = {}
     if not isinstance(facts, dict) or "detail" not in facts:
-        words = f"{url} returned status {answer.status_code} and does not look like a control plane"
-        return UnreachableError(words, hint="check --server")
+        message = f"{url} returned status {answer.status_code} and does not look like a control plane"
+        return UnreachableError(message, hint="check --server")
     kind = getattr(fl.errors, str(facts.get("title")), None)
     if not (isinstance(kind, type) and issubclass(kind, FLError)):
         kind = BY_STATUS.get(answer.status_code, FLError)

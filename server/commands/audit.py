@@ -38,13 +38,13 @@ def list_rows(
     from server.commands.run_client import as_plain
     from server.views import models
 
-    wanted = {"who": who, "action": action, "subject": subject}
+    filters = {"who": who, "action": action, "subject": subject}
     with optional_client(choose_home(home), server, token_file, ca) as client:
         if client is not None:
-            found = client.audit(limit=limit, **wanted)
+            found = client.audit(limit=limit, **filters)
         else:
             with _store(home).read() as session:
-                found = list(models.audit(session, limit=min(limit, 1000), **wanted).items)
+                found = list(models.audit(session, limit=min(limit, 1000), **filters).items)
     if as_json:
         console.print_json(as_plain(found))
         return
@@ -135,11 +135,11 @@ def _store(home: Path | None) -> Store:
 
 def _changed(before: dict[str, object], after: dict[str, object]) -> str:
     """Summarise the changed values in at most 120 characters."""
-    words = []
+    changes = []
     for key in dict.fromkeys((*before, *after)):
         old, new = before.get(key), after.get(key)
         if key in before and key in after and old != new:
-            words.append(f"{key}: {old} → {new}")
+            changes.append(f"{key}: {old} → {new}")
         elif old != new:
-            words.append(f"{key}: {new if key in after else old}")
-    return ", ".join(words)[:120]
+            changes.append(f"{key}: {new if key in after else old}")
+    return ", ".join(changes)[:120]

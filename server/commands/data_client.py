@@ -94,8 +94,10 @@ def describe(client: Client, file: Path, config: RunConfig, *, as_json: bool, ht
         print_warnings(found)
         return
     people = f" of {found['people']:,} people" if found["people"] else ""
-    how = data.describe_aggregation(found)
-    console.print_table(["", ""], [("rows", f"{found['rows']:,}{people}"), ("sites", f"{len(found['sites'])}, {how}")])
+    aggregation = data.describe_aggregation(found)
+    console.print_table(
+        ["", ""], [("rows", f"{found['rows']:,}{people}"), ("sites", f"{len(found['sites'])}, {aggregation}")]
+    )
     if numbers := [column for column in found["columns"] if "values" not in column]:
         keys = ["mean", "deviation", *(f"{share:g}" for share in QUANTILES)]
         rows = [
@@ -116,9 +118,9 @@ def describe(client: Client, file: Path, config: RunConfig, *, as_json: bool, ht
 
 def print_notes(found: Mapping[str, Any]) -> None:
     """Print the privacy cost, omitted statistics, excluded sites and warnings of a result."""
-    if promise := found.get("privacy"):
-        off = f", each with noise of about {found['noise']:.0f}" if "noise" in found else ""
-        console.say(f"the sites have spent {promise}; counts are of {found['protects']}s{off}")
+    if guarantee := found.get("privacy"):
+        noise_note = f", each with noise of about {found['noise']:.0f}" if "noise" in found else ""
+        console.say(f"the sites have spent {guarantee}; counts are of {found['protects']}s{noise_note}")
     for column in found.get("columns", ()):
         if omission := data.omission(column):
             console.say(f"some statistics of {column['name']} are omitted: {omission}")
@@ -170,9 +172,9 @@ def run_query(client: Client, config: RunConfig, *, beside: Path | None = None) 
     Raises:
         RunError: If the run does not complete.
     """
-    is_here = beside is not None and client.me().name == "local"
+    is_local = beside is not None and client.me().name == "local"
     name = client.start_run(
-        config=config.to_dict(), priority=QUERY_PRIORITY, **({"beside": str(beside)} if is_here else {})
+        config=config.to_dict(), priority=QUERY_PRIORITY, **({"beside": str(beside)} if is_local else {})
     )
     with console.busy("querying the sites"):
         row = last_state(client, name)
@@ -193,5 +195,5 @@ def _ready(facts: Mapping[str, Any]) -> str:
 
 def _values(column: Mapping[str, Any], rows: int) -> Iterator[tuple[str, str, str, str]]:
     missing = [("missing", column["missing"])] if column["missing"] else []
-    for place, (value, number) in enumerate([*data.counts(column), *missing]):
-        yield "" if place else column["name"], value, f"{number:,}", data.share(number, rows)
+    for index, (value, number) in enumerate([*data.counts(column), *missing]):
+        yield "" if index else column["name"], value, f"{number:,}", data.share(number, rows)

@@ -55,9 +55,9 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
     data = ShardsConfig(task=TASK, split=SPLIT, seed=seed)
     federation_config = FederationConfig(home=home, sites=sites, data=data, shares_imports=True)
     with interrupt_on_signals(), _background_baseline(config) as central:
-        with contextlib.ExitStack() as ends:
+        with contextlib.ExitStack() as stack:
             with console.busy("starting the federation") as progress:
-                federation = ends.enter_context(LocalFederation(federation_config, say=console.say, progress=progress))
+                federation = stack.enter_context(LocalFederation(federation_config, say=console.say, progress=progress))
             with Client.of_home(federation.server.path) as client:
                 journal = federation.runs / client.start_run(config=config.to_dict())
             seen = "only the sum of the updates" if secagg else "each site's update"
@@ -175,7 +175,7 @@ def _records(federation: LocalFederation, journal: Path, *, tick: Callable[[], N
     Raises:
         RunError: If the run fails or is stopped.
     """
-    reader, looked = Reader(journal), time.monotonic()
+    reader, checked_at = Reader(journal), time.monotonic()
     with Client.of_home(federation.server.path) as client:
         while True:
             for record in reader.more():
@@ -184,8 +184,8 @@ def _records(federation: LocalFederation, journal: Path, *, tick: Callable[[], N
                     return
             tick()
             time.sleep(TICK_S)
-            if time.monotonic() - looked > SHOWN_EVERY_S:
-                looked = time.monotonic()
+            if time.monotonic() - checked_at > SHOWN_EVERY_S:
+                checked_at = time.monotonic()
                 with contextlib.suppress(UnreachableError):  # while the control plane restarts
                     row = client.run(journal.name).row
                     if row.state in ("failed", "stopped"):

@@ -88,9 +88,9 @@ def write(runs: Sequence[trackers.ExportedRun], to: str, out: Path | None, exper
 
 
 def _rows(run: trackers.ExportedRun) -> Iterator[tuple[object, ...]]:
-    for one in sorted(run.scalars, key=lambda scalar: (scalar.round, scalar.tag)):
-        metric, _, place = one.tag.rpartition("/")
-        yield run.name, one.round, one.at_s, place, metric, one.value
+    for point in sorted(run.scalars, key=lambda scalar: (scalar.round, scalar.tag)):
+        metric, _, place = point.tag.rpartition("/")
+        yield run.name, point.round, point.at_s, place, metric, point.value
 
 
 def _of_round(entry: RoundRow) -> Iterator[trackers.Scalar]:

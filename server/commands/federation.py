@@ -75,9 +75,9 @@ def up(
         )
     overrides = parse_overrides([node_config]) if node_config else {}
     config = FederationConfig(home=home, sites=sites, port=port, data=shards, node_config=overrides)
-    with interrupt_on_signals(), contextlib.ExitStack() as ends:
+    with interrupt_on_signals(), contextlib.ExitStack() as stack:
         with console.busy("starting the federation") as progress:
-            federation = ends.enter_context(LocalFederation(config, say=console.say, progress=progress))
+            federation = stack.enter_context(LocalFederation(config, say=console.say, progress=progress))
         if as_json:
             console.print_json(federation.as_dict())
         console.say(f"the control plane is at {federation.control_plane_url}")
@@ -113,12 +113,12 @@ def _watch(federation: LocalFederation) -> None:
         Client.of_home(federation.server.path) as client,
         Live(console=console.err, auto_refresh=False, transient=True) as live,
     ):
-        looked = float("-inf")
+        checked_at = float("-inf")
         while True:
             federation.poll()
-            if time.monotonic() - looked > LOOK_EVERY_S:
+            if time.monotonic() - checked_at > LOOK_EVERY_S:
                 live.update(_status_display(federation, client), refresh=True)
-                looked = time.monotonic()
+                checked_at = time.monotonic()
             time.sleep(TICK_S)
 
 

@@ -42,12 +42,12 @@ def announce(client: Client, config: RunConfig, labels: Mapping[str, str], *, st
 
         minimum, deadline_s = MIN_SITES, config.round.deadline_s
         least_s = config.round.deadline_max_s if deadline_s == "auto" else deadline_s
-    later = {site: next_s(spans, least_s=least_s, now_s=now_s) for site, spans in hours.items()}
-    later = {site: opens_s for site, opens_s in later.items() if opens_s > now_s}
+    opens_at_s = {site: next_s(spans, least_s=least_s, now_s=now_s) for site, spans in hours.items()}
+    opens_at_s = {site: opens_s for site, opens_s in opens_at_s.items() if opens_s > now_s}
     needed = cohort.needed(config.round, 0, minimum=minimum)
-    if not later or len(hours) < needed:
+    if not opens_at_s or len(hours) < needed:
         return
-    _show(hours, later, now_s)
+    _show(hours, opens_at_s, now_s)
     opens_s = first_overlap_s(hours, hours, needed, least_s=least_s, now_s=now_s)
     if opens_s is None:
         raise ConfigError(
@@ -61,12 +61,18 @@ def announce(client: Client, config: RunConfig, labels: Mapping[str, str], *, st
         if wait_s != OFFLINE_S and opens_s - now_s > wait_s:
             console.say(f"the run will time out before then: round.wait_s is {wait_s:g}")
         return
-    stays_s = config.round.open_for_s
+    open_for_s = config.round.open_for_s
     then = (
-        "each round stays open for them" if stays_s else "rounds continue without them, unless round.open_for_s is set"
+        "each round stays open for them"
+        if open_for_s
+        else "rounds continue without them, unless round.open_for_s is set"
     )
-    first = f", {len(later)} from {_clock(min(later.values()), now_s)} on" if min(later.values()) < float("inf") else ""
-    console.say(f"{len(hours) - len(later)} of {len(hours)} sites are available now{first}; {then}")
+    first = (
+        f", {len(opens_at_s)} from {_clock(min(opens_at_s.values()), now_s)} on"
+        if min(opens_at_s.values()) < float("inf")
+        else ""
+    )
+    console.say(f"{len(hours) - len(opens_at_s)} of {len(hours)} sites are available now{first}; {then}")
 
 
 def hours_by_site(client: Client, config: RunConfig, labels: Mapping[str, str]) -> Iterator[tuple[str, Spans | None]]:
@@ -82,13 +88,13 @@ def hours_by_site(client: Client, config: RunConfig, labels: Mapping[str, str]) 
         after = page.next
 
 
-def _show(hours: Mapping[str, Spans | None], later: Mapping[str, float], now_s: float) -> None:
-    shown = sorted(hours, key=lambda site: (site not in later, site))[:MAX_SHOWN]
+def _show(hours: Mapping[str, Spans | None], opens_at_s: Mapping[str, float], now_s: float) -> None:
+    shown = sorted(hours, key=lambda site: (site not in opens_at_s, site))[:MAX_SHOWN]
     width = max(map(len, shown))
     for site in shown:
         spans = hours[site]
-        words = "any hour" if spans is None else ", ".join(_span(span, now_s) for span in spans[:3]) or "none"
-        console.say(f"{site:{width}}  {words}")
+        windows = "any hour" if spans is None else ", ".join(_span(span, now_s) for span in spans[:3]) or "none"
+        console.say(f"{site:{width}}  {windows}")
     if len(hours) > len(shown):
         console.say(f"{'…':{width}}  and {len(hours) - len(shown)} more sites")
 

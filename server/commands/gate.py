@@ -117,7 +117,10 @@ def check_gate(
         _, found = model_client.evaluate(client, [reference, *([against] if against else [])], secagg=secagg)
     verdicts = [_verdict(model, found["models"], where, name, bound) for where, name, bound in bounds]
     warnings = tuple(found.get("warnings", ()))
-    verdicts = [it if it.where == "centre" else dataclasses.replace(it, warnings=warnings) for it in verdicts]
+    verdicts = [
+        verdict if verdict.where == "centre" else dataclasses.replace(verdict, warnings=warnings)
+        for verdict in verdicts
+    ]
     if gate.votes:
         verdicts.append(_votes_verdict(gate.votes, model_client.vote(client, reference, secagg=secagg)))
     return verdicts
@@ -132,7 +135,9 @@ def enforce(verdicts: list[Verdict], model: str, *, as_json: bool) -> None:
     if as_json:
         console.print_json([dataclasses.asdict(verdict) for verdict in verdicts])
     else:
-        rows = [(it.where, it.metric, it.wanted, it.words, "pass" if it.holds else "fail") for it in verdicts]
+        rows = [
+            (item.where, item.metric, item.wanted, item.words, "pass" if item.holds else "fail") for item in verdicts
+        ]
         console.print_table(["scope", "metric", "required", "actual", "result"], rows)
     for warning in dict.fromkeys(warning for verdict in verdicts for warning in verdict.warnings):
         console.warn(warning)
@@ -142,10 +147,10 @@ def enforce(verdicts: list[Verdict], model: str, *, as_json: bool) -> None:
 
 def _votes_verdict(votes: Votes, found: Mapping[str, Any]) -> Verdict:
     """Count the votes. A queried site that did not vote counts as a no."""
-    silent = len(found["without"])
-    asked, yes = len(found["sites"]) + silent, found["yes"]
-    needed = share_or_count(votes.at_least, asked)
-    text = f"{yes} of {asked}" + (f", {silent} without a vote" if silent else "")
+    non_voters = len(found["without"])
+    total, yes = len(found["sites"]) + non_voters, found["yes"]
+    needed = share_or_count(votes.at_least, total)
+    text = f"{yes} of {total}" + (f", {non_voters} without a vote" if non_voters else "")
     return Verdict(
         where="votes",
         metric="yes",

@@ -26,8 +26,8 @@ def gateway(
     from server.processes.gateway import ENVIRONMENT
 
     if ENVIRONMENT.items() - os.environ.items():  # gRPC has already read its environment, so re-execute
-        again = python("fl.cli", *sys.argv[1:])
-        os.execve(sys.executable, again, {**os.environ, **ENVIRONMENT})  # noqa: S606, our own program, again
+        restart_argv = python("fl.cli", *sys.argv[1:])
+        os.execve(sys.executable, restart_argv, {**os.environ, **ENVIRONMENT})  # noqa: S606, our own program, again
     from server.gateway.process import run
 
     run(choose(home))

@@ -204,9 +204,9 @@ def gate(
     """
     from server.commands import gate as gates
 
-    wanted = gates.read(file)
+    criteria = gates.read(file)
     with required_client(home, server, token_file, ca) as client:
-        verdicts = gates.check_gate(client, reference, wanted, against=against, secagg=secagg)
+        verdicts = gates.check_gate(client, reference, criteria, against=against, secagg=secagg)
     gates.enforce(verdicts, reference, as_json=as_json)
 
 
@@ -232,12 +232,12 @@ def promote(
     """
     from server.commands import gate as gates
 
-    wanted = gates.read(gate_file) if gate_file else None
+    criteria = gates.read(gate_file) if gate_file else None
     with required_client(home, server, token_file, ca) as client:
         model = client.model(reference)
-        if wanted:
+        if criteria:
             now = next((str(row.model) for row in client.aliases() if row.name == alias), None)
-            verdicts = gates.check_gate(client, str(model.number), wanted, against=now, secagg=secagg)
+            verdicts = gates.check_gate(client, str(model.number), criteria, against=now, secagg=secagg)
             gates.enforce(verdicts, str(model.number), as_json=False)
         client.set_alias(alias, model.number)
     console.say(f"{alias} is model {model.number} now, of run {model.run}, round {model.round}")

@@ -57,10 +57,10 @@ def vote(client: Client, reference: str, *, sites: Sequence[str] = (), secagg: b
 
 def _find(client: Client, reference: str) -> ModelRow:
     """Return a registered model or, for ``RUN@ROUND``, a checkpoint as a model with number 0."""
-    named = re.fullmatch(r"(.+)@([0-9]{1,6})", reference)
-    if not named:
+    match = re.fullmatch(r"(.+)@([0-9]{1,6})", reference)
+    if not match:
         return client.model(reference)
-    run, number = client.run(named[1]), int(named[2])
+    run, number = client.run(match[1]), int(match[2])
     if run.row.kind != "run" or not 0 < number <= run.row.rounds_done:
         raise ConfigError(f"run {run.row.name} has no model of round {number}", hint=f"fl run show {run.row.name}")
     return ModelRow(
@@ -130,10 +130,10 @@ def show(models: Sequence[ModelRow], found: Mapping[str, Any]) -> None:
                 cells += [f"{_in_words(worst)}, {site}"] if site else []
             cells += [""] * (len(columns) - len(cells))
     console.print_table(columns, list(rows.values()))
-    how = "with secure aggregation" if found["secure"] else "unmasked"
-    console.say(f"{found['rows']:,} examples of {len(found['sites'])} sites, {how}")
+    aggregation = "with secure aggregation" if found["secure"] else "unmasked"
+    console.say(f"{found['rows']:,} examples of {len(found['sites'])} sites, {aggregation}")
     for name, cause in {
-        name: it for result in found["models"] for name, it in result.get("undefined", {}).items()
+        name: reason for result in found["models"] for name, reason in result.get("undefined", {}).items()
     }.items():
         console.say(f"{name} is undefined: {cause}")
     data_client.print_notes(found)
@@ -143,8 +143,8 @@ def show_vote(found: Mapping[str, Any]) -> None:
     """Print the number of yes votes, and each site's vote if it is unmasked."""
     rows = [(site, "yes" if is_yes else "no") for site, is_yes in found["votes"].items()]
     console.print_table(["site", "vote"], [*rows, ("all", f"{found['yes']} of {len(found['sites'])} vote yes")])
-    how = "with secure aggregation" if found["secure"] else "unmasked"
-    console.say(f"{how}; recorded in the audit log under {found['run']}")
+    aggregation = "with secure aggregation" if found["secure"] else "unmasked"
+    console.say(f"{aggregation}; recorded in the audit log under {found['run']}")
     data_client.print_notes(found)
 
 

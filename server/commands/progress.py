@@ -32,8 +32,8 @@ def line(record: Record) -> str | None:
             text = f"initial model of {event.parameters:,} parameters from {event.source}"
             if not event.base:
                 return text
-            sent, kept = console.human_bytes(4 * event.parameters), console.human_bytes(event.base_bytes)
-            return f"{text}: {sent} are exchanged, a frozen base of {kept} is not (sha256 {event.base[:16]})"
+            sent, base_size = console.human_bytes(4 * event.parameters), console.human_bytes(event.base_bytes)
+            return f"{text}: {sent} are exchanged, a frozen base of {base_size} is not (sha256 {event.base[:16]})"
         case events.RoundAbandoned() as event:
             return f"round {event.round}: {event.landed} sites answered, {event.quorum} needed; trying again"
         case events.ReplyFailed() as event:

@@ -191,16 +191,16 @@ def list_runs(
     if limit < 1:
         raise InputError(f"--limit is {limit}, must be at least 1")
     where = choose_home(home)
-    wanted: dict[str, Any] = {"state": state, "project": project, "limit": limit}
+    filters: dict[str, Any] = {"state": state, "project": project, "limit": limit}
     with optional_client(where, server, token_file, ca) as client:
         if client is None:
             if home is not None and not home.exists():  # only a warning: scripts poll before fl up creates it
                 console.warn(f"no such directory: {home}")
-            offline.list_runs(where, **wanted, as_json=as_json)
+            offline.list_runs(where, **filters, as_json=as_json)
             return
         from server.commands import run_client
 
-        run_client.list_runs(client, _journals(home, server), **wanted, as_json=as_json)
+        run_client.list_runs(client, _journals(home, server), **filters, as_json=as_json)
 
 
 @app.command()
@@ -222,8 +222,8 @@ def show(
         from server.commands import run_client
 
         folder = _journals(home, server)
-        of_up = folder if _is_local_federation(home, server) else None
-        run_client.show(client, Path(reference).name, as_json=as_json, journals=folder, of_up=of_up)
+        local_runs = folder if _is_local_federation(home, server) else None
+        run_client.show(client, Path(reference).name, as_json=as_json, journals=folder, of_up=local_runs)
 
 
 @app.command()
@@ -241,9 +241,9 @@ def log(
     """
     from server.commands import run_client
 
-    everything = bool(click.get_current_context().find_root().params.get("verbose"))
+    verbose = bool(click.get_current_context().find_root().params.get("verbose"))
     with required_client(home, server, token_file, ca) as client:
-        run_client.log(client, Path(reference).name, follow=follow, everything=everything)
+        run_client.log(client, Path(reference).name, follow=follow, everything=verbose)
 
 
 @app.command()

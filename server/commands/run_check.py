@@ -25,12 +25,12 @@ def check(what: Path, *, as_json: bool) -> None:
 
 
 def _run_file(path: Path) -> dict[str, Any]:
-    config, beside = journals.read_run_file(path), path.resolve().parent
+    config, base_dir = journals.read_run_file(path), path.resolve().parent
     name = config.task["name"]
     if ":" in name:
-        plugins.module_files(name, beside)  # the files that the centre would send to the sites
+        plugins.module_files(name, base_dir)  # the files that the centre would send to the sites
         if importlib.util.find_spec("torch"):  # without torch, as at a centre, only the sites check the task
-            registry.create(name, options(config.task), search_path=beside)
+            registry.create(name, options(config.task), search_path=base_dir)
     return {"task": name, "strategy": config.strategy["name"], "rounds": config.run.rounds}
 
 

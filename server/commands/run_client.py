@@ -54,7 +54,7 @@ def start(
     at: str | None,
 ) -> str:
     """Submit a run file and return the run's name."""
-    here, labels, start_s = client.me().name == "local", _labels(sites), _parse_start_time(at) if at else 0.0
+    is_local, labels, start_s = client.me().name == "local", _labels(sites), _parse_start_time(at) if at else 0.0
     first_round.announce(client, config, labels, start_s=start_s)
     name = client.start_run(
         config=config.to_dict(),
@@ -62,7 +62,7 @@ def start(
         priority=priority,
         sites=labels,
         start_s=start_s,
-        **({"beside": str(file.resolve().parent)} if here else {}),
+        **({"beside": str(file.resolve().parent)} if is_local else {}),
     )
     console.say(f"run {name} is in the queue")
     if (warning := scaling_warning(config.to_dict())) and _has_several_sites(client, config, labels):
@@ -209,8 +209,8 @@ def list_runs(
     client: Client, journals: Path | None = None, *, state: str, project: str, limit: int, as_json: bool
 ) -> None:
     """List runs, newest first."""
-    wanted = {key: value for key, value in (("state", state), ("project", project)) if value}
-    found = client.runs(limit=limit, **wanted)
+    filters = {key: value for key, value in (("state", state), ("project", project)) if value}
+    found = client.runs(limit=limit, **filters)
     if as_json:
         console.print_json([{**_listed(run, journals), **as_plain(run), "flower_run": _number(run)} for run in found])
         return
@@ -301,11 +301,11 @@ def compare(client: Client, references: list[str], *, as_json: bool) -> None:
         rows.append((f"{name}, {place}", *texts))
     findings = [dict(summary.rows(None) if summary else ()) for summary in summaries]
     for key in ("best round", "never trained"):
-        if any(key in one for one in findings):
-            rows.append((key, *(one.get(key, formatting.NOTHING) for one in findings)))
+        if any(key in column for column in findings):
+            rows.append((key, *(column.get(key, formatting.NOTHING) for column in findings)))
     used = [dict(_usage_rows(amount)) for amount in found.usage]
-    for key in dict.fromkeys(key for one in used for key in one):
-        rows.append((key, *(one.get(key, formatting.NOTHING) for one in used)))
+    for key in dict.fromkeys(key for column in used for key in column):
+        rows.append((key, *(column.get(key, formatting.NOTHING) for column in used)))
     console.print_table(columns, rows)
 
 
@@ -469,9 +469,9 @@ def _usage_rows(amount: Amount) -> list[tuple[str, str]]:
     return rows
 
 
-def _labels(given: list[str]) -> dict[str, str]:
+def _labels(pairs: list[str]) -> dict[str, str]:
     labels = {}
-    for text in given:
+    for text in pairs:
         key, equals, value = text.partition("=")
         if not equals or not key:
             raise ConfigError(f"--sites {text[:80]} is not a valid label", hint="--sites region=north")
@@ -484,8 +484,8 @@ def _parse_start_time(at: str) -> float:
     now = datetime.datetime.now().astimezone()
     with contextlib.suppress(ValueError):
         clock = datetime.time.fromisoformat(at)
-        then = datetime.datetime.combine(now.date(), clock, now.tzinfo)
-        return (then if then > now else then + datetime.timedelta(days=1)).timestamp()
+        start_at = datetime.datetime.combine(now.date(), clock, now.tzinfo)
+        return (start_at if start_at > now else start_at + datetime.timedelta(days=1)).timestamp()
     try:
         return datetime.datetime.fromisoformat(at).astimezone().timestamp()
     except ValueError as err:

@@ -105,12 +105,12 @@ def show(home: HomeOption = None, as_json: AsJson = False) -> None:
         "sites": dict(states),
         "authorities": [
             {
-                "number": one.number,
-                "fingerprint": one.fingerprint,
-                "expires": iso(one.expires_s),
-                "serves_from": iso(one.serves_from_s) if one.serves_from_s else None,
+                "number": authority.number,
+                "fingerprint": authority.fingerprint,
+                "expires": iso(authority.expires_s),
+                "serves_from": iso(authority.serves_from_s) if authority.serves_from_s else None,
             }
-            for one in authorities
+            for authority in authorities
         ],
         "roster_authority": centre.rosters.authority.hex(),
         "roster_version": current.version if current else 0,
@@ -128,8 +128,8 @@ def show(home: HomeOption = None, as_json: AsJson = False) -> None:
         ("CA", f"{serving.number}, until {iso(serving.expires_s)}"),
         ("", serving.fingerprint),
         *(
-            ("successor", f"{one.number}, signs the gateway's certificate from {iso(one.serves_from_s)}")
-            for one in authorities[:-1]
+            ("successor", f"{authority.number}, signs the gateway's certificate from {iso(authority.serves_from_s)}")
+            for authority in authorities[:-1]
         ),
         ("roster", f"version {current.version}, until {iso(current.expires_s)}" if current else "not signed yet"),
         ("", fingerprint(centre.rosters.authority)),
@@ -203,7 +203,7 @@ def backup(
     with open_actions(home) as (actions, actor):
         actions.server.note(actor, "server.backup", str(file))
     if as_json:
-        console.print_json({"file": str(file), "journals": [one.name for one in journals]})
+        console.print_json({"file": str(file), "journals": [journal.name for journal in journals]})
         return
     console.say(f"wrote {file}, {console.human_bytes(file.stat().st_size)}; protect it like a private key")
     if journals:
@@ -227,7 +227,7 @@ def restore(
     with open_actions(home) as (actions, actor):
         actions.server.note(actor, "server.restore", str(file))
     if as_json:
-        console.print_json({"home": str(where.path), "journals": [one.name for one in journals]})
+        console.print_json({"home": str(where.path), "journals": [journal.name for journal in journals]})
         return
     console.say(f"restored {where.path} from {file}")
     if journals:
@@ -256,9 +256,9 @@ def notify(
         console.print_table(["name", "to", "response"], [(row.name, row.to, row.answer) for row in rows])
     else:
         columns = ["name", "to", "about", "pending", "last response"]
-        about = {row.name: "all" if set(row.about) == set(KINDS) else ", ".join(row.about) for row in rows}
+        kinds = {row.name: "all" if set(row.about) == set(KINDS) else ", ".join(row.about) for row in rows}
         console.print_table(
-            columns, [(row.name, row.to, about[row.name], str(row.waiting), row.answer) for row in rows]
+            columns, [(row.name, row.to, kinds[row.name], str(row.waiting), row.answer) for row in rows]
         )
     if missed := [row.name for row in rows if not row.is_told]:
         raise UnreachableError(

@@ -85,15 +85,15 @@ def approve(
 
 def _list_waiting(known: list[enrolment.WaitingSite], as_json: bool) -> None:
     if as_json:
-        console.print_json([dataclasses.asdict(one) for one in known])
+        console.print_json([dataclasses.asdict(request) for request in known])
         return
-    rows = [(one.site, one.fingerprint, age(one.asked_s), one.version) for one in known]
+    rows = [(request.site, request.fingerprint, age(request.asked_s), request.version) for request in known]
     console.print_table(["site", "fingerprint", "requested", "version"], rows)
 
 
 def _confirmed_fingerprint(site: str, known: list[enrolment.WaitingSite]) -> str:
     """Return a pending site's fingerprint after the operator confirms that the owner sees the same one."""
-    shown = next((one.fingerprint for one in known if one.site == site), "")
+    shown = next((request.fingerprint for request in known if request.site == site), "")
     if shown and not sys.stdin.isatty():
         raise ConfigError(
             f"{site} requests approval with fingerprint {shown}", hint=f"fl site approve {site} --fingerprint {shown}"
@@ -133,8 +133,8 @@ def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
     centre = Registrar(choose(home))
     record, events = centre.registry.show(site), centre.registry.events(site)
     if as_json:
-        happened = [{"at": iso(at_s), "what": what, "words": words} for at_s, what, words in events]
-        console.print_json({**_facts(record), "report": record.report, "events": happened})
+        history = [{"at": iso(at_s), "what": what, "words": detail} for at_s, what, detail in events]
+        console.print_json({**_facts(record), "report": record.report, "events": history})
         return
     state = record.state + (f": {record.reason}" if record.reason else "")
     console.print_table(
@@ -151,7 +151,7 @@ def show(site: Site, home: HomeOption = None, as_json: AsJson = False) -> None:
             ("received", console.human_bytes(record.down_bytes)),
         ],
     )
-    console.print_table(["time", "event", ""], [(iso(at_s), what, words) for at_s, what, words in events])
+    console.print_table(["time", "event", ""], [(iso(at_s), what, detail) for at_s, what, detail in events])
 
 
 @app.command()
@@ -192,14 +192,14 @@ def label(
 
     fl run start --sites KEY=VALUE selects sites by label.
     """
-    given: dict[str, str | None] = {}
+    changes: dict[str, str | None] = {}
     for text in labels:
         key, equals, value = text.partition("=")
         if not key or not equals:
             raise ConfigError(f"{text[:80]} is not a valid label", hint=f"fl site label {site} region=north")
-        given[key] = value or None
+        changes[key] = value or None
     with open_actions(home) as (actions, actor):
-        actions.sites.label(actor, site, given)
+        actions.sites.label(actor, site, changes)
     console.say(f"{site} is labelled {', '.join(labels)}")
 
 

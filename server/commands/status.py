@@ -60,7 +60,7 @@ def _show(found: Status, *, as_json: bool, clears: bool) -> None:
         console.out.clear()
     console.out.print(found.sentence, markup=False, style="bold", soft_wrap=True)
     if found.troubles:
-        rows = [(one.subject, one.cause, one.command) for one in found.troubles[:SHOWN]]
+        rows = [(problem.subject, problem.cause, problem.command) for problem in found.troubles[:SHOWN]]
         console.out.print()
         console.print_table(["site or run", "problem", "action"], rows, prose=True)
         if more := len(found.troubles) - SHOWN + found.more if len(found.troubles) > SHOWN else found.more:

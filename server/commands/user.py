@@ -101,13 +101,13 @@ def list_users(
             user.name,
             f"{user.role}, disabled" if user.disabled_s else user.role,
             ", ".join(user.projects),
-            one.id if one else "",
-            (one.name or "no name") if one else "",
-            ("revoked" if one.revoked_s else _until(one.expires_s)) if one else "",
-            age(one.used_s) if one else "",
+            access_token.id if access_token else "",
+            (access_token.name or "no name") if access_token else "",
+            ("revoked" if access_token.revoked_s else _until(access_token.expires_s)) if access_token else "",
+            age(access_token.used_s) if access_token else "",
         )
         for user in found
-        for one in (user.tokens or (None,))
+        for access_token in (user.tokens or (None,))
     ]
     console.print_table(["user", "role", "projects", "token", "purpose", "valid", "last used"], rows)
 

@@ -58,7 +58,7 @@ def run(home: Home) -> None:
         StorageError: If the store cannot be used.
     """
     with _open_services(home) as services, contextlib.ExitStack() as stack:
-        config, ended = services.config, threading.Event()
+        config, stopped = services.config, threading.Event()
         tracing = traces.from_environment()
         controller = Controller(
             services.store,
@@ -94,18 +94,18 @@ def run(home: Home) -> None:
             certificates=[("gateway", home.gateway / "server.crt"), ("control room", certificate.files[0])],
         )
         threads = [
-            threading.Thread(target=controller.run, args=(ended,), name="controller"),
-            threading.Thread(target=certificate.keep, args=(ended,), name="certificate"),
+            threading.Thread(target=controller.run, args=(stopped,), name="controller"),
+            threading.Thread(target=certificate.keep, args=(stopped,), name="certificate"),
             threading.Thread(
-                target=site_status.refresh_forever, args=(services.store, ended, publish_site), name="standing"
+                target=site_status.refresh_forever, args=(services.store, stopped, publish_site), name="standing"
             ),
-            threading.Thread(target=notifier.run, args=(ended,), name="notifications"),
+            threading.Thread(target=notifier.run, args=(stopped,), name="notifications"),
         ]
         for thread in threads:
             thread.start()
             stack.callback(thread.join)
         stack.callback(controller.poke)
-        stack.callback(ended.set)
+        stack.callback(stopped.set)
         log.info("the control plane is listening at %s", facts["url"])
         server.run(sockets=[listening])
 
@@ -126,15 +126,15 @@ def run_api(home: Home, beside: str, listen: str = "") -> None:
     with _open_services(home) as services, contextlib.ExitStack() as stack:
         if not isinstance(services.store.place, Postgres):
             raise ConfigError("an API replica needs a store in PostgreSQL", hint="set [store] url_file")
-        ended = threading.Event()
+        stopped = threading.Event()
         listening = stack.enter_context(_listen(listen or services.config.control.listen, again=None))
         certificate = Certificate(home, services.centre, services.config, renews=False)
         actions = Actions(services.centre, services.live)
         server = services.server(certificate, actions=actions, log_of=run_output.from_control_plane(home, beside))
-        reloader = threading.Thread(target=certificate.keep, args=(ended,), name="certificate")
+        reloader = threading.Thread(target=certificate.keep, args=(stopped,), name="certificate")
         reloader.start()
         stack.callback(reloader.join)
-        stack.callback(ended.set)
+        stack.callback(stopped.set)
         stack.enter_context(services.relayed())
         log.info("the API is at port %d", listening.getsockname()[1])
         server.run(sockets=[listening])
@@ -295,12 +295,12 @@ def _listen(address: str, *, again: object) -> socket.socket:
     """
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
-    wanted = int(port) or (again if isinstance(again, int) else 0)
+    port_number = int(port) or (again if isinstance(again, int) else 0)
     try:
-        return socket.create_server((host, wanted), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        return socket.create_server((host, port_number), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as err:
-        words = f"cannot listen on {address}: {err.strerror or err}"
-        raise BusyError(words, hint="set another address as control.listen in server.toml") from err
+        message = f"cannot listen on {address}: {err.strerror or err}"
+        raise BusyError(message, hint="set another address as control.listen in server.toml") from err
 
 
 def _read_previous(path: Path) -> dict[str, object]:

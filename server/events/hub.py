@@ -121,17 +121,17 @@ class EventHub:
             since: ID of the last batch received. By default, only future changes are delivered.
             heartbeat_s: Idle time after which an empty batch is yielded.
         """
-        seen, again = self._start(since)
+        seen, must_reload = self._start(since)
         event = self._join(asyncio.get_running_loop())
         again_at = 0.0
         self.watching += 1
         try:
-            yield Batch(self._id(seen), (), again)
+            yield Batch(self._id(seen), (), must_reload)
             while not self._closed:
-                fresh, seen, again = self._changes_after(seen)
-                wanted = tuple(filter(wants, fresh))
-                if wanted or again:
-                    yield Batch(self._id(seen), wanted, again)
+                fresh, seen, must_reload = self._changes_after(seen)
+                matching = tuple(filter(wants, fresh))
+                if matching or must_reload:
+                    yield Batch(self._id(seen), matching, must_reload)
                     continue
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(event.wait(), heartbeat_s)
@@ -144,10 +144,10 @@ class EventHub:
             self.watching -= 1
 
     def _start(self, since: str) -> tuple[int, bool]:
-        life, _, number = since.partition("-")
+        instance_id, _, number = since.partition("-")
         if not since:
             return self._newest, False
-        if life != self._instance_id or not number.isdigit() or int(number) > self._newest:
+        if instance_id != self._instance_id or not number.isdigit() or int(number) > self._newest:
             return self._newest, True
         return int(number), False
 

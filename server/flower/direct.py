@@ -69,20 +69,20 @@ def resume(control: Control, journal: Path, *, secagg: Path | None = None) -> Su
 
 def follow(control: Control, submitted: Submitted, *, tick: Callable[[], None]) -> Iterator[Record]:
     """Yield the journal's records until the run ends, calling ``tick`` between reads; ``RunError`` if it fails."""
-    reader, ended = Reader(submitted.journal), None
+    reader, end_event = Reader(submitted.journal), None
     for run in _poll(control, submitted.run_id):  # polled before the read, so that the last lines are not missed
         for record in reader.more():
             yield record
             if isinstance(record.event, events.RunEnded) and record.seq >= submitted.lines:
-                ended = record.event
-        if ended or (run and run.is_finished):
+                end_event = record.event
+        if end_event or (run and run.is_finished):
             break
         tick()
         time.sleep(TICK_S)
-    if ended is None or ended.status != "completed":
-        why = ended.reason if ended else (run.details if run else "") or "its ServerApp ended"
-        status = ended.status if ended else run.state if run else "failed"
-        raise RunError(f"run {submitted.journal.name} {status}: {why}", hint=f"fl run resume {submitted.journal}")
+    if end_event is None or end_event.status != "completed":
+        reason = end_event.reason if end_event else (run.details if run else "") or "its ServerApp ended"
+        status = end_event.status if end_event else run.state if run else "failed"
+        raise RunError(f"run {submitted.journal.name} {status}: {reason}", hint=f"fl run resume {submitted.journal}")
 
 
 def follow_log(control: Control, run_id: int, write: Callable[[str], object]) -> FlowerRun:
@@ -139,13 +139,13 @@ def find(reference: str, runs: Path, control: Control | None) -> Listed:
 
 def _poll(control: Control, run_id: int) -> Iterator[FlowerRun | None]:
     """Yield the run's last known state, asking SuperLink at most every ``POLL_INTERVAL_S``."""
-    run, asked, answered = None, float("-inf"), time.monotonic()
+    run, polled_at, responded_at = None, float("-inf"), time.monotonic()
     while True:
-        if (now := time.monotonic()) - asked >= POLL_INTERVAL_S:
+        if (now := time.monotonic()) - polled_at >= POLL_INTERVAL_S:
             try:
-                run, answered = control.run(run_id), now
+                run, responded_at = control.run(run_id), now
             except FLError:  # SuperLink is restarting, or its database is locked
-                if now - answered > UNAVAILABLE_TIMEOUT_S:
+                if now - responded_at > UNAVAILABLE_TIMEOUT_S:
                     raise
-            asked = time.monotonic()
+            polled_at = time.monotonic()
         yield run

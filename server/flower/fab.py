@@ -85,8 +85,8 @@ def _check_components(directory: Path) -> None:
     project = read_toml(directory / "pyproject.toml")
     for kind, reference in project["tool"]["flwr"]["app"]["components"].items():
         module = reference.partition(":")[0]
-        place = directory.joinpath(*module.split("."))
-        if place.with_suffix(".py").is_file() or (place / "__init__.py").is_file():
+        module_path = directory.joinpath(*module.split("."))
+        if module_path.with_suffix(".py").is_file() or (module_path / "__init__.py").is_file():
             continue
         top = module.partition(".")[0]
         if (directory / top).is_dir() or importlib.util.find_spec(top) is None:

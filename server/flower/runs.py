@@ -50,14 +50,14 @@ def build_app(journal: Path, beside: Path | None = None) -> bytes:
     Raises:
         ConfigError: If the task's module is not found.
     """
-    tables, kept = load_config(journal), journal / plugins.MODULES_DIRECTORY
+    tables, saved_modules = load_config(journal), journal / plugins.MODULES_DIRECTORY
     task, strategy = str(tables["task"]["name"]), str(tables["strategy"]["name"])
-    source = kept if kept.is_dir() else beside
+    source = saved_modules if saved_modules.is_dir() else beside
     files = {"pyproject.toml": PYPROJECT.encode()}
     if ":" in task:
         files |= plugins.module_files(task, source)
-        plugins.write_files(files, kept)
-    plugins.write_files(plugins.local_module_files(strategy, source), kept)
+        plugins.write_files(files, saved_modules)
+    plugins.write_files(plugins.local_module_files(strategy, source), saved_modules)
     return fab.from_files(files)
 
 

@@ -169,9 +169,9 @@ class Calls:
         if not node.node_id:
             raise NotReadyError(f"the node of site {node.site} is not registered at SuperLink yet")
         node.sign(call.signature)
-        named = fleet.node_of(request)
-        if named not in (None, node.node_id) and call.method not in KEEPALIVE_METHODS:
-            raise RefusedError(f"{call.method} names node {named}, which is not site {node.site}")
+        claimed_node_id = fleet.node_of(request)
+        if claimed_node_id not in (None, node.node_id) and call.method not in KEEPALIVE_METHODS:
+            raise RefusedError(f"{call.method} names node {claimed_node_id}, which is not site {node.site}")
         if call.method not in ("activate-node", "send-node-heartbeat", "pull-messages"):
             _check_not_quarantined(node)
         return request
@@ -195,8 +195,8 @@ class Calls:
                 break
         if status == 200:
             self.leases.activated(node)
-            kept = set(call.headers.get(OUTBOX_HEADER, "").split(","))
-            if not await self._uploads.report_lost(node, kept, call.signature):
+            in_outbox = set(call.headers.get(OUTBOX_HEADER, "").split(","))
+            if not await self._uploads.report_lost(node, in_outbox, call.signature):
                 return 503, b""  # the SuperNode retries, which also retries the report
         return status, body
 
@@ -237,11 +237,11 @@ class Calls:
         if node.is_quarantined:
             return Polled(200, b"")
         status, body = await self._superlink.call("pull-messages", fleet.pull_messages(node.node_id), node.signature)
-        mail = fleet.parse_pending_message(body) if status == 200 else None
-        if mail is None:
+        pending = fleet.parse_pending_message(body) if status == 200 else None
+        if pending is None:
             return Polled(status, body)
-        self._nodes.deliver(node, mail, body)
-        return Polled(status, body, has_message=True, is_noticed=self.notices.is_noticed(mail.run_id))
+        self._nodes.deliver(node, pending, body)
+        return Polled(status, body, has_message=True, is_noticed=self.notices.is_noticed(pending.run_id))
 
     async def _confirm(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
         delivery = node.delivery(request.message_object_id)

@@ -89,5 +89,5 @@ class Downloads:
     def _end_run(self, node: Node, run_id: int, status: int) -> None:
         """Drop the deliveries of a run that has ended, so that they are not delivered again."""
         if status == RUN_IS_OVER:
-            for delivery in [one for one in node.deliveries.values() if one.run_id == run_id]:
+            for delivery in [other for other in node.deliveries.values() if other.run_id == run_id]:
                 self._nodes.drop(node, delivery)

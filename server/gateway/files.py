@@ -96,8 +96,8 @@ class Files:
             RefusedError: If the site may not upload the file.
         """
         path = self._upload_path(self._check_upload(node, ask), ask.digest)
-        if (growing := self._growing.pop(path, None)) is not None:
-            growing.close()
+        if (partial := self._growing.pop(path, None)) is not None:
+            partial.close()
         size, is_whole = size_of(path)
         return link.FileState(offset=size, is_whole=is_whole, status=200)
 
@@ -114,15 +114,15 @@ class Files:
         try:
             path.parent.mkdir(mode=0o700, exist_ok=True)
             self._drop_others(delivery, path)
-            growing = await asyncio.to_thread(PartialFile, path, ask.digest, writes_behind=True)
+            partial = await asyncio.to_thread(PartialFile, path, ask.digest, writes_behind=True)
             if (before := self._growing.get(path)) is not None:
                 before.close()
-            self._growing[path] = growing
+            self._growing[path] = partial
             try:
-                await self._append_chunks(node, delivery, growing, ask, pieces)
+                await self._append_chunks(node, delivery, partial, ask, pieces)
             finally:
-                growing.close()
-                if self._growing.get(path) is growing:
+                partial.close()
+                if self._growing.get(path) is partial:
                     del self._growing[path]
         except SupersededError:
             return link.FileState(status=UNAVAILABLE, refusal="another call is uploading this file")
@@ -130,40 +130,47 @@ class Files:
             return link.FileState(status=DAMAGED, refusal=err.message)
         except OSError as err:
             raise storage_error(path, err) from err
-        return link.FileState(offset=growing.size_bytes, is_whole=growing.size_bytes == ask.size_bytes, status=200)
+        return link.FileState(offset=partial.size_bytes, is_whole=partial.size_bytes == ask.size_bytes, status=200)
 
     def _drop_others(self, delivery: Delivery, path: Path) -> None:
         """Keep only a message's latest upload, so that ``reply_mib`` bounds the disk space that a site can use."""
         for other in set(path.parent.glob(f"{delivery.message_id}.*")) - {part_of(path)}:
-            if (growing := self._growing.pop(other.with_suffix(""), None)) is not None:
-                growing.close()
+            if (partial := self._growing.pop(other.with_suffix(""), None)) is not None:
+                partial.close()
             other.unlink(missing_ok=True)
 
     async def _append_chunks(
-        self, node: Node, delivery: Delivery, growing: PartialFile, ask: link.FileAsk, pieces: AsyncIterator[bytes]
+        self,
+        node: Node,
+        delivery: Delivery,
+        partial: PartialFile,
+        file_request: link.FileAsk,
+        pieces: AsyncIterator[bytes],
     ) -> None:
-        if growing.size_bytes != ask.offset:
+        if partial.size_bytes != file_request.offset:
             raise SupersededError
-        received_bytes = ask.offset
-        async with growing.appending(lambda size: self._counters.add(node.site, delivery.run_id, up=size)) as append:
+        received_bytes = file_request.offset
+        async with partial.appending(lambda size: self._counters.add(node.site, delivery.run_id, up=size)) as append:
             async for piece in pieces:
-                if (received_bytes := received_bytes + len(piece)) > ask.size_bytes:
-                    raise RefusedError(f"the file exceeds its declared size of {ask.size_bytes} bytes")
+                if (received_bytes := received_bytes + len(piece)) > file_request.size_bytes:
+                    raise RefusedError(f"the file exceeds its declared size of {file_request.size_bytes} bytes")
                 await append(piece)
-        if growing.size_bytes == ask.size_bytes:
-            await asyncio.to_thread(growing.finish)
+        if partial.size_bytes == file_request.size_bytes:
+            await asyncio.to_thread(partial.finish)
 
-    def _check_upload(self, node: Node, ask: link.FileAsk) -> Delivery:
+    def _check_upload(self, node: Node, file_request: link.FileAsk) -> Delivery:
         """Validate an upload request and return the message that it replies to.
 
         Raises:
             RefusedError: If the site has no such message, or the digest or size is not acceptable.
         """
-        if not DIGEST.fullmatch(ask.digest):
+        if not DIGEST.fullmatch(file_request.digest):
             raise RefusedError("the file's digest is not a SHA-256")
-        if ask.size_bytes > self.most_bytes:
-            raise RefusedError(f"the file has {ask.size_bytes >> 20} MiB; the limit is {self._config.reply_mib} MiB")
-        return node.delivery(ask.message_id)
+        if file_request.size_bytes > self.most_bytes:
+            raise RefusedError(
+                f"the file has {file_request.size_bytes >> 20} MiB; the limit is {self._config.reply_mib} MiB"
+            )
+        return node.delivery(file_request.message_id)
 
     def _upload_path(self, delivery: Delivery, digest: str) -> Path:
         return self.directory / str(delivery.run_id) / f"{delivery.message_id}.{digest}"

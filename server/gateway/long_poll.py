@@ -123,7 +123,11 @@ class LongPolls:
             if time.monotonic() >= self._next_check_at:
                 self._next_check_at = time.monotonic() + CHECK_INTERVAL_S
                 self._check_pending()
-            for node_id in [it for it in self._pending if it in self._waiting and it not in self._polling]:
+            for node_id in [
+                candidate
+                for candidate in self._pending
+                if candidate in self._waiting and candidate not in self._polling
+            ]:
                 if len(self._polling) < MAX_CONCURRENT_POLLS:  # otherwise woken when a poll finishes
                     self._start(node_id)
             try:
@@ -190,7 +194,7 @@ class RoundRobin:
 
     def take(self, waiting: Collection[int]) -> set[int]:
         """Return the waiting nodes that are due to be polled now."""
-        now, taken = time.monotonic(), set[int]()
+        now, due = time.monotonic(), set[int]()
         self._busy_until = {node_id: end for node_id, end in self._busy_until.items() if end > now}
         bucket = self._busy if self._busy_until else self._idle
         busy = [node_id for node_id in waiting if node_id in self._busy_until]
@@ -201,8 +205,8 @@ class RoundRobin:
                     break
                 bucket.take()
                 self._polled_at[node_id] = now
-                taken.add(node_id)
-        return taken
+                due.add(node_id)
+        return due
 
     def _last_poll_at(self, node_id: int) -> float:
         return self._polled_at.get(node_id, float("-inf"))

@@ -152,8 +152,8 @@ class Nodes:
 
     def known(self) -> set[str]:
         """Return the IDs of all delivered but unanswered messages."""
-        mine = {message_id for node in self for message_id in node.deliveries}
-        return mine | {delivery.message_id for earlier in self._earlier.values() for delivery in earlier}
+        delivered = {message_id for node in self for message_id in node.deliveries}
+        return delivered | {delivery.message_id for earlier in self._earlier.values() for delivery in earlier}
 
     def of(self, admitted: Admitted, certificate: bytes) -> Node:
         """Return the node of an admitted site, creating it on first use or when its identity has changed."""

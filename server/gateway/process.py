@@ -193,9 +193,9 @@ def run(home: Home) -> None:
 
 
 async def _serve(home: Home, registrar: Registrar) -> None:
-    ended = asyncio.Event()
+    stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, ended.set)
+        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     address, ca = home.reach()
     gateway = Gateway(
         registrar.config.gateway,
@@ -206,7 +206,7 @@ async def _serve(home: Home, registrar: Registrar) -> None:
         superlink_ca=ca,
     )
     async with gateway.running():
-        await ended.wait()
+        await stopped.wait()
 
 
 def _options(config: GatewayConfig) -> list[tuple[str, int]]:

@@ -51,12 +51,12 @@ class LinkService(link_pb2_grpc.LinkServicer):
         async with self._admission.admit(context) as (admitted, node):
             node.instance = request.instance[:64]
             node.protocol = min(PROTOCOL, request.protocol or 1)
-            apart_s = request.clock_s - time.time()
+            skew_s = request.clock_s - time.time()
             message = ""
-            if abs(apart_s) > CLOCK_TOLERANCE_S:
-                side = "ahead of" if apart_s > 0 else "behind"
+            if abs(skew_s) > CLOCK_TOLERANCE_S:
+                side = "ahead of" if skew_s > 0 else "behind"
                 message = (
-                    f"this site's clock is {abs(apart_s):.0f} s {side} the centre's; Flower refuses more than 300 s"
+                    f"this site's clock is {abs(skew_s):.0f} s {side} the centre's; Flower refuses more than 300 s"
                 )
             return link.HelloReply(
                 version=self._version,

@@ -72,8 +72,8 @@ class Uploads:
         self._counters.add(node.site, delivery.run_id, up=len(call.body))
         if status != 200:
             return status, body
-        session_id, wanted = fleet.announced(body)
-        if not wanted:
+        session_id, objects_to_push = fleet.announced(body)
+        if not objects_to_push:
             # Either the reply is complete, or the ServerApp has already pulled its header, from an announcement whose
             # response was lost. SuperLink then forgets the message, but keeps the upload session of its objects.
             objects = sorted(delivery.pending) or reply.objects
@@ -81,10 +81,10 @@ class Uploads:
             if missing is None:
                 return 503, b""
             if missing:
-                session_id, wanted = delivery.session_id or fleet.ANY_SESSION, missing
-                body = fleet.request_objects(reply.message_id, session_id, wanted)
-        self._nodes.announce(delivery, reply.message_id, session_id, wanted)
-        if not wanted:  # SuperLink has the whole reply, or no longer accepts it
+                session_id, objects_to_push = delivery.session_id or fleet.ANY_SESSION, missing
+                body = fleet.request_objects(reply.message_id, session_id, objects_to_push)
+        self._nodes.announce(delivery, reply.message_id, session_id, objects_to_push)
+        if not objects_to_push:  # SuperLink has the whole reply, or no longer accepts it
             self._complete(node, delivery)
         return status, body
 
@@ -109,10 +109,10 @@ class Uploads:
         sent = fleet.Object(head.run_id, session_id, head.object_id, head.size_bytes)
         pieces = _checked_size(head.size_bytes, pieces)
         start, is_slow = await _read_ahead(pieces, head.size_bytes)
-        with contextlib.ExitStack() as ends:
+        with contextlib.ExitStack() as stack:
             content = _chain(start, pieces)
             if is_slow:
-                content = await _spooled(content, ends.enter_context(tempfile.TemporaryFile(dir=self._spool)))
+                content = await _spooled(content, stack.enter_context(tempfile.TemporaryFile(dir=self._spool)))
             status, body = await self._superlink.push(node.node_id, sent, content, node.signature, head.headers)
         self._counters.add(node.site, head.run_id, up=head.size_bytes)
         if status == 200 and fleet.was_stored(body):
@@ -171,14 +171,14 @@ class Uploads:
 async def _read_ahead(pieces: AsyncIterator[bytes], size_bytes: int) -> tuple[list[bytes], bool]:
     """Read the first chunks, and return them with whether the rest will be slow at the same rate."""
     start: list[bytes] = []
-    began, got = time.monotonic(), 0
+    began, read_bytes = time.monotonic(), 0
     async for piece in pieces:
         start.append(piece)
-        got += len(piece)
-        if got >= AHEAD_BYTES:
+        read_bytes += len(piece)
+        if read_bytes >= AHEAD_BYTES:
             break
     taken_s = time.monotonic() - began
-    return start, bool(got) and taken_s * (size_bytes - got) / got > SLOW_S
+    return start, bool(read_bytes) and taken_s * (size_bytes - read_bytes) / read_bytes > SLOW_S
 
 
 async def _checked_size(size_bytes: int, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

@@ -148,9 +148,9 @@ class LocalFederation:
         return Home(self.home / "server")
 
     def __enter__(self) -> LocalFederation:
-        with contextlib.ExitStack() as ends:
-            self._start(ends)
-            self._ends = ends.pop_all()
+        with contextlib.ExitStack() as stack:
+            self._start(stack)
+            self._ends = stack.pop_all()
         return self
 
     def __exit__(
@@ -185,7 +185,7 @@ class LocalFederation:
             for number, (name, node_id) in enumerate(self.sites.items())
         ]
 
-    def _start(self, ends: contextlib.ExitStack) -> None:
+    def _start(self, stack: contextlib.ExitStack) -> None:
         home, began = self.home, time.monotonic()
 
         def step(done: str) -> None:
@@ -196,7 +196,7 @@ class LocalFederation:
         lock = acquire_lock(
             home / "lock", hint="another fl up is using this directory; stop it, or pass another with --home"
         )
-        ends.callback(lock.release)
+        stack.callback(lock.release)
         # Both files are removed however a federation ends. Only a machine failure leaves them, and it leaves both.
         if self.server.config_file.exists() and not (home / FEDERATION).exists():
             raise BusyError(
@@ -205,12 +205,12 @@ class LocalFederation:
             )
         (home / FEDERATION).unlink(missing_ok=True)
         if url := os.environ.pop(STORE_URL, None):  # that store belongs to another centre
-            ends.callback(os.environ.__setitem__, STORE_URL, url)
+            stack.callback(os.environ.__setitem__, STORE_URL, url)
         self.runs.mkdir(exist_ok=True)
-        self._group = ends.enter_context(Group(grace_s=GRACE_S, hold=[lock.fileno()]))
+        self._group = stack.enter_context(Group(grace_s=GRACE_S, hold=[lock.fileno()]))
         self._group.erase(home / FEDERATION)
         if self.config.shares_imports:
-            self._start_forks(ends)
+            self._start_forks(stack)
         names = list(NumberedSiteNames(self.config.sites))
         joining = self._init_centre(f"{supervisor.HOST}:{port}", names)
         for number, name in enumerate(names):
@@ -220,7 +220,7 @@ class LocalFederation:
             self._examples = shards.write(self.config.data, directories)
             step("the data is partitioned among the sites")
         self._progress("starting SuperLink and the gateway", 1, 4)
-        self.control = ends.enter_context(supervisor.start(self._group, self.server, say=self._say))
+        self.control = stack.enter_context(supervisor.start(self._group, self.server, say=self._say))
         step("SuperLink and gateway are ready")
         with contextlib.closing(Registrar(self.server)) as registrar:
             flower_nodes.unregister_unknown(registrar.registry, self.control)
@@ -238,11 +238,11 @@ class LocalFederation:
         """Return the federation's connection details, as in ``federation.json``."""
         return self._facts
 
-    def _start_forks(self, ends: contextlib.ExitStack) -> None:
+    def _start_forks(self, stack: contextlib.ExitStack) -> None:
         env = environment(home=self.server.superlink / "flower", extra=ONE_THREAD)
         path = superlink.start_forks(self._group, SHARED, home=self.home, env=env)
         os.environ[fork_server.VARIABLE] = str(path)
-        ends.callback(os.environ.pop, fork_server.VARIABLE)
+        stack.callback(os.environ.pop, fork_server.VARIABLE)
         self._wait(path.exists, "the start of the fork server", tick_s=0.01)
 
     def _init_centre(self, address: str, names: list[str]) -> dict[str, JoinToken]:

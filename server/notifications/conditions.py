@@ -71,7 +71,7 @@ def current_conditions(
 
 def _certificates_of_sites(session: Session, now_s: float) -> Iterator[Condition]:
     """Yield a condition for each site whose certificate renewal is overdue."""
-    ends = (
+    expiries = (
         select(
             Site.id, func.max(Certificate.expires_s).label("ends_s"), func.max(Certificate.issued_s).label("since_s")
         )
@@ -80,8 +80,8 @@ def _certificates_of_sites(session: Session, now_s: float) -> Iterator[Condition
         .group_by(Site.id)
         .subquery()
     )
-    due_s = ends.c.ends_s - OVERDUE * (ends.c.ends_s - ends.c.since_s)
-    for site, ends_s, is_due_s in session.execute(select(ends.c.id, ends.c.ends_s, due_s).where(due_s < now_s)):
+    due_s = expiries.c.ends_s - OVERDUE * (expiries.c.ends_s - expiries.c.since_s)
+    for site, ends_s, is_due_s in session.execute(select(expiries.c.id, expiries.c.ends_s, due_s).where(due_s < now_s)):
         verb = "expires" if ends_s > now_s else "expired"
         yield Condition(
             kind="certificate.ends",
@@ -112,17 +112,19 @@ def budgets(session: Session, now_s: float) -> Iterator[Condition]:
         left = json.loads(text)  # parsing into a SiteReport would take twice as long
         gpu_left_s, bytes_left = left.get("gpu_left_s"), left.get("bytes_left")
         traffic_bytes = 2 * size_bytes  # model download plus update upload
-        words = ""
+        summary = ""
         if gpu_left_s is not None and gpu_left_s < (took_s := _gpu_seconds(reply_report)):
-            words = f"{human_seconds(gpu_left_s)} of GPU time left today, its last round took {human_seconds(took_s)}"
+            summary = f"{human_seconds(gpu_left_s)} of GPU time left today, its last round took {human_seconds(took_s)}"
         elif bytes_left is not None and bytes_left < traffic_bytes:
-            words = f"{human_bytes(bytes_left)} of traffic left today, its last round took {human_bytes(traffic_bytes)}"
-        if words:
+            summary = (
+                f"{human_bytes(bytes_left)} of traffic left today, its last round took {human_bytes(traffic_bytes)}"
+            )
+        if summary:
             yield Condition(
                 kind="budget.ends",
                 subject=site,
                 since_s=now_s - now_s % DAY_S,  # budgets are daily, so notify once per day
-                summary=f"site {site}: {words}",
+                summary=f"site {site}: {summary}",
                 action=f"fl site show {site}",
             )
 

@@ -49,8 +49,8 @@ def recipients(home: Home, *, is_trial: bool) -> list[RecipientFacts]:
     store, centre, found = home.open_store(config.server), config.server.hosts[0], []
     known = waiting(store)
     store.close()
-    for one in config.notify:
-        number, answer = known.get(one.name, (0, ""))
+    for recipient in config.notify:
+        number, answer = known.get(recipient.name, (0, ""))
         is_told = True
         if is_trial:
             summary = "this is a test notification"
@@ -58,11 +58,13 @@ def recipients(home: Home, *, is_trial: bool) -> list[RecipientFacts]:
                 id=secrets.token_hex(16), kind="test", subject="", at_s=time.time(), summary=summary, action=""
             )
             try:
-                answer = send(one, [test], centre)
+                answer = send(recipient, [test], centre)
             except FLError as err:
                 answer, is_told = err.message + (f"; {err.hint}" if err.hint else ""), False
-        to = one.webhook.host if one.webhook else ", ".join(one.email.to if one.email else ())
+        to = recipient.webhook.host if recipient.webhook else ", ".join(recipient.email.to if recipient.email else ())
         found.append(
-            RecipientFacts(name=one.name, to=to, about=one.about, waiting=number, answer=answer, is_told=is_told)
+            RecipientFacts(
+                name=recipient.name, to=to, about=recipient.about, waiting=number, answer=answer, is_told=is_told
+            )
         )
     return found

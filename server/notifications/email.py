@@ -94,7 +94,7 @@ def _hang_up(connection: socket.socket, is_late: threading.Event) -> None:
 
 
 def _refusals(refused: dict[str, tuple[int, bytes]]) -> str:
-    return ", ".join(f"{address} ({code} {_words(words)})" for address, (code, words) in refused.items())
+    return ", ".join(f"{address} ({code} {_words(reply)})" for address, (code, reply) in refused.items())
 
 
 def _words(reply: bytes | str) -> str:

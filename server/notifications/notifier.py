@@ -96,11 +96,13 @@ class Notifier:
                 if isinstance(err, UnreachableError) and due:  # the rest would each time out too
                     self.outbox.record_attempt(due)
                     messages, due = [*messages, *due], []
-                self.outbox.answered(messages, err.message, is_told=False)
-                then = f"retrying in {human_seconds(pause_s)}" if pause_s else "giving up"
-                log.warning("could not notify %s: %s: %s; %s", recipient.name, _summarise(messages), err.message, then)
+                self.outbox.answered(messages, err.message, is_delivered=False)
+                next_step = f"retrying in {human_seconds(pause_s)}" if pause_s else "giving up"
+                log.warning(
+                    "could not notify %s: %s: %s; %s", recipient.name, _summarise(messages), err.message, next_step
+                )
             else:
-                self.outbox.answered(messages, answer, is_told=True)
+                self.outbox.answered(messages, answer, is_delivered=True)
                 log.info("notified %s: %s", recipient.name, _summarise(messages))
 
 
@@ -108,9 +110,9 @@ def _summarise(messages: Sequence[Message]) -> str:
     return messages[0].summary + (f", and {len(messages) - 1} more" if len(messages) > 1 else "")
 
 
-def _repeat(step: Callable[[], object], ended: threading.Event) -> None:
+def _repeat(step: Callable[[], object], stopped: threading.Event) -> None:
     last_error = ""
-    while not ended.wait(LOOK_EVERY_S):
+    while not stopped.wait(LOOK_EVERY_S):
         try:
             step()
             last_error = ""

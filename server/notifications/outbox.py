@@ -54,25 +54,30 @@ class Outbox:
         self, store: Store, recipients: Sequence[NotifyConfig], *, now: Callable[[], float] = time.time
     ) -> None:
         self._store, self._now = store, now
-        self._about: dict[str, frozenset[Kind]] = {one.name: frozenset(one.about) for one in recipients}
-        self._patience_s: dict[str, dict[str, float]] = {
-            one.name: {"run.waits": one.run_waits_minutes * 60, "site.away": one.site_away_minutes * 60}
-            for one in recipients
+        self._subscribed_kinds: dict[str, frozenset[Kind]] = {
+            recipient.name: frozenset(recipient.about) for recipient in recipients
+        }
+        self._min_duration_s: dict[str, dict[str, float]] = {
+            recipient.name: {
+                "run.waits": recipient.run_waits_minutes * 60,
+                "site.away": recipient.site_away_minutes * 60,
+            }
+            for recipient in recipients
         }
         with store.read() as session:
-            known = set(session.scalars(select(Recipient.name)))
-        if known == set(self._about):
+            stored = set(session.scalars(select(Recipient.name)))
+        if stored == set(self._subscribed_kinds):
             return
         with store.write() as session:
-            gone = known - set(self._about)
-            session.execute(delete(Notification).where(Notification.recipient.in_(gone)))
-            session.execute(delete(Recipient).where(Recipient.name.in_(gone)))
+            removed = stored - set(self._subscribed_kinds)
+            session.execute(delete(Notification).where(Notification.recipient.in_(removed)))
+            session.execute(delete(Recipient).where(Recipient.name.in_(removed)))
             last = session.scalar(select(func.max(Audit.number))) or 0
-            session.add_all(Recipient(name=name, audit=last) for name in sorted(set(self._about) - known))
+            session.add_all(Recipient(name=name, audit=last) for name in sorted(set(self._subscribed_kinds) - stored))
 
     def collect(self) -> int:
         """Create notifications for the runs that ended since the last call, and return their number."""
-        if not self._about:
+        if not self._subscribed_kinds:
             return 0
         with self._store.read() as session:
             cursors = dict(session.execute(select(Recipient.name, Recipient.audit)).all())
@@ -86,13 +91,13 @@ class Outbox:
             return 0
         created: list[Notification] = []
         for row in rows:
-            kind, summary = _ended(row)
+            kind, summary = _describe_run_end(row)
             if kind is None:
                 continue
             created += [
                 self._notification(name, kind, row.subject, row.at_s, summary, f"fl run show {row.subject}")
                 for name, cursor in cursors.items()
-                if row.number > cursor and kind in self._about[name]
+                if row.number > cursor and kind in self._subscribed_kinds[name]
             ]
         with self._store.write() as session:
             session.add_all(created)
@@ -105,7 +110,7 @@ class Outbox:
         Args:
             conditions: All current conditions. Notifications of other conditions are deleted after ``RETENTION_S``.
         """
-        found = {(one.kind, one.subject): one for one in conditions}
+        current = {(condition.kind, condition.subject): condition for condition in conditions}
         key_columns = (Notification.recipient, Notification.kind, Notification.subject)
         is_old = Notification.next_s < self._now() - RETENTION_S
         with self._store.read() as session:
@@ -117,20 +122,24 @@ class Outbox:
                     .group_by(*key_columns)
                 )
             }
-            kept = session.execute(select(Notification.number, Notification.kind, Notification.subject).where(is_old))
-            old = [number for number, *key in kept if tuple(key) not in found][:BATCH_SIZE]
+            old_rows = session.execute(
+                select(Notification.number, Notification.kind, Notification.subject).where(is_old)
+            )
+            expired = [number for number, *key in old_rows if tuple(key) not in current][:BATCH_SIZE]
         created = [
-            self._notification(name, one.kind, one.subject, one.since_s, one.summary, one.action)
-            for name, about in self._about.items()
-            for key, one in found.items()
-            if one.kind in about
-            and self._now() - one.since_s >= self._patience_s[name].get(one.kind, 0.0)
-            and one.since_s > last_notified_s.get((name, *key), 0.0) + SAME_S
+            self._notification(
+                name, condition.kind, condition.subject, condition.since_s, condition.summary, condition.action
+            )
+            for name, kinds in self._subscribed_kinds.items()
+            for key, condition in current.items()
+            if condition.kind in kinds
+            and self._now() - condition.since_s >= self._min_duration_s[name].get(condition.kind, 0.0)
+            and condition.since_s > last_notified_s.get((name, *key), 0.0) + SAME_S
         ]
-        if created or old:
+        if created or expired:
             with self._store.write() as session:
                 session.add_all(created)
-                session.execute(delete(Notification).where(Notification.number.in_(old)))
+                session.execute(delete(Notification).where(Notification.number.in_(expired)))
         return len(created)
 
     def due(self, recipient: str) -> list[Message]:
@@ -155,25 +164,28 @@ class Outbox:
         ]
 
     def record_attempt(self, messages: Iterable[Message]) -> float | None:
-        """Record an attempt before making it, so that it is not repeated at once if a full disk loses the response.
+        """Record an attempt before making it, and schedule the next one.
+
+        If the attempt were recorded afterwards and that write failed, for example on a full disk, the notification
+        would still be due and would be sent again immediately.
 
         Returns:
             Seconds until the next attempt; ``None`` if this is the last.
         """
-        pauses = []
+        delays_s = []
         with self._store.write() as session:
             for row in _rows(session, messages):
                 if row.tries < len(RETRY_DELAYS_S):
-                    pauses.append(RETRY_DELAYS_S[row.tries])
-                    row.next_s = self._now() + pauses[-1]
+                    delays_s.append(RETRY_DELAYS_S[row.tries])
+                    row.next_s = self._now() + delays_s[-1]
                 row.tries += 1
-        return min(pauses, default=None)
+        return min(delays_s, default=None)
 
-    def answered(self, messages: Iterable[Message], answer: str, *, is_told: bool) -> None:
-        """Record the result of an attempt."""
+    def answered(self, messages: Iterable[Message], answer: str, *, is_delivered: bool) -> None:
+        """Record the recipient's response to an attempt and, if it succeeded, the delivery time (column ``told_s``)."""
         with self._store.write() as session:
             for row in _rows(session, messages):
-                row.answer, row.told_s = answer, self._now() if is_told else None
+                row.answer, row.told_s = answer, self._now() if is_delivered else None
 
     def _notification(
         self, recipient: str, kind: str, subject: str, at_s: float, summary: str, action: str
@@ -198,23 +210,23 @@ def waiting(store: Store) -> dict[str, tuple[int, str]]:
                 Notification.number
             )
         ).all()
-    found: dict[str, tuple[int, str]] = {}
-    for name, told_s, tries, answer in rows:
-        number, last = found.get(name, (0, ""))
-        found[name] = number + (told_s is None and tries <= len(RETRY_DELAYS_S)), answer or last
-    return found
+    by_recipient: dict[str, tuple[int, str]] = {}
+    for name, delivered_s, tries, answer in rows:
+        pending, last_response = by_recipient.get(name, (0, ""))
+        by_recipient[name] = pending + (delivered_s is None and tries <= len(RETRY_DELAYS_S)), answer or last_response
+    return by_recipient
 
 
-def _ended(row: Audit) -> tuple[Kind | None, str]:
+def _describe_run_end(row: Audit) -> tuple[Kind | None, str]:
     """Return the notification kind and summary for an audit row; the kind is ``None`` if the run has not ended."""
     after = json.loads(row.after or "{}")
-    state, because = after.get("state"), f": {after['reason']}" if after.get("reason") else ""
+    state, reason_suffix = after.get("state"), f": {after['reason']}" if after.get("reason") else ""
     if state == "failed":
-        return "run.failed", f"run {row.subject} failed{because}"
+        return "run.failed", f"run {row.subject} failed{reason_suffix}"
     if state == "stopped":
-        return "run.ended", f"run {row.subject} was stopped{because or f' by {row.who}'}"
+        return "run.ended", f"run {row.subject} was stopped{reason_suffix or f' by {row.who}'}"
     return "run.ended" if state == "completed" else None, f"run {row.subject} is complete"
 
 
 def _rows(session: Session, messages: Iterable[Message]) -> Sequence[Notification]:
-    return session.scalars(select(Notification).where(Notification.id.in_([one.id for one in messages]))).all()
+    return session.scalars(select(Notification).where(Notification.id.in_([message.id for message in messages]))).all()

@@ -216,9 +216,9 @@ class TransportCA:
                     f"CA {newest.number} takes over at {_time(newest.serves_from_s):%Y-%m-%d %H:%M} UTC",
                     hint="wait until then, or run fl server rotate-ca --immediately if a key was stolen",
                 )
-            made = self._make(newest.number + 1, serves_from_s=now_s + overlap_days * DAY_S, now_s=now_s)
+            successor = self._make(newest.number + 1, serves_from_s=now_s + overlap_days * DAY_S, now_s=now_s)
             self.tidy(now_s)
-            return made
+            return successor
 
     def keep(self, *, overlap_days: float, now_s: float | None = None) -> Authority | None:
         """Rotate the CA if that is due, and erase CAs that are no longer trusted. The gateway calls this periodically.
@@ -236,9 +236,9 @@ class TransportCA:
 
     def tidy(self, now_s: float | None = None) -> None:
         """Erase CAs that are no longer trusted, the private key first."""
-        kept = {authority.number for authority in self.trusted(now_s)}
+        trusted_numbers = {authority.number for authority in self.trusted(now_s)}
         for authority in self.all():
-            if authority.number not in kept:
+            if authority.number not in trusted_numbers:
                 for suffix in (".key", ".json", ".crt"):
                     self._path(authority.number, suffix).unlink(missing_ok=True)
 
@@ -285,9 +285,11 @@ def _serving(known: Sequence[Authority], now_s: float) -> Authority:
 
 def _is_current(chain: bytes, authority: Authority, names: Sequence[x509.GeneralName], now_s: float) -> bool:
     certificate = x509.load_pem_x509_certificate(chain)
-    has = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    alt_names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return (
-        certificate.issuer == authority.certificate.subject and list(has) == list(names) and now_s < renew_at_s(chain)
+        certificate.issuer == authority.certificate.subject
+        and list(alt_names) == list(names)
+        and now_s < renew_at_s(chain)
     )
 
 

@@ -92,8 +92,8 @@ def join(it: Enrolment, der: bytes, request: link.JoinRequest) -> link.JoinReply
         raise
 
 
-def _join(it: Enrolment, session: Session, der: bytes, request: link.JoinRequest) -> link.JoinReply:
-    now_s = it.registry.now()
+def _join(enrolment: Enrolment, session: Session, der: bytes, request: link.JoinRequest) -> link.JoinReply:
+    now_s = enrolment.registry.now()
     token = session.scalar(select(Token).where(Token.certificate_sha256 == hashlib.sha256(der).hexdigest()))
     if token is None or token.id != request.token_id:
         raise RefusedError("this join token was not issued by this centre, or does not match its certificate")
@@ -134,29 +134,33 @@ def _join(it: Enrolment, session: Session, der: bytes, request: link.JoinRequest
         session.flush()
         facts = {"fingerprint": keys.fingerprint, "version": pending.version}
         audit.append(session, GATEWAY, "site.ask", row.id, after=facts)
-        if it.approval == "automatic":
+        if enrolment.approval == "automatic":
             before = {"state": row.state, "reason": row.reason}
-            _approve(it, session, row, pending, "automatic")
+            _approve(enrolment, session, row, pending, "automatic")
             after = {"state": row.state, "reason": row.reason, "fingerprint": keys.fingerprint}
             audit.append(session, GATEWAY, "site.approve", row.id, before=before, after=after)
-    return _reply(it, session, row, pending)
+    return _reply(enrolment, session, row, pending)
 
 
-def _reply(it: Enrolment, session: Session, row: Site, asked: Request) -> link.JoinReply:
-    reply = link.JoinReply(state=asked.state, message=asked.reason, fingerprint=asked.fingerprint, site=row.id)
-    if asked.state == "waiting":
-        command = f"fl site approve {row.id} --fingerprint {asked.fingerprint}"
+def _reply(enrolment: Enrolment, session: Session, row: Site, join_request: Request) -> link.JoinReply:
+    reply = link.JoinReply(
+        state=join_request.state, message=join_request.reason, fingerprint=join_request.fingerprint, site=row.id
+    )
+    if join_request.state == "waiting":
+        command = f"fl site approve {row.id} --fingerprint {join_request.fingerprint}"
         reply.message = f"waiting for an operator's approval: {command}"
-        reply.again_after_s = SOON_S if it.registry.now() - asked.asked_s < 2 * REISSUE_AFTER_S else LATER_S
-    elif asked.state == "approved":
-        certificate = session.get_one(Certificate, asked.certificate)
+        reply.again_after_s = (
+            SOON_S if enrolment.registry.now() - join_request.asked_s < 2 * REISSUE_AFTER_S else LATER_S
+        )
+    elif join_request.state == "approved":
+        certificate = session.get_one(Certificate, join_request.certificate)
         if certificate.ended_s is not None:
             reply.state, reply.message = "refused", certificate.ended_why
-        elif it.registry.now() > certificate.expires_s:
+        elif enrolment.registry.now() > certificate.expires_s:
             reply.state = "refused"
             reply.message = f"the certificate was not fetched before it expired at {iso(certificate.expires_s)}"
         else:
-            reply.certificates.CopyFrom(_certificates(it, certificate))
+            reply.certificates.CopyFrom(_certificates(enrolment, certificate))
     return reply
 
 
@@ -166,8 +170,8 @@ def _check_keys(session: Session, row: Site, keys: PublicKeys, *, must_be_new: b
     for kind, public in dataclasses.asdict(keys).items():
         known = session.get(Key, hashlib.sha256(public).hexdigest())
         column = {"transport": Request.transport, "node": Request.node, "identity": Request.identity}[kind]
-        elsewhere = select(Request).where(column == public, Request.site != row.number, Request.state == "waiting")
-        if (known is not None and known.site != row.number) or session.scalar(elsewhere.limit(1)):
+        other_requests = select(Request).where(column == public, Request.site != row.number, Request.state == "waiting")
+        if (known is not None and known.site != row.number) or session.scalar(other_requests.limit(1)):
             raise RefusedError(f"the {kind} key belongs to another site; {hint}")
         if known is not None and must_be_new:
             raise RefusedError(f"the {kind} key was used by this site before, but this token requires new keys; {hint}")
@@ -175,15 +179,15 @@ def _check_keys(session: Session, row: Site, keys: PublicKeys, *, must_be_new: b
             raise RefusedError(f"the node key was replaced earlier, and Flower registers a key only once; {hint}")
 
 
-def _note_refusal(it: Enrolment, der: bytes, message: str) -> None:
+def _note_refusal(enrolment: Enrolment, der: bytes, message: str) -> None:
     """Record a refusal in the site's history, unless it repeats the previous entry."""
-    with it.registry.store.write() as session:
+    with enrolment.registry.store.write() as session:
         token = session.scalar(select(Token).where(Token.certificate_sha256 == hashlib.sha256(der).hexdigest()))
         if token is None:
             return
         last = session.scalar(select(Event).where(Event.site == token.site).order_by(Event.number.desc()).limit(1))
         if last is None or (last.what, last.words) != ("refused", message):
-            record_site_event(session, token.site, it.registry.now(), "refused", message)
+            record_site_event(session, token.site, enrolment.registry.now(), "refused", message)
 
 
 # ---- approval ----
@@ -198,7 +202,10 @@ def waiting(it: Enrolment) -> list[WaitingSite]:
             .where(Request.state == "waiting")
             .order_by(Request.asked_s)
         )
-        return [WaitingSite(site, asked.fingerprint, asked.asked_s, asked.version) for asked, site in rows]
+        return [
+            WaitingSite(site, join_request.fingerprint, join_request.asked_s, join_request.version)
+            for join_request, site in rows
+        ]
 
 
 def approve(it: Enrolment, site: str, *, fingerprint: str, by: str) -> None:
@@ -214,13 +221,13 @@ def approve(it: Enrolment, site: str, *, fingerprint: str, by: str) -> None:
         ConfigError: If the site has no pending request, or the fingerprint does not match.
     """
     with it.registry.store.write() as session:
-        row, asked = _waiting(session, site)
-        if asked.fingerprint != fingerprint.strip().lower():
+        row, join_request = _waiting(session, site)
+        if join_request.fingerprint != fingerprint.strip().lower():
             raise ConfigError(
-                f"{site} requested enrolment with the keys {asked.fingerprint}, not {fingerprint.strip()[:40]}",
+                f"{site} requested enrolment with the keys {join_request.fingerprint}, not {fingerprint.strip()[:40]}",
                 hint="do not approve; ask the site's owner what fl site join printed",
             )
-        _approve(it, session, row, asked, by)
+        _approve(it, session, row, join_request, by)
 
 
 def refuse(it: Enrolment, site: str, *, reason: str, by: str) -> None:
@@ -230,25 +237,30 @@ def refuse(it: Enrolment, site: str, *, reason: str, by: str) -> None:
         ConfigError: If the site has no pending request.
     """
     with it.registry.store.write() as session:
-        row, asked = _waiting(session, site)
+        row, join_request = _waiting(session, site)
         now_s = it.registry.now()
-        asked.state, asked.reason, asked.decided_s, asked.decided_by = "refused", reason, now_s, by[:64]
+        join_request.state, join_request.reason, join_request.decided_s, join_request.decided_by = (
+            "refused",
+            reason,
+            now_s,
+            by[:64],
+        )
         record_site_event(session, row.number, now_s, "refused", f"by {by}: {reason}")
 
 
 def _waiting(session: Session, site: str) -> tuple[Site, Request]:
     row = find(session, site)
-    asked = session.scalar(select(Request).where(Request.site == row.number, Request.state == "waiting"))
-    if asked is None:
+    join_request = session.scalar(select(Request).where(Request.site == row.number, Request.state == "waiting"))
+    if join_request is None:
         raise ConfigError(f"{site} is not waiting for approval; it is {row.state}", hint="fl site list")
-    return row, asked
+    return row, join_request
 
 
-def _approve(it: Enrolment, session: Session, row: Site, asked: Request, by: str) -> None:
-    now_s = it.registry.now()
-    keys = PublicKeys(asked.transport, asked.node, asked.identity)
+def _approve(enrolment: Enrolment, session: Session, row: Site, join_request: Request, by: str) -> None:
+    now_s = enrolment.registry.now()
+    keys = PublicKeys(join_request.transport, join_request.node, join_request.identity)
     # Approval may come days after the request, so check the keys again.
-    _check_keys(session, row, keys, must_be_new=session.get_one(Token, asked.token).new_keys)
+    _check_keys(session, row, keys, must_be_new=session.get_one(Token, join_request.token).new_keys)
     session.execute(
         update(Certificate)
         .where(Certificate.site == row.number, Certificate.ended_s.is_(None))
@@ -256,12 +268,12 @@ def _approve(it: Enrolment, session: Session, row: Site, asked: Request, by: str
     )
     for kind, public in dataclasses.asdict(keys).items():
         _activate_key(session, row, kind, public, now_s)
-    issued = it.ca.issue_site(row.id, keys.transport, days=it.certificate_days, now_s=now_s)
-    asked.certificate = _store_certificate(session, row, keys.transport, issued, now_s).sha256
-    asked.state, asked.decided_s, asked.decided_by = "approved", now_s, by[:64]
+    issued = enrolment.ca.issue_site(row.id, keys.transport, days=enrolment.certificate_days, now_s=now_s)
+    join_request.certificate = _store_certificate(session, row, keys.transport, issued, now_s).sha256
+    join_request.state, join_request.decided_s, join_request.decided_by = "approved", now_s, by[:64]
     if row.state != "quarantined":  # only an operator can lift a quarantine
         row.state, row.reason, row.changed_s = "active", "", now_s
-    record_site_event(session, row.number, now_s, "approved", f"by {by}, keys {asked.fingerprint}")
+    record_site_event(session, row.number, now_s, "approved", f"by {by}, keys {join_request.fingerprint}")
     bump_revision(session)
 
 
@@ -331,11 +343,11 @@ def renew(it: Enrolment, admitted: Admitted, request: link.CertificateRequest) -
         return _certificates(it, recent)
 
 
-def _certificates(it: Enrolment, certificate: Certificate) -> link.Certificates:
+def _certificates(enrolment: Enrolment, certificate: Certificate) -> link.Certificates:
     return link.Certificates(
         transport_chain=Issued(certificate.der, certificate.expires_s, certificate.authority).pem,
-        authorities=it.ca.bundle(it.registry.now()),
-        renew_after_s=max(0.0, _due_s(certificate) - it.registry.now()),
+        authorities=enrolment.ca.bundle(enrolment.registry.now()),
+        renew_after_s=max(0.0, _due_s(certificate) - enrolment.registry.now()),
     )
 
 

@@ -60,20 +60,20 @@ def sync(registry: Registry, control: NodeControl) -> list[str]:
         rows = session.execute(
             select(Key, Site).join(Site, Site.number == Key.site).where(Key.kind == "node").order_by(Site.id)
         ).all()
-        wanted, gone = [], []
+        to_register, to_unregister = [], []
         for key, site in rows:
             if key.until_s is None and site.state in ("active", "quarantined"):
-                wanted.append((key, site))
+                to_register.append((key, site))
             elif key.node_id is not None:
-                gone.append((key, site))
+                to_unregister.append((key, site))
     registered = _registered(control)
     lines = []
-    for key, site in gone:
+    for key, site in to_unregister:
         if key.sha256 in registered:
             control.unregister_node(registered[key.sha256])
         _set_node(registry, key, None, f"node {key.node_id} unregistered")
         lines.append(f"unregistered the node of {site.id}")
-    for key, site in wanted:
+    for key, site in to_register:
         node_id = registered.get(key.sha256)
         if node_id is None:
             try:

@@ -56,8 +56,8 @@ def reinvite(it: Enrolment, site: str) -> JoinToken:
         return _token(it, session, row, new_keys=had_keys and row.state in ("revoked", "invited"))
 
 
-def _token(it: Enrolment, session: Session, row: Site, *, new_keys: bool) -> JoinToken:
-    now_s = it.registry.now()
+def _token(enrolment: Enrolment, session: Session, row: Site, *, new_keys: bool) -> JoinToken:
+    now_s = enrolment.registry.now()
     open_ones = update(Token).where(Token.site == row.number, Token.withdrawn_s.is_(None))
     session.execute(open_ones.values(withdrawn_s=now_s))
     session.execute(
@@ -65,8 +65,8 @@ def _token(it: Enrolment, session: Session, row: Site, *, new_keys: bool) -> Joi
         .where(Request.site == row.number, Request.state == "waiting")
         .values(state="refused", reason="a newer token was issued for this site", decided_s=now_s)
     )
-    token_id, expires_s = secrets.token_hex(8), int(now_s + it.token_hours * HOUR_S)
-    issued, key = it.ca.issue_enrolment(token_id, until_s=expires_s + CERTIFICATE_GRACE_S, now_s=now_s)
+    token_id, expires_s = secrets.token_hex(8), int(now_s + enrolment.token_hours * HOUR_S)
+    issued, key = enrolment.ca.issue_enrolment(token_id, until_s=expires_s + CERTIFICATE_GRACE_S, now_s=now_s)
     digest = hashlib.sha256(issued.der).hexdigest()
     session.add(
         Token(
@@ -83,10 +83,10 @@ def _token(it: Enrolment, session: Session, row: Site, *, new_keys: bool) -> Joi
         id=token_id,
         site=row.id,
         expires_s=expires_s,
-        gateways=it.addresses,
-        authorities=tuple(authority.der for authority in reversed(it.ca.trusted(now_s))),
+        gateways=enrolment.addresses,
+        authorities=tuple(authority.der for authority in reversed(enrolment.ca.trusted(now_s))),
         certificate=issued.der,
         key=key,
-        roster_authority=it.roster_authority,
+        roster_authority=enrolment.roster_authority,
         new_keys=new_keys,
     )

@@ -179,8 +179,8 @@ class Registrar:
             StorageError: If the files cannot be written.
         """
         days = self.config.enrolment.certificate_days
-        if made := self.ca.keep(overlap_days=days):
-            log.info("CA %d takes over in %g days: %s", made.number, days, made.fingerprint)
+        if new_ca := self.ca.keep(overlap_days=days):
+            log.info("CA %d takes over in %g days: %s", new_ca.number, days, new_ca.fingerprint)
         if self.ca.refresh_gateway(self.home.gateway, self.config.hosts, days=days):
             log.info("renewed the gateway's certificate")
 
@@ -212,10 +212,10 @@ class Registrar:
             (self.refresh, refresh_s, refresh_s),
             (self.registry.tidy, TIDY_EVERY_S, 60.0),
         ]
-        begun = time.monotonic()
+        started = time.monotonic()
         due = [first for _, _, first in table]
         while not self._ended.wait(TICK_S):
-            now = time.monotonic() - begun
+            now = time.monotonic() - started
             for number, (work, every, _) in enumerate(table):
                 if now >= due[number]:
                     due[number] = now + every

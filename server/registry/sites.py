@@ -160,8 +160,8 @@ class Registry:
         """Add bytes and calls to a site's traffic in a run (0: outside any run). ``flush`` stores them."""
         with self._lock:
             entry = self._counts.setdefault((site, run_id), [0, 0, 0])
-            for place, value in enumerate((up, down, calls)):
-                entry[place] += value
+            for index, value in enumerate((up, down, calls)):
+                entry[index] += value
 
     def flush(self) -> None:
         """Store the buffered reports and counts in one transaction. The gateway calls this every few seconds.
@@ -176,8 +176,8 @@ class Registry:
             return
         try:
             with self.store.write() as session:
-                named = seen.keys() | {site for site, _ in counts}
-                rows = {site.id: site for site in session.scalars(select(Site).where(Site.id.in_(named)))}
+                site_ids = seen.keys() | {site for site, _ in counts}
+                rows = {site.id: site for site in session.scalars(select(Site).where(Site.id.in_(site_ids)))}
                 for site, (at_s, report) in seen.items():
                     if row := rows.get(site):
                         # The cached standing changes only if the site was offline, or its report differs.
@@ -201,8 +201,10 @@ class Registry:
         """Delete certificates that expired long ago."""
         old_s = self.now() - CERTIFICATE_RETENTION_S
         with self.store.write() as session:
-            wanted = select(Request.certificate).where(Request.certificate.is_not(None))
-            session.execute(delete(Certificate).where(Certificate.expires_s < old_s, Certificate.sha256.not_in(wanted)))
+            referenced = select(Request.certificate).where(Request.certificate.is_not(None))
+            session.execute(
+                delete(Certificate).where(Certificate.expires_s < old_s, Certificate.sha256.not_in(referenced))
+            )
 
     def forget_sites(self) -> None:
         """Delete all sites with their keys and history, but keep runs, models and the audit log. For ``fl up`` only."""
@@ -294,9 +296,11 @@ class Registry:
     def revoke_credentials(self, session: Session, row: Site, words: str) -> None:
         """Revoke a site's certificates, keys, tokens and pending requests, with a message for its owner."""
         now_s = self.now()
-        ended = {"ended_s": now_s, "ended_why": words}
+        revocation = {"ended_s": now_s, "ended_why": words}
         session.execute(
-            update(Certificate).where(Certificate.site == row.number, Certificate.ended_s.is_(None)).values(**ended)
+            update(Certificate)
+            .where(Certificate.site == row.number, Certificate.ended_s.is_(None))
+            .values(**revocation)
         )
         session.execute(update(Key).where(Key.site == row.number, Key.until_s.is_(None)).values(until_s=now_s))
         open_tokens = update(Token).where(Token.site == row.number, Token.withdrawn_s.is_(None))
@@ -329,8 +333,8 @@ class Registry:
             row = session.get_one(Site, certificate.site)
             found: Admitted | RefusedError
             if certificate.ended_s is not None or row.state not in ("active", "quarantined"):
-                why = certificate.ended_why or f"the site {row.id} is {row.state}"
-                found = RefusedError(f"{why}; {rejoin_hint(row.id)}")
+                reason = certificate.ended_why or f"the site {row.id} is {row.state}"
+                found = RefusedError(f"{reason}; {rejoin_hint(row.id)}")
             else:
                 node = live_key(session, row.number, "node")
                 found = Admitted(

@@ -127,13 +127,15 @@ class Apps:
     def _find_unclaimed(self, run: Run) -> FlowerRun | None:
         """Find an unfinished Flower run with this app and run config that belongs to no other run."""
         found = [
-            one
-            for one in self._superlink().runs()
-            if not one.is_finished and one.app == run.title and dict(one.config) == json.loads(run.config)
+            flower_run
+            for flower_run in self._superlink().runs()
+            if not flower_run.is_finished
+            and flower_run.app == run.title
+            and dict(flower_run.config) == json.loads(run.config)
         ]
         with self._transitions.store.read() as session:
             others = set(session.scalars(select(Run.flower_run).where(Run.number != run.number)))
-        return next((one for one in found if str(one.run_id) not in others), None)
+        return next((flower_run for flower_run in found if str(flower_run.run_id) not in others), None)
 
     def _record_flower_run(self, run: Run, flower_run: int) -> None:
         self._link(run.name, flower_run)

@@ -147,8 +147,8 @@ class Ingest:
         self._write_streaks(session)
         invalidate_standing(session, {site for _, _, _, site in self._changed})
         for (place, name, number), value in self._metrics.items():
-            kept = math.inf if math.isnan(value) else value  # SQLite has no NaN; both are shown as "not finite"
-            session.merge(Metric(run=self.run, place=place, name=name, round=number, value=kept))
+            stored = math.inf if math.isnan(value) else value  # SQLite has no NaN; both are shown as "not finite"
+            session.merge(Metric(run=self.run, place=place, name=name, round=number, value=stored))
         run.summary = json.dumps(summarise(self._state, json.loads(run.config or "{}"), self._journal).as_dict())
         run.lines = records[-1].seq + 1
         session.flush()
@@ -183,11 +183,11 @@ class Ingest:
                 run.rounds_wanted = event.rounds
             case events.RoundOpened() as event:
                 self._open(session, event, at_s)
-                landed = {
+                reply_columns = {
                     key[3] for key, row in replies.items() if key[0] == event.round and row["outcome"] == "landed"
                 }
                 for site in event.cohort:
-                    if site not in landed:
+                    if site not in reply_columns:
                         self._set((event.round, event.attempt, self._phase, site), at_s, outcome="asked")
             case events.UpdateLanded() as event:
                 self._record_update(session, event, at_s)

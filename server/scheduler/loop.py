@@ -147,7 +147,11 @@ class Controller:
 
     def _sleep(self) -> None:
         """Sleep until the next tick, a ``poke``, or the result of a query, for which a user is waiting."""
-        awaited = [it.answer for it in self._watched.values() if it.answer and not os.path.exists(it.answer)]
+        awaited = [
+            watched.answer
+            for watched in self._watched.values()
+            if watched.answer and not os.path.exists(watched.answer)
+        ]
         until = time.monotonic() + TICK_S
         while not self._poked.wait(RESULT_POLL_S if awaited else TICK_S) and time.monotonic() < until:
             if any(map(os.path.exists, awaited)):
@@ -189,18 +193,18 @@ class Controller:
         watched = self._watch(run)
         self._ingest(run, watched)
         seen = watched.ingest.seen
-        ended = seen.ended if seen.ended_line >= run.from_line else None
-        if ended and ended.status == "completed":
+        end_event = seen.ended if seen.ended_line >= run.from_line else None
+        if end_event and end_event.status == "completed":
             self._complete(run, watched)
         elif run.state in ("pausing", "stopping"):
             self._end(run, watched)
         elif run.state == "interrupted":
             return
-        elif ended and ended.status == "stopped":  # stopped locally, bypassing the control plane
-            if self.transitions.move(run, "stop", ended.reason):
-                self.transitions.move(run, "ended", ended.reason)
-        elif ended:
-            self.transitions.move(run, "fail", ended.reason)
+        elif end_event and end_event.status == "stopped":  # stopped locally, bypassing the control plane
+            if self.transitions.move(run, "stop", end_event.reason):
+                self.transitions.move(run, "ended", end_event.reason)
+        elif end_event:
+            self.transitions.move(run, "fail", end_event.reason)
         else:
             has_begun = seen.started_line >= run.from_line
             if has_begun and run.state == "starting":
@@ -219,13 +223,13 @@ class Controller:
                 self._set(run, flower_run=str(found))
             return
         is_gone = has_begun and not journal_lock.is_held(self._journal(run))
-        why = "its ServerApp exited unexpectedly" if is_gone else self._finished_reason(run)
-        if why is None:
+        reason = "its ServerApp exited unexpectedly" if is_gone else self._finished_reason(run)
+        if reason is None:
             return
         # The ServerApp may have recorded a regular end since the last read, which takes precedence.
         self._ingest(run, watched)
         if watched.ingest.seen.ended_line < run.from_line:
-            self._handle_crash(run, watched, why)
+            self._handle_crash(run, watched, reason)
 
     def _finished_reason(self, run: Run) -> str | None:
         """Return why Flower considers a run finished, or ``None`` if it does not."""
@@ -237,19 +241,19 @@ class Controller:
             return "SuperLink no longer has this run"
         return f"its ServerApp {found.details or found.state}" if found.is_finished else None
 
-    def _handle_crash(self, run: Run, watched: _Watched, why: str) -> None:
+    def _handle_crash(self, run: Run, watched: _Watched, reason: str) -> None:
         done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
         watched.crashes = 1 if done > watched.rounds else watched.crashes + 1
         watched.rounds = done
         if watched.crashes >= MAX_CRASHES:
             self.transitions.move(
-                run, "fail", f"crashed {watched.crashes} times in round {done + 1}, last cause: {why}"
+                run, "fail", f"crashed {watched.crashes} times in round {done + 1}, last cause: {reason}"
             )
             return
         delay_s = 0.0 if watched.crashes == 1 else min(FIRST_DELAY_S * 2 ** (watched.crashes - 2), LONGEST_DELAY_S)
         watched.restart_at_s = self.now() + delay_s
-        log.info("run %s was interrupted: %s", run.name, why)
-        self.transitions.move(run, "died", why)
+        log.info("run %s was interrupted: %s", run.name, reason)
+        self.transitions.move(run, "died", reason)
 
     def _end(self, run: Run, watched: _Watched) -> None:
         """Stop a run's ServerApp, and record the stop in the journal once the lock is free."""
@@ -289,9 +293,9 @@ class Controller:
             used = queue.decayed(queue.uses(session, now_s), now_s) if waiting else {}
         free = max(0, self._runs_at_once - len(active))
         ordered = queue.order(queue.queue_entries(waiting.values()), used, now_s, weights=self._weights)
-        wanted = [run for run in active if run.state == "interrupted"]
-        wanted += [waiting[entry.run] for entry in ordered[:free]]
-        for run in wanted:
+        to_start = [run for run in active if run.state == "interrupted"]
+        to_start += [waiting[entry.run] for entry in ordered[:free]]
+        for run in to_start:
             if run.kind == "app":
                 self._apps.start(run)
                 continue
@@ -314,8 +318,8 @@ class Controller:
             with contextlib.suppress(InputError):
                 control.stop(flower_run)
         self._ingest(run, watched)
-        ended = watched.ingest.seen.ended
-        if ended and ended.status == "completed":
+        end_event = watched.ingest.seen.ended
+        if end_event and end_event.status == "completed":
             self._complete(run, watched)  # a ServerApp that was presumed dead finished the run
             return
         lines = watched.ingest.lines
@@ -339,7 +343,11 @@ class Controller:
         journal = str(self._journal(run).resolve())
         found = self._superlink().runs()
         return iter(
-            [one.run_id for one in found if one.config.get(runs.JOURNAL_KEY) == journal and not one.is_finished]
+            [
+                flower_run.run_id
+                for flower_run in found
+                if flower_run.config.get(runs.JOURNAL_KEY) == journal and not flower_run.is_finished
+            ]
         )
 
     def _wait_for_journal(self, run: Run, watched: _Watched) -> None:

@@ -17,9 +17,11 @@ from server.store.tables import Round, Run, Site
 def cohort_sizes(session: Session, runs: Collection[int]) -> Mapping[int, int]:
     """Return the cohort size of each run's latest round. Runs without a round are omitted."""
     newest = select(Round.run, func.max(Round.number).label("number")).where(Round.run.in_(runs)).group_by(Round.run)
-    of = newest.subquery()
+    newest_round = newest.subquery()
     rows = session.execute(
-        select(Round.run, Round.cohort).join(of, (of.c.run == Round.run) & (of.c.number == Round.number))
+        select(Round.run, Round.cohort).join(
+            newest_round, (newest_round.c.run == Round.run) & (newest_round.c.number == Round.number)
+        )
     )
     return {run: max(1, count) for run, count in rows}
 
@@ -33,5 +35,5 @@ def expected(session: Session, run: Run) -> int:
     if run.kind != "run":
         return max(1, len(active))
     config = load(RoundConfig, json.loads(run.config).get("round", {}))
-    among = [site for site in active if not config.sites or site in config.sites]
-    return max(1, len(cohort.plan(config, among, (), seed=0).cohort))
+    eligible = [site for site in active if not config.sites or site in config.sites]
+    return max(1, len(cohort.plan(config, eligible, (), seed=0).cohort))

@@ -55,43 +55,49 @@ class Span:
 def spans(run: str, project: str, records: Sequence[Record], seen: JournalSummary) -> Iterator[Span]:
     """Yield a span for each activity that these journal records end."""
     for record in records:
-        end_s, about = record.time.timestamp(), dict[str, Attribute]()
+        end_s, attributes = record.time.timestamp(), dict[str, Attribute]()
         match record.event:
             case events.UpdateLanded() as event:
-                about = {"site": event.site, "attempt": event.attempt, "examples": event.num_examples}
-                yield _part("train", record, event.round, event.waited_s, {**about, "bytes": event.size_bytes})
+                attributes = {"site": event.site, "attempt": event.attempt, "examples": event.num_examples}
+                yield _part("train", record, event.round, event.waited_s, {**attributes, "bytes": event.size_bytes})
             case events.EvaluationLanded() as event:
-                about = {"site": event.site, "examples": event.num_examples}
-                yield _part("evaluate", record, event.round, event.waited_s, about)
+                attributes = {"site": event.site, "examples": event.num_examples}
+                yield _part("evaluate", record, event.round, event.waited_s, attributes)
             case events.ReplyFailed() as event:
-                about = {"site": event.site, "attempt": event.attempt, "code": event.code}
-                yield _part(event.phase, record, event.round, event.waited_s, about, event.reason)
+                attributes = {"site": event.site, "attempt": event.attempt, "code": event.code}
+                yield _part(event.phase, record, event.round, event.waited_s, attributes, event.reason)
             case events.StageClosed() as event:
-                about = {"attempt": event.attempt, "sites": len(event.sites)}
-                yield _part(f"secagg {event.stage}", record, event.round, event.waited_s, about)
+                attributes = {"attempt": event.attempt, "sites": len(event.sites)}
+                yield _part(f"secagg {event.stage}", record, event.round, event.waited_s, attributes)
             case events.SumLanded() as event:
-                about = {"attempt": event.attempt, "survivors": len(event.survivors), "dropped": len(event.dropped)}
-                yield _part("secagg sum", record, event.round, event.waited_s, about)
+                attributes = {
+                    "attempt": event.attempt,
+                    "survivors": len(event.survivors),
+                    "dropped": len(event.dropped),
+                }
+                yield _part("secagg sum", record, event.round, event.waited_s, attributes)
             case events.RoundCommitted() as event:
-                about = {"round": event.round, "examples": event.num_examples, "model": event.model_digest}
+                attributes = {"round": event.round, "examples": event.num_examples, "model": event.model_digest}
                 yield _part("fold", record, event.round, event.fold_s, {"examples": event.num_examples})
                 start_s = seen.opened_s.get(event.round, end_s)
-                yield Span(f"round {event.round}", _round(event.round), "", start_s, end_s, about)
+                yield Span(f"round {event.round}", _round(event.round), "", start_s, end_s, attributes)
             case events.RoundAbandoned() as event:
-                about = {"attempt": event.attempt, "landed": event.landed, "quorum": event.quorum}
+                attributes = {"attempt": event.attempt, "landed": event.landed, "quorum": event.quorum}
                 start_s = seen.opened_s.get(event.round, end_s)
-                yield _part("attempt", record, event.round, end_s - start_s, about, event.because)
+                yield _part("attempt", record, event.round, end_s - start_s, attributes, event.because)
             case events.RunEnded() as event:
-                about = {"run": run, "project": project, "status": event.status}
+                attributes = {"run": run, "project": project, "status": event.status}
                 error = event.reason if event.status == "failed" else ""
-                yield Span(f"run {run}", "", None, seen.created_s or end_s, end_s, about, error)
+                yield Span(f"run {run}", "", None, seen.created_s or end_s, end_s, attributes, error)
 
 
-def _part(name: str, record: Record, number: int, took_s: float, about: dict[str, Attribute], error: str = "") -> Span:
+def _part(
+    name: str, record: Record, number: int, took_s: float, attributes: dict[str, Attribute], error: str = ""
+) -> Span:
     """Build a child span of a round. The record's time is the span's end."""
     end_s = record.time.timestamp()
-    about = {"round": number, **about}
-    return Span(name, f"{record.seq} {name}", _round(number), end_s - took_s, end_s, about, error)
+    attributes = {"round": number, **attributes}
+    return Span(name, f"{record.seq} {name}", _round(number), end_s - took_s, end_s, attributes, error)
 
 
 def _round(number: int) -> str:
@@ -153,8 +159,8 @@ def from_environment() -> Traces | None:
     Raises:
         ConfigError: If an endpoint is set but the OpenTelemetry SDK is not installed.
     """
-    named = next((name for name in ENDPOINTS if os.environ.get(name)), None)
-    if named is None or os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true":
+    variable = next((name for name in ENDPOINTS if os.environ.get(name)), None)
+    if variable is None or os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true":
         return None
     protocol = next((os.environ[name] for name in PROTOCOLS if os.environ.get(name)), SUPPORTED_PROTOCOL)
     if protocol != SUPPORTED_PROTOCOL:
@@ -164,7 +170,9 @@ def from_environment() -> Traces | None:
     try:
         return Traces()
     except ModuleNotFoundError as err:
-        raise ConfigError(f"{named} is set, but {err.name} is not installed", hint=installing.command("otel")) from err
+        raise ConfigError(
+            f"{variable} is set, but {err.name} is not installed", hint=installing.command("otel")
+        ) from err
 
 
 def _number(size: int, *parts: str) -> int:

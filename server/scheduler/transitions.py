@@ -72,8 +72,8 @@ class Transitions:
                     session, CONTROLLER_ACTOR, f"run.{trigger}", row.name, before={"state": before}, after=facts
                 )
             if before in ACTIVE and to not in ACTIVE:  # the sites that the run was waiting for are now idle
-                asked = select(RoundReply.site).where(RoundReply.run == row.number, OUTSTANDING)
-                invalidate_standing(session, session.scalars(asked).all())
+                outstanding = select(RoundReply.site).where(RoundReply.run == row.number, OUTSTANDING)
+                invalidate_standing(session, session.scalars(outstanding).all())
             then(session, row)
         run.state, run.reason = to, reason
         for key, value in changes.items():
@@ -91,14 +91,14 @@ class Transitions:
         with self.store.read() as session:
             active = set(session.scalars(select(Run.number).where(Run.state.in_(ACTIVE))))
             is_open = dict(session.execute(select(Use.run, Use.sites).where(Use.to_s.is_(None))).all())
-            asked = site_count.cohort_sizes(session, active) if active else {}
-        over = {run for run, sites in is_open.items() if run not in active or asked.get(run, sites) != sites}
-        begun = {run for run in active if run not in is_open or run in over}
-        if not over and not begun:
+            sizes = site_count.cohort_sizes(session, active) if active else {}
+        to_close = {run for run, sites in is_open.items() if run not in active or sizes.get(run, sites) != sites}
+        to_open = {run for run in active if run not in is_open or run in to_close}
+        if not to_close and not to_open:
             return
         now_s = self.now()
         with self.store.write() as session:
-            session.execute(update(Use).where(Use.run.in_(over), Use.to_s.is_(None)).values(to_s=now_s))
-            for number in sorted(begun):
-                sites = asked.get(number) or site_count.expected(session, session.get_one(Run, number))
+            session.execute(update(Use).where(Use.run.in_(to_close), Use.to_s.is_(None)).values(to_s=now_s))
+            for number in sorted(to_open):
+                sites = sizes.get(number) or site_count.expected(session, session.get_one(Run, number))
                 session.add(Use(run=number, from_s=now_s, to_s=None, sites=sites))

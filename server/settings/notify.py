@@ -110,7 +110,7 @@ class EmailConfig:
     def __post_init__(self) -> None:
         if not self.to:
             raise ConfigError("notify.email.to is empty", hint='to = ["night@example.org"]')
-        for key, address in (("sender", self.sender), *(("to", one) for one in self.to)):
+        for key, address in (("sender", self.sender), *(("to", recipient) for recipient in self.to)):
             try:
                 parts = Address(addr_spec=address)
             except (ValueError, HeaderParseError, IndexError):
@@ -207,7 +207,7 @@ def check_names(recipients: tuple[NotifyConfig, ...]) -> None:
     Raises:
         ConfigError: If two recipients have the same name.
     """
-    names = [one.name for one in recipients]
+    names = [recipient.name for recipient in recipients]
     for name in names:
         if names.count(name) > 1:
             raise ConfigError(

@@ -159,8 +159,8 @@ def from_url(text: str, origin: str) -> Postgres:
 
 def unusable(place: Backend, err: Exception | None) -> StorageError:
     """Build the error for a failed database operation."""
-    why = str(err).strip().partition("\n")[0]
-    return StorageError(f"cannot use {place.words}: {why}", hint=place.hint)
+    reason = str(err).strip().partition("\n")[0]
+    return StorageError(f"cannot use {place.words}: {reason}", hint=place.hint)
 
 
 class _SqliteWatch:

@@ -39,10 +39,10 @@ def record_site_event(session: Session, number: int, at_s: float, what: str, wor
 
 def invalidate_standing(session: Session, sites: Collection[str]) -> None:
     """Invalidate the cached standing of these sites, so that it is recomputed."""
-    named = list(sites)
-    for first in range(0, len(named), BATCH_SIZE):
-        some = update(Site).where(Site.id.in_(named[first : first + BATCH_SIZE])).values(holds_until_s=0.0)
-        session.execute(some.execution_options(synchronize_session=False))
+    site_ids = list(sites)
+    for first in range(0, len(site_ids), BATCH_SIZE):
+        statement = update(Site).where(Site.id.in_(site_ids[first : first + BATCH_SIZE])).values(holds_until_s=0.0)
+        session.execute(statement.execution_options(synchronize_session=False))
 
 
 def bump_revision(session: Session) -> None:

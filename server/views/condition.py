@@ -131,31 +131,31 @@ def valid_until(facts: Facts, now_s: float) -> float:
 def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
     """Return the condition of a site that is not enrolled, not admitted or offline; otherwise ``None``."""
     site = facts.site
-    why = f": {site.reason}" if site.reason else ""
+    reason_suffix = f": {site.reason}" if site.reason else ""
     if facts.waiting and site.state != "revoked":
-        words = f"pending approval, fingerprint {facts.waiting}"
-        return SiteCondition("approve", "warn", words, f"fl site approve {site.id} --fingerprint {facts.waiting}")
+        description = f"pending approval, fingerprint {facts.waiting}"
+        return SiteCondition("approve", "warn", description, f"fl site approve {site.id} --fingerprint {facts.waiting}")
     if site.state == "revoked":
-        words = f"revoked since {clock(site.changed_s, now_s)}{why}"
-        return SiteCondition("revoked", "idle", words, f"fl site rejoin {site.id}")
+        description = f"revoked since {clock(site.changed_s, now_s)}{reason_suffix}"
+        return SiteCondition("revoked", "idle", description, f"fl site rejoin {site.id}")
     if site.state == "invited":
         ends_s = facts.token_expires_s
         if ends_s is not None and ends_s < now_s:
-            words = f"its join token expired at {clock(ends_s, now_s)}"
-            return SiteCondition("invited", "warn", words, f"fl site rejoin {site.id}", since_s=ends_s)
+            description = f"its join token expired at {clock(ends_s, now_s)}"
+            return SiteCondition("invited", "warn", description, f"fl site rejoin {site.id}", since_s=ends_s)
         return SiteCondition("invited", "idle", "invited, has not joined yet")
     if site.state == "quarantined":
-        words = f"in quarantine since {clock(site.changed_s, now_s)}{why}"
+        description = f"in quarantine since {clock(site.changed_s, now_s)}{reason_suffix}"
         advice = f"fl site quarantine {site.id} --release"
-        return SiteCondition("quarantined", "warn", words, advice, since_s=site.changed_s)
+        return SiteCondition("quarantined", "warn", description, advice, since_s=site.changed_s)
     if facts.certificate and facts.certificate[0] < now_s:
-        words = f"its certificate expired at {clock(facts.certificate[0], now_s)}"
-        return SiteCondition("expired", "bad", words, f"fl site rejoin {site.id}", since_s=facts.certificate[0])
+        description = f"its certificate expired at {clock(facts.certificate[0], now_s)}"
+        return SiteCondition("expired", "bad", description, f"fl site rejoin {site.id}", since_s=facts.certificate[0])
     if site.seen_s is None:
         return SiteCondition("away", "warn", "approved, but has not connected yet", AT_THE_SITE, since_s=site.changed_s)
     if now_s - site.seen_s > OFFLINE_AFTER_S:
-        words = f"offline since {clock(site.seen_s, now_s)}"
-        return SiteCondition("away", "bad", words, AT_THE_SITE, since_s=site.seen_s)
+        description = f"offline since {clock(site.seen_s, now_s)}"
+        return SiteCondition("away", "bad", description, AT_THE_SITE, since_s=site.seen_s)
     return None
 
 
@@ -169,12 +169,12 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
         return SiteCondition("waiting", "warn", f"waiting for {report.waits_for}", AT_THE_SITE, run=run)
     if facts.failures:
         return _failing(facts.failures, now_s, visible)
-    lately = [refused for refused in report.refused if now_s - refused.last_s < REFUSED_LATELY_S]
-    if lately and work is None:
-        last = max(lately, key=lambda entry: entry.last_s)
-        words = f"refused by its policy: {last.reason}"
+    recent = [refused for refused in report.refused if now_s - refused.last_s < REFUSED_LATELY_S]
+    if recent and work is None:
+        last = max(recent, key=lambda entry: entry.last_s)
+        description = f"refused by its policy: {last.reason}"
         advice = f"fl site show {facts.site.id}, and ask its owner"
-        return SiteCondition("refusing", "warn", words, advice, since_s=last.last_s, count=last.count)
+        return SiteCondition("refusing", "warn", description, advice, since_s=last.last_s, count=last.count)
     if work is not None:
         verb = {"evaluate": "evaluating", "secagg": "training, masked,"}.get(work.phase, "training")
         return SiteCondition("training", "good", f"{verb} round {work.round} of {run}" if run else "training", run=run)
@@ -188,14 +188,14 @@ def _failing(failures: Failures, now_s: float, visible: Any) -> SiteCondition:
     run, since = _visible_run_name(failures, visible), clock(failures.since_s, now_s)
     where = f" of {run}: {failures.reason}" if run else ""
     if failures.count == 1:
-        words = f"failed at {since} in round {failures.round}{where}"
+        description = f"failed at {since} in round {failures.round}{where}"
     else:
-        words = f"failed {failures.count} times since {since}, last in round {failures.round}{where}"
+        description = f"failed {failures.count} times since {since}, last in round {failures.round}{where}"
     is_refusal = failures.code == "refused"
     return SiteCondition(
         "refusing" if is_refusal else "failing",
         "bad" if failures.count > 1 and not is_refusal else "warn",
-        words,
+        description,
         AT_THE_SITE,
         run=run,
         since_s=failures.since_s,
@@ -212,10 +212,10 @@ def _notes(facts: Facts, now_s: float) -> list[str]:
         left_s = ends_s - now_s
         if 0 < left_s < OVERDUE * (ends_s - issued_s):
             notes.append(f"certificate expires at {clock(ends_s, now_s)} and was not renewed")
-    lately = [refused for refused in facts.report.refused if now_s - refused.last_s < REFUSED_LATELY_S]
-    if lately:
-        notes.append(f"refused by its policy: {max(lately, key=lambda entry: entry.last_s).reason}")
-    if undelivered := [words for words in facts.report.given_up if words != RUN_OVER]:
+    recent = [refused for refused in facts.report.refused if now_s - refused.last_s < REFUSED_LATELY_S]
+    if recent:
+        notes.append(f"refused by its policy: {max(recent, key=lambda entry: entry.last_s).reason}")
+    if undelivered := [reason for reason in facts.report.given_up if reason != RUN_OVER]:
         notes.append(f"could not deliver: {undelivered[-1]}")
     return notes
 
@@ -260,10 +260,10 @@ def span(seconds: float) -> str:
         >>> span(30), span(7200), span(2.4 * DAY_S)
         ('30 s', '2 hours', '2 days')
     """
-    for size, one in ((DAY_S, "day"), (3600.0, "hour"), (60.0, "minute")):
+    for size, unit in ((DAY_S, "day"), (3600.0, "hour"), (60.0, "minute")):
         if seconds >= size:
             number = int(seconds // size)
-            return f"{number} {one}{'s' if number != 1 else ''}"
+            return f"{number} {unit}{'s' if number != 1 else ''}"
     return f"{max(0.0, seconds):.0f} s"
 
 

@@ -184,21 +184,21 @@ def fleet(
     check_limit(limit)
     text, labels = text.casefold().strip(), labels or {}
     tallies, stale = cached_counts(session, now_s, visible=visible)
-    standings = [standing for standing in tallies if not state or state in standing.split()]
+    status_keys = [status for status in tallies if not state or state in status.split()]
     query = select(Site).where(Site.holds_until_s > now_s, *_where(session, text, labels))
     if visible is not None and text:  # the text may match the name of a run that the user cannot see
-        found = list(session.scalars(query.where(Site.standing.in_(standings)).order_by(Site.id)))
-        wanted = [row for row in rows_of(session, now_s, found, visible) if _matches(row, text, "", {})]
-        number, shown = len(wanted), [row for row in wanted if row.id > after]
+        found = list(session.scalars(query.where(Site.standing.in_(status_keys)).order_by(Site.id)))
+        matching = [row for row in rows_of(session, now_s, found, visible) if _matches(row, text, "", {})]
+        number, shown = len(matching), [row for row in matching if row.id > after]
     else:
         ahead = query.where(Site.id > after).order_by(Site.id).limit(limit + 1)
         # One query per status, so that each uses the index and none sorts rows beyond the page.
-        queries = [ahead.where(Site.standing == standing) for standing in standings] if state else [ahead]
+        queries = [ahead.where(Site.standing == status) for status in status_keys] if state else [ahead]
         found = sorted((site for look in queries for site in session.scalars(look)), key=lambda site: site.id)
         shown = rows_of(session, now_s, found[: limit + 1], visible)
-        number = sum(tallies[standing] for standing in standings)
+        number = sum(tallies[status] for status in status_keys)
         if text or labels:
-            counted = query.with_only_columns(func.count()).where(Site.standing.in_(standings))
+            counted = query.with_only_columns(func.count()).where(Site.standing.in_(status_keys))
             number = session.scalar(counted) or 0
     stale_matches = [row for row in stale if _matches(row, text, state, labels)]
     shown = sorted([*shown, *(row for row in stale_matches if row.id > after)], key=lambda row: row.id)
@@ -221,17 +221,17 @@ def count_unhealthy(session: Session, now_s: float) -> tuple[Count[str], dict[st
     """Return the number of ``bad`` or ``warn`` sites by condition, and of all sites by level."""
     tallies, stale_rows = cached_counts(session, now_s)
     tallies.update(map(status_key, stale_rows))
-    unwell = {standing: sites for standing, sites in tallies.items() if standing.endswith(("bad", "warn"))}
-    return Count(_counted(unwell, (), 1)), _counted(tallies, (), 2)
+    unhealthy = {status: sites for status, sites in tallies.items() if status.endswith(("bad", "warn"))}
+    return Count(_counted(unhealthy, (), 1)), _counted(tallies, (), 2)
 
 
 def worst(session: Session, now_s: float, *, most: int, visible: Visible = None) -> list[SiteRow]:
     """Return up to ``most`` sites that need attention, ``bad`` before ``warn``."""
     tallies, rows = cached_counts(session, now_s, visible=visible)
-    held = select(Site).where(Site.holds_until_s > now_s).order_by(Site.id).limit(most)
+    up_to_date = select(Site).where(Site.holds_until_s > now_s).order_by(Site.id).limit(most)
     for level in ("bad", "warn"):
-        standings = [standing for standing in tallies if standing.endswith(level)]
-        found = [site for standing in standings for site in session.scalars(held.where(Site.standing == standing))]
+        status_keys = [status for status in tallies if status.endswith(level)]
+        found = [site for status in status_keys for site in session.scalars(up_to_date.where(Site.standing == status))]
         rows += rows_of(session, now_s, found, visible)
         if sum(row.level == level for row in rows) >= most:
             break
@@ -242,13 +242,13 @@ def problems(session: Session, now_s: float, *, most: int) -> tuple[dict[str, in
     """Return the site counts by condition, and the id and condition of sites that need attention, worst first."""
     tallies, stale_rows = cached_counts(session, now_s)
     found: list[tuple[str, str, str]] = [(row.level, row.id, str(row.condition)) for row in stale_rows]
-    held = select(Site.id).where(Site.holds_until_s > now_s).order_by(Site.id).limit(most)
-    for standing in tallies:
-        _, condition, level = standing.split()
+    up_to_date = select(Site.id).where(Site.holds_until_s > now_s).order_by(Site.id).limit(most)
+    for status in tallies:
+        _, condition, level = status.split()
         if level in ("bad", "warn"):
-            found += [(level, site, condition) for site in session.scalars(held.where(Site.standing == standing))]
-    needy = sorted(entry for entry in found if entry[0] in ("bad", "warn"))[:most]
-    return _counted(tallies, stale_rows, 1), [(site, condition) for _, site, condition in needy]
+            found += [(level, site, condition) for site in session.scalars(up_to_date.where(Site.standing == status))]
+    unhealthy = sorted(entry for entry in found if entry[0] in ("bad", "warn"))[:most]
+    return _counted(tallies, stale_rows, 1), [(site, condition) for _, site, condition in unhealthy]
 
 
 def cached_counts(session: Session, now_s: float, *, visible: Visible = None) -> tuple[Count[str], list[SiteRow]]:
@@ -262,11 +262,11 @@ def cached_counts(session: Session, now_s: float, *, visible: Visible = None) ->
     return +tallies, rows_of(session, now_s, stale_rows, visible)
 
 
-def _counted(tallies: Mapping[str, int], stale_rows: Sequence[SiteRow], place: int) -> dict[str, int]:
+def _counted(tallies: Mapping[str, int], stale_rows: Sequence[SiteRow], index: int) -> dict[str, int]:
     """Count sites by one field of their status: 0 is the state, 1 the condition, 2 the level."""
-    counts = Count(status_key(row).split()[place] for row in stale_rows)
-    for standing, sites in tallies.items():
-        counts[standing.split()[place]] += sites
+    counts = Count(status_key(row).split()[index] for row in stale_rows)
+    for status, sites in tallies.items():
+        counts[status.split()[index]] += sites
     return dict(counts)
 
 
@@ -310,7 +310,7 @@ def rows_of(session: Session, now_s: float, sites: Sequence[Site], visible: Visi
 def facts_of(session: Session, sites: Sequence[Site]) -> Iterator[tuple[condition.Facts, tuple[int, int]]]:
     """Yield the stored facts of each site, with its uploaded and downloaded bytes."""
     numbers, ids = [site.number for site in sites], [site.id for site in sites]
-    ends = (
+    expiries = (
         select(Certificate.site, func.max(Certificate.expires_s), func.max(Certificate.issued_s))
         .where(Certificate.ended_s.is_(None), Certificate.site.in_(numbers))
         .group_by(Certificate.site)
@@ -320,15 +320,17 @@ def facts_of(session: Session, sites: Sequence[Site]) -> Iterator[tuple[conditio
         .where(Token.withdrawn_s.is_(None), Token.site.in_(numbers))
         .group_by(Token.site)
     )
-    asked = select(Request.site, Request.fingerprint).where(Request.state == "waiting", Request.site.in_(numbers))
+    join_requests = select(Request.site, Request.fingerprint).where(
+        Request.state == "waiting", Request.site.in_(numbers)
+    )
     sums = (
         select(Counter.site, func.sum(Counter.up_bytes), func.sum(Counter.down_bytes))
         .where(Counter.site.in_(numbers))
         .group_by(Counter.site)
     )
-    by_end = {site: (ends_s, issued_s) for site, ends_s, issued_s in session.execute(ends)}
+    by_end = {site: (ends_s, issued_s) for site, ends_s, issued_s in session.execute(expiries)}
     by_token = dict(session.execute(tokens).all())
-    waiting = dict(session.execute(asked).all())
+    waiting = dict(session.execute(join_requests).all())
     by_sum = {site: (int(up or 0), int(down or 0)) for site, up, down in session.execute(sums)}
     work, failures = _work(session, ids), _failures(session, ids)
     for site in sites:
@@ -360,7 +362,7 @@ def site(session: Session, now_s: float, id: str, *, visible: Visible = None) ->
     node = session.scalar(
         select(Key.node_id).where(Key.site == found.number, Key.kind == "node", Key.until_s.is_(None))
     )
-    happened = session.scalars(
+    event_rows = session.scalars(
         select(Event).where(Event.site == found.number).order_by(Event.number.desc()).limit(HISTORY)
     )
     report = condition.report_of(found.report)
@@ -379,7 +381,7 @@ def site(session: Session, now_s: float, id: str, *, visible: Visible = None) ->
         gpu_left_s=report.gpu_left_s,
         given_up=report.given_up,
         refused=tuple(Refusal(entry.reason, entry.count, entry.last_s) for entry in report.refused),
-        events=tuple(SiteEvent(event.at_s, event.what, event.words) for event in happened),
+        events=tuple(SiteEvent(event.at_s, event.what, event.words) for event in event_rows),
         replies=_replies(session, id, visible, only_bad=False),
         failures=_replies(session, id, visible, only_bad=True),
     )

@@ -116,30 +116,33 @@ def status(session: Session, now_s: float, *, visible: Visible = None, most: int
     )
 
 
-def _severity_key(one: Problem) -> tuple[int, int, float]:
-    return SEVERITY_ORDER.index(one.level), -one.count, one.since_s or 0.0
+def _severity_key(problem: Problem) -> tuple[int, int, float]:
+    return SEVERITY_ORDER.index(problem.level), -problem.count, problem.since_s or 0.0
 
 
 def _of_site(row: fleet.SiteRow) -> Problem:
-    is_well = row.condition in ("ready", "training")
+    is_healthy = row.condition in ("ready", "training")
     return Problem(
-        kind="noted" if is_well else row.condition,
+        kind="noted" if is_healthy else row.condition,
         level=row.level,
         subject=row.id,
         since_s=row.since_s,
         count=row.count,
-        cause="; ".join(row.notes if is_well else (row.words, *row.notes)),
+        cause="; ".join(row.notes if is_healthy else (row.words, *row.notes)),
         command=row.advice,
     )
 
 
-def _failed(session: Session, now_s: float, visible: Visible, most: int) -> Iterator[Problem]:
-    later = aliased(Run)
+def _failed(session: Session, now_s: float, visible: Visible, limit: int) -> Iterator[Problem]:
+    later_run = aliased(Run)
     is_superseded = exists().where(
-        later.title == Run.title, later.project == Run.project, later.number > Run.number, later.state == "completed"
+        later_run.title == Run.title,
+        later_run.project == Run.project,
+        later_run.number > Run.number,
+        later_run.state == "completed",
     )
     failed = select(Run).where(Run.state == "failed", Run.changed_s > now_s - FAILED_S, ~is_superseded)
-    for run in session.scalars(restrict(failed, visible).order_by(Run.number.desc()).limit(most)):
+    for run in session.scalars(restrict(failed, visible).order_by(Run.number.desc()).limit(limit)):
         row = run_row(run, now_s)
         yield Problem(
             kind="run_failed",
@@ -201,16 +204,16 @@ def _sentence(now_s: float, found: Sequence[Problem], conditions: Mapping[str, i
     for condition, number in conditions.items():
         kinds[condition if condition in SITE_PHRASES else "noted"] += number
     parts: list[str] = []
-    for kind, (one, several) in SITE_PHRASES.items():
+    for kind, (item, plural) in SITE_PHRASES.items():
         if not (number := kinds[kind]):
             continue
         noun = "" if parts else " site" if number == 1 else " sites"
         starts = [problem.since_s for problem in found if problem.kind == kind and problem.since_s]
         since = f" since {clock(min(starts), now_s)}" if starts and kind in ("away", "failing") else ""
-        parts.append(f"{number}{noun} {one if number == 1 else several}{since}")
-    for problem in [one for one in found if one.is_of_run][:3]:
+        parts.append(f"{number}{noun} {item if number == 1 else plural}{since}")
+    for problem in [item for item in found if item.is_of_run][:3]:
         parts.append(f"run {problem.subject} {re.split('[:;] ', problem.cause)[0]}")
-    if (more := sum(one.is_of_run for one in found) - 3) > 0:
+    if (more := sum(item.is_of_run for item in found) - 3) > 0:
         parts.append(f"{more} more runs need attention")
     text = ", ".join(parts)
     return f"{text[0].upper()}{text[1:]}."

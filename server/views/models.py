@@ -122,8 +122,8 @@ def model_file(home: Home, model: Model, run: str) -> Path:
 
     The path is derived, not stored, because the state directory may be moved.
     """
-    kept = home.models / f"{model.number}.safetensors"
-    return (kept if kept.is_file() else model_path(home.runs / run, model.round)).resolve()
+    saved = home.models / f"{model.number}.safetensors"
+    return (saved if saved.is_file() else model_path(home.runs / run, model.round)).resolve()
 
 
 def models(
@@ -142,7 +142,7 @@ def models(
         query = query.where(Model.number < last)
     found = session.execute(query.order_by(Model.number.desc()).limit(limit + 1)).all()
     names = _aliases_by_model(session)
-    rows = tuple(_row(session, home, model, of, names) for model, of in found[:limit])
+    rows = tuple(_row(session, home, model, model_run, names) for model, model_run in found[:limit])
     return Page(rows, str(rows[-1].number) if len(found) > limit else None)
 
 
@@ -155,7 +155,9 @@ def model(session: Session, home: Home, reference: str, *, visible: Visible = No
     number = int(reference) if reference.isascii() and reference.isdigit() and len(reference) < 10 else None
     names = _aliases_by_model(session)
     if number is None:
-        number = next((of for of, given in names.items() if reference in given), None)
+        number = next(
+            (model_number for model_number, model_aliases in names.items() if reference in model_aliases), None
+        )
     query = select(Model, Run).join(Run, Run.number == Model.run).where(Model.number == number)
     found = session.execute(restrict(query, visible)).first() if number is not None else None
     if found is None:

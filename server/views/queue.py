@@ -39,10 +39,10 @@ def queue(
     waiting = {run.name: run for run in session.scalars(select(Run).where(Run.state == "queued"))}
     used = decayed(uses(session, now_s), now_s)
     ordered = [entry.run for entry in order(queue_entries(waiting.values()), used, now_s, weights=weights)]
-    places = {name: place for place, name in enumerate(ordered, 1)}
-    later = sorted((run for run in waiting.values() if run.name not in places), key=lambda run: run.start_s)
+    positions = {name: position for position, name in enumerate(ordered, 1)}
+    scheduled = sorted((run for run in waiting.values() if run.name not in positions), key=lambda run: run.start_s)
     return tuple(
-        Queued(places.get(run.name, 0), run_row(run, now_s), used.get(run.project, 0.0))
-        for run in (*(waiting[name] for name in ordered), *later)
+        Queued(positions.get(run.name, 0), run_row(run, now_s), used.get(run.project, 0.0))
+        for run in (*(waiting[name] for name in ordered), *scheduled)
         if visible is None or run.project in visible
     )

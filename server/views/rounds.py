@@ -145,8 +145,8 @@ def rounds(
         .group_by(RoundReply.round, RoundReply.outcome)
     ):
         outcomes[number][outcome] = count
-    why = _reasons(session, run, shown)
-    rows = tuple(_row(row, metrics[row.number], outcomes[row.number], why.get(row.number, "")) for row in shown)
+    reasons = _reasons(session, run, shown)
+    rows = tuple(_row(row, metrics[row.number], outcomes[row.number], reasons.get(row.number, "")) for row in shown)
     return Page(rows, str(rows[-1].number) if len(found) > limit else None)
 
 
@@ -209,29 +209,30 @@ def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, st
         .group_by(RoundReply.round, RoundReply.outcome, RoundReply.reason)
         .order_by(func.count().desc(), RoundReply.outcome)
     )
-    spare = {row.number for row in shown if row.because == WANTED}
+    oversampled = {row.number for row in shown if row.because == WANTED}
     by_round: dict[int, list[str]] = defaultdict(list)
     for number, outcome, reason, count, site in found:
         label = {
             "failed": "failed",
             "late": "replied too late",
-            "missing": "not waited for" if number in spare else "sent no answer",
+            "missing": "not waited for" if number in oversampled else "sent no answer",
         }.get(outcome, "outside the training window")
         by_round[number].append(f"{site if count == 1 else count} {label}{f': {reason}' if reason else ''}")
     return {
-        number: "; ".join(words[:REASONS]) + (f"; {len(words) - REASONS} more reasons" if len(words) > REASONS else "")
-        for number, words in by_round.items()
+        number: "; ".join(descriptions[:REASONS])
+        + (f"; {len(descriptions) - REASONS} more reasons" if len(descriptions) > REASONS else "")
+        for number, descriptions in by_round.items()
     }
 
 
 def _row(
-    row: Round, metrics: Mapping[str, Mapping[str, float | None]], outcomes: Mapping[str, int], why: str
+    row: Round, metrics: Mapping[str, Mapping[str, float | None]], outcomes: Mapping[str, int], reason: str
 ) -> RoundRow:
     return RoundRow(
         number=row.number,
         state=row.state,
-        words=_words(row, outcomes) + (f"; {why}" if why else ""),
-        why=why,
+        words=_words(row, outcomes) + (f"; {reason}" if reason else ""),
+        why=reason,
         attempts=row.attempts,
         stage=row.stage,
         opened_s=row.opened_s,

@@ -237,10 +237,10 @@ def compare(
     shared = set.intersection(*(set(flatten(config)) for config in stored))
     # As in earlier releases, this includes a key that one run omits and another sets to its default.
     differing = {key for config in stored for key, _ in set(flatten(config)) - shared}
-    keys = sorted({key for one in flat for key in one})
-    settings = {key: tuple(one.get(key, "") for one in flat) for key in keys}
+    keys = sorted({key for per_run in flat for key in per_run})
+    settings = {key: tuple(per_run.get(key, "") for per_run in flat) for key in keys}
     by_run = {run.name: _curves(session, run.number, "", "") for run in found}
-    names_of_curves = sorted({key for one in by_run.values() for key in one})
+    names_of_curves = sorted({key for per_run in by_run.values() for key in per_run})
     summaries = tuple(_summary(run) for run in found)
     # A run that has rounds and no summary ended before summaries were stored, and so before the split method changed.
     methods = {
@@ -279,10 +279,10 @@ def counts(session: Session, *, visible: Visible = None) -> dict[str, int]:
 
 def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:
     """Convert a stored run to its read model."""
-    words, advice = _words(run, now_s)
+    description, advice = _words(run, now_s)
     if waits:
-        words += f", {waits.answered} of {waits.asked} sites answered" if waits.asked else ""
-        words += f", {waits.words}"
+        description += f", {waits.answered} of {waits.asked} sites answered" if waits.asked else ""
+        description += f", {waits.words}"
     return RunRow(
         number=run.number,
         name=run.name,
@@ -292,7 +292,7 @@ def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:
         kind=run.kind,
         state=run.state,
         level=LEVELS.get(run.state, "warn"),
-        words=words,
+        words=description,
         advice=advice,
         can=tuple(allowed_actions(cast(State, run.state), kind=run.kind)),
         rounds_done=run.rounds_done,
@@ -312,29 +312,29 @@ def _words(run: Run, now_s: float) -> tuple[str, str]:
     """Return a run's status text and suggested command."""
     since = span(now_s - run.changed_s)
     rounds = f"{run.rounds_done} of {run.rounds_wanted} rounds" if run.rounds_wanted else "no rounds"
-    why = f": {run.reason}" if run.reason else ""
+    reason_suffix = f": {run.reason}" if run.reason else ""
     match run.state:
         case "queued" if run.start_s > now_s:
             return f"starts in {span(run.start_s - now_s)}", ""
         case "queued":
-            return f"waiting for a free slot, {since} so far{why}", ""
+            return f"waiting for a free slot, {since} so far{reason_suffix}", ""
         case "starting":
-            return f"starting for {since}{why}", ""
+            return f"starting for {since}{reason_suffix}", ""
         case "running" if run.rounds_wanted:
             return f"round {min(run.rounds_done + 1, run.rounds_wanted)} of {run.rounds_wanted}", ""
         case "running":
             return f"running for {since}", ""
         case "interrupted":
-            return f"interrupted {ago(now_s - run.changed_s)}, resumes automatically{why}", ""
+            return f"interrupted {ago(now_s - run.changed_s)}, resumes automatically{reason_suffix}", ""
         case "failed":
-            return f"failed after {rounds}{why}", f"fl run resume {run.name}"
+            return f"failed after {rounds}{reason_suffix}", f"fl run resume {run.name}"
         case "paused" | "stopped":
-            return f"{run.state} after {rounds}{why}", f"fl run resume {run.name}"
+            return f"{run.state} after {rounds}{reason_suffix}", f"fl run resume {run.name}"
         case "completed":
             took = f" in {span(run.finished_s - run.submitted_s)}" if run.finished_s else ""
             return f"{rounds if run.rounds_wanted or run.kind == 'app' else 'sites have answered'}{took}", ""
         case _:
-            return f"{run.state} for {since}{why}", ""
+            return f"{run.state} for {since}{reason_suffix}", ""
 
 
 def _newest(number: int) -> Any:

@@ -82,11 +82,11 @@ def refresh_stale(store: Store, now_s: float) -> list[str] | None:
             values,
         )
         tallies = {tally.standing: tally for tally in session.scalars(select(Tally))}
-        for standing, sites in deltas.items():
-            if standing in tallies:
-                tallies[standing].sites += sites
+        for status, sites in deltas.items():
+            if status in tallies:
+                tallies[status].sites += sites
             else:
-                session.add(Tally(standing=standing, sites=sites))
+                session.add(Tally(standing=status, sites=sites))
         session.flush()
         session.execute(delete(Tally).where(Tally.sites <= 0))
     return changed

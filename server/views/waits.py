@@ -45,7 +45,7 @@ class Waits:
 def waits(session: Session, now_s: float, runs: Iterable[Run]) -> Mapping[int, Waits]:
     """Return the waiting state of each running run that is waiting, by run number."""
     found = {run.number: _waits(session, now_s, run) for run in runs if run.state == "running" and run.kind == "run"}
-    return {number: one for number, one in found.items() if one is not None}
+    return {number: wait for number, wait in found.items() if wait is not None}
 
 
 def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
@@ -83,9 +83,9 @@ def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
         if closed and newest.state != "committed":
             until_s = min(float(opens_s or 0.0) for _, opens_s in closed)
             sites = tuple(sorted(site for site, _ in closed))
-            words = f"waits for the training window of {named(sites)}{_until(until_s, now_s)}"
+            description = f"waits for the training window of {named(sites)}{_until(until_s, now_s)}"
             return Waits(
-                words=words,
+                words=description,
                 asked=newest.cohort,
                 sites=sites[:100],
                 until_s=until_s,

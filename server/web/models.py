@@ -61,14 +61,14 @@ def show_audit(
     """Render the audit log; with ``verify``, also verify its hash chain."""
     current = authenticate_view(request)
     current.check("admin")
-    holds: tuple[int, str] | None = None
+    verified: tuple[int, str] | None = None
     problem: FLError | None = None
     with context_of(request).store.read() as session:
         found = views.audit(session, who=who[:64], action=action[:64], subject=subject[:128], after=after)
         if verify:
             try:
-                holds = audit.verify(audit.rows(session))
+                verified = audit.verify(audit.rows(session))
             except FLError as err:
                 problem = err
-    asked = {"who": who, "action": action, "subject": subject}
-    return render(request, "audit.html", current, audit=found, holds=holds, problem=problem, asked=asked)
+    filters = {"who": who, "action": action, "subject": subject}
+    return render(request, "audit.html", current, audit=found, holds=verified, problem=problem, asked=filters)

@@ -60,13 +60,17 @@ class Lane:
 def show_run(request: Request, name: str, before: str = "", round: str = "") -> Response:
     """Render a run's details."""
     current, context = authenticate_view(request), context_of(request)
-    wanted = number(round, "round", least=1, most=2**31 - 1) if round else None
+    selected_round = number(round, "round", least=1, most=2**31 - 1) if round else None
     with context.store.read() as session:
         now_s, visible = time.time(), current.visible
         found = views.run(session, now_s, name, visible=visible, prices=context.prices, with_usage=False)
         curves = views.curves(session, name, visible=visible)
         table = rounds(session, name, limit=ROUNDS, after=before, visible=visible)
-        shown = timeline(session, name, first=wanted, last=wanted, now_s=now_s, visible=visible) if wanted else None
+        shown = (
+            timeline(session, name, first=selected_round, last=selected_round, now_s=now_s, visible=visible)
+            if selected_round
+            else None
+        )
         if shown is None:
             last = table.items[0].number if table.items else None
             shown = timeline(session, name, first=last, last=last, now_s=now_s, visible=visible)
@@ -139,7 +143,7 @@ def _cards(newest: Mapping[str, Mapping[str, float | None]]) -> dict[str, list[t
     """Return the headline metrics, each with its last value per place."""
     places = {"centre": "at the centre", "sites": "at the sites", "training": "in training"}
     found = {
-        name: [(words, newest[place][name]) for place, words in places.items() if name in newest.get(place, {})]
+        name: [(label, newest[place][name]) for place, label in places.items() if name in newest.get(place, {})]
         for name in ("accuracy", "loss", "epsilon")
     }
     return {name: rows for name, rows in found.items() if rows}
@@ -176,12 +180,16 @@ def lanes(shown: Timeline, now_s: float) -> list[Lane]:
     found = []
     for site in shown.sites:
         bars = []
-        for one in site.spans:
-            at = SCALE * (one.from_s - shown.from_s) / length
-            width = SCALE * ((one.to_s or now_s) - one.from_s) / length
-            key = "evaluated" if one.phase == "evaluate" and one.outcome == "landed" else KEYS.get(one.outcome, "spare")
+        for span in site.spans:
+            at = SCALE * (span.from_s - shown.from_s) / length
+            width = SCALE * ((span.to_s or now_s) - span.from_s) / length
+            key = (
+                "evaluated"
+                if span.phase == "evaluate" and span.outcome == "landed"
+                else KEYS.get(span.outcome, "spare")
+            )
             bars.append((key, round(min(at, SCALE - NARROWEST), 1), round(max(width, NARROWEST), 1)))
-        worst = min((one.outcome for one in site.spans), key=SEVERITY_ORDER.index, default="landed")
+        worst = min((span.outcome for span in site.spans), key=SEVERITY_ORDER.index, default="landed")
         found.append(
             Lane(
                 site.site, worst, tuple(bars), _describe_spans(site.spans, now_s), sum(s.size_bytes for s in site.spans)
@@ -194,10 +202,10 @@ def lanes(shown: Timeline, now_s: float) -> list[Lane]:
 def _describe_spans(spans: Sequence[Span], now_s: float) -> str:
     verbs = {"train": "training", "evaluate": "evaluation", "secagg": "secure aggregation"}
     parts = []
-    for one in spans:
-        phase, outcome = verbs.get(one.phase, one.phase), one.outcome
-        took = formatting.seconds((one.to_s or now_s) - one.from_s)
-        why = f": {one.reason}" if one.reason else ""
+    for span in spans:
+        phase, outcome = verbs.get(span.phase, span.phase), span.outcome
+        took = formatting.seconds((span.to_s or now_s) - span.from_s)
+        reason_suffix = f": {span.reason}" if span.reason else ""
         text = {
             "landed": f"answered after {took}",
             "asked": f"no answer after {took}",
@@ -205,7 +213,7 @@ def _describe_spans(spans: Sequence[Span], now_s: float) -> str:
             "missing": f"no answer within {took}",
             "waits": "postponed",
         }.get(outcome, f"failed after {took}")
-        parts.append(f"{phase}: {text}{why}")
+        parts.append(f"{phase}: {text}{reason_suffix}")
     return "; ".join(parts)
 
 

@@ -45,8 +45,10 @@ def list_runs(request: Request, state: str = "", project: str = "", text: str = 
         queue = queues.queue(session, now_s, visible=visible, weights=context.weights)
         counts = views.counts(session, visible=visible)
         projects = views.projects(session, visible=visible)
-    asked = {"state": state, "project": project, "text": text}
-    return render(request, "runs.html", current, runs=found, queue=queue, counts=counts, projects=projects, asked=asked)
+    filters = {"state": state, "project": project, "text": text}
+    return render(
+        request, "runs.html", current, runs=found, queue=queue, counts=counts, projects=projects, asked=filters
+    )
 
 
 @router.get("/runs/new")

@@ -13,12 +13,12 @@ from edge.fleet.operations import files, gpu, helm, k3s, kube, microk8s
 @deploy("Remove")
 def remove() -> None:
     """Remove the release, namespaces (with the site's keys), cluster, GPU toolkit, Helm and files."""
-    wanted = host_desired_state()
-    site, kubectl = wanted.site, wanted.kubectl
-    if wanted.has_release:
+    desired = host_desired_state()
+    site, kubectl = desired.site, desired.kubectl
+    if desired.has_release:
         for release, namespace in ((site.release_name, site.namespace), (PLUGIN, PLUGIN)):
             helm.uninstalled(
-                name=f"helm: remove {release}", helm=wanted.helm, release_name=release, namespace=namespace
+                name=f"helm: remove {release}", helm=desired.helm, release_name=release, namespace=namespace
             )
             kube.namespace_removed(name=f"cluster: remove namespace {namespace}", kubectl=kubectl, name_=namespace)
     k3s.removed(name="cluster: remove K3s")

@@ -44,58 +44,58 @@ def site(join_token: str | None = None) -> None:
 @deploy("Stage")
 def stage() -> None:
     """Install the bundle's files, the cluster and the images, without touching running pods."""
-    wanted = host_desired_state()
-    if wanted.signers:
-        bundle.verified(name="host: verify the bundle", manifest=wanted.manifest, signature=wanted.signature,
-                        signers=wanted.signers)  # fmt: skip
-    sources = {sha256: (wanted.source(sha256), size_bytes) for sha256, size_bytes in wanted.blobs.items()}
+    desired = host_desired_state()
+    if desired.signers:
+        bundle.verified(name="host: verify the bundle", manifest=desired.manifest, signature=desired.signature,
+                        signers=desired.signers)  # fmt: skip
+    sources = {sha256: (desired.source(sha256), size_bytes) for sha256, size_bytes in desired.blobs.items()}
     files.blobs(name="host: upload the bundle's files", sources=sources, _timeout=TRANSFER_TIMEOUT_S)
-    if _sets_up_gpus(wanted):
-        _toolkit(wanted)  # first, because K3s looks for it when it starts
-    if wanted.site.distro == "k3s":
-        _k3s(wanted)
-        _images(wanted)
-    elif wanted.site.distro == "microk8s":
-        _microk8s(wanted)
+    if _sets_up_gpus(desired):
+        _toolkit(desired)  # first, because K3s looks for it when it starts
+    if desired.site.distro == "k3s":
+        _k3s(desired)
+        _images(desired)
+    elif desired.site.distro == "microk8s":
+        _microk8s(desired)
     else:
-        _images(wanted)
-        if _sets_up_gpus(wanted):
-            distro = wanted.distro
+        _images(desired)
+        if _sets_up_gpus(desired):
+            distro = desired.distro
             gpu.require_runtime(name="host: check containerd's GPU runtime", containerd=distro.containerd,
                               handler=distro.nvidia_handler, setup_command=distro.nvidia_setup_command)  # fmt: skip
-    if program := wanted.first("helm"):
+    if program := desired.first("helm"):
         helm.program(name="host: install helm", version=program.version, sha256=program.sha256)
-    elif wanted.has_release:
+    elif desired.has_release:
         helm.check_host_helm()
-    files.pruned(name="host: remove old blobs", keep=tuple(wanted.blobs))
+    files.pruned(name="host: remove old blobs", keep=tuple(desired.blobs))
 
 
 @deploy("Release")
 def release(join_token: str | None = None) -> None:
     """Install or upgrade the Helm release. The join token is used only if the site has no identity yet."""
-    wanted = host_desired_state()
-    if not wanted.has_release:
+    desired = host_desired_state()
+    if not desired.has_release:
         return
-    config, kubectl = wanted.site, wanted.kubectl
+    config, kubectl = desired.site, desired.kubectl
     kube.namespace(name=f"cluster: create namespace {config.namespace}", kubectl=kubectl, name_=config.namespace)
-    if _sets_up_gpus(wanted):
-        _gpu_cluster(wanted)
+    if _sets_up_gpus(desired):
+        _gpu_cluster(desired)
     if join_token is not None:
         enrolment.token(name="identity: store the join token", kubectl=kubectl, namespace=config.namespace,
                         secret=JOIN_SECRET, identity=IDENTITY_SECRET, value=join_token)  # fmt: skip
-    if wanted.policy is not None:
+    if desired.policy is not None:
         kube.config_map(name="policy: create the initial policy", kubectl=kubectl, namespace=config.namespace,
-                        config_map=POLICY, key="policy.toml", value=wanted.policy)  # fmt: skip
+                        config_map=POLICY, key="policy.toml", value=desired.policy)  # fmt: skip
     values = f"{tools.HOME}/values-{config.release_name}.yaml"
-    files.text(name="helm: write the values", path=values, content=wanted.values, mode="600")
+    files.text(name="helm: write the values", path=values, content=desired.values, mode="600")
     helm.release(
         name=f"helm: release {config.release_name}",
-        helm=wanted.helm,
+        helm=desired.helm,
         release_name=config.release_name,
         namespace=config.namespace,
-        chart=f"{tools.BLOBS}/{wanted.need('chart').sha256}",
+        chart=f"{tools.BLOBS}/{desired.need('chart').sha256}",
         values=values,
-        digest=wanted.digest,
+        digest=desired.digest,
         timeout_s=int(config.release_s),
         # A new site's pod is not ready until an operator approves it, so a waiting Helm would time out and roll back.
         waits=enrolment.has_identity(kubectl, config.namespace, IDENTITY_SECRET),
@@ -105,13 +105,13 @@ def release(join_token: str | None = None) -> None:
 @deploy("Enrolled")
 def enrolled() -> None:
     """Delete the join token from the cluster after the site has enrolled."""
-    wanted = host_desired_state()
-    if wanted.has_release:
+    desired = host_desired_state()
+    if desired.has_release:
         name = f"secret/{JOIN_SECRET}"
         kube.absent(
             name="identity: delete the join token",
-            kubectl=wanted.kubectl,
-            namespace=wanted.site.namespace,
+            kubectl=desired.kubectl,
+            namespace=desired.site.namespace,
             object_=name,
         )
 
@@ -119,18 +119,18 @@ def enrolled() -> None:
 @deploy("Roll back")
 def roll_back(revision: int | None) -> None:
     """Roll the release back to a revision, or uninstall it if ``revision`` is ``None``."""
-    wanted = host_desired_state()
-    if wanted.has_release:
-        config = wanted.site
-        helm.rolled_back(name=f"helm: roll {config.release_name} back", helm=wanted.helm, revision=revision,
+    desired = host_desired_state()
+    if desired.has_release:
+        config = desired.site
+        helm.rolled_back(name=f"helm: roll {config.release_name} back", helm=desired.helm, revision=revision,
                          release_name=config.release_name, namespace=config.namespace)  # fmt: skip
 
 
-def _images(wanted: DesiredState) -> None:
-    for image in wanted.images:
+def _images(desired: DesiredState) -> None:
+    for image in desired.images:
         images.imported(
             name=f"image: import {image.reference}",
-            ctr=wanted.distro.ctr,
+            ctr=desired.distro.ctr,
             reference=image.reference,
             digest=image.digest,
             media_type=image.media_type,
@@ -139,15 +139,15 @@ def _images(wanted: DesiredState) -> None:
         )
 
 
-def _k3s(wanted: DesiredState) -> None:
-    kubernetes, program = wanted.site.kubernetes, wanted.need("k3s")
-    encrypts = _encrypts(wanted)
-    has_gpu = _sets_up_gpus(wanted)
-    if airgap := wanted.first("k3s-images"):
+def _k3s(desired: DesiredState) -> None:
+    kubernetes, program = desired.site.kubernetes, desired.need("k3s")
+    encrypts = _encrypts(desired)
+    has_gpu = _sets_up_gpus(desired)
+    if airgap := desired.first("k3s-images"):
         k3s.airgap_images(name="cluster: copy the K3s images", file=airgap.name, sha256=airgap.sha256)
     files.text(name="cluster: configure K3s", path=k3s_files.CONFIG, mode="600",
-               content=k3s_files.config_text(kubernetes, site=wanted.site.id, encrypts=encrypts,
-                                             gpu=wanted.site.gpu))  # fmt: skip
+               content=k3s_files.config_text(kubernetes, site=desired.site.id, encrypts=encrypts,
+                                             gpu=desired.site.gpu))  # fmt: skip
     if registries := k3s_files.registries_text(kubernetes):
         files.text(name="cluster: configure registries", path=k3s_files.REGISTRIES, content=registries, mode="600")
     else:
@@ -164,22 +164,22 @@ def _k3s(wanted: DesiredState) -> None:
         version=program.version,
         role=kubernetes.role,
         binary=program.sha256,
-        script=wanted.need("k3s-install").sha256,
+        script=desired.need("k3s-install").sha256,
     )
     configuration = k3s_files.startup_config(
-        kubernetes, site=wanted.site.id, version=program.version, encrypts=encrypts, gpu=wanted.site.gpu
+        kubernetes, site=desired.site.id, version=program.version, encrypts=encrypts, gpu=desired.site.gpu
     )
     k3s.started(name="cluster: start K3s", role=kubernetes.role, configuration=configuration)
     if has_gpu:
         gpu.runtime(name="host: enable containerd's GPU runtime", distro="k3s", role=kubernetes.role)
     if kubernetes.role == "server":
-        kube.ready(name="cluster: wait for the cluster", kubectl=wanted.kubectl)
+        kube.ready(name="cluster: wait for the cluster", kubectl=desired.kubectl)
 
 
-def _microk8s(wanted: DesiredState) -> None:
-    channel = wanted.site.kubernetes.channel
-    assertions = [file.sha256 for file in wanted.files if file.kind == "snap-assertion"]
-    snaps = {snap_name(file.name): file for file in wanted.files if file.kind == "snap"}
+def _microk8s(desired: DesiredState) -> None:
+    channel = desired.site.kubernetes.channel
+    assertions = [file.sha256 for file in desired.files if file.kind == "snap-assertion"]
+    snaps = {snap_name(file.name): file for file in desired.files if file.kind == "snap"}
     microk8s.installed(
         name="cluster: install MicroK8s",
         channel=channel,
@@ -188,52 +188,54 @@ def _microk8s(wanted: DesiredState) -> None:
         missing=[name for name in microk8s_host.prerequisite_snaps(channel) if name not in snaps],
     )
     microk8s.held(name="cluster: hold refreshes")
-    _images(wanted)  # first, because air-gapped MicroK8s is not ready until its system images are imported
+    _images(desired)  # first, because air-gapped MicroK8s is not ready until its system images are imported
     microk8s.running(name="cluster: start MicroK8s")
-    microk8s.addons(name="cluster: enable add-ons", addons=wanted.site.kubernetes.addons)
-    kube.ready(name="cluster: wait for the cluster", kubectl=wanted.kubectl)
+    microk8s.addons(name="cluster: enable add-ons", addons=desired.site.kubernetes.addons)
+    kube.ready(name="cluster: wait for the cluster", kubectl=desired.kubectl)
 
 
-def _encrypts(wanted: DesiredState) -> bool:
+def _encrypts(desired: DesiredState) -> bool:
     """Return whether to configure Secret encryption. An existing K3s keeps its setting, which cannot be changed."""
-    if wanted.site.kubernetes.role == "agent" or read_fact(FileOf, path=k3s_host.CREDENTIALS) is None:
-        return wanted.site.kubernetes.encrypt_secrets
+    if desired.site.kubernetes.role == "agent" or read_fact(FileOf, path=k3s_host.CREDENTIALS) is None:
+        return desired.site.kubernetes.encrypt_secrets
     return read_fact(FileOf, path=k3s_host.ENCRYPTION) is not None
 
 
-def _sets_up_gpus(wanted: DesiredState) -> bool:
+def _sets_up_gpus(desired: DesiredState) -> bool:
     """Return whether the fleet must set up GPUs: NVIDIA only, and not if an existing cluster already offers them."""
-    config = wanted.site
+    config = desired.site
     if not config.gpu.count or config.gpu.vendor != "nvidia":
         return False
     if config.distro != "existing" or PLUGIN_PART in read_fact(InstalledParts):
         return True
     return not any(
-        node.devices.get(config.gpu.resource_name) for node in read_fact(Nodes, kubectl=wanted.kubectl) or ()
+        node.devices.get(config.gpu.resource_name) for node in read_fact(Nodes, kubectl=desired.kubectl) or ()
     )
 
 
-def _toolkit(wanted: DesiredState) -> None:
-    gpu.check_driver(wanted.site.gpu.min_driver)
-    packages = [file.sha256 for file in wanted.files if file.kind == "gpu-package"]
+def _toolkit(desired: DesiredState) -> None:
+    gpu.check_driver(desired.site.gpu.min_driver)
+    packages = [file.sha256 for file in desired.files if file.kind == "gpu-package"]
     gpu.toolkit(name="host: install the NVIDIA container toolkit", packages=packages)
 
 
-def _gpu_cluster(wanted: DesiredState) -> None:
-    kubectl, handler = wanted.kubectl, wanted.distro.nvidia_handler
+def _gpu_cluster(desired: DesiredState) -> None:
+    kubectl, handler = desired.kubectl, desired.distro.nvidia_handler
     gpu.runtime_class(name="cluster: create the RuntimeClass", kubectl=kubectl, handler=handler)
     gpu.labelled(name="cluster: label the node", kubectl=kubectl)
-    chart = wanted.first("gpu-chart")
+    chart = desired.first("gpu-chart")
     if chart is None:
         return
-    shared = wanted.site.gpu
+    shared = desired.site.gpu
     text = nvidia.plugin_values(shared.sharing, shared.replicas, shared.resource_name)
     values = f"{tools.HOME}/values-{PLUGIN}.yaml"
     files.text(name="cluster: write the device plugin's values", path=values, content=text)
-    kube.namespace(name=f"cluster: create namespace {PLUGIN}", kubectl=wanted.kubectl, name_=PLUGIN, level="privileged")
+    kube.namespace(
+        name=f"cluster: create namespace {PLUGIN}", kubectl=desired.kubectl, name_=PLUGIN, level="privileged"
+    )
     helm.release(
         name="cluster: install the device plugin",
-        helm=wanted.helm,
+        helm=desired.helm,
         release_name=PLUGIN,
         namespace=PLUGIN,
         chart=f"{tools.BLOBS}/{chart.sha256}",

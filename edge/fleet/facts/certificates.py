@@ -16,8 +16,8 @@ class CertificateEnds(FactBase[dict[str, datetime.datetime]]):
     def command(self, paths: str) -> str:
         """Print one line per certificate. ``paths`` is space-separated."""
         files = " ".join(shlex.quote(path) for path in paths.split())
-        ask = 'openssl x509 -noout -enddate -in "$f" 2>/dev/null'
-        return f'for f in {files}; do [ -r "$f" ] && echo "$f $({ask})"; done; true'
+        print_expiry = 'openssl x509 -noout -enddate -in "$f" 2>/dev/null'
+        return f'for f in {files}; do [ -r "$f" ] && echo "$f $({print_expiry})"; done; true'
 
     @staticmethod
     def default() -> dict[str, datetime.datetime]:
@@ -26,13 +26,13 @@ class CertificateEnds(FactBase[dict[str, datetime.datetime]]):
 
     def process(self, output: list[str]) -> dict[str, datetime.datetime]:
         """Parse ``/path notAfter=Nov 25 10:11:12 2027 GMT``."""
-        ends = {}
+        expiries = {}
         for line in output:
             if found := re.match(r"(\S+) notAfter=(\w{3}) +(\d+) (\S+) (\d{4}) GMT", line):
                 path, month, day, clock, year = found.groups()
                 moment = datetime.datetime.strptime(f"{year} {month} {day} {clock}", "%Y %b %d %H:%M:%S")
-                ends[path] = moment.replace(tzinfo=datetime.UTC)
-        return ends
+                expiries[path] = moment.replace(tzinfo=datetime.UTC)
+        return expiries
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

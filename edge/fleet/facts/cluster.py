@@ -36,8 +36,8 @@ class K3sState(FactBase[K3s | None]):
         """Print the version and the installed unit, which determines the role."""
         known = '[ -f /etc/systemd/system/$u.service ] && echo "$u $(systemctl is-active $u)"'
         units = f"{k3s.SERVER_UNIT} {k3s.AGENT_UNIT}"
-        there = f'p=$(command -v k3s || echo {k3s.PROGRAM}); [ -x "$p" ]'
-        return f'{there} && {{ "$p" --version 2>&1; for u in {units}; do {known}; done; }}; true'
+        is_installed = f'p=$(command -v k3s || echo {k3s.PROGRAM}); [ -x "$p" ]'
+        return f'{is_installed} && {{ "$p" --version 2>&1; for u in {units}; do {known}; done; }}; true'
 
     def process(self, output: list[str]) -> K3s | None:
         """Parse ``k3s version v1.34.1+k3s1 (24fc436e)``."""
@@ -137,21 +137,24 @@ class Nodes(FactBase[tuple[Node, ...] | None]):
         nodes = []
         for item in items:
             status = item["status"]
-            ready = any(it["type"] == "Ready" and it["status"] == "True" for it in status.get("conditions", ()))
+            ready = any(
+                condition["type"] == "Ready" and condition["status"] == "True"
+                for condition in status.get("conditions", ())
+            )
             offered = status.get("allocatable") or {}
             devices = {name: count_of(str(count)) for name, count in offered.items() if is_device(name)}
             labels = item["metadata"].get("labels") or {}
-            takes = any(labels.get(key) == value for key, value in nvidia.PLUGIN_NODE_LABELS.items())
-            about = status["nodeInfo"]
+            has_plugin_label = any(labels.get(key) == value for key, value in nvidia.PLUGIN_NODE_LABELS.items())
+            node_info = status["nodeInfo"]
             nodes.append(
                 Node(
                     item["metadata"]["name"],
                     ready,
-                    about["kubeletVersion"],
+                    node_info["kubeletVersion"],
                     devices.get(nvidia.MAKER.resource, 0),
                     devices,
-                    about.get("bootID", ""),
-                    takes,
+                    node_info.get("bootID", ""),
+                    has_plugin_label,
                 )
             )
         return tuple(nodes)
@@ -195,8 +198,10 @@ class Objects(FactBase[dict[str, str]]):
 
     def command(self, kubectl: str, namespace: str, names: str) -> str:
         """Get the objects in ``names`` (space-separated ``kind/name``), ignoring missing ones."""
-        asked = " ".join(shlex.quote(name) for name in names.split())
-        return f"{kubectl} get -n {shlex.quote(namespace)} {asked} --ignore-not-found -o json 2>/dev/null || true"
+        quoted_names = " ".join(shlex.quote(name) for name in names.split())
+        return (
+            f"{kubectl} get -n {shlex.quote(namespace)} {quoted_names} --ignore-not-found -o json 2>/dev/null || true"
+        )
 
     @staticmethod
     def default() -> dict[str, str]:
@@ -253,15 +258,19 @@ def _items(output: list[str]) -> list[dict[str, Any]] | None:
 def _pod(item: dict[str, Any]) -> Pod:
     status = item["status"]
     containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
-    ready = any(it["type"] == "Ready" and it["status"] == "True" for it in status.get("conditions", ()))
+    ready = any(entry["type"] == "Ready" and entry["status"] == "True" for entry in status.get("conditions", ()))
     reason = ""
     if not ready:
-        states = [state for it in containers for state in (it.get("state") or {}).values() if isinstance(state, dict)]
+        states = [
+            state for entry in containers for state in (entry.get("state") or {}).values() if isinstance(state, dict)
+        ]
         reasons = [state["reason"] for state in states if state.get("reason") not in (None, "Completed")]
         scheduled = [
-            it for it in status.get("conditions", ()) if it["type"] == "PodScheduled" and it["status"] != "True"
+            entry
+            for entry in status.get("conditions", ())
+            if entry["type"] == "PodScheduled" and entry["status"] != "True"
         ]
         reason = reasons[0] if reasons else scheduled[0].get("message", "") if scheduled else status.get("phase", "")
-    digests = tuple(sorted({it["imageID"].rpartition("@")[2] for it in containers if it.get("imageID")}))
-    restarts = sum(it.get("restartCount", 0) for it in containers)
+    digests = tuple(sorted({entry["imageID"].rpartition("@")[2] for entry in containers if entry.get("imageID")}))
+    restarts = sum(entry.get("restartCount", 0) for entry in containers)
     return Pod(item["metadata"]["name"], ready, restarts, reason, digests)

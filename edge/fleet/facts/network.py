@@ -51,8 +51,10 @@ class Reaches(FactBase[Reach]):
     def command(self, address: str, proxy: str = "") -> str:
         """Run curl and print its exit status."""
         through = f"--proxy {shlex.quote(proxy)}" if proxy else "--noproxy '*'"
-        ask = f"curl -sk -o /dev/null --connect-timeout 10 --max-time 15 {through} {shlex.quote(f'https://{address}/')}"
-        return f"if command -v curl >/dev/null; then {ask}; echo curl $?; else echo none; fi"
+        curl = (
+            f"curl -sk -o /dev/null --connect-timeout 10 --max-time 15 {through} {shlex.quote(f'https://{address}/')}"
+        )
+        return f"if command -v curl >/dev/null; then {curl}; echo curl $?; else echo none; fi"
 
     @staticmethod
     def default() -> Reach:

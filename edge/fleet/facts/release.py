@@ -71,9 +71,9 @@ class HelmRelease(FactBase[Release | None]):
         revisions = []
         for entry in sorted(entries, key=lambda entry: int(entry["revision"])):
             number, description = int(entry["revision"]), entry.get("description", "")
-            ours = re.search(r"fedfleet ([0-9a-f]{16})", description)
+            digest_match = re.search(r"fedfleet ([0-9a-f]{16})", description)
             rollback = re.search(r"Rollback to (\d+)", description)
-            digests[number] = ours[1] if ours else digests.get(int(rollback[1]), "") if rollback else ""
+            digests[number] = digest_match[1] if digest_match else digests.get(int(rollback[1]), "") if rollback else ""
             revisions.append(
                 Revision(number, entry["status"], entry.get("chart", ""), entry.get("app_version", ""), digests[number])
             )

@@ -80,8 +80,8 @@ class DiskSpeed(FactBase[float | None]):
     def command(self, path: str) -> str:
         """``dd`` with ``oflag=dsync``."""
         file = shlex.quote(f"{path}/.fedfleet-speed")
-        made = f"mkdir -p {shlex.quote(path)}"
-        return f"{made}; LC_ALL=C dd if=/dev/zero of={file} bs=256k count=64 oflag=dsync 2>&1; rm -f {file}"
+        mkdir = f"mkdir -p {shlex.quote(path)}"
+        return f"{mkdir}; LC_ALL=C dd if=/dev/zero of={file} bs=256k count=64 oflag=dsync 2>&1; rm -f {file}"
 
     def process(self, output: list[str]) -> float | None:
         """Parse ``16777216 bytes (17 MB, 16 MiB) copied, 0.21 s, 80 MB/s``."""

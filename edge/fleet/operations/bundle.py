@@ -28,8 +28,8 @@ def verified(manifest: str, signature: str, signers: str) -> Commands:
         signers: An OpenSSH allowed signers file. A host that already has one keeps and uses its own.
     """
     path = f"{tools.BUNDLE}/bundle.json"
-    there = read_fact(FileOf, path=path)
-    if there and there.sha256 == hashlib.sha256(manifest.encode()).hexdigest():
+    existing = read_fact(FileOf, path=path)
+    if existing and existing.sha256 == hashlib.sha256(manifest.encode()).hexdigest():
         host.noop("this bundle is already verified")
         return
     own = shlex.quote(tools.SIGNERS)

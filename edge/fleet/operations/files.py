@@ -53,8 +53,8 @@ def blobs(sources: Mapping[str, tuple[str, int]]) -> Commands:
     Args:
         sources: Local path and size, by digest. The host verifies the digest after the upload.
     """
-    there = read_fact(Blobs)
-    missing = [sha256 for sha256, (_, size_bytes) in sources.items() if there.get(sha256) != size_bytes]
+    existing = read_fact(Blobs)
+    missing = [sha256 for sha256, (_, size_bytes) in sources.items() if existing.get(sha256) != size_bytes]
     if not missing:
         host.noop("all files of the bundle are there")
         return
@@ -67,8 +67,8 @@ def blobs(sources: Mapping[str, tuple[str, int]]) -> Commands:
 @operation()
 def pruned(keep: tuple[str, ...]) -> Commands:
     """Delete all complete and partial blobs except those in ``keep``."""
-    gone = sorted(name for name in read_fact(Blobs) if name.partition(".")[0] not in keep)
-    if not gone:
+    unused = sorted(name for name in read_fact(Blobs) if name.partition(".")[0] not in keep)
+    if not unused:
         host.noop("no blob is left over")
         return
-    yield command(f"cd {tools.BLOBS} && rm -f -- {' '.join(map(shlex.quote, gone))}", timeout_s=120)
+    yield command(f"cd {tools.BLOBS} && rm -f -- {' '.join(map(shlex.quote, unused))}", timeout_s=120)

@@ -48,9 +48,9 @@ def check_driver(oldest: str) -> None:
     if not found.devices:
         hint = f"install NVIDIA's driver {oldest} or newer, or set gpu: {{count: 0}}"
         raise FactError(f"no GPU detected: {found.problem}; {hint}")
-    there = found.devices[0].driver
-    if numbers(there) < numbers(oldest):
-        raise FactError(f"NVIDIA's driver is {there}, gpu.min_driver is {oldest}: install a newer one")
+    installed = found.devices[0].driver
+    if numbers(installed) < numbers(oldest):
+        raise FactError(f"NVIDIA's driver is {installed}, gpu.min_driver is {oldest}: install a newer one")
 
 
 @operation()
@@ -60,22 +60,22 @@ def toolkit(packages: Sequence[str] = ()) -> Commands:
     Args:
         packages: Digests of its Debian packages and their dependencies. If empty, install with apt.
     """
-    there = read_fact(ContainerToolkit)
-    if there:
-        host.noop(f"toolkit {there} is there")
+    installed = read_fact(ContainerToolkit)
+    if installed:
+        host.noop(f"toolkit {installed} is there")
         return
     apt = "apt-get -o DPkg::Lock::Timeout=120 install -y --no-install-recommends"
     if packages:
         files = [f"{tools.HOME}/{number:02}.deb" for number in range(len(packages))]
         copies = " && ".join(f"cp {blob(name)} {file}" for name, file in zip(packages, files, strict=True))
         missing = f"dpkg refused gpu_packages of the bundle; it needs all of {', '.join(nvidia.TOOLKIT_PACKAGES)}"
-        taken = f"{{ dpkg -i {' '.join(files)} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }}"
-        made = f"{copies} && {taken} && rm -f {' '.join(files)}"
+        dpkg_install = f"{{ dpkg -i {' '.join(files)} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }}"
+        install = f"{copies} && {dpkg_install} && rm -f {' '.join(files)}"
     else:
         missing = "NVIDIA's package repository is not set up on this host, and the bundle has no gpu_packages"
         known = f"apt-cache show {nvidia.TOOLKIT} >/dev/null 2>&1"
-        made = f"{{ {known} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }} && {apt} {nvidia.TOOLKIT}"
-    yield command(mark_installed("toolkit"), f"export DEBIAN_FRONTEND=noninteractive; {made}", timeout_s=600)
+        install = f"{{ {known} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }} && {apt} {nvidia.TOOLKIT}"
+    yield command(mark_installed("toolkit"), f"export DEBIAN_FRONTEND=noninteractive; {install}", timeout_s=600)
 
 
 @operation()
@@ -92,10 +92,10 @@ def runtime(distro: str, role: str = "server") -> Commands:
     if read_fact(FileOf, path=RUNTIME_MARKER) is not None:
         host.noop("the runtime is known")
         return
-    there = f"grep -q nvidia {k3s.CONTAINERD}"
-    restart = f"systemctl restart {k3s.unit(role)} && until {there}; do sleep 1; done"
+    has_runtime = f"grep -q nvidia {k3s.CONTAINERD}"
+    restart = f"systemctl restart {k3s.unit(role)} && until {has_runtime}; do sleep 1; done"
     yield command(
-        f"{{ {there} || {{ {restart}; }}; }} && mkdir -p {tools.HOME} && touch {RUNTIME_MARKER}", timeout_s=180
+        f"{{ {has_runtime} || {{ {restart}; }}; }} && mkdir -p {tools.HOME} && touch {RUNTIME_MARKER}", timeout_s=180
     )
 
 
@@ -114,8 +114,8 @@ def require_runtime(containerd: str, handler: str, setup_command: str) -> Comman
     missing = (
         f"the cluster's containerd has no runtime {handler}, and the fleet does not manage it; run: {setup_command}"
     )
-    there = f"{containerd} 2>/dev/null | grep -qE {shlex.quote(f'runtimes.[^a-z]?{handler}([^a-z-]|$)')}"
-    checked = f"{{ {there} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }}"
+    has_runtime = f"{containerd} 2>/dev/null | grep -qE {shlex.quote(f'runtimes.[^a-z]?{handler}([^a-z-]|$)')}"
+    checked = f"{{ {has_runtime} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }}"
     yield command(f"{checked} && mkdir -p {tools.HOME} && touch {RUNTIME_MARKER}", timeout_s=60)
 
 
@@ -129,13 +129,13 @@ def runtime_class(kubectl: str, handler: str) -> Commands:
     """
     document, digest = digested(nvidia.runtime_class(handler))
     known = f"runtimeclass/{nvidia.RUNTIME_CLASS}"
-    there = read_fact(Objects, kubectl=kubectl, namespace="default", names=known)
-    if known in there and there[known] in ("", digest):
+    existing = read_fact(Objects, kubectl=kubectl, namespace="default", names=known)
+    if known in existing and existing[known] in ("", digest):
         host.noop(f"{known} is there")
         return
     # A RuntimeClass' handler cannot be changed.
-    gone = f"{kubectl} delete {known} --ignore-not-found"
-    yield command(f"{gone} && {kubectl} apply -f -", timeout_s=90, stdin=document)
+    delete = f"{kubectl} delete {known} --ignore-not-found"
+    yield command(f"{delete} && {kubectl} apply -f -", timeout_s=90, stdin=document)
 
 
 @operation()
@@ -146,16 +146,18 @@ def labelled(kubectl: str) -> Commands:
         kubectl: kubectl's command line (``edge.fleet.distros``).
     """
     nodes, boot = read_fact(Nodes, kubectl=kubectl) or (), read_fact(BootId)
-    here = [node for node in nodes if node.boot_id == boot]
-    if any(node.takes_plugin for node in here or nodes):
+    local_nodes = [node for node in nodes if node.boot_id == boot]
+    if any(node.takes_plugin for node in local_nodes or nodes):
         host.noop("the device plugin finds this node")
         return
     # Match on the boot id, because the node name can differ from the host name.
-    mine = f'{{range .items[?(@.status.nodeInfo.bootID=="{boot}")]}}{{.metadata.name}}{{end}}'
-    named = f"n=$({kubectl} get nodes -o jsonpath={shlex.quote(mine)})"
+    jsonpath = f'{{range .items[?(@.status.nodeInfo.bootID=="{boot}")]}}{{.metadata.name}}{{end}}'
+    find_node = f"n=$({kubectl} get nodes -o jsonpath={shlex.quote(jsonpath)})"
     missing = f"this host is not a cluster node; label the GPU nodes: kubectl label node NAME {nvidia.LABEL}=true"
     checked = f'{{ [ -n "$n" ] || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }}'
-    yield command(f'{named} && {checked} && {kubectl} label node "$n" {nvidia.LABEL}=true --overwrite', timeout_s=60)
+    yield command(
+        f'{find_node} && {checked} && {kubectl} label node "$n" {nvidia.LABEL}=true --overwrite', timeout_s=60
+    )
 
 
 @operation()
@@ -164,5 +166,7 @@ def toolkit_removed() -> Commands:
     if "toolkit" not in read_fact(InstalledParts):
         host.noop("the toolkit is not ours")
         return
-    gone = f"DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=120 remove -y --autoremove {nvidia.TOOLKIT}"
-    yield command(f"{gone} && rm -f {RUNTIME_MARKER} {tools.INSTALLED}/toolkit", timeout_s=600)
+    uninstall = (
+        f"DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=120 remove -y --autoremove {nvidia.TOOLKIT}"
+    )
+    yield command(f"{uninstall} && rm -f {RUNTIME_MARKER} {tools.INSTALLED}/toolkit", timeout_s=600)

@@ -29,8 +29,8 @@ def program(version: str, sha256: str) -> Commands:
         host.noop(f"helm {version} is there")
         return
     target = f"{tools.PROGRAMS}/helm"
-    made = f"install -D -m 755 {blob(sha256)} {target}.new && mv {target}.new {target}"
-    yield command(made, timeout_s=60)
+    install = f"install -D -m 755 {blob(sha256)} {target}.new && mv {target}.new {target}"
+    yield command(install, timeout_s=60)
 
 
 def check_host_helm() -> None:
@@ -39,11 +39,12 @@ def check_host_helm() -> None:
     Raises:
         FactError: If it has none, or one before version 4.
     """
-    there = read_fact(HelmVersion)
-    if there is None or int(there.removeprefix("v").partition(".")[0]) < tools.HELM_OLDEST:
-        has = f"helm {there}" if there else "no helm"
+    installed = read_fact(HelmVersion)
+    if installed is None or int(installed.removeprefix("v").partition(".")[0]) < tools.HELM_OLDEST:
+        found = f"helm {installed}" if installed else "no helm"
         raise FactError(
-            f"the host has {has}, version {tools.HELM_OLDEST} is needed: add helm to bundle.yaml and rebuild the bundle"
+            f"the host has {found}, version {tools.HELM_OLDEST} is needed: "
+            "add helm to bundle.yaml and rebuild the bundle"
         )
 
 
@@ -111,10 +112,10 @@ def rolled_back(
     if revision is None:
         yield _locked(f"{helm} uninstall {names} --wait --timeout {timeout_s}s", timeout_s=timeout_s + 60)
         return
-    wanted = next((it for it in state.revisions if it.revision == revision), None)
-    if wanted is None:
+    target = next((entry for entry in state.revisions if entry.revision == revision), None)
+    if target is None:
         raise OperationError(f"{release_name} has no revision {revision} any more")
-    if state.now.status == "deployed" and (state.now.revision == revision or state.now.digest == wanted.digest != ""):
+    if state.now.status == "deployed" and (state.now.revision == revision or state.now.digest == target.digest != ""):
         host.noop(f"{release_name} is at revision {revision} or an identical one")
         return
     yield _locked(

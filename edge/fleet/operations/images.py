@@ -31,8 +31,8 @@ def imported(ctr: str, reference: str, digest: str, media_type: str, size_bytes:
     """
     # The chart refers to images by digest. If only the tag were imported, the kubelet would pull from a registry.
     names = (reference, f"{reference.rpartition(':')[0]}@{digest}")
-    there = read_fact(Images, ctr=ctr)
-    if all(there.get(name) == digest for name in names):
+    existing = read_fact(Images, ctr=ctr)
+    if all(existing.get(name) == digest for name in names):
         host.noop(f"{reference} is there")
         return
     entry = {"mediaType": media_type, "digest": digest, "size": size_bytes}

@@ -24,8 +24,8 @@ APPLIED = f"{tools.HOME}/k3s-applied"
 def airgap_images(file: str, sha256: str) -> Commands:
     """Copy the K3s air-gap images to the directory that K3s imports at startup."""
     path = f"{IMAGES}/{file}"
-    there = read_fact(FileOf, path=path)
-    if there and there.sha256 == sha256:
+    existing = read_fact(FileOf, path=path)
+    if existing and existing.sha256 == sha256:
         host.noop(f"{file} is there")
         return
     target = shlex.quote(path)
@@ -46,11 +46,11 @@ def installed(version: str, role: str, binary: str, script: str) -> Commands:
         FactError: If a different K3s is present that the fleet did not install.
     """
     state = read_fact(K3sState)
-    ours = "k3s" in read_fact(InstalledParts)
+    is_managed = "k3s" in read_fact(InstalledParts)
     if state and state.version == version and state.role == role:
         host.noop(f"k3s {version} is there")
         return
-    if state and not ours:
+    if state and not is_managed:
         raise FactError(f"k3s {state.version} was not installed by the fleet; set distro: existing for this site")
     target = PROGRAM
     yield command(
@@ -92,26 +92,28 @@ def removed() -> Commands:
         host.noop("k3s is not ours")
         return
     scripts = f"for s in {' '.join(UNINSTALLERS)}; do"
-    ran = f'{scripts} [ -x "/usr/local/bin/$s" ] && "/usr/local/bin/$s"; done;'
+    uninstall = f'{scripts} [ -x "/usr/local/bin/$s" ] && "/usr/local/bin/$s"; done;'
     left = f"rm -rf /etc/rancher/k3s {PROGRAM} {APPLIED}"
-    yield command(ran, f"{left} && rm -f {tools.INSTALLED}/k3s", timeout_s=300)
+    yield command(uninstall, f"{left} && rm -f {tools.INSTALLED}/k3s", timeout_s=300)
 
 
 @operation()
 def kernel(path: str, content: str) -> Commands:
     """Set and persist the kernel parameters that a hardened kubelet requires, saving the previous values."""
-    wanted = hashlib.sha256(content.encode()).hexdigest()
+    digest = hashlib.sha256(content.encode()).hexdigest()
     state = read_fact(FileOf, path=path)
-    if state and state.sha256 == wanted:
+    if state and state.sha256 == digest:
         host.noop("the kernel is set")
         return
     keys = " ".join(line.partition("=")[0] for line in content.splitlines())
-    kept = f"{tools.INSTALLED}/sysctl"
+    saved = f"{tools.INSTALLED}/sysctl"
     file = shlex.quote(path)
-    before = f"mkdir -p {tools.INSTALLED} && {{ [ -e {kept} ] || sysctl {keys} > {kept}.new && mv {kept}.new {kept}; }}"
+    before = (
+        f"mkdir -p {tools.INSTALLED} && {{ [ -e {saved} ] || sysctl {keys} > {saved}.new && mv {saved}.new {saved}; }}"
+    )
     # Move the file into place last, so that its presence implies that the settings were applied.
-    held = f"cat > {file}.new && sysctl -q -p {file}.new && mv {file}.new {file}"
-    yield command(f"{before}; {held}", timeout_s=60, stdin=content)
+    apply_and_save = f"cat > {file}.new && sysctl -q -p {file}.new && mv {file}.new {file}"
+    yield command(f"{before}; {apply_and_save}", timeout_s=60, stdin=content)
 
 
 @operation()
@@ -120,5 +122,5 @@ def kernel_restored(path: str) -> Commands:
     if "sysctl" not in read_fact(InstalledParts):
         host.noop("the kernel is as it was")
         return
-    kept = f"{tools.INSTALLED}/sysctl"
-    yield command(f"rm -f {shlex.quote(path)}; sysctl -q -p {kept}; rm -f {kept}", timeout_s=60)
+    saved = f"{tools.INSTALLED}/sysctl"
+    yield command(f"rm -f {shlex.quote(path)}; sysctl -q -p {saved}; rm -f {saved}", timeout_s=60)

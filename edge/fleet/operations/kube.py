@@ -20,12 +20,12 @@ from edge.fleet.operations.command import Commands, command, mark_installed, rea
 @operation()
 def ready(kubectl: str, nodes: int = 1, timeout_s: int = 300) -> Commands:
     """Wait until the API server responds and all nodes are ready."""
-    there = read_fact(Nodes, kubectl=kubectl) or ()
-    if len(there) >= nodes and all(node.is_ready for node in there):
+    current_nodes = read_fact(Nodes, kubectl=kubectl) or ()
+    if len(current_nodes) >= nodes and all(node.is_ready for node in current_nodes):
         host.noop("the cluster is ready")
         return
-    asked = f"{kubectl} wait --for=condition=Ready node --all --timeout=20s"
-    yield command(f"until {asked}; do sleep 3; done", timeout_s=timeout_s)
+    wait_command = f"{kubectl} wait --for=condition=Ready node --all --timeout=20s"
+    yield command(f"until {wait_command}; do sleep 3; done", timeout_s=timeout_s)
 
 
 def digested(content: Mapping[str, Any]) -> tuple[str, str]:
@@ -60,8 +60,8 @@ def config_map(kubectl: str, namespace: str, config_map: str, key: str, value: s
     if known in read_fact(Objects, kubectl=kubectl, namespace=namespace, names=known):
         host.noop(f"{known} is there")
         return
-    into = f"{shlex.quote(config_map)} -n {shlex.quote(namespace)} --from-file={shlex.quote(key)}=/dev/stdin"
-    yield command(f"{kubectl} create configmap {into}", timeout_s=60, stdin=value)
+    arguments = f"{shlex.quote(config_map)} -n {shlex.quote(namespace)} --from-file={shlex.quote(key)}=/dev/stdin"
+    yield command(f"{kubectl} create configmap {arguments}", timeout_s=60, stdin=value)
 
 
 @operation()
@@ -93,5 +93,5 @@ def namespace_removed(kubectl: str, name_: str) -> Commands:
     if f"namespace-{name_}" not in read_fact(InstalledParts):
         host.noop(f"namespace {name_} is not ours")
         return
-    gone = f"{kubectl} delete namespace {shlex.quote(name_)} --ignore-not-found --timeout=240s"
-    yield command(f"{gone} && rm -f {tools.INSTALLED}/namespace-{name_}", timeout_s=270)
+    delete = f"{kubectl} delete namespace {shlex.quote(name_)} --ignore-not-found --timeout=240s"
+    yield command(f"{delete} && rm -f {tools.INSTALLED}/namespace-{name_}", timeout_s=270)

@@ -33,15 +33,15 @@ def installed(
         FactError: If a MicroK8s of another channel is present that the fleet did not install.
     """
     snap = read_fact(SnapState, snap="microk8s")
-    ours = "microk8s" in read_fact(InstalledParts)
-    if snaps and ours:
+    is_managed = "microk8s" in read_fact(InstalledParts)
+    if snaps and is_managed:
         is_wanted = snap is not None and revision in ("", snap.revision)
     else:
         is_wanted = snap is not None and snap.tracking == channel
     if snap and is_wanted and not snap.is_disabled:
         host.noop(f"microk8s {snap.version} is there")
         return
-    if snap and not ours:
+    if snap and not is_managed:
         raise FactError(f"microk8s {snap.tracking} was not installed by the fleet; set distro: existing for this site")
     if is_wanted:
         yield command("snap enable microk8s", timeout_s=300)
@@ -51,8 +51,8 @@ def installed(
             f"snap install --classic {tools.HOME}/{file}.snap && rm -f {tools.HOME}/{file}.snap"
             for assertion, file in snaps
         )
-        there = " && ".join([SNAPD, *(_require_snap(name, channel) for name in missing)])
-        yield command(f"{there} &&", mark_installed("microk8s"), offline, timeout_s=900)
+        prerequisites = " && ".join([SNAPD, *(_require_snap(name, channel) for name in missing)])
+        yield command(f"{prerequisites} &&", mark_installed("microk8s"), offline, timeout_s=900)
     elif snap:
         yield command(f"snap enable microk8s; snap refresh microk8s --channel={channel}", timeout_s=900)
     else:
@@ -62,9 +62,9 @@ def installed(
 
 def _require_snap(name: str, channel: str) -> str:
     """Return shell text that fails with an explanation if a snap is missing and cannot be installed."""
-    words = f"MicroK8s {channel} requires the snap {name}, which the host and the bundle lack: add it to snaps"
+    message = f"MicroK8s {channel} requires the snap {name}, which the host and the bundle lack: add it to snaps"
     known = f"snap list {name} >/dev/null 2>&1 || snap install {name}"
-    return f"{{ {known} || {{ echo {shlex.quote(words)} >&2; exit 1; }}; }}"
+    return f"{{ {known} || {{ echo {shlex.quote(message)} >&2; exit 1; }}; }}"
 
 
 @operation()
@@ -84,9 +84,9 @@ def running() -> Commands:
     if state and state.is_running:
         host.noop("microk8s runs")
         return
-    words = "MicroK8s is not ready after 300 s; an air-gapped host needs the MicroK8s system images in the bundle"
+    message = "MicroK8s is not ready after 300 s; an air-gapped host needs the MicroK8s system images in the bundle"
     ready = f"{PROGRAM} status --wait-ready --timeout 300"
-    yield command(f"{PROGRAM} start; {ready} || {{ echo {shlex.quote(words)} >&2; exit 1; }}", timeout_s=360)
+    yield command(f"{PROGRAM} start; {ready} || {{ echo {shlex.quote(message)} >&2; exit 1; }}", timeout_s=360)
 
 
 @operation()

@@ -69,9 +69,9 @@ class Agent:
 
     def _handle(self, order: dict[str, Any]) -> None:
         number = int(order["number"])
-        received, answered = self._work / "received.parcel", self._work / "answered.parcel"
+        message_file, reply_file = self._work / "received.parcel", self._work / "answered.parcel"
         secagg_input, secagg_output = self._work / "secagg.out", self._work / "secagg.in"
-        model, file = task_file.attachment_path(received), task_file.attachment_path(answered)
+        model, file = task_file.attachment_path(message_file), task_file.attachment_path(reply_file)
         bundle = self._work / "bundle.fab"
         secagg = Path(order["secagg"])
         limits_ = Limits(**order["limits"])
@@ -79,7 +79,7 @@ class Agent:
         try:
             if order.get("model"):  # first, because fetching the message starts the task's clock
                 self._runner.fetch(number, "model", model)
-            for name, path in (("bundle", bundle), ("secagg", secagg_input), ("received", received)):
+            for name, path in (("bundle", bundle), ("secagg", secagg_input), ("received", message_file)):
                 self._runner.fetch(number, name, path)
             before = secagg_files.unpack(secagg_input, secagg)
             self._fetch_cached_answer(number, order.get("paid"), secagg)
@@ -89,7 +89,7 @@ class Agent:
                 outcome = Outcome(str(err), "", 0.0, 0, used_gpu=False)
             else:
                 outcome = executor.run(
-                    app, received, answered, beat=lambda: self._beat(number), gpu_left_s=order["gpu_left_s"]
+                    app, message_file, reply_file, beat=lambda: self._beat(number), gpu_left_s=order["gpu_left_s"]
                 )
             cached = cached_answers.newest(secagg) if "paid" in order else None  # older runners do not accept it
             if not outcome.failure:
@@ -99,7 +99,7 @@ class Agent:
                     self._runner.upload(number, "secagg", secagg_output)
                 if file.exists():
                     self._runner.upload(number, "file", file)
-                self._runner.upload(number, "answered", answered)
+                self._runner.upload(number, "answered", reply_file)
             report = {"failure": outcome.failure, "raised": outcome.raised, "passed_s": outcome.passed_s}
             report |= {
                 "peak_mib": outcome.peak_mib,
@@ -113,7 +113,7 @@ class Agent:
             self._runner.post_status(number, "outcome", report)
         finally:
             executor.settle()
-            for path in (received, answered, model, file, secagg_input, secagg_output, bundle):
+            for path in (message_file, reply_file, model, file, secagg_input, secagg_output, bundle):
                 path.unlink(missing_ok=True)
             (secagg / ANSWERS).unlink(missing_ok=True)
             shutil.rmtree(self._work / ANSWERS, ignore_errors=True)

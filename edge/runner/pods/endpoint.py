@@ -153,10 +153,10 @@ class Endpoint:
 
     def seat(self) -> PodSession:
         """Register a new pod and generate its token."""
-        seat = PodSession(self)
+        session = PodSession(self)
         with self.changed:
-            self._sessions[_digest(seat.token)] = seat
-        return seat
+            self._sessions[_digest(session.token)] = session
+        return session
 
     def unregister(self, seat: PodSession) -> None:
         """Dismiss a pod and revoke its token."""
@@ -200,10 +200,10 @@ def _content(job: Job, name: str) -> BinaryIO:
         job.has_model = True
     elif name == "received" and "model" in job.inputs and not job.has_model:
         # A pod with an image of an earlier release fetches only the message, so embed the model in it.
-        whole = job.inputs[name].with_suffix(".whole")
-        clientapp.embed_model(job.inputs[name], whole)
-        file = whole.open("rb")
-        whole.unlink()
+        with_model = job.inputs[name].with_suffix(".whole")
+        clientapp.embed_model(job.inputs[name], with_model)
+        file = with_model.open("rb")
+        with_model.unlink()
         return file
     return job.inputs[name].open("rb")
 
@@ -214,13 +214,13 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         """Serve the next task or an input file."""
-        if (seat := self._authenticate()) is None:
+        if (session := self._authenticate()) is None:
             return
         if self.path == "/v1/task":
-            status, job = seat.next_job()
+            status, job = session.next_job()
             self._json(status, {"number": job.number} | job.order if job else None)
             return
-        found = self._job(seat)
+        found = self._job(session)
         if found is None:
             return
         job, name = found
@@ -237,7 +237,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def do_PUT(self) -> None:
         """Store an output file."""
-        if (seat := self._authenticate()) is None or (found := self._job(seat)) is None:
+        if (session := self._authenticate()) is None or (found := self._job(session)) is None:
             return
         job, name = found
         if name not in job.outputs:
@@ -268,31 +268,31 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         """Receive a task's heartbeat or outcome."""
-        if (seat := self._authenticate()) is None:
+        if (session := self._authenticate()) is None:
             return
         payload = self._read_json()
-        if (found := self._job(seat)) is None or payload is None:
+        if (found := self._job(session)) is None or payload is None:
             return
         job, name = found
         if name == "outcome":
-            seat.close_job(job, payload)
+            session.close_job(job, payload)
         self._json(200 if name in ("outcome", "alive") else 404)
 
     def _authenticate(self) -> PodSession | None:
         kind, _, token = self.headers.get("Authorization", "").partition(" ")
-        seat = self.server.endpoint.session_for(token) if kind == "Bearer" else None
-        if seat is None:
+        session = self.server.endpoint.session_for(token) if kind == "Bearer" else None
+        if session is None:
             self.close_connection = True
             # A dismissed pod and an unknown client get the same response.
             self._json(GONE)
             return None
-        seat.last_request_at = time.monotonic()
-        return seat
+        session.last_request_at = time.monotonic()
+        return session
 
-    def _job(self, seat: PodSession) -> tuple[Job, str] | None:
+    def _job(self, session: PodSession) -> tuple[Job, str] | None:
         """Return the pod's task and the requested name, if the path refers to that task."""
         parts = self.path.split("/")
-        job = seat.job
+        job = session.job
         if len(parts) == 5 and parts[:3] == ["", "v1", "task"] and job is not None and parts[3] == str(job.number):
             return job, parts[4]
         self.close_connection = True

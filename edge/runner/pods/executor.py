@@ -156,8 +156,8 @@ class PodExecutor:
                 except _LostError as err:
                     left_s = began + self._limits.time_s - time.monotonic()
                     if attempt >= self._config.retries or left_s <= 0:
-                        how = f"its pod was lost {attempt + 1} times; the last time, {err}"
-                        return _without_answer(how if attempt else f"the task was lost: {err}", err.detail, began)
+                        failure = f"its pod was lost {attempt + 1} times; the last time, {err}"
+                        return _without_answer(failure if attempt else f"the task was lost: {err}", err.detail, began)
                     self._say(f"the task's pod was lost ({err}: {err.detail}); retrying the task")
         except _FailedError as err:
             self._delete_pod()
@@ -191,13 +191,13 @@ class PodExecutor:
     def _attempt(
         self,
         app: App,
-        received: Path,
-        answered: Path,
+        message_file: Path,
+        reply_file: Path,
         beat: Callable[[], None],
         gpu_left_s: float | None,
         began: float,
     ) -> Outcome:
-        job = self._job(app, received, answered, gpu_left_s, began)
+        job = self._job(app, message_file, reply_file, gpu_left_s, began)
         pod = self._warm_pod(app)
         is_warm = pod is not None
         if pod is None:
@@ -214,20 +214,20 @@ class PodExecutor:
             pod.seat.withdraw()
             if is_warm and isinstance(err, _LostError) and job.taken_at is None:
                 self._delete_pod()  # the warm pod exited while idle, which does not count as a retry
-                return self._attempt(app, received, answered, beat, gpu_left_s, began)
+                return self._attempt(app, message_file, reply_file, beat, gpu_left_s, began)
             self._delete_pod()
             raise
         finally:
             for path in (job.outputs["secagg"], job.outputs["paid"], job.inputs["secagg"]):
                 path.unlink(missing_ok=True)
         assert job.taken_at is not None
-        how = "warm" if is_warm else "new"
-        self._say(f"the task started in the {how} pod {pod.name} after {job.taken_at - began:.2f} s")
+        start_kind = "warm" if is_warm else "new"
+        self._say(f"the task started in the {start_kind} pod {pod.name} after {job.taken_at - began:.2f} s")
         pod.free_at = time.monotonic()
         pod.seat.withdraw()
         return outcome
 
-    def _job(self, app: App, received: Path, answered: Path, gpu_left_s: float | None, began: float) -> Job:
+    def _job(self, app: App, message_file: Path, reply_file: Path, gpu_left_s: float | None, began: float) -> Job:
         bundle = self._work / "bundle.fab"
         bundle.write_bytes(app.bundle)
         secagg_input = self._work / "secagg.out"
@@ -236,8 +236,8 @@ class PodExecutor:
         limits = dataclasses.replace(self._limits, time_s=left_s)
         order: dict[str, Any] = {"digest": app.digest, "limits": dataclasses.asdict(limits), "threads": self._threads}
         order |= {"gpu_left_s": gpu_left_s, "secagg": str(self._home / "secagg")}
-        inputs = {"bundle": bundle, "received": received, "secagg": secagg_input}
-        if (model := task_file.attachment_path(received)).exists():
+        inputs = {"bundle": bundle, "received": message_file, "secagg": secagg_input}
+        if (model := task_file.attachment_path(message_file)).exists():
             inputs["model"] = model
         if cached := cached_answers.newest(self._home / "secagg"):
             inputs["paid"] = cached
@@ -246,8 +246,8 @@ class PodExecutor:
             order=order | {"model": "model" in inputs, "paid": cached.name if cached else ""},
             inputs=inputs,
             outputs={
-                "answered": answered,
-                "file": task_file.attachment_path(answered),
+                "answered": reply_file,
+                "file": task_file.attachment_path(reply_file),
                 "secagg": self._work / "secagg.in",
                 "paid": self._work / "paid.in",
             },
@@ -262,25 +262,27 @@ class PodExecutor:
 
     def _create_pod(self, app: App, beat: Callable[[], None], began: float) -> _Pod:
         """Create a pod and its Secret, waiting for quota if necessary."""
-        life_s = self._limits.time_s * (2 if self._config.idle_timeout_s else 1) + GRACE_S + self._config.start_within_s
-        short = re.sub("[^a-z0-9]+", "-", self._site.lower())[:40].strip("-")
-        wanted = PodParameters(
-            name=f"fl-task-{short}-{secrets.token_hex(4)}",
+        lifetime_s = (
+            self._limits.time_s * (2 if self._config.idle_timeout_s else 1) + GRACE_S + self._config.start_within_s
+        )
+        site_slug = re.sub("[^a-z0-9]+", "-", self._site.lower())[:40].strip("-")
+        parameters = PodParameters(
+            name=f"fl-task-{site_slug}-{secrets.token_hex(4)}",
             site=self._site,
             digest=app.digest,
             address=f"{self._host}:{self._endpoint.port}",
             home=str(self._home),
-            life_s=life_s,
+            life_s=lifetime_s,
         )
-        seat = self._endpoint.seat()
-        pod = self._pod = _Pod(wanted.name, app.digest, seat, time.monotonic() + life_s)
+        session = self._endpoint.seat()
+        pod = self._pod = _Pod(parameters.name, app.digest, session, time.monotonic() + lifetime_s)
         created = self._wait_for_quota(
-            lambda: self._cluster.create_pod(spec.pod(self._config, wanted, self._owner)), beat, began
+            lambda: self._cluster.create_pod(spec.pod(self._config, parameters, self._owner)), beat, began
         )
         # The Secret is owned by the pod, so it is created second; the pod waits for it.
-        owner = Owner("Pod", wanted.name, created["metadata"]["uid"])
-        files = {"token": seat.token.encode(), "authority.pem": self._endpoint.authority}
-        secret = spec.secret(self._config, wanted, owner, files)
+        owner = Owner("Pod", parameters.name, created["metadata"]["uid"])
+        files = {"token": session.token.encode(), "authority.pem": self._endpoint.authority}
+        secret = spec.secret(self._config, parameters, owner, files)
         self._wait_for_quota(lambda: self._cluster.create_secret(secret), beat, began)
         return pod
 

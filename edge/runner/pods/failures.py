@@ -72,7 +72,7 @@ def diagnose(pod: Mapping[str, Any] | None) -> PodProblem | None:
         return PodProblem("its pod was deleted", is_lost=True)
     status = pod.get("status", {})
     eviction_message = status.get("message") or ""
-    if status.get("reason") == "Evicted" and any(words in eviction_message for words in _STORAGE_EXCEEDED):
+    if status.get("reason") == "Evicted" and any(phrase in eviction_message for phrase in _STORAGE_EXCEEDED):
         limit = "shared_memory_mib" if 'volume "shm"' in eviction_message else "scratch_mib"
         return PodProblem(f"its pod wrote more than the site allows ({limit})", _one_line(eviction_message))
     if disruption := _disruption(status):
@@ -103,8 +103,8 @@ def _disruption(status: Mapping[str, Any]) -> PodProblem | None:
     """Return the disruption that terminated a pod, or ``None``."""
     for condition in status.get("conditions") or ():
         if condition.get("type") == "DisruptionTarget" and condition.get("status") == "True":
-            words = _DISRUPTION_REASONS.get(condition.get("reason", ""), "the cluster disrupted it")
-            return PodProblem(words, _one_line(condition.get("message")), is_lost=True)
+            description = _DISRUPTION_REASONS.get(condition.get("reason", ""), "the cluster disrupted it")
+            return PodProblem(description, _one_line(condition.get("message")), is_lost=True)
     reason = status.get("reason", "")
     return (
         PodProblem(_LOST_REASONS[reason], _one_line(status.get("message")), is_lost=True)
@@ -121,13 +121,13 @@ def _failed(status: Mapping[str, Any]) -> PodProblem:
         # The kubelet rejected the pod, because another pod used the resources after scheduling.
         return PodProblem("its node no longer had enough resources", _one_line(status.get("message")), is_lost=True)
     for container in _container({"status": status}):
-        ended = container.get("state", {}).get("terminated")
-        if not ended:
+        terminated = container.get("state", {}).get("terminated")
+        if not terminated:
             continue
-        if ended.get("reason") == "OOMKilled":
+        if terminated.get("reason") == "OOMKilled":
             return PodProblem("its pod exceeded the site's memory limit (OOMKilled)")
-        words = f"its pod's process exited with status {ended.get('exitCode')}"
-        return PodProblem(words, _one_line(ended.get("message") or ended.get("reason")))
+        description = f"its pod's process exited with status {terminated.get('exitCode')}"
+        return PodProblem(description, _one_line(terminated.get("message") or terminated.get("reason")))
     return PodProblem(f"its pod failed ({reason or 'no reason given'})", _one_line(status.get("message")))
 
 
@@ -141,14 +141,14 @@ def _waiting(status: Mapping[str, Any]) -> PodProblem | None:
         state = container.get("state", {}).get("waiting") or {}
         reason, message = state.get("reason", ""), state.get("message")
         if reason in _IMAGE_ERRORS:
-            words = f"the image cannot be pulled ({reason})"
+            description = f"the image cannot be pulled ({reason})"
             return PodProblem(
-                words, _one_line(message), is_waiting=reason not in _PERMANENT_IMAGE_ERRORS, is_image=True
+                description, _one_line(message), is_waiting=reason not in _PERMANENT_IMAGE_ERRORS, is_image=True
             )
         if reason in _START_ERRORS:
             # This also occurs until the pod's Secret exists, so wait for the timeout.
-            words = f"its container cannot be created ({reason})"
-            return PodProblem(words, _one_line(message), is_waiting=True, is_image=True)
+            description = f"its container cannot be created ({reason})"
+            return PodProblem(description, _one_line(message), is_waiting=True, is_image=True)
     return None
 
 

@@ -123,18 +123,18 @@ def secret(config: PodConfig, wanted: PodParameters, owner: Owner, files: Mappin
     }
 
 
-def _labels(config: PodConfig, wanted: PodParameters) -> dict[str, str]:
+def _labels(config: PodConfig, parameters: PodParameters) -> dict[str, str]:
     labels = dict(config.labels) | {
         "app.kubernetes.io/name": "fl-site",
         "app.kubernetes.io/component": COMPONENT,
         "app.kubernetes.io/managed-by": MANAGED_BY,
-        SITE: wanted.site,
-        APP: wanted.digest[:32],
+        SITE: parameters.site,
+        APP: parameters.digest[:32],
     }
     return labels | ({"kueue.x-k8s.io/queue-name": config.queue} if config.queue else {})
 
 
-def _container(config: PodConfig, wanted: PodParameters) -> dict[str, Any]:
+def _container(config: PodConfig, parameters: PodParameters) -> dict[str, Any]:
     resources: dict[str, Any] = {"requests": dict(config.requests), "limits": dict(config.limits)}
     if config.claims:
         resources["claims"] = [{"name": name} for name in config.claims]
@@ -145,7 +145,7 @@ def _container(config: PodConfig, wanted: PodParameters) -> dict[str, Any]:
         "image": config.image,
         "imagePullPolicy": config.image_pull_policy,
         "command": ["python", "-m", "edge.runner.pod_agent"],
-        "args": ["--address", wanted.address, "--secrets", SECRET_DIRECTORY, "--work", WORK_DIRECTORY],
+        "args": ["--address", parameters.address, "--secrets", SECRET_DIRECTORY, "--work", WORK_DIRECTORY],
         "env": [{"name": name, "value": value} for name, value in (own | quiet | dict(config.env)).items()],
         "resources": resources,
         "securityContext": {
@@ -161,17 +161,17 @@ def _container(config: PodConfig, wanted: PodParameters) -> dict[str, Any]:
             {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108
             {"name": "shm", "mountPath": "/dev/shm"},  # noqa: S108
             # The secure aggregation state goes here. It is an in-memory volume, so that keys never reach a disk.
-            {"name": "home", "mountPath": wanted.home},
+            {"name": "home", "mountPath": parameters.home},
             *({"name": name, "mountPath": path, "readOnly": True} for name, path in config.mounts.items()),
         ],
     }
 
 
-def _volumes(config: PodConfig, wanted: PodParameters) -> list[dict[str, Any]]:
+def _volumes(config: PodConfig, parameters: PodParameters) -> list[dict[str, Any]]:
     disk = f"{config.scratch_mib}Mi"
     return [
         # Readable only by the pod's user and group.
-        {"name": "secrets", "secret": {"secretName": wanted.name, "defaultMode": 0o440}},
+        {"name": "secrets", "secret": {"secretName": parameters.name, "defaultMode": 0o440}},
         {"name": "work", "emptyDir": {"sizeLimit": disk}},
         {"name": "tmp", "emptyDir": {"sizeLimit": disk}},
         {"name": "shm", "emptyDir": {"medium": "Memory", "sizeLimit": f"{config.shared_memory_mib}Mi"}},

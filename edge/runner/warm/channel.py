@@ -20,10 +20,10 @@ class Channel:
     @classmethod
     def pair(cls) -> tuple[Channel, Channel]:
         """Return two connected ends. Each message is delivered atomically."""
-        ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        for end in ends:
+        sockets = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        for end in sockets:
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * LONGEST_BYTES)
-        return cls(ends[0]), cls(ends[1])
+        return cls(sockets[0]), cls(sockets[1])
 
     @classmethod
     def of(cls, fd: int) -> Channel:

@@ -93,35 +93,35 @@ class Executor:
             if exceeded := watch.check_limits(pid, time.monotonic() - began):
                 raise _LimitExceededError(exceeded)
 
-        ours, theirs = Channel.pair()
+        parent_end, child_end = Channel.pair()
         try:
-            failure, raised = self._run(app, received, answered, ours, theirs, tick, watch)
+            failure, raised = self._run(app, received, answered, parent_end, child_end, tick, watch)
         finally:
-            ours.close()
-            theirs.close()
+            parent_end.close()
+            child_end.close()
         return Outcome(failure, raised, time.monotonic() - began, watch.peak_mib, watch.used_gpu)
 
     def _run(
         self,
         app: App,
-        received: Path,
-        answered: Path,
-        ours: Channel,
-        theirs: Channel,
+        message_file: Path,
+        reply_file: Path,
+        parent_end: Channel,
+        child_end: Channel,
         tick: Callable[[int], None],
         watch: Watch,
     ) -> tuple[str, str]:
         """Return why there is no reply, and what the app raised. Either may be empty."""
         order: dict[str, Any] = {"do": "task", "directory": str(app.directory), "reference": app.reference}
-        order |= {"received": str(received), "answered": str(answered)}
+        order |= {"received": str(message_file), "answered": str(reply_file)}
         order |= {"folders": str(self._folders.resolve()) if self._folders else ""}
         order |= {"limits": dataclasses.asdict(self._limits), "threads": self._threads}
         pid = 0
         zygote = self._base
         try:
-            zygote, pid = self._start(app, order, theirs, tick)
-            theirs.close()
-            message = self._wait_for_result(ours, zygote, pid, tick)
+            zygote, pid = self._start(app, order, child_end, tick)
+            child_end.close()
+            message = self._wait_for_result(parent_end, zygote, pid, tick)
         except _LimitExceededError as err:
             self._kill(zygote, pid)
             return str(err), ""
@@ -155,9 +155,11 @@ class Executor:
                     raise
         raise AssertionError
 
-    def _wait_for_result(self, ours: Channel, zygote: Channel, pid: int, tick: Callable[[int], None]) -> dict[str, Any]:
+    def _wait_for_result(
+        self, parent_end: Channel, zygote: Channel, pid: int, tick: Callable[[int], None]
+    ) -> dict[str, Any]:
         """Wait until the task reports its reply, or its zygote reports that the task has exited."""
-        waiting = [ours, zygote]
+        waiting = [parent_end, zygote]
         while True:
             tick(pid)
             ready, _, _ = select.select(waiting, [], [], POLL_S)
@@ -167,7 +169,7 @@ class Executor:
                     raise ZygoteGoneError("a zygote ended")
                 if message is None:
                     waiting = [zygote]  # the task is exiting without a reply; wait for its status
-                elif channel is ours or message[0].get("ended") == pid:
+                elif channel is parent_end or message[0].get("ended") == pid:
                     return message[0]
 
     def settle(self) -> None:

@@ -80,16 +80,16 @@ class Watch:
             status: The wait status from ``os.waitpid``.
         """
         code = os.waitstatus_to_exitcode(status)
-        how = f"the app's process {describe_status(code)}"
+        description = f"the app's process {describe_status(code)}"
         if code == -signal.SIGXCPU:
             return f"the app used the {self._limits.cpu_s} s of processor time that the site allows"
         if code == -signal.SIGKILL and _oom_kills() > self._kills:
-            return f"{how}: the machine's memory ran out"
+            return f"{description}: the machine's memory ran out"
         if code == -signal.SIGKILL:
-            return f"{how}, by a user at the site or for lack of memory"
+            return f"{description}, by a user at the site or for lack of memory"
         if code < 0:
-            return f"{how}, in native code; the site's log has the traceback"
-        return f"{how} before it answered"
+            return f"{description}, in native code; the site's log has the traceback"
+        return f"{description} before it answered"
 
 
 def descendants(pid: int) -> Iterator[int]:
@@ -142,9 +142,9 @@ def _oom_kills() -> int:
     """Return the number of OOM kills in this cgroup."""
     try:
         (group,) = (line[3:] for line in Path("/proc/self/cgroup").read_text().splitlines() if line.startswith("0::"))
-        for place in (f"/sys/fs/cgroup{group}/memory.events", "/sys/fs/cgroup/memory.events"):
-            if os.path.exists(place):
-                events = dict(line.split() for line in Path(place).read_text().splitlines())
+        for events_file in (f"/sys/fs/cgroup{group}/memory.events", "/sys/fs/cgroup/memory.events"):
+            if os.path.exists(events_file):
+                events = dict(line.split() for line in Path(events_file).read_text().splitlines())
                 return int(events.get("oom_kill", 0))
     except (OSError, ValueError):
         return 0

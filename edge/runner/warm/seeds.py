@@ -64,13 +64,13 @@ def import_app(load: Callable[[], object]) -> random_state.States:
                 return {}
             states = random_state.capture()
             start.write(b".")
-            again = json.loads(result.readline() or "null")
+            second_import = json.loads(result.readline() or "null")
     finally:
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-    if again is None:
+    if second_import is None:
         raise RuntimeError("it seeds a random generator at import, and a second import failed")
-    return {name: state for name, state in states.items() if again.get(name) == _digest(state)}
+    return {name: state for name, state in states.items() if second_import.get(name) == _digest(state)}
 
 
 def _import_again(load: Callable[[], object], start: BinaryIO, result: BinaryIO) -> NoReturn:

@@ -147,15 +147,15 @@ def fork_and_serve(target: Callable[[Channel], None], original_threads: Mapping[
         target: The forked process's main function, which receives its end of the channel.
         original_threads: The original values of the thread environment variables.
     """
-    ours, theirs = Channel.pair()
+    parent_end, child_end = Channel.pair()
     flush()
     pid = os.fork()
     if pid == 0:
         limits.die_with_parent()
-        ours.close()
-        run_and_exit(functools.partial(target, theirs))
-    theirs.close()
-    zygote = Zygote(ours, original_threads)
+        parent_end.close()
+        run_and_exit(functools.partial(target, child_end))
+    child_end.close()
+    zygote = Zygote(parent_end, original_threads)
     zygote.watch(pid)
     zygote.serve()
 

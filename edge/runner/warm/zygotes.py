@@ -103,35 +103,35 @@ class Zygotes:
                 self._discard(digest, "it ended")
 
     def _start(self, app: App, tick: Callable[[int], None]) -> _CachedZygote | None:
-        ours, theirs = Channel.pair()
+        parent_end, child_end = Channel.pair()
         order = {"do": "app", "directory": str(app.directory), "reference": app.reference}
         try:
-            self.base.send(order | {"modules": self._lazy_imports.get(app.digest, [])}, [theirs])
+            self.base.send(order | {"modules": self._lazy_imports.get(app.digest, [])}, [child_end])
         except OSError as err:
             raise ZygoteGoneError("the fork server ended") from err
         finally:
-            theirs.close()
+            child_end.close()
         pid = 0
         try:
-            pid = int(expect(ours, "alive", lambda: tick(0))["alive"])
-            message = expect(ours, "ready", lambda: tick(pid))
+            pid = int(expect(parent_end, "alive", lambda: tick(0))["alive"])
+            message = expect(parent_end, "ready", lambda: tick(pid))
             problem = "" if message["ready"] else str(message["reason"])
             problem = problem or _fork_problem(message)
         except ZygoteGoneError:
             problem = "its import ended the process"
         except BaseException:
-            ours.close()
+            parent_end.close()
             self.base.send({"do": "kill", "pid": pid})
             raise
         if problem:
-            ours.close()
+            parent_end.close()
             if self._lazy_imports.get(app.digest):
                 self._lazy_imports[app.digest] = []
                 return self._start(app, tick)
             self._say(f"app {app.digest[:8]} is imported again in each task: {problem}")
             self._cold[app.digest] = problem
             return None
-        cached = self._cached[app.digest] = _CachedZygote(ours)
+        cached = self._cached[app.digest] = _CachedZygote(parent_end)
         while len(self._cached) > self._max_apps:
             _, oldest = self._cached.popitem(last=False)
             oldest.channel.close()
