@@ -93,14 +93,14 @@ class Layout:
 
     def difference(self, other: Layout) -> str | None:
         """Describe the first difference from another layout; return ``None`` if they are equal."""
-        mine, theirs = dict(self.entries), dict(other.entries)
-        for name, shape in mine.items():
-            if name not in theirs:
+        own_shapes, other_shapes = dict(self.entries), dict(other.entries)
+        for name, shape in own_shapes.items():
+            if name not in other_shapes:
                 return f"{name} is missing"
-            if theirs[name] != shape:
-                return f"{name} has shape {list(theirs[name])}, expected {list(shape)}"
-        for name in theirs:
-            if name not in mine:
+            if other_shapes[name] != shape:
+                return f"{name} has shape {list(other_shapes[name])}, expected {list(shape)}"
+        for name in other_shapes:
+            if name not in own_shapes:
                 return f"{name} is not a parameter of the model"
         return None if self == other else "the parameters are in a different order"
 

@@ -74,11 +74,11 @@ class Parity:
     @property
     def parts_at(self) -> int | None:
         """The first round whose models differ."""
-        return next((it.round for it in self.rounds if not it.is_same), None)
+        return next((entry.round for entry in self.rounds if not entry.is_same), None)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the result as JSON-compatible data."""
-        rounds = [{**dataclasses.asdict(it), "is_same": it.is_same} for it in self.rounds]
+        rounds = [{**dataclasses.asdict(entry), "is_same": entry.is_same} for entry in self.rounds]
         return {"is_same": self.parts_at is None, "parts_at": self.parts_at, "reason": self.reason, "rounds": rounds}
 
     def check(self) -> None:
@@ -154,7 +154,7 @@ def prove(
             deployed,
             names,
             known,
-            lambda: sum(len(it.opened) for it in journal.state.rounds.values()),
+            lambda: sum(len(round_state.opened) for round_state in journal.state.rounds.values()),
             lambda: deployed.state.measured is not None and journal.state.measured is None,
         )
         port = SimulatedSites(world, sequential, lambda jobs, model: sequential, amend=amend)
@@ -232,11 +232,11 @@ def _reason(deployed: RunState, simulated: RunState, number: int) -> str:
         reasons = "".join(f": {site}: {failed.reason}" for site, failed in sorted(replayed.failed.items())[:1])
         return f"the simulated round has no model{reasons}"
     for site in sorted(original.landed.keys() & replayed.landed.keys()):
-        one, other = original.landed[site], replayed.landed[site]
-        if one.num_examples != other.num_examples:
-            return f"{site} trained on {one.num_examples} examples, but on {other.num_examples} in the simulation"
-        if one.digest != other.digest:
-            return f"the update of {site} differs; it was computed on {one.report.get('device', 'a device')}"
+        recorded, other = original.landed[site], replayed.landed[site]
+        if recorded.num_examples != other.num_examples:
+            return f"{site} trained on {recorded.num_examples} examples, but on {other.num_examples} in the simulation"
+        if recorded.digest != other.digest:
+            return f"the update of {site} differs; it was computed on {recorded.report.get('device', 'a device')}"
     if (survived := original.closed and original.closed.survivors) != replayed.closed.survivors:
         lost = sorted({*(survived or ())} ^ {*replayed.closed.survivors})
         failed = replayed.failed.get(lost[0]) if lost else None

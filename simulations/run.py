@@ -139,12 +139,12 @@ def simulate(
         if progress:
             journal.listener = ProgressReporter(journal, progress, virtual)
         credentials, secure = _with_keys(config, world.population.names, stack)
-        homes = Path(stack.enter_context(tempfile.TemporaryDirectory())) if config.privacy else None
+        state_root = Path(stack.enter_context(tempfile.TemporaryDirectory())) if config.privacy else None
 
         halves = bool(encoding_of(config))
 
         def worker_of(site: Site) -> Worker:
-            home = homes / site.id if homes else None
+            home = state_root / site.id if state_root else None
             if home:
                 home.mkdir(exist_ok=True)
             rounder = partial(simulated_rounder, config, journal, site.id)

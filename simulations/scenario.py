@@ -201,8 +201,8 @@ class Scenario:
         config = self.config
         task = registry.create(config.task["name"], options(config.task), search_path=directory)
         table = {
-            key: str(value) if isinstance(value := getattr(task, key, given), Path) else given
-            for key, given in config.task.items()
+            key: str(value) if isinstance(value := getattr(task, key, option), Path) else option
+            for key, option in config.task.items()
         }
         aggregator = create_aggregator(config.strategy, directory)
         if config.secagg:

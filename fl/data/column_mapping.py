@@ -64,12 +64,18 @@ class SiteTask:
         Raises:
             ConfigError: If the column's entry in ``rename`` is malformed.
         """
-        given = self.rename.get(column, column)
-        own = {"column": given} if isinstance(given, str) else dict(given) if isinstance(given, Mapping) else {}
+        configured = self.rename.get(column, column)
+        own = (
+            {"column": configured}
+            if isinstance(configured, str)
+            else dict(configured)
+            if isinstance(configured, Mapping)
+            else {}
+        )
         name, factor = own.pop("column", column), own.pop("factor", 1.0)
-        if own or not isinstance(given, (str, Mapping)) or not isinstance(name, str) or not name:
+        if own or not isinstance(configured, (str, Mapping)) or not isinstance(name, str) or not name:
             hint = f'{column} = "its name here", or {column} = {{ column = "its name here", factor = 18.02 }}'
-            raise ConfigError(f"task.rename.{column} is {given!r}, must be a name", hint=hint)
+            raise ConfigError(f"task.rename.{column} is {configured!r}, must be a name", hint=hint)
         if not isinstance(factor, (int, float)) or isinstance(factor, bool) or not factor:
             raise ConfigError(f"task.rename.{column}.factor is {factor!r}, must be a number other than 0")
         check_range(f"task.rename.{column}.factor", factor)
@@ -135,7 +141,9 @@ def check_settings(
                 hint="missing_values = [-999], or missing_values = { age = [-999] }",
             )
     for column, entries in (value_map or {}).items():
-        sources = [it for it, _ in mapped_values(value_map, column)] if isinstance(entries, Mapping) else [None]
+        sources = (
+            [original for original, _ in mapped_values(value_map, column)] if isinstance(entries, Mapping) else [None]
+        )
         if not all(isinstance(source, (str, int, float)) for source in sources):
             raise ConfigError(
                 f"task.value_map.{column} is {entries!r}, must list the file's values for each value of the run file",

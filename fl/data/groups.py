@@ -23,13 +23,13 @@ class Groups:
     """
 
     def __init__(self, keys: npt.NDArray[Any]) -> None:
-        _, first, by_key = np.unique(keys, return_index=True, return_inverse=True)
-        number = np.empty(len(first), np.int64)
-        number[np.argsort(first)] = np.arange(len(first))
-        self._of: I64 = number[by_key]
-        """The group of each example."""
-        starts = np.cumsum(np.bincount(self._of, minlength=len(first)))[:-1]
-        self._members = np.split(np.argsort(self._of, kind="stable"), starts) if len(first) else []
+        _, first, key_of_example = np.unique(keys, return_index=True, return_inverse=True)
+        group_of_key = np.empty(len(first), np.int64)
+        group_of_key[np.argsort(first)] = np.arange(len(first))
+        self._group_of_example: I64 = group_of_key[key_of_example]
+        """The group number of each example, shape ``(N,)``."""
+        starts = np.cumsum(np.bincount(self._group_of_example, minlength=len(first)))[:-1]
+        self._members = np.split(np.argsort(self._group_of_example, kind="stable"), starts) if len(first) else []
 
     def __len__(self) -> int:
         return len(self._members)
@@ -39,11 +39,12 @@ class Groups:
         return np.sort(np.concatenate([np.empty(0, np.int64), *(self._members[group] for group in groups)]))
 
     def labels(self, labels: npt.NDArray[Any]) -> npt.NDArray[Any]:
-        """Return the majority label of each group; ties go to the smallest label."""
-        names, codes = np.unique(labels, return_inverse=True)
-        pairs, counts = np.unique(self._of * len(names) + codes, return_counts=True)
-        groups, code = np.divmod(pairs, max(1, len(names)))
-        order = np.lexsort((code, -counts, groups))
-        _, first = np.unique(groups[order], return_index=True)
-        chosen: npt.NDArray[Any] = names[code[order[first]]]
-        return chosen
+        """Return the majority label of each group, given each example's label; ties go to the smallest label."""
+        distinct_labels, label_codes = np.unique(labels, return_inverse=True)
+        # Count each (group, label) pair, encoded as one integer, then take the most frequent pair of each group.
+        pairs, counts = np.unique(self._group_of_example * len(distinct_labels) + label_codes, return_counts=True)
+        pair_groups, pair_labels = np.divmod(pairs, max(1, len(distinct_labels)))
+        order = np.lexsort((pair_labels, -counts, pair_groups))
+        _, first = np.unique(pair_groups[order], return_index=True)
+        majority: npt.NDArray[Any] = distinct_labels[pair_labels[order[first]]]
+        return majority

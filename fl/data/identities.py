@@ -55,7 +55,9 @@ def of_keys(keys: npt.NDArray[Any] | Sequence[Any]) -> Identities:
     """
     distinct, places = np.unique(np.asarray(keys), return_inverse=True)
     texts = (unicodedata.normalize("NFKC", str(key)).strip().casefold() for key in distinct.tolist())
-    hashes = hash_texts(whole[1] if (whole := _WHOLE_NUMBER.fullmatch(text)) else text for text in texts)
+    hashes = hash_texts(
+        integer_match[1] if (integer_match := _WHOLE_NUMBER.fullmatch(text)) else text for text in texts
+    )
     return Identities(hashes[places], "stable")
 
 
@@ -91,11 +93,13 @@ def of_content(
 
 def _reading_options(task: Any) -> str:
     """Serialise the options that differ from their defaults, so that adding an option to a task moves no example."""
-    given = to_dict(task)
+    task_options = to_dict(task)
     fields = dataclasses.fields(task)
-    defaults = {it.name: it.default_factory() if callable(it.default_factory) else it.default for it in fields}
-    names = (name for name in given if name not in NOT_READING and getattr(task, name) != defaults[name])
-    return json.dumps({name: given[name] for name in names}, sort_keys=True, default=str)
+    defaults = {
+        field.name: field.default_factory() if callable(field.default_factory) else field.default for field in fields
+    }
+    names = (name for name in task_options if name not in NOT_READING and getattr(task, name) != defaults[name])
+    return json.dumps({name: task_options[name] for name in names}, sort_keys=True, default=str)
 
 
 def is_repeated(hashes_N: U64, copies: int) -> bool:
@@ -148,7 +152,9 @@ def combine(first_N: U64, second_N: U64) -> U64:
 def keyed(hashes_N: U64, secret: int) -> U64:
     """Rehash with keyed BLAKE2b, so that nobody without the key can predict which set an example is in."""
     key = hashlib.sha256(str(secret).encode()).digest()
-    digests = (hashlib.blake2b(it.to_bytes(8), digest_size=8, key=key).digest() for it in hashes_N.tolist())
+    digests = (
+        hashlib.blake2b(content_hash.to_bytes(8), digest_size=8, key=key).digest() for content_hash in hashes_N.tolist()
+    )
     return np.frombuffer(b"".join(digests), "<u8").astype(np.uint64)
 
 

@@ -117,8 +117,10 @@ def split(
         raise ValueError(f"labels have shape {labels.shape}, expected one dimension")
     if groups is None:
         return _split(labels, sites, config, seed, names, "examples")
-    whole = Groups(groups)
-    return [whole.examples(part) for part in _split(whole.labels(labels), sites, config, seed, names, "groups")]
+    group_index = Groups(groups)
+    return [
+        group_index.examples(part) for part in _split(group_index.labels(labels), sites, config, seed, names, "groups")
+    ]
 
 
 def _split(
@@ -175,22 +177,22 @@ def _dirichlet(labels: npt.NDArray[Any], sites: int, config: SplitConfig, random
 
 
 def _by_label(labels: npt.NDArray[Any], sites: int, config: SplitConfig, random: np.random.Generator) -> list[I64]:
-    classes, each = _classes(labels, config), config.labels_per_site
-    if each > len(classes):
+    classes, labels_per_site = _classes(labels, config), config.labels_per_site
+    if labels_per_site > len(classes):
         raise ConfigError(
-            f"split.labels_per_site is {each}, and there are {len(classes)} labels",
+            f"split.labels_per_site is {labels_per_site}, and there are {len(classes)} labels",
             hint=f"labels_per_site = {len(classes)} gives every site all of them",
         )
-    if sites * each < len(classes):
+    if sites * labels_per_site < len(classes):
         raise ConfigError(
-            f"{sites} sites with {each} labels each leave some of the {len(classes)} labels unassigned",
+            f"{sites} sites with {labels_per_site} labels each leave some of the {len(classes)} labels unassigned",
             hint=f"labels_per_site = {-(-len(classes) // sites)} covers them",
         )
     # Each site in turn takes the labels that the fewest sites have so far, breaking ties at random.
     holders: list[list[int]] = [[] for _ in classes]
     for site in random.permutation(sites):
         rarest = np.lexsort((random.random(len(classes)), np.array([len(held) for held in holders])))
-        for label in rarest[:each]:
+        for label in rarest[:labels_per_site]:
             holders[label].append(int(site))
     pieces: list[list[I64]] = [[] for _ in range(sites)]
     for label, held_by in zip(classes, holders, strict=True):
@@ -202,9 +204,9 @@ def _by_label(labels: npt.NDArray[Any], sites: int, config: SplitConfig, random:
 
 def _by_quantity(labels: npt.NDArray[Any], sites: int, config: SplitConfig, random: np.random.Generator) -> list[I64]:
     shares = np.arange(1, sites + 1) ** -config.exponent
-    beyond = len(labels) - sites * config.minimum
-    cuts = np.rint(np.cumsum(shares / shares.sum())[:-1] * beyond).astype(np.int64)
-    sizes = np.diff(np.concatenate([[0], cuts, [beyond]])) + config.minimum
+    surplus = len(labels) - sites * config.minimum
+    cuts = np.rint(np.cumsum(shares / shares.sum())[:-1] * surplus).astype(np.int64)
+    sizes = np.diff(np.concatenate([[0], cuts, [surplus]])) + config.minimum
     sizes = random.permutation(sizes)  # so that the first site is not always the largest
     return np.split(random.permutation(len(labels)), np.cumsum(sizes)[:-1])
 

@@ -337,10 +337,10 @@ def masked_names(names: Sequence[str], classes: int) -> tuple[str, ...]:
 def _masked_names(names: Sequence[str], classes: int) -> Iterator[str]:
     yield BAD
     if {"balanced_accuracy", "f1"} & {*names}:
-        yield from (f"{key}{one}" for key in ("hit", "there", "said") for one in range(classes))
+        yield from (f"{key}{label}" for key in ("hit", "there", "said") for label in range(classes))
     if {"auroc", "auprc"} & {*names}:
-        for one in _classes_with_curves(classes):
-            yield from (f"{key}{one}.{place}" for key in ("of", "not") for place in range(BINS))
+        for label in _classes_with_curves(classes):
+            yield from (f"{key}{label}.{place}" for key in ("of", "not") for place in range(BINS))
     yield from (f"{key}~{digit}" for key in _unbounded(names) for digit in range(DIGITS))
 
 

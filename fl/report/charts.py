@@ -165,23 +165,23 @@ def lines(
     stride = -(-len(columns) // MAX_POINTS)
     kept = sorted({*range(0, len(columns), stride), len(columns) - 1}) if stride > 1 else list(range(len(columns)))
     columns = [columns[i] for i in kept]
-    series = [_select_columns(one, kept) for one in series]
+    series = [_select_columns(curve, kept) for curve in series]
     low, high = _range(series)
     step = _step(high - low)
     y = _Axis(math.floor(low / step) * step, math.ceil(high / step) * step, HEIGHT - BOTTOM, TOP)
     x = _Axis(0.0 if along.units else columns[0], columns[-1], LEFT + 6, WIDTH - RIGHT - 6)
     xs = [x(number) for number in columns]
-    shapes = [Shape("band", one.key, _band(xs, band, y)) for one in series for band in one.bands]
-    for one in series:
-        dots = tuple((at, y(v)) for at, v in zip(xs, one.values, strict=True) if _is_number(v))
-        shapes.append(Shape("line", one.key, _line(xs, one.values, y), dots if len(dots) <= MAX_DOTS else ()))
+    shapes = [Shape("band", curve.key, _band(xs, band, y)) for curve in series for band in curve.bands]
+    for curve in series:
+        dots = tuple((at, y(v)) for at, v in zip(xs, curve.values, strict=True) if _is_number(v))
+        shapes.append(Shape("line", curve.key, _line(xs, curve.values, y), dots if len(dots) <= MAX_DOTS else ()))
     return Chart(
         title=title,
-        summary=f"{title} by {along.name}. " + " ".join(_trend(one, columns, text, along) for one in series),
+        summary=f"{title} by {along.name}. " + " ".join(_trend(curve, columns, text, along) for curve in series),
         x_ticks=_ticks(columns[-1], x, along) if along.units else _round_ticks(int(columns[0]), int(columns[-1]), x),
         y_ticks=tuple(Tick(y(v), _short(text(v))) for v in _steps(y.low, y.high, step)),
         shapes=tuple(shapes),
-        legend=tuple((one.key, one.name) for one in series),
+        legend=tuple((curve.key, curve.name) for curve in series),
         hover=_hover(xs, [along.head(number) for number in columns], series, text),
         note=f"every {stride}th round is drawn" if stride > 1 else "",
     )
@@ -262,14 +262,14 @@ def _is_number(value: float | None) -> TypeGuard[float]:
 
 def _range(series: Sequence[Series]) -> tuple[float, float]:
     """Return the y range: all lines, and as much of the bands as fits without flattening the lines."""
-    seen = [value for one in series for value in one.values if _is_number(value)] or [0.0, 1.0]
+    seen = [value for curve in series for value in curve.values if _is_number(value)] or [0.0, 1.0]
     low, high = min(seen), max(seen)
-    room = (high - low) or abs(low)
-    bands = [band for one in series for band in one.bands]
+    extent = (high - low) or abs(low)
+    bands = [band for curve in series for band in curve.bands]
     ends = [value for band in bands for value in (*band.lowest, *band.highest) if _is_number(value)]
     low, high = (
-        min([low, *(max(value, low - room) for value in ends)]),
-        max([high, *(min(value, high + room) for value in ends)]),
+        min([low, *(max(value, low - extent) for value in ends)]),
+        max([high, *(min(value, high + extent) for value in ends)]),
     )
     if high - low > 1e-12:
         return low, high
@@ -325,9 +325,9 @@ def _band(xs: Sequence[float], band: Band, y: _Axis) -> str:
         for at, a, b in zip(xs, band.lowest, band.highest, strict=True)
         if _is_number(a) and _is_number(b)
     ]
-    there = "L".join(f"{at:g} {top:g}" for at, _, top in ends)
+    upper_path = "L".join(f"{at:g} {top:g}" for at, _, top in ends)
     back = "L".join(f"{at:g} {bottom:g}" for at, bottom, _ in reversed(ends))
-    return f"M{there}L{back}z" if len(ends) > 1 else ""
+    return f"M{upper_path}L{back}z" if len(ends) > 1 else ""
 
 
 def _trend(series: Series, columns: Sequence[float], text: Callable[[float | None], str], along: XAxis) -> str:
@@ -344,12 +344,12 @@ def _hover(
     xs: Sequence[float], heads: Sequence[str], series: Sequence[Series], text: Callable[[float | None], str]
 ) -> dict[str, object]:
     rows: list[tuple[str, str, list[str]]] = []
-    for one in series:
-        texts = ["" if v is None else text(v) for v in one.values]
-        for band in one.bands:
+    for curve in series:
+        texts = ["" if v is None else text(v) for v in curve.values]
+        for band in curve.bands:
             texts = [
                 f"{value} ({text(low)} to {text(high)} {band.words})" if low is not None and low != high else value
                 for value, low, high in zip(texts, band.lowest, band.highest, strict=True)
             ]
-        rows.append((one.key, one.name, texts))
+        rows.append((curve.key, curve.name, texts))
     return {"x": list(xs), "head": list(heads), "rows": rows}

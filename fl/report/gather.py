@@ -109,15 +109,15 @@ def _run(
 
 
 def _sessions(timed: Iterable[tuple[float, Record]]) -> tuple[Session, ...]:
-    begun: list[tuple[float, datetime.datetime, events.RunStarted]] = []
+    starts: list[tuple[float, datetime.datetime, events.RunStarted]] = []
     last: list[tuple[float, datetime.datetime]] = []
     ended: list[str | None] = []
     for at_s, record in timed:
         if isinstance(record.event, events.RunStarted):
-            begun.append((at_s, record.time, record.event))
+            starts.append((at_s, record.time, record.event))
             last.append((at_s, record.time))
             ended.append(None)
-        elif begun:
+        elif starts:
             last[-1] = at_s, record.time
             if isinstance(record.event, events.RunEnded):
                 ended[-1] = f"{record.event.status}: {record.event.reason}"
@@ -131,7 +131,7 @@ def _sessions(timed: Iterable[tuple[float, Record]]) -> tuple[Session, ...]:
             active_s=round(until_s - at_s, 3),
             ended=end,
         )
-        for (at_s, time, event), (until_s, updated), end in zip(begun, last, ended, strict=True)
+        for (at_s, time, event), (until_s, updated), end in zip(starts, last, ended, strict=True)
     )
 
 

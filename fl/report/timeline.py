@@ -96,7 +96,7 @@ def timelines(facts: Facts) -> list[Timeline]:
 def timeline(entry: Round) -> Timeline:
     """Build the timeline of one round."""
     axis = _Axis(entry.opened_s, entry.ended_s)
-    took = formatting.seconds(axis.span_s)
+    duration = formatting.seconds(axis.span_s)
     lanes = [_lane(entry, site, list(answers), axis) for site, answers in groupby(entry.answers, lambda a: a.site)]
     if len(lanes) > MAX_LANES_PER_ROUND:
         lanes.sort(key=lambda lane: (lane.worst in ("answered", "spare"), lane.site))
@@ -106,7 +106,7 @@ def timeline(entry: Round) -> Timeline:
         missing.append(f"{len(entry.attempts)} attempts")
     return Timeline(
         number=entry.number,
-        headline=f"{formatting.count(entry.survivors)} of {formatting.plural(entry.cohort, 'site')} in {took}",
+        headline=f"{formatting.count(entry.survivors)} of {formatting.plural(entry.cohort, 'site')} in {duration}",
         problems=", ".join(missing),
         ticks=tuple(formatting.seconds(share * axis.span_s) if share else "0 s" for share in (0, 0.5, 1)),
         server=tuple(_server(entry, axis)),

@@ -104,12 +104,12 @@ class ConfigRow:
 def tiles(facts: Facts) -> list[Tile]:
     """Return the headline figures at the top of the page."""
     run = facts.run
-    took = [entry.ended_s - entry.opened_s for entry in facts.rounds if entry.folded_s is not None]
+    durations_s = [entry.ended_s - entry.opened_s for entry in facts.rounds if entry.folded_s is not None]
     found = [
         Tile(
             "rounds",
             f"{formatting.count(run.rounds_committed)} of {formatting.count(run.rounds_planned)}",
-            f"median {formatting.seconds(statistics.median(took))} per round" if took else "",
+            f"median {formatting.seconds(statistics.median(durations_s))} per round" if durations_s else "",
         ),
         *headlines(facts),
         *_best(facts),
@@ -339,7 +339,12 @@ def config_tables(facts: Facts, schema: type = RunConfig) -> list[tuple[str, str
     for name in sorted(facts.config, key=lambda name: [*known].index(name) if name in known else len(known)):
         table = facts.config[name]
         cls = next(
-            (one for one in (known.get(name), *get_args(known.get(name))) if dataclasses.is_dataclass(one)), None
+            (
+                annotation
+                for annotation in (known.get(name), *get_args(known.get(name)))
+                if dataclasses.is_dataclass(annotation)
+            ),
+            None,
         )
         docs: dict[str, str] = {}
         defaults: dict[str, Any] = {}

@@ -1,9 +1,16 @@
 """Blockwise aggregation: one multithreaded pass over a round's updates that yields the next model in blocks.
 
-``fl.journal.checkpoint`` calls it and writes each block to disk. The result is deterministic: updates are aggregated
-in site order, not arrival order; elements are independent, so threading has no effect; and scans are summed in block
-order. Memory use is independent of the number of sites and parameters: a few result blocks with their scratch memory,
-plus the mapped pages of one tile per thread, or ``KEPT_BYTES`` if there are few updates.
+``fl.journal.checkpoint`` calls it and writes each block to disk. Terms:
+
+* A *block* is the slice of the parameter vector that one thread processes.
+* A *tile* is a slice of a block, short enough that its scratch memory fits in the CPU cache.
+* A *scan* is an extra pass over all updates before aggregation, such as for Krum's pairwise distances.
+* *Running statistics* are the means and variances of batch normalisation, which bypass the server optimiser.
+
+The result is deterministic: updates are aggregated in site order, not arrival order; elements are independent, so
+threading has no effect; and scans are summed in block order. Memory use is independent of the number of sites and
+parameters: a few result blocks with their scratch memory, plus the memory-mapped pages of one tile per thread, or up to
+``MAX_MAPPED_BYTES`` if there are few updates.
 
 Shape letters: P parameters, B elements of a block, T elements of a tile, R rows of scratch memory.
 """
@@ -118,13 +125,13 @@ def _aggregate_blocks(
         for name, vector_B in block.state.items():
             np.copyto(vector_B, state[name][where] if state else np.float32(strategy.initial_state(name)))
         for tiles, scratch_RT in _tiles(updates, where, scratch, threads):
-            inside = slice(tiles.where.start - where.start, tiles.where.stop - where.start)
-            rule(tiles, next_B[inside], scratch_RT)
-            state_T = {name: vector_B[inside] for name, vector_B in block.state.items()}
-            next_T, model_T = next_B[inside], model_P[tiles.where]
-            kept = list(next_running_statistics(statistics, tiles.where, model_T, next_T))
+            in_block = slice(tiles.where.start - where.start, tiles.where.stop - where.start)
+            rule(tiles, next_B[in_block], scratch_RT)
+            state_T = {name: vector_B[in_block] for name, vector_B in block.state.items()}
+            next_T, model_T = next_B[in_block], model_P[tiles.where]
+            statistic_values = list(next_running_statistics(statistics, tiles.where, model_T, next_T))
             strategy.step(next_T, model_T, state_T, scratch_RT, round)
-            for where_T, values in kept:
+            for where_T, values in statistic_values:
                 next_T[where_T] = values
         return block
 
@@ -161,10 +168,10 @@ def _scratch(slots: int, rows: int) -> F32:
 def _tiles(updates: Sequence[Update], block: slice, scratch_RT: F32, threads: int) -> Iterator[tuple[Tiles, F32]]:
     """Yield each tile of a block, with contiguous scratch memory of the same length."""
     rows, length = scratch_RT.shape
-    are_few = 4 * len(updates) * (block.stop - block.start) <= KEPT_BYTES // threads
+    keep_mapped = 4 * len(updates) * (block.stop - block.start) <= KEPT_BYTES // threads
     for where in _spans(block.start, block.stop, length):
         size = where.stop - where.start
-        tiles = Tiles(updates, where, releases_pages=where.stop == block.stop or not are_few)
+        tiles = Tiles(updates, where, releases_pages=where.stop == block.stop or not keep_mapped)
         yield tiles, scratch_RT.reshape(-1)[: rows * size].reshape(rows, size)
 
 
@@ -173,20 +180,20 @@ def _in_order(work: Callable[..., V], size: int, slots: Iterable[tuple[F32, ...]
 
     A slot is a set of buffers that one block owns until the following result is requested.
     """
-    memory = collections.deque(slots)
+    buffers = collections.deque(slots)
     if size <= BLOCK_ELEMENTS:  # not worth a thread pool
-        yield work(slice(0, size), *memory[0])
+        yield work(slice(0, size), *buffers[0])
         return
-    ahead = len(memory) - 1
+    prefetch = len(buffers) - 1
     with ThreadPoolExecutor(threads, "aggregate") as pool:
-        begun = (
+        submissions = (
             pool.submit(work, block, *slot)
-            for block, slot in zip(_spans(0, size, BLOCK_ELEMENTS), itertools.cycle(memory), strict=False)
+            for block, slot in zip(_spans(0, size, BLOCK_ELEMENTS), itertools.cycle(buffers), strict=False)
         )
-        waiting = collections.deque(itertools.islice(begun, ahead))
-        while waiting:
-            result = waiting.popleft().result()
-            waiting.extend(itertools.islice(begun, 1))
+        futures = collections.deque(itertools.islice(submissions, prefetch))
+        while futures:
+            result = futures.popleft().result()
+            futures.extend(itertools.islice(submissions, 1))
             yield result
 
 

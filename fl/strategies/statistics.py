@@ -56,10 +56,10 @@ def next_running_statistics(
         model_T: The tile of the current global model.
         update_T: The tile of the aggregated update.
     """
-    for it in found:
-        start, stop = max(it.where.start, tile.start), min(it.where.stop, tile.stop)
+    for statistic in found:
+        start, stop = max(statistic.where.start, tile.start), min(statistic.where.stop, tile.stop)
         if start < stop:
             inside = slice(start - tile.start, stop - tile.start)
             values = model_T[inside] + update_T[inside]
             # Quantisation and privacy noise must not make a near-zero variance negative.
-            yield inside, np.maximum(values, np.float32(0)) if it.is_variance else values
+            yield inside, np.maximum(values, np.float32(0)) if statistic.is_variance else values

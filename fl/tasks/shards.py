@@ -50,8 +50,8 @@ def partition(num_examples: int, site: Site, *, groups: npt.NDArray[Any] | None 
             public=True,
         )
     if groups is not None:
-        whole = Groups(groups)
-        return whole.examples(partition(len(whole), site))
+        group_index = Groups(groups)
+        return group_index.examples(partition(len(group_index), site))
     order = seeding.generator(0, "partition").permutation(num_examples)
     return np.sort(np.array_split(order, site.num_partitions)[site.partition_id])
 
@@ -125,11 +125,11 @@ def _identities(groups: npt.NDArray[Any] | None, keys: Any) -> Identities | None
     if callable(keys):
         found: Identities = keys()
         return found
-    given = keys if groups is None else groups
-    if given is None:
+    identifiers = keys if groups is None else groups
+    if identifiers is None:
         return None
     # Numbers from 0 without gaps are usually row numbers or codes in order of appearance, which change with the data.
-    values = np.asarray(given)
+    values = np.asarray(identifiers)
     is_numbering = values.dtype.kind in "iu" and values.min() == 0 and len(np.unique(values)) == values.max() + 1
     return dataclasses.replace(identities.of_keys(values), kind="position" if is_numbering else "stable")
 
@@ -137,8 +137,8 @@ def _identities(groups: npt.NDArray[Any] | None, keys: Any) -> Identities | None
 def _by_position(num_examples: int, site: Site, part: Part, groups: npt.NDArray[Any] | None) -> I64:
     """The split of earlier releases: exactly a fifth is held out, and at least one of two or more examples."""
     if groups is not None:
-        whole = Groups(groups)
-        return whole.examples(_by_position(len(whole), site, part, None))
+        group_index = Groups(groups)
+        return group_index.examples(_by_position(len(group_index), site, part, None))
     order = seeding.generator(site.secret, "evaluation", site.id).permutation(num_examples)
     kept = max(1, round(EVALUATION_SHARE * num_examples)) if num_examples > 1 else 0
     return np.sort(order[:kept] if part == "evaluation" else order[kept:])

@@ -114,12 +114,12 @@ class TrainingConfig:
                 raise ConfigError("training.class_weights gives no class a weight", hint='try "balanced"')
 
     def _check_schedule(self) -> None:
-        belongs = {
+        schedules_by_key = {
             "final_learning_rate": ("cosine", "linear"),
             "decay_factor": ("step",),
             "decay_rounds": ("step",),
         }
-        for key, schedules in belongs.items():
+        for key, schedules in schedules_by_key.items():
             if getattr(self, key) is not None and self.schedule not in schedules:
                 raise ConfigError(
                     f"training.{key} is set, but the {self.schedule or 'constant'} schedule does not use it",
@@ -133,9 +133,9 @@ class TrainingConfig:
             >>> TrainingConfig(epochs=2, batch_size=10).times(0.25, 100).max_batches
             5
         """
-        whole = num_batches(num_examples, self.batch_size, self.max_batches)
-        wanted = max(1, round(effort * self.epochs * whole))
-        epochs = math.ceil(wanted / whole)
+        epoch_batches = num_batches(num_examples, self.batch_size, self.max_batches)
+        wanted = max(1, round(effort * self.epochs * epoch_batches))
+        epochs = math.ceil(wanted / epoch_batches)
         return dataclasses.replace(self, epochs=epochs, max_batches=math.ceil(wanted / epochs))
 
     def learning_rate_in(self, number: int, rounds: int) -> float:
@@ -153,14 +153,14 @@ class TrainingConfig:
         warmup, highest, lowest = self.warmup_rounds or 0, self.learning_rate, self.final_learning_rate or 0.0
         if number <= warmup:
             return highest * number / (warmup + 1)
-        done, whole = number - 1 - warmup, max(1, rounds - warmup)
+        done, decay_span = number - 1 - warmup, max(1, rounds - warmup)
         if self.schedule == "step":
             factor = 0.1 if self.decay_factor is None else self.decay_factor
             times = done // (self.decay_rounds or math.ceil(rounds / 3))
             return max(highest * factor**times, LOWEST_RATE)
         left = 1.0
         if self.schedule == "cosine":
-            left = (1 + math.cos(math.pi * done / whole)) / 2
+            left = (1 + math.cos(math.pi * done / decay_span)) / 2
         elif self.schedule == "linear":
-            left = 1 - done / whole
+            left = 1 - done / decay_span
         return lowest + (highest - lowest) * left if self.schedule else highest

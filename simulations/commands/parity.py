@@ -52,13 +52,13 @@ def parity(
         return
     rows = [
         (
-            str(it.round),
-            str(it.survivors) if it.round else "",
-            it.deployed[:DIGITS],
-            it.simulated[:DIGITS] if it.simulated else "",
-            "yes" if it.is_same else "no",
+            str(comparison.round),
+            str(comparison.survivors) if comparison.round else "",
+            comparison.deployed[:DIGITS],
+            comparison.simulated[:DIGITS] if comparison.simulated else "",
+            "yes" if comparison.is_same else "no",
         )
-        for it in found.rounds
+        for comparison in found.rounds
     ]
     console.print_table(["round", "sites", "deployed model", "simulated model", "same"], rows)
     found.check()

@@ -111,8 +111,8 @@ def run(
         raise ConfigError("--backend is for Flower apps", hint="--mode chooses how the sites of a scenario are trained")
     source = dataclasses.replace(source, scenario=source.scenario.unswept())
     engine = {"engine.mode": mode.value if mode else None, "engine.workers": workers}
-    given = {"run.seed": seed, "population.sites": sites, **engine}
-    changes |= {key: value for key, value in given.items() if value is not None}
+    overrides = {"run.seed": seed, "population.sites": sites, **engine}
+    changes |= {key: value for key, value in overrides.items() if value is not None}
     scenario = source.scenario.changed(changes).anchored(source.directory) if changes else source.scenario
     directory = sources.destination(source, scenario, out, resume=resume)
     repeats = source.journal if directory != source.journal and not changes and source.is_complete else None
@@ -128,9 +128,14 @@ def list_scenarios(as_json: AsJson = False) -> None:
 
     found = {name: scenarios.Scenario.from_file(path) for name, path in scenarios.shipped().items()}
     if as_json:
-        console.print_json([{"name": name, **to_dict(it.scenario)} for name, it in found.items()])
+        console.print_json(
+            [{"name": name, **to_dict(shipped_scenario.scenario)} for name, shipped_scenario in found.items()]
+        )
         return
-    rows = [(name, it.scenario.teaches or it.scenario.title, _bounds(it)) for name, it in found.items()]
+    rows = [
+        (name, shipped_scenario.scenario.teaches or shipped_scenario.scenario.title, _bounds(shipped_scenario))
+        for name, shipped_scenario in found.items()
+    ]
     console.print_table(["scenario", "demonstrates", "expected"], rows, prose=True)
 
 

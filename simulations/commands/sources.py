@@ -203,5 +203,9 @@ def prepared_journal(scenario: Scenario, directory: Path, *, search_path: Path) 
 def differences(original: Scenario, scenario: Scenario) -> list[str]:
     """Return the names of the tables that differ, ignoring those that do not affect the result."""
     ignored = ("sweep", "engine", "journal", "scenario")
-    one, other = original.to_dict(), scenario.to_dict()
-    return sorted(key for key in one.keys() | other.keys() if key not in ignored and one.get(key) != other.get(key))
+    original_tables, other = original.to_dict(), scenario.to_dict()
+    return sorted(
+        key
+        for key in original_tables.keys() | other.keys()
+        if key not in ignored and original_tables.get(key) != other.get(key)
+    )

@@ -129,9 +129,9 @@ def core_shares(processes: int) -> list[frozenset[int]]:
     if not hasattr(os, "sched_getaffinity"):
         return [frozenset()] * processes
     cores = sorted(os.sched_getaffinity(0))
-    each = max(1, len(cores) // processes)
+    per_process = max(1, len(cores) // processes)
     return [
-        frozenset(cores[place % len(cores)] for place in range(number * each, (number + 1) * each))
+        frozenset(cores[place % len(cores)] for place in range(number * per_process, (number + 1) * per_process))
         for number in range(processes)
     ]
 

@@ -267,19 +267,19 @@ class _Trial:
         """Return the seconds per site at this width, and the width used, which is lower if memory ran out."""
         executor = self._executors.vectorised(width, is_compiled)
         number = width if sequential_s == float("inf") else min(width, max(1, int(SAMPLE_S / max(sequential_s, 1e-6))))
-        some = self._jobs[:number]
+        trial_jobs = self._jobs[:number]
         executor.is_on_trial = True
         try:
             if executor not in self._compared:
                 self._comparison.check(executor, number)
                 self._compared.add(executor)
             if not executor.problem:
-                self._measure(executor, some)
+                self._measure(executor, trial_jobs)
         finally:
             executor.is_on_trial = False
         if executor.problem:
             raise TaskError(executor.problem)
-        seconds = min(self._measure(executor, some) for _ in range(2))
+        seconds = min(self._measure(executor, trial_jobs) for _ in range(2))
         self._seconds[executor.name] = min(seconds, self._seconds.get(executor.name, seconds))
         return seconds, executor.width
 

@@ -28,6 +28,7 @@ TOLERANCE, REDUCED_PRECISION_TOLERANCE = 1e-4, 4 * 2**-8
 """Largest distance between two updates, relative to their L2 norm: in float32, and with bfloat16 or a GPU's TF32."""
 
 OUTLIER = 30
+"""Multiple of the tolerance within which the median site's update must lie."""
 
 WRITERS = frozenset({
     "save", "save_file", "save_pretrained", "savetxt", "savez", "savez_compressed", "tofile", "dump", "to_csv",
@@ -122,7 +123,7 @@ class Comparison:
         """Train at least ``number`` sites with an executor, and compare the first ones.
 
         A ReLU input within rounding error of zero moves a site's update by several times the tolerance, in about one
-        site of ten for a large CNN. So one site must meet the tolerance, and most sites ``OUTLIER`` times that.
+        site of ten for a large CNN. So one site must meet the tolerance, and most sites ``OUTLIER_FACTOR`` times that.
 
         Raises:
             TaskError: If updates or metrics differ.

@@ -121,8 +121,8 @@ class ExecutorFactory:
         from simulations.engine.vectorised.program import program_for
         from simulations.engine.vectorised.support import TENSOR_HOOKS
 
-        made = self._vectorised.get((width, is_compiled))
-        if made is None:
+        executor = self._vectorised.get((width, is_compiled))
+        if executor is None:
             program = self._programs.get(is_compiled)
             if program is None:
                 program, why = program_for(self.task, self.training, self.device)
@@ -133,15 +133,15 @@ class ExecutorFactory:
                 if is_compiled and program.can_compile:
                     program.compile()
                 self._programs[is_compiled] = program
-            made = Vectorised(self.task, self.training, program, self.sequential, width=width)
-            self._vectorised[width, is_compiled] = made
-        made.threads = self.threads
-        return made
+            executor = Vectorised(self.task, self.training, program, self.sequential, width=width)
+            self._vectorised[width, is_compiled] = executor
+        executor.threads = self.threads
+        return executor
 
     def release_memory(self) -> None:
         """Release the memory that trials used, but keep compiled code."""
-        for made in self._vectorised.values():
-            made.close()
+        for executor in self._vectorised.values():
+            executor.close()
         trim_heap()
 
     def max_width(self, *, is_native: bool = False) -> int:

@@ -100,7 +100,7 @@ class Pool:
             yield from self._sequential.execute(jobs, model)
             return
         _vector(self._model, self._layout)[:] = model.vector_P
-        job_groups = [_Group(some) for some in groups(jobs, self._group)]
+        job_groups = [_Group(job_batch) for job_batch in groups(jobs, self._group)]
         waiting = deque(job_groups)
         try:
             for group in job_groups:
@@ -150,9 +150,9 @@ class Pool:
         log.warning("simulation worker %d died (%s); repeating its jobs", worker.number, worker.stop())
         successor = self._start_worker(worker.number)
         self._workers[self._workers.index(worker)] = successor
-        for place, group in enumerate(worker.unfinished()):
+        for index, group in enumerate(worker.unfinished()):
             group.jobs, group.received, group.taken = group.jobs[group.taken :], 0, 0
-            group.crashes += place == 0
+            group.crashes += index == 0
             if group.crashes < ATTEMPTS:
                 successor.begin(group)
 
@@ -218,7 +218,7 @@ class _Worker(WorkerProcess):
 
         Finished groups stay readable after the worker dies, because its slots are shared memory.
         """
-        self._received = deque(one for one in self._received if one[0] not in self.pending)
+        self._received = deque(entry for entry in self._received if entry[0] not in self.pending)
         return [group for group in self.pending if group.is_wanted]
 
     def _free(self, slot: int | None) -> None:

@@ -79,9 +79,9 @@ class ParallelStages(Sequential):
                 worker = WorkerProcess(partial(self._answer, jobs[first::workers]), daemon=True)
                 stack.callback(worker.stop)
                 pipes.append(worker.pipe)
-            for place, job in enumerate(jobs):
+            for index, job in enumerate(jobs):
                 try:
-                    reply, memory = pipes[place % workers].recv()
+                    reply, memory = pipes[index % workers].recv()
                 except (EOFError, OSError) as err:
                     raise ProcessError(f"the process that simulated {job.site.id} died", hint="out of memory?") from err
                 self._memory(job).clear()

@@ -224,11 +224,11 @@ def _names_in(code: types.CodeType) -> tuple[frozenset[str], tuple[str, ...], tu
     """All names, the global variables and the imported modules of a function and the functions inside it."""
     names, variables, imports = set(code.co_names), list[str](), list[str]()
     steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
-    for place, step in enumerate(steps):
+    for index, step in enumerate(steps):
         if step.opname.endswith("_GLOBAL"):
             variables.append(step.argval)
         elif step.opname == "IMPORT_NAME":
-            imports.append("." * steps[place - 2].argval + step.argval)
+            imports.append("." * steps[index - 2].argval + step.argval)
     for inner in code.co_consts:
         if isinstance(inner, types.CodeType):
             more_names, more_variables, more_imports = _names_in(inner)

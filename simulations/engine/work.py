@@ -58,9 +58,9 @@ def groups(jobs: Sequence[Job], width: int) -> list[Sequence[Job]]:
     """
     found: list[Sequence[Job]] = []
     for start in range(0, len(jobs), BLOCK * width):
-        some = jobs[start : start + BLOCK * width]
-        number = -(-len(some) // width)
-        found += [some[len(some) * i // number : len(some) * (i + 1) // number] for i in range(number)]
+        block = jobs[start : start + BLOCK * width]
+        number = -(-len(block) // width)
+        found += [block[len(block) * i // number : len(block) * (i + 1) // number] for i in range(number)]
     return found
 
 

@@ -161,7 +161,7 @@ class Canaries(Task):
         if real is None:
             return None
         canaries = self._canary_indices(site).tolist() if part == "training" else []
-        return np.array([*(f"patient {it}" for it in real), *(f"canary {it}" for it in canaries)])
+        return np.array([*(f"patient {unit_id}" for unit_id in real), *(f"canary {unit_id}" for unit_id in canaries)])
 
     def evaluation_data(self, site: Site) -> Dataset[Any]:
         """Delegate to the wrapped task."""

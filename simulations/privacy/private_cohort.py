@@ -71,7 +71,7 @@ def is_one_batch(scenario: Scenario, aggregator: BlockAggregator, *, is_timed: b
     """
     config = scenario.config
     assert config.privacy
-    needs_updates = [f"hostile.kind {it.kind}" for it in scenario.hostile if it.changes_update]
+    needs_updates = [f"hostile.kind {attack.kind}" for attack in scenario.hostile if attack.changes_update]
     needs_updates += [f"strategy {config.strategy['name']}"] * (aggregator.needs != "mean")
     if config.privacy.mode != "central":
         by_site = exact or scenario.engine.mode == "sequential" or config.journal.keep_updates
@@ -85,7 +85,7 @@ def is_one_batch(scenario: Scenario, aggregator: BlockAggregator, *, is_timed: b
 
 
 class BatchedCohort:
-    """Computes a private round as one sum (``Collecting``). As an ``Executor``, it only checks the sites' data."""
+    """Computes a private round as one sum (``Collector``). As an ``Executor``, it only checks the sites' data."""
 
     name, chunk = "one batch", 256
 
@@ -117,7 +117,7 @@ class BatchedCohort:
         return {}
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
-        """See ``Collecting``."""
+        """See ``Collector``."""
         engine, because = self._engine, "the sites had answered, or their time was over"
         if received := engine.state.round(opened.round).sum:
             return Collected(because, received.survivors)
@@ -187,8 +187,8 @@ class BatchedCohort:
     def _sum(self, request: Request, arrays: Arrays, survivors: Sequence[str]) -> LocalUpdate:
         task, terms, training = self._task(), self._terms, training_in(request, self._config.training)
         if terms.protects != "site":
-            each = [self._records(name, terms.turn(request.round)) for name in survivors]
-            parts = [_joined(part) for part in zip(*each, strict=True)]
+            site_records = [self._records(name, terms.turn(request.round)) for name in survivors]
+            parts = [_joined(part) for part in zip(*site_records, strict=True)]
             return privacy.sum_records(
                 task, arrays, self._world.site(survivors[0]), training, terms, parts, request.seed
             )

@@ -67,7 +67,7 @@ def write(
     """
     from simulations.report.page import render, title_of
 
-    given = [directories] if isinstance(directories, Path) else list(directories)
-    path = out or (given[0] / NAME if len(given) == 1 else Path(NAME))
-    write_atomic(path, render(compare(given, metric=metric, target=target), title=title_of(given)))
+    paths = [directories] if isinstance(directories, Path) else list(directories)
+    path = out or (paths[0] / NAME if len(paths) == 1 else Path(NAME))
+    write_atomic(path, render(compare(paths, metric=metric, target=target), title=title_of(paths)))
     return path

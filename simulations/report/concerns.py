@@ -88,8 +88,12 @@ def _summaries(trials: Sequence[Trial]) -> Iterator[Concern]:
     for trial in trials:
         for concern in summary_concerns(trial.facts.summary):
             affected.setdefault(concern, []).append(trial)
-    for concern, some in affected.items():
-        affected_runs = "all runs" if len(some) == len(trials) > 1 else names([run_name(trial) for trial in some])
+    for concern, affected_trials in affected.items():
+        affected_runs = (
+            "all runs"
+            if len(affected_trials) == len(trials) > 1
+            else names([run_name(trial) for trial in affected_trials])
+        )
         # With dropout or sampling, sites that never train are part of the experiment.
         yield dataclasses.replace(
             concern, level="warning", what=f"{affected_runs}: {concern.what[0].lower()}{concern.what[1:]}"

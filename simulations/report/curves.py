@@ -43,7 +43,7 @@ class Panel:
 
     Attributes:
         metric: The plotted metric.
-        place: Where it was measured.
+        place: Where it was measured: in training, in evaluation at the sites, or at the centre.
         along: The x-axis.
         columns: The x values, ascending.
         series: One curve per variant.
@@ -71,18 +71,18 @@ class Panel:
 
     def cut(self) -> Panel:
         """Return the panel without diverged loss values, which would flatten all other curves."""
-        firsts = [next(value for value in one.values if value is not None) for one in self.series]
-        limit = DIVERGENCE_FACTOR * float(np.median(firsts))
+        initial_values = [next(value for value in curve.values if value is not None) for curve in self.series]
+        limit = DIVERGENCE_FACTOR * float(np.median(initial_values))
         if is_better_higher(self.metric) or limit <= 0:
             return self
-        kept = [_below(one, limit) for one in self.series]
-        truncated = [one.name for one, less in zip(self.series, kept, strict=True) if one != less]
+        kept = [_below(curve, limit) for curve in self.series]
+        truncated = [curve.name for curve, clipped in zip(self.series, kept, strict=True) if curve != clipped]
         if not truncated:
             return self
         names = formatting.names(truncated, MAX_CURVES)
         note = f"values above {formatting.metric(self.metric, limit)} are not plotted: {names}"
         return dataclasses.replace(
-            self, series=[one for one in kept if any(v is not None for v in one.values)], note=note
+            self, series=[curve for curve in kept if any(v is not None for v in curve.values)], note=note
         )
 
 
@@ -92,7 +92,9 @@ Drawn = Sequence[tuple[str, Variant]]
 
 def panels(drawn: Drawn, place: Place, metric: str) -> tuple[Panel, ...]:
     """Return charts of a metric by round, by simulated time if there is any, and by traffic."""
-    present = [(key, one) for key, one in drawn if any(trial.measures(place, metric) for trial in one.trials)]
+    present = [
+        (key, candidate) for key, candidate in drawn if any(trial.measures(place, metric) for trial in candidate.trials)
+    ]
     if not present:
         return ()
     found = [Panel(metric, place, ROUNDS, *_by_round(present, place, metric))]
@@ -104,7 +106,7 @@ def panels(drawn: Drawn, place: Place, metric: str) -> tuple[Panel, ...]:
 
 def plotted_variants(variants: Sequence[Variant], place: Place, metric: str) -> Drawn:
     """Assign colours to variants, consistently across charts. If there are too many, only the best are plotted."""
-    measured = [one for one in variants if any(trial.measures(place, metric) for trial in one.trials)]
+    measured = [candidate for candidate in variants if any(trial.measures(place, metric) for trial in candidate.trials)]
     if len(measured) > MAX_CURVES:
 
         def rank(variant: Variant) -> float:
@@ -112,8 +114,8 @@ def plotted_variants(variants: Sequence[Variant], place: Place, metric: str) -> 
             return badness(metric, last.mean) if last else math.inf
 
         best = sorted(measured, key=rank)[:MAX_CURVES]
-        measured = [one for one in measured if one in best]
-    return [(f"v{number}", one) for number, one in enumerate(measured)]
+        measured = [candidate for candidate in measured if candidate in best]
+    return [(f"v{number}", candidate) for number, candidate in enumerate(measured)]
 
 
 def spread(variant: Variant, metric: str) -> Chart | None:
@@ -164,7 +166,7 @@ def _interpolated(
 
     A completed run keeps its final model, so its curve continues flat until the last seed ends.
     """
-    lanes = {
+    curves = {
         trial.directory: np.array([(at(point), value) for point, value in trial.curve(place, metric)])
         for _, variant in drawn
         for trial in variant.trials
@@ -172,30 +174,30 @@ def _interpolated(
     }
     grids = []
     for _, variant in drawn:
-        ats = [lanes[trial.directory][:, 0] for trial in variant.trials if trial.directory in lanes]
-        ends = np.array([end for at in ats for end in (at[0], at[-1])])
-        grids.append(ats[0] if len(ats) == 1 else np.union1d(np.linspace(ends.min(), ends.max(), GRID), ends))
-    columns = np.unique(np.concatenate(grids))
+        x_values = [curves[trial.directory][:, 0] for trial in variant.trials if trial.directory in curves]
+        ends = np.array([end for at in x_values for end in (at[0], at[-1])])
+        grids.append(x_values[0] if len(x_values) == 1 else np.union1d(np.linspace(ends.min(), ends.max(), GRID), ends))
+    x_grid = np.unique(np.concatenate(grids))
     series: list[Series] = []
     for key, variant in drawn:
-        measured_trials = [trial for trial in variant.trials if trial.directory in lanes]
+        measured_trials = [trial for trial in variant.trials if trial.directory in curves]
         if len(measured_trials) == 1:  # a single seed needs no interpolation
-            measured = dict(lanes[measured_trials[0].directory].tolist())
-            series.append(_over_seeds(key, variant, [[measured.get(column)] for column in columns.tolist()]))
+            measured = dict(curves[measured_trials[0].directory].tolist())
+            series.append(_over_seeds(key, variant, [[measured.get(column)] for column in x_grid.tolist()]))
             continue
-        last = max(lanes[trial.directory][-1, 0] for trial in measured_trials)
+        last = max(curves[trial.directory][-1, 0] for trial in measured_trials)
         values = [
-            _on_grid(lanes[trial.directory], columns, until=last if trial.is_finished else None)
+            _on_grid(curves[trial.directory], x_grid, until=last if trial.is_finished else None)
             for trial in measured_trials
         ]
         series.append(_over_seeds(key, variant, list(zip(*values, strict=True))))
-    return columns.tolist(), series
+    return x_grid.tolist(), series
 
 
-def _on_grid(lane: F64, columns: F64, *, until: float | None) -> list[float | None]:
-    last = lane[-1, 0] if until is None else until
-    inside = (columns >= lane[0, 0]) & (columns <= last)
-    values = np.interp(columns, lane[:, 0], lane[:, 1])
+def _on_grid(curve: F64, x_grid: F64, *, until: float | None) -> list[float | None]:
+    last = curve[-1, 0] if until is None else until
+    inside = (x_grid >= curve[0, 0]) & (x_grid <= last)
+    values = np.interp(x_grid, curve[:, 0], curve[:, 1])
     return [float(value) if present else None for value, present in zip(values, inside, strict=True)]
 
 
@@ -203,26 +205,33 @@ def _below(series: Series, limit: float) -> Series:
     """Return a curve and its bands without the points at which it exceeds a limit."""
     is_kept = [value is not None and value <= limit for value in series.values]
 
-    def less(values: Sequence[float | None]) -> list[float | None]:
+    def drop_diverged(values: Sequence[float | None]) -> list[float | None]:
         return [value if kept else None for value, kept in zip(values, is_kept, strict=True)]
 
     if all(kept or value is None for kept, value in zip(is_kept, series.values, strict=True)):
         return series
-    bands = [Band(less(band.lowest), less(band.highest), band.words) for band in series.bands]
-    return dataclasses.replace(series, values=less(series.values), bands=bands)
+    bands = [Band(drop_diverged(band.lowest), drop_diverged(band.highest), band.words) for band in series.bands]
+    return dataclasses.replace(series, values=drop_diverged(series.values), bands=bands)
 
 
-def _over_seeds(key: str, variant: Variant, columns: Sequence[Sequence[float | None]]) -> Series:
+def _over_seeds(key: str, variant: Variant, values_by_x: Sequence[Sequence[float | None]]) -> Series:
     """Return the mean, standard deviation and range over seeds at each x value.
 
     Points that only some seeds have would make the curve jump where one seed ends, so only the points with the largest
     number of seeds are kept.
     """
-    most = max((sum(value is not None for value in column) for column in columns), default=0)
-    stats = [Stat.of(column) if sum(v is not None for v in column) == most else None for column in columns]
+    max_seeds = max((sum(value is not None for value in seed_values) for seed_values in values_by_x), default=0)
+    stats = [
+        Stat.of(seed_values) if sum(v is not None for v in seed_values) == max_seeds else None
+        for seed_values in values_by_x
+    ]
     mean = [stat.mean if stat else None for stat in stats]
-    name = variant.label if len(variant.trials) == 1 else f"{variant.label} (mean of {formatting.plural(most, 'seed')})"
-    if most < 2:
+    name = (
+        variant.label
+        if len(variant.trials) == 1
+        else f"{variant.label} (mean of {formatting.plural(max_seeds, 'seed')})"
+    )
+    if max_seeds < 2:
         return Series(key, name, mean)
     ends = [(s.low, s.high, s.mean - s.std, s.mean + s.std) if s else (None,) * 4 for s in stats]
     low, high, below, above = zip(*ends, strict=True)

@@ -141,7 +141,7 @@ def to_tensorboard(directories: Path | Sequence[Path], path: Path) -> Path:
     """
     require("tensorboard")
     all_variants = variants(find(directories).trials)
-    for name, variant in zip(directory_names([one.label for one in all_variants]), all_variants, strict=True):
+    for name, variant in zip(directory_names([entry.label for entry in all_variants]), all_variants, strict=True):
         for trial in variant.trials:
             trackers.to_tensorboard(_tracker_run(variant, trial), path / name / f"seed-{trial.facts.run.seed}")
     return path

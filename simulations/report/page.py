@@ -90,13 +90,15 @@ def tiles(comparison: Comparison) -> list[Tile]:
     )
     found = [Tile("runs", formatting.count(len(trials)), ", ".join(kinds))]
     if best and metric:
-        of = best.variant.label if len(comparison.lines) > 1 else ""
+        best_label = best.variant.label if len(comparison.lines) > 1 else ""
         share = partial(formatting.metric, metric)
-        found.append(_tile(f"{'best ' if of else ''}{comparison.label(metric)}", best.final[metric], share, of))
+        found.append(
+            _tile(f"{'best ' if best_label else ''}{comparison.label(metric)}", best.final[metric], share, best_label)
+        )
         found += [
             _tile(label, stat, text, under)
             for label, stat, text, under in (
-                ("worst decile of sites", best.worst_decile, share, of),
+                ("worst decile of sites", best.worst_decile, share, best_label),
                 ("simulated time", best.simulated_s, formatting.seconds, "per run"),
                 ("traffic", best.size_bytes, formatting.size, "training, per run"),
                 ("energy", best.energy_j, formatting.energy, "training, per run"),

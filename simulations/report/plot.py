@@ -106,8 +106,8 @@ def _figure(comparison: Comparison, place: Place, metric: str) -> Figure:
     drawn = panels(variants, place, metric)
     figure = Figure(figsize=(4.2 * (len(drawn) + 1), 4.0), layout="constrained")
     axes = figure.subplots(1, len(drawn) + 1)
-    for one, panel in zip(axes, drawn, strict=False):
-        _lines(one, panel)
+    for panel_axes, panel in zip(axes, drawn, strict=False):
+        _lines(panel_axes, panel)
     _final_bars(axes[-1], comparison, {variant.label: key for key, variant in variants}, metric)
     handles, names = axes[0].get_legend_handles_labels()
     figure.legend(handles, names, loc="outside lower center", ncols=min(4, len(names)), frameon=False)
@@ -115,13 +115,13 @@ def _figure(comparison: Comparison, place: Place, metric: str) -> Figure:
 
 
 def _lines(axes: Axes, panel: Panel) -> None:
-    for one in panel.series:
-        colour = COLOURS[int(one.key[1:])]
-        points = [(i, value) for i, value in enumerate(one.values) if value is not None]
+    for curve in panel.series:
+        colour = COLOURS[int(curve.key[1:])]
+        points = [(i, value) for i, value in enumerate(curve.values) if value is not None]
         columns, values = [panel.columns[i] for i, _ in points], [value for _, value in points]
         marker = "." if len(points) <= MAX_DOTS else ""
-        axes.plot(columns, values, color=colour, label=one.name, marker=marker, markersize=4)
-        for band in one.bands[-1:]:  # standard deviation only; the range would hide other curves
+        axes.plot(columns, values, color=colour, label=curve.name, marker=marker, markersize=4)
+        for band in curve.bands[-1:]:  # standard deviation only; the range would hide other curves
             low, high = [band.lowest[i] for i, _ in points], [band.highest[i] for i, _ in points]
             axes.fill_between(columns, low, high, color=colour, alpha=0.15, linewidth=0)  # type: ignore[arg-type]
     axes.set_title(f"{panel.metric} by {panel.along.name}", loc="left")

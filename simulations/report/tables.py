@@ -110,8 +110,8 @@ def reach_tables(comparison: Comparison) -> list[tuple[str, Table]]:
         steps = [(line.variant, reached(line.variant, place, metric, target)) for line in comparison.lines]
         if target == comparison.target or any(step.count for _, step in steps):
             rows = tuple(
-                (one.label, f"{step.count} of {len(one.seeds)}", *phrases.costs(step, of=len(one.seeds)))
-                for one, step in steps
+                (summary.label, f"{step.count} of {len(summary.seeds)}", *phrases.costs(step, of=len(summary.seeds)))
+                for summary, step in steps
             )
             found.append((phrases.target(comparison, target), rows))
     if len(comparison.lines) == 1:
@@ -138,13 +138,13 @@ def fairness_table(comparison: Comparison) -> Table | None:
     rows = []
     for line in lines:
         fair, seeds = line.fairness.values(), len(line.variant.seeds)
-        worst = dict.fromkeys(one.worst_site for one in fair)
+        worst = dict.fromkeys(fairness.worst_site for fairness in fair)
         rows.append((
             line.variant.label,
             phrases.sites_evaluated(line),
             phrases.of_metric(metric, line.worst_decile, of=seeds),
-            phrases.of_metric(metric, Stat.of(one.worst for one in fair)),
-            phrases.of_metric(metric, Stat.of(one.std for one in fair)),
+            phrases.of_metric(metric, Stat.of(fairness.worst for fairness in fair)),
+            phrases.of_metric(metric, Stat.of(fairness.std for fairness in fair)),
             formatting.names(list(worst), 4),
         ))  # fmt: skip
     return Table(columns, tuple(rows))

@@ -207,9 +207,9 @@ def _at_sites(answers: Sequence[Answer]) -> dict[str, Mapping[str, float]]:
 def _hostile(tables: Mapping[str, Any], answers: Iterable[Answer], seed: int) -> dict[str, str]:
     """Derive the hostile sites from their names and the seed, because evaluation replies do not identify them."""
     configs = [load(HostileConfig, entry, table=HostileConfig.TABLE) for entry in tables.get("hostile") or ()]
-    conspiracy = Attackers(configs, (tables.get("population") or {}).get("seed", seed))
+    attackers = Attackers(configs, (tables.get("population") or {}).get("seed", seed))
     sites = {answer.site for answer in answers} if configs else set()
-    return {site: config.kind for site in sorted(sites) if (config := conspiracy.of(site)) is not None}
+    return {site: config.kind for site in sorted(sites) if (config := attackers.of(site)) is not None}
 
 
 def _is_timed(tables: Mapping[str, Any]) -> bool:

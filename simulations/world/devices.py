@@ -231,7 +231,10 @@ class Equipment:
         if not self._have_hours:
             return {}
         now = datetime.datetime.fromtimestamp(BEGINS_S + now_s, datetime.UTC)
-        spans = {it.name: time_windows.spans([[_window(text) for text in it.hours or ()]], now) for it in self.devices}
+        spans = {
+            device.name: time_windows.spans([[_window(text) for text in device.hours or ()]], now)
+            for device in self.devices
+        }
         return {site: spans[self._assigned("device", site, self.devices).name] for site in sites}
 
     def _assigned(self, kind: str, site: str, known: Sequence[Any]) -> Any:

@@ -226,8 +226,8 @@ class _Sampler:
             shares[random.integers(len(shares))] = 1
         counts = np.minimum(random.multinomial(number, shares / shares.sum()), self._sizes)
         while (missing := number - counts.sum()) > 0:  # a label has too few examples: fill up from the others
-            room = self._sizes - counts
-            counts = np.minimum(counts + random.multinomial(missing, room / room.sum()), self._sizes)
+            capacity = self._sizes - counts
+            counts = np.minimum(counts + random.multinomial(missing, capacity / capacity.sum()), self._sizes)
         drawn = [
             examples[random.choice(len(examples), count, replace=False, shuffle=False)]
             for examples, count in zip(self._by_label, counts, strict=True)

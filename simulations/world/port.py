@@ -230,7 +230,11 @@ class SimulatedSites:
         return self._chosen
 
     def _jobs(self, pending: Sequence[_PendingReply]) -> list[Job]:
-        return [Job(self.world.site(it.site), it.request, it.payload) for it in pending if it.trip.failure is None]
+        return [
+            Job(self.world.site(queued.site), queued.request, queued.payload)
+            for queued in pending
+            if queued.trip.failure is None
+        ]
 
     def _requeue(self) -> None:
         """Requeue the chunk in progress, because newly added replies may arrive before it."""

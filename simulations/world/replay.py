@@ -104,7 +104,9 @@ class Deployed:
         if not state.committed_rounds:
             raise JournalError(f"no round of {directory} was committed", hint="resume it with fl run resume")
         rounds = range(1, state.committed_rounds + 1)
-        return cls(directory, config, state, tuple(it for it in _attempts(records) if it.opened.round in rounds))
+        return cls(
+            directory, config, state, tuple(attempt for attempt in _attempts(records) if attempt.opened.round in rounds)
+        )
 
     def names(self, sites: int | None = None) -> Sequence[str]:
         """The names of all sites, sorted.
@@ -149,7 +151,7 @@ class Replay:
         self._is_measuring, self._measured = is_measuring, deployed.state.measured
         self._names, self._data, self._opened = names, data, opened
         self._attempts = deployed.attempts
-        self._by_number = {(it.opened.round, it.opened.attempt): it for it in deployed.attempts}
+        self._by_number = {(attempt.opened.round, attempt.opened.attempt): attempt for attempt in deployed.attempts}
         self._seed = deployed.config.run.seed
         self.split: Literal["hash", "position"] = "hash"
 
@@ -222,12 +224,15 @@ def _attempts(records: Sequence[Record]) -> list[Attempt]:
         event = record.event
         if isinstance(event, events.RoundOpened):
             key = (event.round, event.attempt)
-            had = frozenset(received.setdefault(event.round, set()))
+            already_received = frozenset(received.setdefault(event.round, set()))
             answered[key], failed[key] = set(), {}
-            found.append(Attempt(event, frozenset(), failed[key], had))
+            found.append(Attempt(event, frozenset(), failed[key], already_received))
         elif isinstance(event, events.UpdateLanded):
             received[event.round].add(event.site)
             answered[event.round, event.attempt].add(event.site)
         elif isinstance(event, events.ReplyFailed) and event.phase == "train":
             failed[event.round, event.attempt][event.site] = Failure(code=event.code, reason=event.reason)
-    return [dataclasses.replace(it, answered=frozenset(answered[it.opened.round, it.opened.attempt])) for it in found]
+    return [
+        dataclasses.replace(entry, answered=frozenset(answered[entry.opened.round, entry.opened.attempt]))
+        for entry in found
+    ]

@@ -43,15 +43,15 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
     seed = config.run.seed
     population = Population(scenario.population, scenario.split, task, seed)
     equipment = Equipment(scenario.devices, scenario.links, population.seed, population.entries)
-    conspiracy = Attackers(scenario.hostile, population.seed)
+    attackers = Attackers(scenario.hostile, population.seed)
     scenario.check_counts(len(population))
-    if config.secagg and (hostile := next((it for it in scenario.hostile if it.changes_update), None)):
+    if config.secagg and (hostile := next((attack for attack in scenario.hostile if attack.changes_update), None)):
         raise ConfigError(
             f"hostile.kind {hostile.kind} changes updates, which secure aggregation hides from the simulation",
             hint='kind = "label_flip", or "backdoor" with factor = 1.0',
         )
-    world = SimulatedWorld(population, equipment, scenario.faults, conspiracy, config.training, seed)
-    return world, PoisonedTask(task, conspiracy) if conspiracy.poisons_data else task
+    world = SimulatedWorld(population, equipment, scenario.faults, attackers, config.training, seed)
+    return world, PoisonedTask(task, attackers) if attackers.poisons_data else task
 
 
 class SimulatedWorld:
@@ -67,6 +67,7 @@ class SimulatedWorld:
 
     Attributes:
         is_timed: Whether anything takes simulated time, so that the run needs a virtual clock.
+        split: How sites divide their examples into training and evaluation sets: by hash or by position.
     """
 
     def __init__(
@@ -121,22 +122,25 @@ class SimulatedWorld:
             cost = self.equipment.cost(name, samples=0, down_bytes=0, up_bytes=0)
             failure = Failure(code="refused", reason=reason, until_s=BEGINS_S + opens_s)
             return RequestOutcome(seconds=cost.seconds, failure=failure)
-        trains = request.phase == "train" or request.stage == MASKING
-        samples = self.population.examples_of(name) if trains or request.phase == "evaluate" else 0
-        if trains:
+        is_training = request.phase == "train" or request.stage == MASKING
+        samples = self.population.examples_of(name) if is_training or request.phase == "evaluate" else 0
+        if is_training:
             operation = operation_of(request)
-            effort, given = (operation.effort, operation.work) if isinstance(operation, Train) else ({}, {})
-            samples = round(samples * self._training.epochs * effort.get(name, 1.0))
-            if work := given.get(name):
+            epoch_factors, work_by_site = (
+                (operation.effort, operation.work) if isinstance(operation, Train) else ({}, {})
+            )
+            # The server may assign a site a multiple of the epochs, or explicit epochs and batches per epoch.
+            samples = round(samples * self._training.epochs * epoch_factors.get(name, 1.0))
+            if work := work_by_site.get(name):
                 epochs, batches = work
                 samples = epochs * min(samples // self._training.epochs, batches * self._training.batch_size)
         cost = self.equipment.cost(name, samples=samples, down_bytes=down_bytes, up_bytes=up_bytes)
-        drawn = sample_faults(self.faults, self._seed, name, request.round, request.attempt)
-        if trains and drawn.silent:
+        sampled_faults = sample_faults(self.faults, self._seed, name, request.round, request.attempt)
+        if is_training and sampled_faults.silent:
             return RequestOutcome(seconds=math.inf)
-        compute_s, energy_j = cost.compute_s * drawn.slowdown, cost.energy_j * drawn.slowdown
+        compute_s, energy_j = cost.compute_s * sampled_faults.slowdown, cost.energy_j * sampled_faults.slowdown
         seconds = cost.down_s + compute_s + cost.up_s
-        if trains and drawn.crashes:
+        if is_training and sampled_faults.crashes:
             return RequestOutcome(seconds=seconds, failure=Failure(code="task_failed", reason="a simulated crash"))
         facts = {
             **self._attack_facts(name),
@@ -173,21 +177,21 @@ def _next_window_text(opens_s: float) -> str:
 class _NameSubset(Sequence[str]):
     """A sorted subset of names, stored as indices at 8 bytes each."""
 
-    def __init__(self, names: Sequence[str], places: np.ndarray) -> None:
-        self._names, self._places = names, places
+    def __init__(self, names: Sequence[str], indices: np.ndarray) -> None:
+        self._names, self._indices = names, indices
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._indices)
 
-    def __getitem__(self, place: int | slice) -> str | Sequence[str]:  # type: ignore[override]
-        if isinstance(place, slice):
-            return [self._names[int(i)] for i in self._places[place]]
-        return self._names[int(self._places[place])]
+    def __getitem__(self, index: int | slice) -> str | Sequence[str]:  # type: ignore[override]
+        if isinstance(index, slice):
+            return [self._names[int(i)] for i in self._indices[index]]
+        return self._names[int(self._indices[index])]
 
     def __contains__(self, name: object) -> bool:
         try:
-            place = self._names.index(str(name))
+            index = self._names.index(str(name))
         except ValueError:
             return False
-        found = int(np.searchsorted(self._places, place))
-        return found < len(self._places) and int(self._places[found]) == place
+        found = int(np.searchsorted(self._indices, index))
+        return found < len(self._indices) and int(self._indices[found]) == index

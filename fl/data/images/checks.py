@@ -65,9 +65,9 @@ def check_names(names: Sequence[str], classes: Sequence[str]) -> bool:
     words = {name: _words(name.rpartition(".")[0] or name) for name in names}
     marks = {name: {word for word in words[name] if _ANY_MASK_WORD.fullmatch(word)} for name in words}
     # A weak word in every name, as in a folder of ROI crops, marks nothing.
-    everywhere = set(filter(_WEAK_MASK_WORD.fullmatch, set.intersection(*marks.values())))
-    expected = everywhere.union(*map(_words, classes))
-    originals = {_subject(words[name]) for name in words if marks[name] <= everywhere}
+    common_words = set(filter(_WEAK_MASK_WORD.fullmatch, set.intersection(*marks.values())))
+    expected = common_words.union(*map(_words, classes))
+    originals = {_subject(words[name]) for name in words if marks[name] <= common_words}
     masks = [
         name
         for name in names
@@ -179,7 +179,7 @@ def _spread(files: Sequence[Path]) -> Iterator[Path]:
         map(paths.__getitem__, np.argsort(np.arange(len(paths)) * 0.6180339887498949 % 1))
         for paths in by_suffix.values()
     ]
-    return (path for turn in itertools.zip_longest(*orders) for path in turn if path is not None)
+    return (path for one_per_order in itertools.zip_longest(*orders) for path in one_per_order if path is not None)
 
 
 def _version(path: Path) -> tuple[int, int]:
@@ -268,7 +268,9 @@ def _warn_of_contrast(contrasts: dict[Path, _Contrast], truncated: Sequence[Path
     windowed = [path for path in contrasts if path not in unwindowed]
     flat = [path for path in windowed if contrasts[path].fraction <= NARROW_WITH_WINDOW]
     if 2 * len(flat) > len(windowed):
-        whose = "their own window" if window is None else "task.window"
+        window_source = "their own window" if window is None else "task.window"
         warn(
-            flat, f"most images have almost no contrast within {whose}", 'set task.window to their range, or to "auto"'
+            flat,
+            f"most images have almost no contrast within {window_source}",
+            'set task.window to their range, or to "auto"',
         )

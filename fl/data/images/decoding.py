@@ -78,9 +78,9 @@ def load(
     shape, mode = (size, size), "L" if channels == 1 else "RGB"
     with open_frame(path, frame, use_own_window=window is None, on_unread_frames=on_unread_frames) as image:
         if not isinstance(image, Raster):
-            whole = _opaque(image, ground)
-            whole = whole if whole.mode == mode else whole.convert(mode)  # which would copy it
-            values = np.asarray(whole.resize(shape, Image.Resampling.BILINEAR), np.uint8).reshape(*shape, channels)
+            full_size = _opaque(image, ground)
+            full_size = full_size if full_size.mode == mode else full_size.convert(mode)  # which would copy it
+            values = np.asarray(full_size.resize(shape, Image.Resampling.BILINEAR), np.uint8).reshape(*shape, channels)
             return np.array(values.transpose(2, 0, 1), order="C")  # a copy: Pillow's own memory is not writable
     levels_HWC = image.levels(window, path, background=255 * (ground == "white"))
     planes = [
@@ -166,7 +166,7 @@ def _opaque(image: Image, ground: Background) -> Image:
     from PIL import Image
 
     if image.has_transparency_data:
-        whole = image.convert("RGBA")
-        if whole.getchannel("A").getextrema() != (255, 255):
-            return Image.alpha_composite(Image.new("RGBA", whole.size, ground), whole)
+        rgba = image.convert("RGBA")
+        if rgba.getchannel("A").getextrema() != (255, 255):
+            return Image.alpha_composite(Image.new("RGBA", rgba.size, ground), rgba)
     return image

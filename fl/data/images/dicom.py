@@ -223,10 +223,10 @@ def _own_window(values: npt.NDArray[Any], data: Any) -> tuple[npt.NDArray[Any], 
 
 def _padding(stored: npt.NDArray[Any], data: Any) -> npt.NDArray[np.bool_] | None:
     """Return a mask of the pixels with the padding value, or in the padding range (DICOM PS3.3, C.7.5.1.1.2)."""
-    given = [data.get(name) for name in ("PixelPaddingValue", "PixelPaddingRangeLimit")]
-    if not isinstance(given[0], int):
+    padding_values = [data.get(name) for name in ("PixelPaddingValue", "PixelPaddingRangeLimit")]
+    if not isinstance(padding_values[0], int):
         return None
     # The cast wraps around, because writers often store the padding value of signed pixels as unsigned.
-    ends = np.array([end for end in given if isinstance(end, int)]).astype(stored.dtype)
+    ends = np.array([end for end in padding_values if isinstance(end, int)]).astype(stored.dtype)
     padding: npt.NDArray[np.bool_] = (ends.min() <= stored) & (stored <= ends.max())
     return padding

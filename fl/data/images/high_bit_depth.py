@@ -100,10 +100,10 @@ def _colour(image: Any, path: Path) -> npt.NDArray[np.uint16]:
         return samples.astype(np.uint16).reshape(image.height, image.width, 3)
 
     def decoded(change: Callable[[str], str]) -> npt.NDArray[np.uint8]:
-        with Image.open(path) as again:
-            again.seek(image.tell())
-            _change_raw_mode(again, change)
-            return np.asarray(upright(again))
+        with Image.open(path) as reopened:
+            reopened.seek(image.tell())
+            _change_raw_mode(reopened, change)
+            return np.asarray(upright(reopened))
 
     raw_mode = _raw_mode(image.tile[0])
     if raw_mode == "LA;16B":  # four bytes per pixel: grey and opacity

@@ -29,6 +29,8 @@ def to_arrow(cells: Sequence[Any], *, is_number: bool) -> Any:
         return pa.array(known)
     if kinds and kinds <= {datetime.date, datetime.datetime}:
         midnight = datetime.time()
-        times = [datetime.datetime.combine(it, midnight) if type(it) is datetime.date else it for it in known]
+        times = [
+            datetime.datetime.combine(moment, midnight) if type(moment) is datetime.date else moment for moment in known
+        ]
         return pa.array(times, pa.timestamp("us"))
     return pa.array([as_text(cell) for cell in cells], pa.string())

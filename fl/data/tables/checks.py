@@ -69,14 +69,14 @@ def check_days(path: Path, column: str, day_N: F64) -> None:
 
 def check_parsed_dates(path: Path, column: str, parsed: Mapping[str, days.Parsed], year_cutoff: int | None) -> None:
     """Warn of a time of day that was dropped, and of two-digit years that are read as future dates."""
-    if text := next((text for text, it in parsed.items() if np.isnan(it.time_us)), None):
+    if text := next((text for text, date in parsed.items() if np.isnan(date.time_us)), None):
         fix = "write it as 2024-03-01 14:30:00"
         data_warnings.warn(
             f"{path}: column {column} holds {text!r}, whose time of day cannot be parsed and is dropped; {fix}",
             public=f"column {column} has times of day that cannot be parsed and are dropped; {fix}",
         )
     next_year = (datetime.date.today() - days.EPOCH).days + 366
-    future = (text for text, it in parsed.items() if it.has_short_year and it.day > next_year)
+    future = (text for text, date in parsed.items() if date.has_short_year and date.day > next_year)
     if year_cutoff is None and (text := next(future, None)):
         fix = "set task.year_cutoff to the earliest year that a two-digit year can mean"
         data_warnings.warn(
@@ -97,7 +97,10 @@ def check_categories(
         counts: The number of rows with each value, after recoding and without missing values.
         is_number: Whether the file stores the column as numbers.
     """
-    find, names = words.value_matcher(categories, is_number=is_number), [str(words.as_text(it)) for it in categories]
+    find, names = (
+        words.value_matcher(categories, is_number=is_number),
+        [str(words.as_text(category)) for category in categories],
+    )
     others, spellings = Counter[str](), dict[int, list[str]]()
     for text, count in counts.items():
         if (place := find(text)) is None:

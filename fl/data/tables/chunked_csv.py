@@ -33,7 +33,7 @@ def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
 
     numbers: dict[str, F64] = {}
     others: dict[str, list[Any]] = {}
-    gapped, rows, done_bytes, all_bytes = set[str](), 0, 0, path.stat().st_size
+    with_nulls, rows, done_bytes, all_bytes = set[str](), 0, 0, path.stat().st_size
     for table, size_bytes in _parsed(path, parser):
         start, rows, done_bytes = rows, rows + table.num_rows, done_bytes + size_bytes
         expected = int(1.25 * rows * max(1, all_bytes / done_bytes))  # untouched pages use no memory
@@ -48,24 +48,26 @@ def parse(path: Path, parser: Callable[[Any, bool], Any]) -> Any:
                 blocks = [block.to_numpy(zero_copy_only=False) for block in column.chunks]
                 np.concatenate(blocks, out=numbers[name][start:rows])
             if column.null_count:
-                gapped.add(name)
-    whole = {name: pa.array(values[:rows], from_pandas=name in gapped) for name, values in numbers.items()}
-    return pa.table(whole | {name: pa.chunked_array(blocks, table[name].type) for name, blocks in others.items()})
+                with_nulls.add(name)
+    number_arrays = {name: pa.array(values[:rows], from_pandas=name in with_nulls) for name, values in numbers.items()}
+    return pa.table(
+        number_arrays | {name: pa.chunked_array(blocks, table[name].type) for name, blocks in others.items()}
+    )
 
 
 def _parsed(path: Path, parser: Callable[[Any, bool], Any]) -> Iterator[tuple[Any, int]]:
     """Yield each chunk's table and size in bytes, parsing ahead in threads so that copying leaves no core idle."""
     import pyarrow as pa
 
-    ahead = min(pa.cpu_count(), MAX_THREADS)
-    with ThreadPoolExecutor(ahead) as threads:
-        begun: deque[tuple[Future[Any], int]] = deque()
+    prefetch = min(pa.cpu_count(), MAX_THREADS)
+    with ThreadPoolExecutor(prefetch) as threads:
+        futures: deque[tuple[Future[Any], int]] = deque()
         for piece in _pieces(path):
-            begun.append((threads.submit(parser, pa.BufferReader(piece), not begun), len(piece)))
-            if len(begun) > ahead:
-                table, size_bytes = begun.popleft()
+            futures.append((threads.submit(parser, pa.BufferReader(piece), not futures), len(piece)))
+            if len(futures) > prefetch:
+                table, size_bytes = futures.popleft()
                 yield table.result(), size_bytes
-        yield from ((table.result(), size_bytes) for table, size_bytes in begun)
+        yield from ((table.result(), size_bytes) for table, size_bytes in futures)
 
 
 def _pieces(path: Path) -> Iterator[Any]:

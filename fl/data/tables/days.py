@@ -112,7 +112,7 @@ def from_arrow(values: Any) -> tuple[F64, F64] | None:
         local = compute.local_timestamp(instants) if instants.type.tz else instants
     except pa.ArrowInvalid:
         return None
-    instant_us, local_us = (it.cast(pa.int64()).fill_null(0).to_numpy() for it in (instants, local))
+    instant_us, local_us = (timestamps.cast(pa.int64()).fill_null(0).to_numpy() for timestamps in (instants, local))
     day = local_us // DAY_US
     is_missing = values.is_null().to_numpy(zero_copy_only=False)
     return np.where(is_missing, np.nan, day), (instant_us - day * DAY_US).astype(np.float64)

@@ -56,7 +56,10 @@ def find(directory: Path, owner: str) -> Path:
         # Skip macOS metadata files and the lock files of open spreadsheets.
         files = sorted(path for path in directory.iterdir() if not path.name.startswith((".", "~$")))
     notes = [path for path in files if path.suffix.lower() == ".txt" and path.name.lower().startswith(_NOTES)]
-    ranked = ([path for path in files if path.name.lower().endswith(it) and path not in notes] for it in _RANKS)
+    ranked = (
+        [path for path in files if path.name.lower().endswith(extensions) and path not in notes]
+        for extensions in _RANKS
+    )
     for tables in (*ranked, notes):
         if len(tables) == 1:
             return tables[0]

@@ -39,7 +39,9 @@ def read(path: Path, request: Request) -> Table:
     found = {}
     for column, place in header.locate(path, request.columns, names).items():
         values = [row.get(names[place]) for row in rows]
-        if (row := next((n for n, it in enumerate(values, start=1) if isinstance(it, list | dict)), None)) is not None:
+        if (
+            row := next((n for n, cell in enumerate(values, start=1) if isinstance(cell, list | dict)), None)
+        ) is not None:
             what = f"column {column} holds a list or an object in row {row}"
             raise TaskError(f"{path}: {what}", hint="export one value per column", public=what)
         found[column] = cells.to_arrow(values, is_number=request.parses_as_number(column))
@@ -63,7 +65,14 @@ def _parse(path: Path) -> tuple[list[dict[str, Any]], str]:
     rows, form = documents, "JSON Lines"
     if len(documents) == 1:
         inner = documents[0].values() if isinstance(documents[0], dict) else documents
-        if len(arrays := [it for it in inner if isinstance(it, list) and it and isinstance(it[0], dict)]) == 1:
+        if (
+            len(
+                arrays := [
+                    member for member in inner if isinstance(member, list) and member and isinstance(member[0], dict)
+                ]
+            )
+            == 1
+        ):
             rows, form = arrays[0], "JSON array"
     if rows == [[]]:
         raise TaskError(f"{path} is empty", public="the table is empty")

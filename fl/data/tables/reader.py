@@ -143,7 +143,7 @@ class Reader:
             is_yes_no=column in self.yes_no,
             censored=self.censored,
             year_cutoff=self.year_cutoff,
-            warns=all(it.get(column, True) for it in settings if isinstance(it, Mapping)),
+            warns=all(setting.get(column, True) for setting in settings if isinstance(setting, Mapping)),
         )
 
     def _recodings(

@@ -1,4 +1,4 @@
-"""The settings with which one table and each of its columns are read."""
+"""Per-column recoding rules, and the read request that ``files.open_table`` passes to each file format's reader."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from fl.arrays import F64
 from fl.data.tables import days, notation, words
 
 Censored = Literal["refuse", "limit", "half", "missing"]
+"""How to read a censored value: a measurement outside the detection limits, written as ``<0.5`` or ``>300``."""
 
-_LIMIT = r"^(?:[<>]=?|[≤≥])\s*([-+−]?[.,]?\d)"
+_CENSORED_PATTERN = r"^(?:[<>]=?|[≤≥])\s*([-+−]?[.,]?\d)"
+"""Matches the comparison sign of a censored value; group 1 is the start of the number."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -25,18 +27,21 @@ class ColumnRules:
     """Pairs of a value in the file and its replacement, ``None`` for a missing value. The first match counts."""
 
     listed: Sequence[words.Value] = ()
-    """The column's categories or classes."""
+    """The categories or classes that the run file lists for this column."""
 
     is_yes_no: bool = False
     censored: Censored | None = None
+    """``refuse`` (or ``None``) rejects ``<0.5``, ``limit`` reads 0.5, ``half`` 0.25 and ``missing`` NaN."""
+
     year_cutoff: int | None = None
+    """The earliest year that a two-digit year can mean; ``None`` for ``days.YEAR_CUTOFF``."""
     warns: bool = False
     """Whether suspicious values are reported."""
 
     def recode(self, text: str, *, is_number: bool = False) -> str | None:
         """Return a value's replacement, or the value itself. Set ``is_number`` if the file stores it as a number."""
-        place = self._find[is_number](text) if self.recodings else None
-        return text if place is None else self._unique[place][1]
+        index = self._matchers[is_number](text) if self.recodings else None
+        return text if index is None else self._unique_recodings[index][1]
 
     def recode_numbers(self, values_N: F64, texts: Any | None, factor: float) -> F64:
         """Apply the site's factor and all rules to a column of numbers.
@@ -50,10 +55,10 @@ class ColumnRules:
         if texts is not None and self.censored in ("half", "missing"):
             from pyarrow import compute
 
-            signs = r"^(?:<=?|≤)\s*[.,]?\d" if self.censored == "half" else _LIMIT
+            signs = r"^(?:<=?|≤)\s*[.,]?\d" if self.censored == "half" else _CENSORED_PATTERN
             is_censored = _mask(compute.match_substring_regex(notation.trimmed(texts), signs))
             result_N = np.where(is_censored, result_N / 2 if self.censored == "half" else np.nan, result_N)
-        for source, replacement in reversed(self._numeric):
+        for source, replacement in reversed(self._numeric_recodings):
             if (number := words.number(source)) is not None:
                 # A float32 column holds -999.9 only approximately.
                 matches = (values_N == number) | (values_N == float(np.float32(number)) if number % 1 else False)
@@ -69,15 +74,19 @@ class ColumnRules:
         import pyarrow as pa
         from pyarrow import compute
 
-        if sources := [source for source, _ in self._numeric if words.number(source) is None]:
+        if sources := [source for source, _ in self._numeric_recodings if words.number(source) is None]:
             texts = compute.if_else(_is_among(texts, sources), pa.scalar(None, pa.string()), texts)
         texts = notation.trimmed(texts)
-        return texts if self.censored in (None, "refuse") else compute.replace_substring_regex(texts, _LIMIT, r"\1")
+        return (
+            texts
+            if self.censored in (None, "refuse")
+            else compute.replace_substring_regex(texts, _CENSORED_PATTERN, r"\1")
+        )
 
     @property
     def needs_text(self) -> bool:
         """Whether a word that parsers take for a missing value, such as ``ND``, is recoded to a number."""
-        return any(words.is_missing(source) and not np.isnan(number) for source, number in self._numeric)
+        return any(words.is_missing(source) and not np.isnan(number) for source, number in self._numeric_recodings)
 
     @property
     def missing_days(self) -> list[float]:
@@ -85,32 +94,38 @@ class ColumnRules:
         return [days.parse(str(source), None).day for source, replacement in self.recodings if replacement is None]
 
     @functools.cached_property
-    def _unique(self) -> list[tuple[words.Value, str | None]]:
+    def _unique_recodings(self) -> list[tuple[words.Value, str | None]]:
         first = {words.as_text(pair[0]): pair for pair in reversed(self.recodings)}
         return [pair for pair in self.recodings if first[words.as_text(pair[0])] is pair]
 
     @functools.cached_property
-    def _find(self) -> dict[bool, Callable[[str], int | None]]:
+    def _matchers(self) -> dict[bool, Callable[[str], int | None]]:
         return {
-            flag: words.value_matcher([source for source, _ in self._unique], is_number=flag) for flag in (False, True)
+            flag: words.value_matcher([source for source, _ in self._unique_recodings], is_number=flag)
+            for flag in (False, True)
         }
 
     @functools.cached_property
-    def _numeric(self) -> list[tuple[str, float]]:
-        """The recodings that give a number or NaN. A site's other ones are for runs that read the column as text."""
-        pairs = ((str(words.as_text(it)), np.nan if new is None else words.number(new)) for it, new in self._unique)
+    def _numeric_recodings(self) -> list[tuple[str, float]]:
+        """The recodings that give a number or NaN. The others apply only in runs that read the column as text."""
+        pairs = (
+            (str(words.as_text(original)), np.nan if replacement is None else words.number(replacement))
+            for original, replacement in self._unique_recodings
+        )
         return [(source, number) for source, number in pairs if number is not None]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Request:
-    """The arguments that ``open_table`` passes to the reader of a file format."""
+    """The arguments that ``open_table`` passes to the reader of a file format; see there for each field."""
 
     columns: Sequence[str]
     numbers: Sequence[str]
     separator: str
     decimal: notation.Mark | None
     words: Sequence[str]
+    """Words expected in the table, used to choose between ambiguous text encodings."""
+
     header: Sequence[str] | None
     rules: Mapping[str, ColumnRules]
 

@@ -29,8 +29,8 @@ class Table:
         path: The file.
         columns: ``pyarrow`` arrays of equal length, by name.
         numbers: The columns that the run file treats as numeric; they may still be stored as strings.
-        form: Descriptions of the file's format, for ``read_as``.
-        left_out: Descriptions of the rows that the reader skipped, for ``read_as``.
+        form: Descriptions of the file's format, for ``format_description``.
+        left_out: Descriptions of the rows that the reader skipped, for ``format_description``.
         decimal: The decimal separator to use if the file's numbers are ambiguous.
         usual: The usual decimal separator of this format, used without ``decimal``. An ambiguous number is then
             rejected only if it has the other separator; without ``usual``, it is always rejected.
@@ -93,7 +93,7 @@ class Table:
         return self._rows is None or row in self._rows
 
     def drop(self, is_dropped: npt.NDArray[np.bool_], what: str) -> None:
-        """Remove rows and count them in ``read_as``; ``what`` names them, with ``{s}`` for the plural ending."""
+        """Remove rows, counted in ``format_description``; ``what`` names them, with ``{s}`` for the plural."""
         if not (count := int(is_dropped.sum())):
             return
         kept = np.flatnonzero(~is_dropped)
@@ -309,12 +309,12 @@ class Table:
     def _reject_ambiguous(self, column: str, texts: Any, *, besides: notation.Mark | None) -> None:
         if (place := notation.first_ambiguous(texts, besides=besides)) is not None:
             text = texts[place].as_py()
-            whole, split = text.replace(".", "").replace(",", ""), text.replace(",", ".").rstrip("0")
+            as_integer, split = text.replace(".", "").replace(",", ""), text.replace(",", ".").rstrip("0")
             raise self.refused(
                 column,
                 place,
                 f"holds {text!r}",
-                f"which could be {whole} or {split}",
+                f"which could be {as_integer} or {split}",
                 "holds a number whose separator could mark thousands or decimals",
                 hint="save it without thousands separators, or set task.decimal to the decimal separator",
             )
@@ -432,7 +432,7 @@ class Table:
             )
         if rules.warns:
             missing = rules.missing_days
-            kept = {text: it for text, it in parsed.items() if it.day not in missing}
+            kept = {text: date for text, date in parsed.items() if date.day not in missing}
             checks.check_parsed_dates(self.path, column, kept, rules.year_cutoff)
         return day, _map_distinct(lambda text: parsed[text].time_us if text in parsed else 0, texts, index)
 

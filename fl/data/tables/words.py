@@ -89,18 +89,18 @@ def value_matcher(values: Sequence[Value], *, is_number: bool = False) -> Callab
         is_number: Whether the file stores the cells as numbers. Their zeros are lost, so texts match by value too.
     """
     names = [str(as_text(value)) for value in values]
-    exact = {name: place for place, name in enumerate(names)}
-    loose = _unambiguous((normalise(name), place) for place, name in enumerate(names))
+    exact = {name: index for index, name in enumerate(names)}
+    loose = _unambiguous((normalise(name), index) for index, name in enumerate(names))
     by_value = is_number or all(re.fullmatch(r"-?\d", name) for name in names)
     numbers = _unambiguous(
-        (number(name, any_zeros=True), place)
-        for place, (name, value) in enumerate(zip(names, values, strict=True))
+        (number(name, any_zeros=True), index)
+        for index, (name, value) in enumerate(zip(names, values, strict=True))
         if by_value or not isinstance(value, str)
     )
     numbers.pop(None, None)
     are_truths = {normalise(name) for name in names} == {"true", "false"}
 
-    def place(text: str) -> int | None:
+    def find_index(text: str) -> int | None:
         if text in exact:
             return exact[text]
         word = normalise(unquoted(text[1:]) if text.startswith('="') else text)  # a formula keeps leading zeros
@@ -112,11 +112,11 @@ def value_matcher(values: Sequence[Value], *, is_number: bool = False) -> Callab
             return exact["1" if word in TRUE else "0"]
         return numbers.get(number(word))
 
-    return place
+    return find_index
 
 
 def _unambiguous(pairs: Iterable[tuple[Any, int]]) -> dict[Any, int]:
     found: dict[Any, list[int]] = {}
     for key, place in pairs:
         found.setdefault(key, []).append(place)
-    return {key: of[0] for key, of in found.items() if len(of) == 1}
+    return {key: indices[0] for key, indices in found.items() if len(indices) == 1}

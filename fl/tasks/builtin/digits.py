@@ -128,8 +128,8 @@ def _pool(source: Path | None) -> tuple[F32, I64]:
 def _at_site(site: Site, *, part: shards.Part) -> tuple[F32, I64]:
     if site.data_dir is None:
         images, labels = _pool(None)
-        mine = shards.partition(len(labels), site)
-        images, labels = images[mine], labels[mine]
+        site_indices = shards.partition(len(labels), site)
+        images, labels = images[site_indices], labels[site_indices]
     else:
         images, labels = _read(site, site.data_dir if site.data_dir.is_file() else site.data_dir / SHARD)
     chosen = shards.divide(len(labels), site, part)

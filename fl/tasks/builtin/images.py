@@ -188,11 +188,11 @@ class Images(Task):
         summary = summarise(self, site)
         if summary.refused:
             return summary
-        found, mine, _ = self._chosen(site, "training")
+        found, site_indices, _ = self._chosen(site, "training")
         notes = [f"labels from {found.table}"] if found.table else []
         notes += [f"skipped: {found.others}"] if found.skipped else []
         patient_ids = self._patients(found)
-        groups = None if patient_ids is None else len(np.unique(patient_ids[mine]))
+        groups = None if patient_ids is None else len(np.unique(patient_ids[site_indices]))
         return dataclasses.replace(summary, notes=tuple(notes), groups=groups)
 
     def write_shard(self, source: Path | None, indices: I64, directory: Path) -> None:
@@ -287,8 +287,8 @@ class Images(Task):
         return np.array([f"{label}/{name}" for label, name in zip(found.labels, found.names, strict=True)], np.str_)
 
     def _at_site(self, site: Site, part: shards.Part) -> Dataset[Any]:
-        found, mine, chosen = self._chosen(site, part)
-        return self._dataset(found, chosen, checked=mine)
+        found, site_indices, chosen = self._chosen(site, part)
+        return self._dataset(found, chosen, checked=site_indices)
 
     def _chosen(self, site: Site, part: shards.Part) -> tuple[ImageListing, I64, I64]:
         """Return the directory's examples, the indices that belong to the site, and the indices in ``part``."""
@@ -301,20 +301,24 @@ class Images(Task):
             )
         found = self._files(directory, site.task if site.data_dir else None)
         number, patient_ids = len(found.files), self._groups(found)
-        mine = np.arange(number) if site.data_dir else shards.partition(number, site, groups=patient_ids)
+        site_indices = np.arange(number) if site.data_dir else shards.partition(number, site, groups=patient_ids)
         where = f"{directory}, where {found.others} were skipped" if found.skipped else directory
-        groups = None if patient_ids is None else patient_ids[mine]
+        groups = None if patient_ids is None else patient_ids[site_indices]
 
         def identify() -> identities.Identities:
             if groups is not None and self.group:
                 return identities.of_keys(groups)
-            hashes_N = identities.hash_files(found.files[index] for index in mine)
+            hashes_N = identities.hash_files(found.files[index] for index in site_indices)
             # Identical files are copies of one image, however many there are.
             return identities.of_content(
-                hashes_N, found.labels[mine], private=self if site.secret else None, copies=len(mine)
+                hashes_N, found.labels[site_indices], private=self if site.secret else None, copies=len(site_indices)
             )
 
-        return found, mine, mine[shards.divide(len(mine), site, part, where=where, groups=groups, keys=identify)]
+        return (
+            found,
+            site_indices,
+            site_indices[shards.divide(len(site_indices), site, part, where=where, groups=groups, keys=identify)],
+        )
 
     def _dataset(self, found: ImageListing, chosen: I64, *, checked: I64) -> Dataset[Any]:
         """Build the dataset of ``chosen`` after checking ``checked``, so that both parts give the same warnings."""

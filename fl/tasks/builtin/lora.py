@@ -165,11 +165,11 @@ def continuations(folder: Path, prompts: Sequence[str], texts: Sequence[str], ma
     for row, (prompt, text) in enumerate(
         zip(prompt_tokens, _encoded(words, texts, max_tokens, special=False), strict=True)
     ):
-        room = max(max_tokens // 2, max_tokens - len(text) - len(end)) - len(start)
-        given = [*start, *prompt[-room:]]
-        sequence = [*given, *text, *end][:max_tokens]
+        max_prompt_tokens = max(max_tokens // 2, max_tokens - len(text) - len(end)) - len(start)
+        context_tokens = [*start, *prompt[-max_prompt_tokens:]]
+        sequence = [*context_tokens, *text, *end][:max_tokens]
         tokens_NT[row, : len(sequence)] = sequence
-        targets_NT[row, len(given) : len(sequence)] = sequence[len(given) :]
+        targets_NT[row, len(context_tokens) : len(sequence)] = sequence[len(context_tokens) :]
     return torch.from_numpy(tokens_NT), torch.from_numpy(targets_NT)
 
 
@@ -192,9 +192,9 @@ def _next(targets_NT: Tensor, longest: int) -> Tensor:
 
 def _encoded(words: Any, texts: Sequence[str], most: int | None, *, special: bool = True) -> Iterator[list[int]]:
     for start in range(0, len(texts), _TOKENISER_BATCH):
-        some = list(texts[start : start + _TOKENISER_BATCH])
+        batch = list(texts[start : start + _TOKENISER_BATCH])
         options = {"truncation": most is not None, "max_length": most, "add_special_tokens": special}
-        yield from words(some, verbose=False, **options)["input_ids"]
+        yield from words(batch, verbose=False, **options)["input_ids"]
 
 
 def _pretrained(task: Options) -> Any:
@@ -204,7 +204,7 @@ def _pretrained(task: Options) -> Any:
         options |= {"num_labels": len(task.classes), "ignore_mismatched_sizes": True}
     with _reading(task.base):
         base, loaded = kind.from_pretrained(task.base, output_loading_info=True, **options)
-    if not task.classes and {it.is_causal for it in base.modules() if hasattr(it, "is_causal")} == {False}:
+    if not task.classes and {module.is_causal for module in base.modules() if hasattr(module, "is_causal")} == {False}:
         raise TaskError(
             f"task.base is a {base.config.model_type} model, which is an encoder and cannot generate text",
             hint="set task.classes, or use a causal language model",

@@ -130,8 +130,8 @@ class Tabular(TabularData):
         """Return the ``task.group`` key of each row in ``part``."""
         if self.group is None:
             return None
-        table, mine = self.read_table(site)
-        return table.keys(self.group)[split_rows(self, table, mine, site)[part]]
+        table, site_rows = self.read_table(site)
+        return table.keys(self.group)[split_rows(self, table, site_rows, site)[part]]
 
     def weighted_loss(self, model: nn.Module, inputs: Tensor, targets: Tensor, weights: Tensor) -> Tensor:
         """Return the weighted cross entropy; regression does not support class weights."""
@@ -186,8 +186,8 @@ class Tabular(TabularData):
         return path
 
     def _at_site(self, site: Site, part: shards.Part) -> Dataset[Any]:
-        table, mine = self.read_table(site)
-        rows = split_rows(self, table, mine, site)
+        table, site_rows = self.read_table(site)
+        rows = split_rows(self, table, site_rows, site)
         targets = self.read_targets(table)[rows[part]]
         return _dataset(self._inputs(table, rows[part], by=rows["training"]), targets)
 

@@ -36,7 +36,7 @@ def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
 def of_group(table: tables.Table, column: str, rows: I64) -> Identities:
     """Return the identities of rows by their value in a column of identifiers."""
     _, first, places = np.unique(table.keys(column)[rows], return_index=True, return_inverse=True)
-    names = [normalise(str(tables.as_text(it))) for it in table.texts(column).take(rows[first]).to_pylist()]
+    names = [normalise(str(tables.as_text(value))) for value in table.texts(column).take(rows[first]).to_pylist()]
     return Identities(identities.of_keys(names).hashes_N[places], "stable")
 
 
@@ -45,7 +45,9 @@ def _of_values(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
     is_whole = len(rows) == table.num_rows
     names = sorted(task.columns)
     read = (task.read_column(table, name) for name in names)
-    hashes_N = identities.hash_columns((it if is_whole else it[rows] for it in read), len(rows))
+    hashes_N = identities.hash_columns(
+        (column_values if is_whole else column_values[rows] for column_values in read), len(rows)
+    )
     if task.classes:
         labels_N = task.read_targets(table)[rows]
         if _has_copied_rows(task, table, rows, hashes_N):

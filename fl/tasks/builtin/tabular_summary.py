@@ -37,26 +37,26 @@ def summarise(task: TabularData, site: Site) -> DataSummary:
     found = attempt(lambda: task.read_table(site))
     if found is None:
         return DataSummary(refused=tuple(refused))
-    table, mine = found
+    table, site_rows = found
     key = task.group
-    groups = attempt(lambda: table.keys(key)[mine]) if key else None
-    training = attempt(lambda: split_rows(task, table, mine, site)["training"])
-    columns = [_column(task, table, column, mine, attempt) for column in task.columns]
+    groups = attempt(lambda: table.keys(key)[site_rows]) if key else None
+    training = attempt(lambda: split_rows(task, table, site_rows, site)["training"])
+    columns = [_column(task, table, column, site_rows, attempt) for column in task.columns]
     notes = [f"{table.path.name} read as: {attempt(lambda: table.read_as)}"]
     if site.data_dir and (others := tables.ignored_tables(site.data_dir)):
         notes.append(f"ignored tables: {', '.join(others)}")
-    targets = attempt(lambda: task.read_targets(table)[mine])
+    targets = attempt(lambda: task.read_targets(table)[site_rows])
     classes: dict[str, int] = {}
     if targets is not None and task.classes:
         counts = np.bincount(targets, minlength=len(task.classes)).tolist()
         classes = {str(tables.as_text(name)): count for name, count in zip(task.classes, counts, strict=True)}
     elif targets is not None:
-        numbers = table.numbers(task.target)[mine]
+        numbers = table.numbers(task.target)[site_rows]
         columns.append(_number(task.target, numbers))
         notes += _target_scale_notes(task, numbers)
     return DataSummary(
         training=0 if training is None else len(training),
-        evaluation=0 if training is None else len(mine) - len(training),
+        evaluation=0 if training is None else len(site_rows) - len(training),
         groups=None if groups is None else len(np.unique(groups)),
         classes=classes,
         columns=tuple(columns),

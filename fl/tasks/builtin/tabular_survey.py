@@ -41,26 +41,26 @@ def survey(task: TabularData, site: Site) -> Survey:
     found = attempt(lambda: task.read_table(site))
     if found is None:
         return Survey(columns=columns, unreadable=tuple(refused), refused=tuple(refused))
-    table, mine = found
+    table, site_rows = found
     readable: dict[str, F64] = {}
     for column in columns:
         values = attempt(partial(_read, task, table, column))
         if values is not None:
             readable[column.name] = values
     key = task.group
-    groups = attempt(lambda: table.keys(key)[mine]) if key else None
+    groups = attempt(lambda: table.keys(key)[site_rows]) if key else None
     unreadable = tuple(dict.fromkeys(refused))
     for name in task.columns:
         if name in readable:
             attempt(partial(task.check_missing, table, name, readable[name]))
     attempt(lambda: task.read_targets(table))
-    attempt(lambda: split_rows(task, table, mine, site))
+    attempt(lambda: split_rows(task, table, site_rows, site))
     return Survey(
-        rows=len(mine),
+        rows=len(site_rows),
         groups=groups,
         people=None if groups is None else len(np.unique(groups)),
         columns=columns,
-        values={name: values[mine] for name, values in readable.items()},
+        values={name: values[site_rows] for name, values in readable.items()},
         unreadable=unreadable,
         refused=tuple(dict.fromkeys(refused)),
     )

@@ -233,10 +233,12 @@ class Text(Task):
         else:
             table = self._reader().open_site(site.data_dir, site.id, site.task)
         keys = table.keys(self.group) if self.group else None
-        mine = np.arange(table.num_rows) if site.data_dir else shards.partition(table.num_rows, site, groups=keys)
-        groups = None if keys is None else keys[mine]
-        identify = functools.partial(self._identities, table, mine, site)
-        return table, mine[shards.divide(len(mine), site, part, where=table.path, groups=groups, keys=identify)]
+        site_rows = np.arange(table.num_rows) if site.data_dir else shards.partition(table.num_rows, site, groups=keys)
+        groups = None if keys is None else keys[site_rows]
+        identify = functools.partial(self._identities, table, site_rows, site)
+        return table, site_rows[
+            shards.divide(len(site_rows), site, part, where=table.path, groups=groups, keys=identify)
+        ]
 
     def _identities(self, table: tables.Table, rows: I64, site: Site) -> identities.Identities:
         """Identify rows for the split by their group, or by their prompt and text, ignoring whitespace."""

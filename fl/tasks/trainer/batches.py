@@ -47,8 +47,8 @@ def concatenate(first: Dataset[Any], second: Dataset[Any]) -> Dataset[Any]:
 
 def num_batches(num_examples: int, batch_size: int, at_most: int | None = None) -> int:
     """Return the number of batches per epoch; the last may be smaller."""
-    whole = math.ceil(num_examples / batch_size)
-    return whole if at_most is None else min(whole, at_most)
+    total = math.ceil(num_examples / batch_size)
+    return total if at_most is None else min(total, at_most)
 
 
 def batches(

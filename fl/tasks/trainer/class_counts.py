@@ -28,7 +28,7 @@ def count_classes(task: DataSource, site: Site) -> tuple[int, dict[str, float]]:
     dataset = task.train_data(site)
     num_examples = batches.count(dataset, f"site {site.id}", "training")
     counts = count(task, dataset)
-    sums = {class_sum_name(one): float(number) for one, number in enumerate(counts)}
+    sums = {class_sum_name(label): float(number) for label, number in enumerate(counts)}
     return num_examples, {OUTPUTS: float(len(counts) * num_examples), **sums}
 
 

@@ -247,13 +247,13 @@ def centralised(
         ConfigError: If ``training.device`` is unavailable.
     """
     arrays = initial_arrays(task, seed)
-    whole = site or Site("centre")
+    data_site = site or Site("centre")
     centre = task.centre_data()
-    evaluation = task.evaluation_data(whole) if centre is None else centre
+    evaluation = task.evaluation_data(data_site) if centre is None else centre
 
     def read() -> Dataset[Any]:
-        own = task.train_data(whole)
-        return own if centre is None else batches.concatenate(own, task.evaluation_data(whole))
+        own = task.train_data(data_site)
+        return own if centre is None else batches.concatenate(own, task.evaluation_data(data_site))
 
     training = dataclasses.replace(training, epochs=epochs)
     if training.class_weights == "balanced":
@@ -261,7 +261,7 @@ def centralised(
 
         training = dataclasses.replace(training, class_weights=balanced(count(task, read())))
     result = _train(
-        task, arrays, read, f"site {whole.id}", training, seeding.derive(seed, "central training"), progress
+        task, arrays, read, f"site {data_site.id}", training, seeding.derive(seed, "central training"), progress
     )
     final = {name: arrays[name] + result.update[name] for name in arrays}
     evaluated = evaluate(task, final, evaluation, training)
@@ -327,10 +327,10 @@ class _CustomFit:
         """Call ``fit`` and return its metrics."""
         training = self._training
         measured = self._task.fit(self._model, dataset, training, self._seed % 2**32)
-        whole = _batches(training, num_examples)
-        self.num_seen = min(training.epochs * num_examples, whole * training.batch_size)
+        epoch_batches = _batches(training, num_examples)
+        self.num_seen = min(training.epochs * num_examples, epoch_batches * training.batch_size)
         if progress:
-            progress(whole, whole)
+            progress(epoch_batches, epoch_batches)
         try:
             return {str(name): float(value) for name, value in measured.items()}
         except (AttributeError, TypeError, ValueError) as err:
@@ -392,8 +392,8 @@ class _Trainer:
         kept = [buffer.clone() for buffer in self.model.buffers()]
         try:
             with deterministic(0, self._device, self._training.cpu_threads), torch.no_grad():
-                one = next(batches.batches(Subset(dataset, [0]), 1))
-                self._measured.loss(batches.to(one, self._device))
+                single_batch = next(batches.batches(Subset(dataset, [0]), 1))
+                self._measured.loss(batches.to(single_batch, self._device))
             return
         except ValueError as err:
             if SINGLE_EXAMPLE_ERROR not in str(err):
@@ -403,9 +403,9 @@ class _Trainer:
                 for buffer, before in zip(self.model.buffers(), kept, strict=True):
                     buffer.copy_(before)
         if num_examples == 1 or self._training.batch_size == 1:
-            few = "training.batch_size is 1" if num_examples > 1 else "this site has one example"
+            cause = "training.batch_size is 1" if num_examples > 1 else "this site has one example"
             raise TaskError(
-                f"the model cannot train on a batch of one example, but {few}",
+                f"the model cannot train on a batch of one example, but {cause}",
                 hint="batch normalisation needs at least two; group normalisation does not",
                 public=True,
             )
@@ -495,7 +495,9 @@ class _LossAndMetrics:
         of_classes = [name for name in names if name in pooled.CLASSIFICATION_METRICS]
         of_numbers = [name for name in names if name in pooled.REGRESSION_METRICS]
         if of_classes or of_numbers:
-            predicted, actual = (it.double().cpu().numpy() for it in self._task.predictions(outputs, self._targets))
+            predicted, actual = (
+                tensor.double().cpu().numpy() for tensor in self._task.predictions(outputs, self._targets)
+            )
             if of_classes:
                 found |= pooled.classification_sums(of_classes, predicted, actual)
             if of_numbers:

@@ -135,7 +135,9 @@ def check_base_unchanged(model: nn.Module, arrays: Arrays) -> Iterator[None]:
 
     def samples() -> dict[str, bytes]:
         frozen = _frozen(model, dict.fromkeys(arrays)) if base_of(arrays) else {}
-        return {name: _hashed(it.detach().flatten()[:: it.numel() // 1024 | 1]) for name, it in frozen.items()}
+        return {
+            name: _hashed(tensor.detach().flatten()[:: tensor.numel() // 1024 | 1]) for name, tensor in frozen.items()
+        }
 
     before = samples()
     yield
@@ -151,10 +153,10 @@ def _load_into(tensors: Mapping[str, Tensor], arrays: Arrays, base: FrozenBase |
     import torch
 
     shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()} | ({base.entry: (0,)} if base else {})
-    theirs = Layout.of(arrays)
-    if shapes != dict(theirs.entries):
+    received_layout = Layout.of(arrays)
+    if shapes != dict(received_layout.entries):
         raise TaskError(
-            f"these parameters do not match this model: {Layout(tuple(shapes.items())).difference(theirs)}",
+            f"these parameters do not match this model: {Layout(tuple(shapes.items())).difference(received_layout)}",
             hint="the centre and the sites must use the same task with the same options",
             public=True,
         )
@@ -189,20 +191,20 @@ def _frozen(model: nn.Module, shared: Container[str]) -> dict[str, Tensor]:
 
 
 def _check_base(model: nn.Module, shared: Container[str], base: FrozenBase) -> None:
-    if (here := _digest(_frozen(model, shared))) != base.digest:
-        raise BaseMismatchError(here, base.digest)
+    if (local_digest := _digest(_frozen(model, shared))) != base.digest:
+        raise BaseMismatchError(local_digest, base.digest)
 
 
 def _digest(tensors: Mapping[str, Tensor]) -> str:
     """Hash the tensors as they are in memory, regardless of the files that they came from."""
     if sum(tensor.nbytes for tensor in tensors.values()) < 1 << 24:
-        each = list(map(_hashed, tensors.values()))
+        tensor_digests = list(map(_hashed, tensors.values()))
     else:
         with ThreadPoolExecutor(HASHING_THREADS) as threads:
-            each = list(threads.map(_hashed, tensors.values()))
+            tensor_digests = list(threads.map(_hashed, tensors.values()))
     lines = (
         f"{name} {tensor.dtype} {list(tensor.shape)} {hashed.hex()}\n"
-        for (name, tensor), hashed in zip(tensors.items(), each, strict=True)
+        for (name, tensor), hashed in zip(tensors.items(), tensor_digests, strict=True)
     )
     return hashlib.sha256("".join(sorted(lines)).encode()).hexdigest()
 

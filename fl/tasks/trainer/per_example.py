@@ -114,8 +114,12 @@ class Records:
         """Return part ``turn`` of ``turns`` equal, disjoint parts of the privacy units, drawn from a secret seed."""
         is_in = np.random.default_rng(seed).permutation(len(self)) % turns == turn
         places = np.flatnonzero(is_in[self.owners_N])
-        whole = self.dataset
-        part = TensorDataset(*whole[places]) if type(whole) is TensorDataset else Subset(whole, places.tolist())
+        full_dataset = self.dataset
+        part = (
+            TensorDataset(*full_dataset[places])
+            if type(full_dataset) is TensorDataset
+            else Subset(full_dataset, places.tolist())
+        )
         return Records(part, np.unique(self.owners_N[places], return_inverse=True)[1])
 
 
@@ -211,17 +215,17 @@ def clipped_sum(
     )
 
     def of_one(tensors: Mapping[str, Tensor], inputs: Any, targets: Any) -> Tensor:
-        one: Tensor = torch.func.functional_call(module, dict(tensors), (inputs, targets))
-        return one
+        record_loss: Tensor = torch.func.functional_call(module, dict(tensors), (inputs, targets))
+        return record_loss
 
-    of_each = _PerRecord(lambda *record: list(torch.func.grad(of_one)(tensors, *record).values()))
+    per_record_gradients = _PerRecord(lambda *record: list(torch.func.grad(of_one)(tensors, *record).values()))
 
     def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
         with torch.autocast(device.type, enabled=False):
             found = per_example_layers.gradients(model, names, *batch) if by_layers else None
             if found is None:
                 with torch.no_grad():
-                    found = list(of_each(*batch))
+                    found = list(per_record_gradients(*batch))
             return torch.cat(clip_and_sum(found, clip, weights))
 
     return _sum_records(records, device, piece, sum(tensor.numel() for tensor in tensors.values()))
@@ -319,13 +323,13 @@ def sum_metrics(
             return [found[name].reshape(()) for name in limits]
 
         measured = _PerRecord(measure)
-        most = torch.tensor(list(limits.values()), device=device)
+        upper_bounds = torch.tensor(list(limits.values()), device=device)
 
         def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
             with torch.no_grad(), torch.autocast(device.type, enabled=False):
                 known = per_example_layers.metrics(task, model, *batch)
-                each = [known[name] for name in limits] if known.keys() >= limits.keys() else measured(*batch)
-                values = torch.stack([value.float() for value in each], dim=1) / most
+                per_record = [known[name] for name in limits] if known.keys() >= limits.keys() else measured(*batch)
+                values = torch.stack([value.float() for value in per_record], dim=1) / upper_bounds
             return weights @ values.nan_to_num(nan=1.0).clamp(0, 1).cpu().double()
 
         return RecordSum(_sum_records(records, device, piece, len(limits)), len(records))
@@ -343,8 +347,10 @@ def clip_and_sum(
     """
     # Factors are float64, so that no float32 square underflows and no torch setting lowers a product's precision.
     parts = [
-        [factor.double() for factor in it] if isinstance(it, tuple) else [it.float().reshape(len(it), -1)]
-        for it in gradients
+        [factor.double() for factor in gradient]
+        if isinstance(gradient, tuple)
+        else [gradient.float().reshape(len(gradient), -1)]
+        for gradient in gradients
     ]
     # torch computes sums pairwise but norms sequentially, whose error would exceed the margin in a large model.
     squares = [functools.reduce(torch.mul, ((factor * factor).sum(1) for factor in part)).float() for part in parts]
@@ -375,14 +381,14 @@ class _PerRecord:
                     raise
             # Failing on an all-zero record does not depend on the data, so that error may be reported.
             self._nan_result = [
-                torch.full_like(it.float(), torch.nan)
-                for it in self._of_one(*batches.blank(batches.slice_batch(batch, 0, 1)))
+                torch.full_like(output.float(), torch.nan)
+                for output in self._of_one(*batches.blank(batches.slice_batch(batch, 0, 1)))
             ]
-        each = (
+        per_record = (
             self._try_record(batches.slice_batch(batch, place, place + 1)) or self._nan_result
             for place in range(batches.size(batch))
         )
-        return [torch.stack(parts) for parts in zip(*each, strict=True)]
+        return [torch.stack(parts) for parts in zip(*per_record, strict=True)]
 
     def _try_record(self, record: Any) -> list[Tensor] | None:
         """Return ``None`` if the model fails: a server could send a model that fails only on a certain record."""
@@ -474,10 +480,10 @@ def _sum_records(records: Records, device: torch.device, piece: Piece, size: int
     """Add up the sums of all micro-batches in float64."""
     micro_batches, total = memory.MicroBatches(MAX_RECORDS_PER_SUM, device), np.zeros(size)
     weights = torch.from_numpy(1 / np.bincount(records.owners_N)[records.owners_N])
-    for batch, some in zip(
+    for batch, batch_owners in zip(
         batches.batches(records.dataset, MAX_RECORDS_PER_SUM), torch.split(weights, MAX_RECORDS_PER_SUM), strict=True
     ):
-        total += _sum_batch(batch, some, micro_batches, device, piece, size)
+        total += _sum_batch(batch, batch_owners, micro_batches, device, piece, size)
     return total
 
 
@@ -490,8 +496,8 @@ def _sum_batch(
         found.fill(0.0)
 
     def add(start: int, stop: int) -> None:
-        some = batches.to(batches.slice_batch(batch, start, stop), device)
-        np.add(found, _checked_sum(piece, some, weights[start:stop]), out=found)
+        micro_batch = batches.to(batches.slice_batch(batch, start, stop), device)
+        np.add(found, _checked_sum(piece, micro_batch, weights[start:stop]), out=found)
 
     values = batch[0][0].numel() if isinstance(batch[0], Tensor) else 0
     if device.type == "cpu" and values >= LARGE_RECORD:

@@ -44,8 +44,8 @@ def is_cross_entropy(loss: Any) -> bool:
 
 def metrics(task: Task, model: Any, inputs: Any, targets: Any) -> dict[str, Tensor]:
     """Return per-example metrics, shape ``(B,)``; none unless layers, shapes, loss and metrics are all supported."""
-    is_ours = getattr(task.record_metrics, "__func__", None) in (Task.record_metrics, Tabular.record_metrics)
-    if not (is_ours and is_cross_entropy(task.loss) and is_supported(model) and isinstance(inputs, Tensor)):
+    is_builtin = getattr(task.record_metrics, "__func__", None) in (Task.record_metrics, Tabular.record_metrics)
+    if not (is_builtin and is_cross_entropy(task.loss) and is_supported(model) and isinstance(inputs, Tensor)):
         return {}
     values = inputs
     for layer in model:
@@ -76,10 +76,10 @@ def gradients(model: Any, names: Sequence[str], inputs: Any, targets: Any) -> li
         loss = functional.cross_entropy(values, targets, reduction="sum")
     output_gradients = dict(zip(layer_outputs, torch.autograd.grad(loss, list(layer_outputs.values())), strict=True))
     return [
-        _of_weight(it, layer_inputs[it], output_gradients[it])
+        _of_weight(layer_name, layer_inputs[layer_name], output_gradients[layer_name])
         if kind == "weight"
-        else _by_channel(output_gradients[it])
-        for it, kind in wanted
+        else _by_channel(output_gradients[layer_name])
+        for layer_name, kind in wanted
     ]
 
 
@@ -118,5 +118,5 @@ def _is_plain(module: nn.Module) -> bool:
     own = {name for name, _ in module.named_parameters(recurse=False)}
     usual = set() if isinstance(module, nn.Sequential) else {"weight", "bias"}
     return own <= usual and not any(
-        it for key, it in vars(module).items() if key == "forward" or key.endswith("_hooks")
+        attribute for key, attribute in vars(module).items() if key == "forward" or key.endswith("_hooks")
     )

@@ -18,13 +18,13 @@ def copy_records(records: RecordDict) -> RecordDict:
     """Return a copy that shares no mutable state, at the cost of a few dictionary copies."""
     owned = records.copy()
     for name, record in records.items():
-        mine = record.copy()
-        held = entries(mine)
+        copied = record.copy()
+        held = entries(copied)
         if isinstance(record, ArrayRecord):
             held.update({key: _own_array(array) for key, array in held.items()})
         else:
             held.update({key: list(value) for key, value in held.items() if isinstance(value, list)})
-        entries(owned)[name] = mine
+        entries(owned)[name] = copied
     return owned
 
 

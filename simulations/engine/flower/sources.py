@@ -98,26 +98,26 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[int, str]]:
 def _old_names(tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Yield the line and package of each use of a name that exists only in the deprecated API."""
     bound: dict[str, str] = {}
-    whole: list[tuple[int, str]] = []
+    dotted_names: list[tuple[int, str]] = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 bound[alias.asname or alias.name.partition(".")[0]] = alias.name if alias.asname else "flwr"
                 if _package(alias.name):
-                    whole.append((node.lineno, alias.name))
+                    dotted_names.append((node.lineno, alias.name))
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
             for alias in node.names:
                 name = f"{node.module}.{alias.name}"
                 if node.module == "flwr" and _package(name):
                     bound[alias.asname or alias.name] = name
-                    whole.append((node.lineno, name))
+                    dotted_names.append((node.lineno, name))
                 elif _package(node.module) and not _is_current(name):
                     yield node.lineno, node.module
     used = {name: line for line, name in _attributes(tree, bound) if _package(name)}
     for name, line in used.items():
         if not _is_current(name):
             yield line, _package(name)
-    for line, name in whole:
+    for line, name in dotted_names:
         if not any(use.startswith(f"{name}.") for use in used):
             yield line, name
 

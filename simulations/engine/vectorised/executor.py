@@ -123,24 +123,24 @@ class Vectorised:
             return
         waiting = deque(groups(jobs, self.width))
         while waiting:
-            some = waiting.popleft()
-            self._trimmer.record_freed(len(some) * model.layout.size_bytes)
+            job_batch = waiting.popleft()
+            self._trimmer.record_freed(len(job_batch) * model.layout.size_bytes)
             try:
                 with _threads(self._training.cpu_threads):
-                    replies = self._train(some, model)
+                    replies = self._train(job_batch, model)
             except torch.OutOfMemoryError:
                 if self.width == 1:
-                    replies = _copied(self._sequential.execute(some, model))
+                    replies = _copied(self._sequential.execute(job_batch, model))
                 else:
                     self.width = max(1, self.width // 2)
                     self._buffers.clear()
                     log.warning("out of memory on the GPU; reducing the width to %d sites", self.width)
-                    left = [job for group in (some, *waiting) for job in group]
+                    left = [job for group in (job_batch, *waiting) for job in group]
                     waiting = deque(groups(left, self.width))
                     continue
             except Exception as err:  # raised by the task; each site reports its own error sequentially
                 self._record_problem(err)
-                replies = _copied(self._sequential.execute(some, model))
+                replies = _copied(self._sequential.execute(job_batch, model))
             yield from replies
 
     def close(self) -> None:
@@ -174,13 +174,17 @@ class Vectorised:
             else preserve_global_state()
         ):
             found = [self._examples(job) for job in jobs]
-        first = next((it for it in found if it is not None), None)
+        first = next((job_examples for job_examples in found if job_examples is not None), None)
         together = [
-            (job, it) for job, it in zip(jobs, found, strict=True) if it is not None and first and it.kind == first.kind
+            (job, job_examples)
+            for job, job_examples in zip(jobs, found, strict=True)
+            if job_examples is not None and first and job_examples.kind == first.kind
         ]
         replies: dict[str, Reply] = {}
         if together and first:
-            replies = self._train_batched([job for job, _ in together], [it for _, it in together], model)
+            replies = self._train_batched(
+                [job for job, _ in together], [job_examples for _, job_examples in together], model
+            )
         if len(together) < len(jobs):
             rest = [job for job in jobs if job.site.id not in replies]
             replies |= {reply.site: reply for reply in _copied(self._sequential.execute(rest, model))}

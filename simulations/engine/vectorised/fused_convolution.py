@@ -58,8 +58,8 @@ class FirstConvolution:
                 x = layer.forward(x, parameters)
             return x
         number = x.size(0)
-        around = (0, 0, 0, 0, self._across, self._across, self._down, self._down)
-        self._x = mark_dynamic(pad(pixels_last(x), around))
+        pad_widths = (0, 0, 0, 0, self._across, self._across, self._down, self._down)
+        self._x = mark_dynamic(pad(pixels_last(x), pad_widths))
         weight = parameters.value(self._weight, number).permute(2, 3, 4, 0, 1).contiguous()
         bias = parameters.value(self._bias, number) if self._bias else weight.new_zeros(weight.shape[3:])
         torch._dynamo.maybe_mark_dynamic(weight, 3)

@@ -92,31 +92,31 @@ def geometry(parts: Sequence[Part], shape: Sequence[int], batch: int) -> Geometr
     """
     layers, table, order = np.zeros(len(parts), LAYER), _OffsetTable(), []
     parameters = x = largest = 0
-    most = np.zeros(5, np.int64)
-    for it, part in zip(layers, parts, strict=True):
+    max_sizes = np.zeros(5, np.int64)
+    for layer, part in zip(layers, parts, strict=True):
         grid = _Grid.of(part, shape, batch)
         if grid is None:
             return None
-        grid.describe(it, table)
-        images = 1 if it["is_linear"] else batch
-        it["weight"], it["x"], it["largest"] = parameters, x, largest
+        grid.describe(layer, table)
+        images = 1 if layer["is_linear"] else batch
+        layer["weight"], layer["x"], layer["largest"] = parameters, x, largest
         order += [parameters + places for places in _order(part.module, shape)]
-        parameters += sum(map(len, order[-1 - it["has_bias"] :]))
-        x += batch * it["x_size"]
-        largest += images * it["left"]
-        most = np.maximum(most, [
-            grid.rows * grid.row * grid.outputs, it["dy_size"],
-            max(images * it["left"], batch * math.prod(shape)),
-            grid.channels * (batch if it["is_linear"] else math.prod(grid.kernel) * grid.outputs),
+        parameters += sum(map(len, order[-1 - layer["has_bias"] :]))
+        x += batch * layer["x_size"]
+        largest += images * layer["left"]
+        max_sizes = np.maximum(max_sizes, [
+            grid.rows * grid.row * grid.outputs, layer["dy_size"],
+            max(images * layer["left"], batch * math.prod(shape)),
+            grid.channels * (batch if layer["is_linear"] else math.prod(grid.kernel) * grid.outputs),
             grid.outputs,
         ])  # fmt: skip
-        shape = (grid.outputs,) if it["is_linear"] else (int(it["high"]), int(it["wide"]), grid.outputs)
-    for it, following in itertools.pairwise(layers):
+        shape = (grid.outputs,) if layer["is_linear"] else (int(layer["high"]), int(layer["wide"]), grid.outputs)
+    for layer, following in itertools.pairwise(layers):
         for name in ("", "_size", "_first"):
-            it["y" + name] = following["x" + name]
-        it["y_row"] = it["wide"] * it["outputs"] if following["is_linear"] else following["x_row"]
+            layer["y" + name] = following["x" + name]
+        layer["y_row"] = layer["wide"] * layer["outputs"] if following["is_linear"] else following["x_row"]
     layers[-1]["y"], layers[-1]["y_size"] = x, shape[-1]
-    products, gradients, of_batch, transposed, of_bias = most.tolist()
+    products, gradients, of_batch, transposed, of_bias = max_sizes.tolist()
     sizes = (
         x + batch * shape[-1], products, gradients, transposed, of_bias, of_bias, of_batch, of_batch,
         parameters, parameters, parameters,
@@ -151,10 +151,10 @@ class _Grid:
         if len(shape) != 3 or shape[2] != module.in_channels:
             return None
         high, wide, channels = shape
-        kernel, stride, padding = (_pair(it) for it in (module.kernel_size, module.stride, module.padding))
+        kernel, stride, padding = (_pair(setting) for setting in (module.kernel_size, module.stride, module.padding))
         rows, row = (
-            (size + 2 * around - side) // by + 1
-            for size, around, side, by in zip((high, wide), padding, kernel, stride, strict=True)
+            (size + 2 * pad - side) // by + 1
+            for size, pad, side, by in zip((high, wide), padding, kernel, stride, strict=True)
         )
         if min(rows, row) < 1 + part.is_pooled:
             return None

@@ -190,9 +190,9 @@ class Flatten:
 
 def channels_last(x: Tensor) -> Tensor:
     """Return a channels-last copy of ``(…, C, H, W)``."""
-    behind = x.movedim(-3, -1)
+    permuted = x.movedim(-3, -1)
     # ``contiguous`` would not copy a single channel, and torch would then interpret the strides as channels first.
-    return torch.empty(behind.shape, dtype=x.dtype, device=x.device).copy_(behind).movedim(-1, -3)
+    return torch.empty(permuted.shape, dtype=x.dtype, device=x.device).copy_(permuted).movedim(-1, -3)
 
 
 def _merge_copies(x: Tensor) -> Tensor:

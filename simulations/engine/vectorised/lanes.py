@@ -61,7 +61,7 @@ class Examples:
     number: int = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
-        kind = tuple((it.shape[1:], it.dtype) for it in (self.inputs, self.targets))
+        kind = tuple((tensor.shape[1:], tensor.dtype) for tensor in (self.inputs, self.targets))
         object.__setattr__(self, "kind", kind)
         object.__setattr__(self, "number", len(self.targets))
 
@@ -125,8 +125,12 @@ class ExampleCache:
             raise UnsupportedError(why, public=True)
         if drawn:  # harmless if the task sets its own seed first, or caches the result
             with data_warnings.collect():
-                again, drawn_again = call_seeded(read, seed + 1)
-            if unsupported(again) or not drawn_again.items() <= drawn.items() or not _are_equal(dataset, again):
+                second_read, drawn_again = call_seeded(read, seed + 1)
+            if (
+                unsupported(second_read)
+                or not drawn_again.items() <= drawn.items()
+                or not _are_equal(dataset, second_read)
+            ):
                 raise UnsupportedError("train_data draws different random numbers in every round", public=True)
         inputs, targets = (tensor.to(self._device) for tensor in dataset.tensors)  # type: ignore[attr-defined]
         if self._is_channels_last and inputs.dim() == 4:
@@ -179,25 +183,34 @@ class Lanes:
         device: torch.device,
         draw: Draw | None = None,
     ) -> None:
-        shape = _shape(tuple(it.number for it in examples), training.batch_size, training.max_batches, training.epochs)
+        shape = _shape(
+            tuple(lane_examples.number for lane_examples in examples),
+            training.batch_size,
+            training.max_batches,
+            training.epochs,
+        )
         self.order, self.counts_SK, self.last_K = shape.order, shape.counts_SK, shape.last_K
         self.per_epoch_K, self.measured_K = shape.per_epoch_K, shape.measured_K
         self.steps, self.samples = len(self.counts_SK), shape.samples
         self._device = device
         self._join([examples[i] for i in self.order])
         self.at_SKB = np.zeros((self.steps, len(examples), shape.width), np.int64)
-        for alike in shape.alike:
-            own = [seeding.derive(seeds[i], "order") for i in self.order[alike.lanes]]
-            orders_KEN = (draw or torch_permutations)(own, training.epochs, alike.size)
-            places_KSB = _places(orders_KEN, alike.per_epoch, shape.width)
-            self.at_SKB[: places_KSB.shape[1], alike.lanes] = (places_KSB + shape.starts_K[alike.lanes]).swapaxes(0, 1)
+        for equal_lanes in shape.alike:
+            own = [seeding.derive(seeds[i], "order") for i in self.order[equal_lanes.lanes]]
+            orders_KEN = (draw or torch_permutations)(own, training.epochs, equal_lanes.size)
+            places_KSB = _places(orders_KEN, equal_lanes.per_epoch, shape.width)
+            self.at_SKB[: places_KSB.shape[1], equal_lanes.lanes] = (
+                places_KSB + shape.starts_K[equal_lanes.lanes]
+            ).swapaxes(0, 1)
 
     def _join(self, examples: Sequence[Examples]) -> None:
         """Concatenate all examples. Channels-last images get their channel axis last, so that gathering keeps it."""
-        inputs = [it.inputs for it in examples]
+        inputs = [lane_examples.inputs for lane_examples in examples]
         self._is_channels_last = inputs[0].dim() == 4 and inputs[0].stride(1) == 1
-        self.inputs = torch.cat([it.movedim(1, -1) for it in inputs] if self._is_channels_last else inputs)
-        self.targets = torch.cat([it.targets for it in examples])
+        self.inputs = torch.cat(
+            [lane_examples.movedim(1, -1) for lane_examples in inputs] if self._is_channels_last else inputs
+        )
+        self.targets = torch.cat([lane_examples.targets for lane_examples in examples])
 
     def batches(self) -> Iterator[tuple[Batch, npt.NDArray[np.bool_] | None]]:
         """Yield each step's batch for the active lanes, and a mask of the lanes in their last epoch, if any."""
@@ -302,9 +315,9 @@ def _shape(numbers: tuple[int, ...], batch_size: int, max_batches: int | None, e
     batch_K, steps_S = np.minimum(width, sizes), np.arange(int(last_K[0]))[:, None]
     rest_K = measured_K - (per_epoch_K - 1) * batch_size
     counts_SK = np.where((steps_S + 1) % per_epoch_K == 0, rest_K, batch_K) * (steps_S < last_K)
-    alike, lane = [], 0
-    for (size, in_epoch), those in itertools.groupby(zip(sizes.tolist(), per_epoch_K.tolist(), strict=True)):
-        alike.append(_EqualLanes(slice(lane, lane := lane + len(list(those))), size, in_epoch))
+    equal_lanes, lane = [], 0
+    for (size, in_epoch), members in itertools.groupby(zip(sizes.tolist(), per_epoch_K.tolist(), strict=True)):
+        equal_lanes.append(_EqualLanes(slice(lane, lane := lane + len(list(members))), size, in_epoch))
     return _Shape(
         order=order,
         per_epoch_K=per_epoch_K,
@@ -314,7 +327,7 @@ def _shape(numbers: tuple[int, ...], batch_size: int, max_batches: int | None, e
         samples=int(counts_SK.sum()),
         width=width,
         starts_K=(np.cumsum(sizes) - sizes)[:, None, None],
-        alike=alike,
+        alike=equal_lanes,
     )
 
 

@@ -137,13 +137,13 @@ def _compile(llvm: Any) -> bytes:
 
     module = llvm.parse_assembly("")
     for name, function in native.compiled(FUNCTIONS):
-        one = llvm.parse_assembly(function.inspect_llvm())
-        for it in one.functions:  # internal linkage lets LLVM prove that helpers never fail
-            if it.name == function.native_name:
-                it.name = name
-            elif not it.is_declaration:
-                it.linkage = "internal"
-        module.link_in(one)
+        function_module = llvm.parse_assembly(function.inspect_llvm())
+        for llvm_function in function_module.functions:  # internal linkage lets LLVM prove that helpers never fail
+            if llvm_function.name == function.native_name:
+                llvm_function.name = name
+            elif not llvm_function.is_declaration:
+                llvm_function.linkage = "internal"
+        module.link_in(function_module)
     machine = _machine(llvm)
     passes = llvm.create_new_module_pass_manager()
     passes.add_ipsccp_pass()

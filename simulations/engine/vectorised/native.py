@@ -47,27 +47,27 @@ ZERO, ONE = np.float32(0), np.float32(1)
 
 
 @inlined
-def _activate_image(it: Any, wide: int, y: F32, bias: F32, to: F32, largest: I32) -> None:
+def _activate_image(layer: Any, wide: int, y: F32, bias: F32, to: F32, largest: I32) -> None:
     """Apply the bias, ReLU and pooling to one image's products, and write the next layer's input."""
-    outputs, by, to_row = it.outputs, 1 + it.is_pooled, it.y_row
-    rectifies, pools = it.is_rectified != 0, it.is_pooled != 0
-    row = it.row * outputs
-    for i in range(it.high):
+    outputs, by, to_row = layer.outputs, 1 + layer.is_pooled, layer.y_row
+    rectifies, pools = layer.is_rectified != 0, layer.is_pooled != 0
+    row = layer.row * outputs
+    for i in range(layer.high):
         for j in range(wide):
-            at, goes, place = (i * row + j * outputs) * by, i * to_row + j * outputs, (i * wide + j) * outputs
+            at, out_at, place = (i * row + j * outputs) * by, i * to_row + j * outputs, (i * wide + j) * outputs
             for left in range(0, outputs, LANES):
                 activate(
-                    y, at + left, outputs, row, bias, left, to, goes + left, largest, place + left, outputs - left,
+                    y, at + left, outputs, row, bias, left, to, out_at + left, largest, place + left, outputs - left,
                     rectifies, pools,
                 )  # fmt: skip
 
 
 @inlined
-def _activate_image_backward(it: Any, wide: int, dy: F32, largest: I32, to: F32, bias: F32) -> None:
+def _activate_image_backward(layer: Any, wide: int, dy: F32, largest: I32, to: F32, bias: F32) -> None:
     """Backpropagate through pooling and ReLU into the zero-padded gradient of the products."""
-    outputs, by, pools = it.outputs, 1 + it.is_pooled, it.is_pooled != 0
-    row, step = it.gradient.b_segment, it.gradient.b_step
-    for i in range(it.high):
+    outputs, by, pools = layer.outputs, 1 + layer.is_pooled, layer.is_pooled != 0
+    row, step = layer.gradient.b_segment, layer.gradient.b_step
+    for i in range(layer.high):
         for j in range(wide):
             at, place = (i * row + j * step) * by, (i * wide + j) * outputs
             for left in range(0, outputs, LANES):
@@ -80,14 +80,14 @@ def _activate_image_backward(it: Any, wide: int, dy: F32, largest: I32, to: F32,
 def _transpose(m: F32, rows: int, columns: int, to: F32) -> None:
     if rows > columns:  # the longer loop inside
         for column in range(columns):
-            here, there = m[column:], to[column * rows :]
+            source, destination = m[column:], to[column * rows :]
             for row in range(rows):
-                there[row] = here[row * columns]
+                destination[row] = source[row * columns]
     else:
         for row in range(rows):
-            here, there = m[row * columns :], to[row:]
+            source, destination = m[row * columns :], to[row:]
             for column in range(columns):
-                there[column * rows] = here[column]
+                destination[column * rows] = source[column]
 
 
 @inlined
@@ -96,15 +96,15 @@ def _loss(outputs_BC: F32, classes: int, targets_B: I64, count: int, gradient_BC
     loss, hits, part = 0.0, 0, ONE / np.float32(count)
     for b in range(count):
         row, out, target = gradient_BC[b * classes :], outputs_BC[b * classes :], targets_B[b]
-        most, best = out[0], 0
+        max_logit, best = out[0], 0
         for n in range(1, classes):
-            if out[n] > most:
-                most, best = out[n], n
+            if out[n] > max_logit:
+                max_logit, best = out[n], n
         total = ZERO
         for n in range(classes):
-            row[n] = np.exp(out[n] - most)
+            row[n] = np.exp(out[n] - max_logit)
             total += row[n]
-        loss += np.log(total) + most - out[target]
+        loss += np.log(total) + max_logit - out[target]
         hits += best == target
         scale = part / total
         for n in range(classes):
@@ -138,11 +138,11 @@ def _fill(to: F32, size: int, value: np.float32) -> None:
 
 
 @inlined
-def _copy_example(it: Any, example: F32, features: int, x: F32) -> None:
+def _copy_example(layer: Any, example: F32, features: int, x: F32) -> None:
     """Copy an example into the zero-padded input buffer."""
-    length = it.x_length
+    length = layer.x_length
     for row in range(features // length):
-        from_, to = example[row * length :], x[it.x_first + row * it.x_row :]
+        from_, to = example[row * length :], x[layer.x_first + row * layer.x_row :]
         for n in range(length):
             to[n] = from_[n]
 
@@ -186,49 +186,72 @@ def _product(
 
 
 @inlined
-def _forward(it: Any, memory: Memory, w_P: F32, places: I64, count: int) -> None:
+def _forward(layer: Any, memory: Memory, w_P: F32, places: I64, count: int) -> None:
     """Run one layer's forward pass on a batch."""
-    go, bias_at = it.forward, it.weight + it.pixels * it.channels * it.outputs
-    bias = w_P[bias_at:] if it.has_bias else memory.zeros
-    images, rows, wide = (1, count, count) if it.is_linear else (count, go.rows, it.wide)
+    go, bias_at = layer.forward, layer.weight + layer.pixels * layer.channels * layer.outputs
+    bias = w_P[bias_at:] if layer.has_bias else memory.zeros
+    images, rows, wide = (1, count, count) if layer.is_linear else (count, go.rows, layer.wide)
     for image in range(images):
-        x, y = memory.x[it.x + image * it.x_size :], memory.x[it.y + image * it.y_size + it.y_first :]
-        _product(memory.y, it.outputs, x, places, go, rows, go.length, w_P[it.weight :], ONE, False)
-        _activate_image(it, wide, memory.y, bias, y, memory.largest[it.largest + image * it.left :])
+        x, y = memory.x[layer.x + image * layer.x_size :], memory.x[layer.y + image * layer.y_size + layer.y_first :]
+        _product(memory.y, layer.outputs, x, places, go, rows, go.length, w_P[layer.weight :], ONE, False)
+        _activate_image(layer, wide, memory.y, bias, y, memory.largest[layer.largest + image * layer.left :])
 
 
 @inlined
 def _backward(
-    it: Any, memory: Memory, w_P: F32, into_P: F32, scale: np.float32, places: I64, count: int, dy: F32, dx: F32
+    layer: Any, memory: Memory, w_P: F32, into_P: F32, scale: np.float32, places: I64, count: int, dy: F32, dx: F32
 ) -> None:
     """Add a layer's scaled gradient to ``into_P``, and write the input gradient to ``dx`` unless that is empty."""
-    back, go, is_wanted = it.back, it.gradient, len(dx) > 0
-    size = it.channels * it.outputs
-    if is_wanted and not it.is_linear:  # flip the kernel, and transpose each position to (out, in)
-        for pixel in range(it.pixels):
-            to = memory.transposed[(it.pixels - 1 - pixel) * size :]
-            _transpose(w_P[it.weight + pixel * size :], it.channels, it.outputs, to)
-    _fill(memory.dy, it.dy_size, ZERO)
-    _fill(memory.bias_gradient, it.outputs, ZERO)
-    images, wide, length = (1, count, count) if it.is_linear else (count, it.wide, go.length)
+    back, gradient_product, is_wanted = layer.back, layer.gradient, len(dx) > 0
+    size = layer.channels * layer.outputs
+    if is_wanted and not layer.is_linear:  # flip the kernel, and transpose each position to (out, in)
+        for pixel in range(layer.pixels):
+            to = memory.transposed[(layer.pixels - 1 - pixel) * size :]
+            _transpose(w_P[layer.weight + pixel * size :], layer.channels, layer.outputs, to)
+    _fill(memory.dy, layer.dy_size, ZERO)
+    _fill(memory.bias_gradient, layer.outputs, ZERO)
+    images, wide, length = (1, count, count) if layer.is_linear else (count, layer.wide, gradient_product.length)
     for image in range(images):
-        largest, left = memory.largest[it.largest + image * it.left :], dy[image * it.left :]
-        _activate_image_backward(it, wide, left, largest, memory.dy[it.dy_first :], memory.bias_gradient)
-        if is_wanted and it.is_linear:  # transpose the gradients, which are much smaller than the weight
-            _transpose(memory.dy, count, it.outputs, memory.y)
+        largest, left = memory.largest[layer.largest + image * layer.left :], dy[image * layer.left :]
+        _activate_image_backward(layer, wide, left, largest, memory.dy[layer.dy_first :], memory.bias_gradient)
+        if is_wanted and layer.is_linear:  # transpose the gradients, which are much smaller than the weight
+            _transpose(memory.dy, count, layer.outputs, memory.y)
             rows = places[back.places : back.places + back.rows]
             multiply(
-                memory.transposed, count, w_P[it.weight :], rows, 0, 1, memory.y, 0, count, 1, it.outputs, ONE, False
+                memory.transposed,
+                count,
+                w_P[layer.weight :],
+                rows,
+                0,
+                1,
+                memory.y,
+                0,
+                count,
+                1,
+                layer.outputs,
+                ONE,
+                False,
             )
-            _transpose(memory.transposed, it.channels, count, dx)
+            _transpose(memory.transposed, layer.channels, count, dx)
         elif is_wanted:
-            to = dx[image * back.rows * it.channels :]
-            _product(to, it.channels, memory.dy, places, back, back.rows, back.length, memory.transposed, ONE, False)
-        x = memory.x[it.x + image * it.x_size :]
-        _product(into_P[it.weight :], it.outputs, x, places, go, go.rows, length, memory.dy[it.dy_first :], scale, True)
-    if it.has_bias:
-        bias_gradient = into_P[it.weight + it.pixels * size :]
-        for n in range(it.outputs):
+            to = dx[image * back.rows * layer.channels :]
+            _product(to, layer.channels, memory.dy, places, back, back.rows, back.length, memory.transposed, ONE, False)
+        x = memory.x[layer.x + image * layer.x_size :]
+        _product(
+            into_P[layer.weight :],
+            layer.outputs,
+            x,
+            places,
+            gradient_product,
+            gradient_product.rows,
+            length,
+            memory.dy[layer.dy_first :],
+            scale,
+            True,
+        )
+    if layer.has_bias:
+        bias_gradient = into_P[layer.weight + layer.pixels * size :]
+        for n in range(layer.outputs):
             bias_gradient[n] += scale * memory.bias_gradient[n]
 
 
@@ -239,8 +262,8 @@ def _train_site(
     rate: np.float32, momentum: np.float32, decay: np.float32, proximal_mu: np.float32,
 ) -> tuple[float, int, bool]:  # fmt: skip
     """Train one site, updating ``w_P``. Return loss and hits from step ``measured`` on, and if targets are valid."""
-    here, there, targets = memory.here, memory.there, memory.targets
-    classes, made = layers[-1].outputs, layers[-1].y
+    buffer_a, buffer_b, targets = memory.here, memory.there, memory.targets
+    classes, output_at = layers[-1].outputs, layers[-1].y
     is_plain = momentum == ZERO and decay == ZERO and proximal_mu == ZERO
     loss, hits = 0.0, 0
     for step in range(steps):
@@ -254,22 +277,22 @@ def _train_site(
                 return loss, hits, False
         for number in range(len(layers)):
             _forward(layers[number], memory, w_P, places, count)
-        more = _loss(memory.x[made:], classes, targets, count, here)
+        more = _loss(memory.x[output_at:], classes, targets, count, buffer_a)
         if step >= measured:
             loss, hits = loss + more[0], hits + more[1]
         for number in range(len(layers) - 1, -1, -1):
-            it = layers[number]
-            at, end = it.weight, it.weight + it.outputs * (it.pixels * it.channels + it.has_bias)
+            layer = layers[number]
+            at, end = layer.weight, layer.weight + layer.outputs * (layer.pixels * layer.channels + layer.has_bias)
             # With plain SGD, a linear layer's step is one product that updates the parameters directly. Otherwise the
             # gradient is accumulated in the velocity, which then updates the parameters.
-            is_direct = is_plain and it.is_linear != 0
+            is_direct = is_plain and layer.is_linear != 0
             if not is_direct:
                 _update_velocity(w_P[at:end], start_P[at:end], v_P[at:end], momentum, decay, proximal_mu)
             into_P, scale = (w_P, -rate) if is_direct else (v_P, ONE)
-            _backward(it, memory, w_P, into_P, scale, places, count, here, there if number else there[:0])
+            _backward(layer, memory, w_P, into_P, scale, places, count, buffer_a, buffer_b if number else buffer_b[:0])
             if not is_direct:
                 _apply_velocity(w_P[at:end], v_P[at:end], rate)
-            here, there = there, here
+            buffer_a, buffer_b = buffer_b, buffer_a
     return loss, hits, True
 
 
@@ -368,9 +391,9 @@ def draw(sizes: Any, seeds_K: Any, state: Any, orders_KEN: Any) -> bool:
                 orders_KEN[at + i] = i
             for i in range(size - 1):
                 after = word + 1 if word + 1 < WORDS else 0
-                ahead = word + AHEAD if word + AHEAD < WORDS else word + AHEAD - WORDS
+                ahead_index = word + AHEAD if word + AHEAD < WORDS else word + AHEAD - WORDS
                 mixed = state[word] & 0x80000000 | state[after] & 0x7FFFFFFF
-                drawn = state[ahead] ^ mixed >> 1 ^ (mixed & 1) * 0x9908B0DF
+                drawn = state[ahead_index] ^ mixed >> 1 ^ (mixed & 1) * 0x9908B0DF
                 state[word] = drawn
                 word = after
                 drawn ^= drawn >> 11

@@ -156,5 +156,5 @@ def _is_plain(module: nn.Conv2d) -> bool:
     if module.groups != 1 or set(module.dilation) != {1} or module.padding_mode != "zeros":
         return False
     return not isinstance(module.padding, str) and all(
-        around < side for around, side in zip(module.padding, module.kernel_size, strict=True)
+        pad < side for pad, side in zip(module.padding, module.kernel_size, strict=True)
     )

@@ -41,15 +41,15 @@ class Optimiser:
         values, gradients, means, squares, starts = self._active_slices(number)
         assert values
         assert gradients
-        for place, start in enumerate(starts or ()):  # mu / 2 * |local - global|**2, Li et al. 2020, eq. 2
-            gradients[place].add_(values[place] - start, alpha=self._training.proximal_mu)
+        for index, start in enumerate(starts or ()):  # mu / 2 * |local - global|**2, Li et al. 2020, eq. 2
+            gradients[index].add_(values[index] - start, alpha=self._training.proximal_mu)
         if self._training.max_gradient_norm is not None:
             self._clip(number, self._training.max_gradient_norm)
-        for place, (value, gradient) in enumerate(zip(values, gradients, strict=True)):
+        for index, (value, gradient) in enumerate(zip(values, gradients, strict=True)):
             if squares and means:
-                self._adam(value, gradient, means[place], squares[place])
+                self._adam(value, gradient, means[index], squares[index])
             else:
-                self._sgd(value, gradient, means[place] if means else None)
+                self._sgd(value, gradient, means[index] if means else None)
 
     def _clip(self, number: int, max_norm: float) -> None:
         """Clip each active copy's gradient to an L2 norm, as ``torch.nn.utils.clip_grad_norm_`` does."""
@@ -62,8 +62,8 @@ class Optimiser:
     def _active_slices(self, number: int) -> list[list[Tensor] | None]:
         """Return the active copies' slices of all state vectors, cached between steps."""
         if self._pieces[0] != number:
-            of, split = self._parameters, self._parameters.prefix
-            vectors = of.values_Q, of.gradients_Q, self._mean_Q, self._square_Q, self._global_Q
+            parameters, split = self._parameters, self._parameters.prefix
+            vectors = parameters.values_Q, parameters.gradients_Q, self._mean_Q, self._square_Q, self._global_Q
             self._pieces = number, [None if vector is None else split(vector, number) for vector in vectors]
         return self._pieces[1]
 

@@ -91,9 +91,9 @@ def _generate(context: Any, builder: Any, signature: Any, values: Sequence[Any])
                     _load(builder, builder.gep(b, [builder.add(b_here, WORD(v * LANES))])) for v in range(vectors)
                 ]
                 for begin, of_row in zip(begins, sums, strict=True):
-                    one = _broadcast(builder, builder.load(builder.gep(begin, [a_here])))
+                    a_vector = _broadcast(builder, builder.load(builder.gep(begin, [a_here])))
                     for total, factor in zip(of_row, factors, strict=True):
-                        builder.store(_fma(builder, one, factor, builder.load(total)), total)
+                        builder.store(_fma(builder, a_vector, factor, builder.load(total)), total)
         factor, results = _broadcast(builder, scale), []
         for row, of_row in enumerate(sums):
             for v, total in enumerate(of_row):
@@ -218,15 +218,15 @@ def activate_backward(
             context, builder, signature, values
         )
         lane_mask = _prefix_mask(builder, columns)
-        one = _load(builder, builder.gep(dy, [place]))
+        gradient = _load(builder, builder.gep(dy, [place]))
         which = builder.load(builder.gep(largest, [place]), align=4, typ=INDEX_VECTOR)
 
         def where(number: int) -> Any:
             return builder.icmp_signed("==", which, INDEX_VECTOR([number] * LANES))
 
         def write(number: int, step: Any) -> None:
-            here = builder.gep(to, [builder.add(at, step)])
-            _masked_store(builder, builder.select(where(number), one, ZEROS), here, lane_mask)
+            destination = builder.gep(to, [builder.add(at, step)])
+            _masked_store(builder, builder.select(where(number), gradient, ZEROS), destination, lane_mask)
 
         write(0, WORD(0))
         with builder.if_then(pools):
@@ -234,7 +234,7 @@ def activate_backward(
             write(2, below)
             write(3, builder.add(below, right))
         sums = builder.gep(bias, [left])
-        added = builder.select(where(ZEROED), ZEROS, one)
+        added = builder.select(where(ZEROED), ZEROS, gradient)
         _masked_store(builder, builder.fadd(_load(builder, sums), added), sums, lane_mask)
         return context.get_dummy_value()
 
