@@ -16,7 +16,7 @@ from typing import Any
 from fl.errors import StorageError
 from fl.system.files import socket_name
 
-LONGEST_BYTES = 4096
+MAX_DATAGRAM_BYTES = 4096
 
 
 class NotificationSocket:
@@ -50,7 +50,7 @@ class NotificationSocket:
         notifications = []
         with contextlib.suppress(BlockingIOError):
             while True:
-                datagram = self._socket.recv(LONGEST_BYTES)
+                datagram = self._socket.recv(MAX_DATAGRAM_BYTES)
                 with contextlib.suppress(ValueError):
                     notification = json.loads(datagram)
                     if isinstance(notification, dict):

@@ -38,7 +38,7 @@ from fl.secagg.roster import read_roster
 from fl.secagg.storage import AUTHORITY, IDENTITY, ROSTER, read_identity, read_public_key, write_private_key
 from fl.system.files import Lock, write_atomic
 
-ANSWER_S = 30.0
+REPLY_TIMEOUT_S = 30.0
 TRIES = 3
 PAUSE_S = 1.0
 
@@ -281,7 +281,7 @@ def _send_request(
     with grpc.secure_channel(address, credentials, options) as channel:
         try:
             reply: link_pb2.JoinReply = link_pb2_grpc.EnrolmentStub(channel).Join(
-                request_of(token, keys, report), timeout=ANSWER_S
+                request_of(token, keys, report), timeout=REPLY_TIMEOUT_S
             )
         except grpc.RpcError as err:
             code, details = err.code(), " ".join(str(err.details() or "").split())

@@ -18,7 +18,7 @@ import numpy as np
 from fl.arrays import F64, I64
 from fl.data.tables import Table, days, open_table
 from fl.errors import TaskError
-from fl.queries.legacy import GROWTH, SIDE, SMALLEST
+from fl.queries.legacy import BUCKETS_PER_SIGN, GROWTH, SMALLEST
 from fl.queries.readiness import Readiness
 from fl.runfile import RunConfig
 from fl.worker.compute import DATA_MISMATCH
@@ -95,13 +95,13 @@ def bucket_counts(values_N: F64) -> I64:
     size_N = np.abs(values_N)
     with np.errstate(divide="ignore"):
         steps_N = np.floor(np.log(size_N / SMALLEST) / math.log(GROWTH))
-    place_N = np.where(size_N < SMALLEST, 0, 1 + np.clip(steps_N, 0, SIDE - 1)) * np.sign(values_N)
-    return np.bincount(SIDE + place_N.astype(np.int64), minlength=2 * SIDE + 1).astype(np.int64)
+    place_N = np.where(size_N < SMALLEST, 0, 1 + np.clip(steps_N, 0, BUCKETS_PER_SIGN - 1)) * np.sign(values_N)
+    return np.bincount(BUCKETS_PER_SIGN + place_N.astype(np.int64), minlength=2 * BUCKETS_PER_SIGN + 1).astype(np.int64)
 
 
 def bucket_middles() -> F64:
     """The value that each bucket of ``bucket_counts`` stands for. Use ``fl.queries.log_histogram.LogGrid``."""
-    positive = SMALLEST * GROWTH ** np.arange(SIDE) * 1.015
+    positive = SMALLEST * GROWTH ** np.arange(BUCKETS_PER_SIGN) * 1.015
     return np.concatenate([-positive[::-1], [0.0], positive])
 
 

@@ -28,7 +28,7 @@ from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.rounding import simulated_rounder
 from simulations.engine.sequential import Sequential
 from simulations.run import Progress, ProgressReporter, create_task
-from simulations.world.clock import NEVER_S
+from simulations.world.clock import NO_DEADLINE_S
 from simulations.world.port import SimulatedSites
 from simulations.world.replay import Deployed, Replay
 
@@ -72,14 +72,19 @@ class Parity:
     reason: str | None
 
     @property
-    def parts_at(self) -> int | None:
+    def first_divergent_round(self) -> int | None:
         """The first round whose models differ."""
         return next((entry.round for entry in self.rounds if not entry.is_same), None)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the result as JSON-compatible data."""
         rounds = [{**dataclasses.asdict(entry), "is_same": entry.is_same} for entry in self.rounds]
-        return {"is_same": self.parts_at is None, "parts_at": self.parts_at, "reason": self.reason, "rounds": rounds}
+        return {
+            "is_same": self.first_divergent_round is None,
+            "parts_at": self.first_divergent_round,
+            "reason": self.reason,
+            "rounds": rounds,
+        }
 
     def check(self) -> None:
         """Check that the models are identical.
@@ -87,9 +92,9 @@ class Parity:
         Raises:
             ParityError: If they diverge, with the round and the cause.
         """
-        if self.parts_at is not None:
+        if self.first_divergent_round is not None:
             raise ParityError(
-                f"the models diverge in round {self.parts_at}: {self.reason}",
+                f"the models diverge in round {self.first_divergent_round}: {self.reason}",
                 hint="use the same hardware, package versions, data (--data) and number of sites (--sites)",
             )
 
@@ -175,16 +180,16 @@ def compare(deployed: RunState, simulated: RunState) -> Parity:
         assert digest
         rounds.append(RoundParity(number, len(closed.survivors) if closed else 0, digest, _digest(simulated, number)))
     parity = Parity(tuple(rounds), None)
-    if parity.parts_at is None:
+    if parity.first_divergent_round is None:
         return parity
-    return dataclasses.replace(parity, reason=_reason(deployed, simulated, parity.parts_at))
+    return dataclasses.replace(parity, reason=_reason(deployed, simulated, parity.first_divergent_round))
 
 
 def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
     """Return the replay's configuration: the committed rounds, no waiting and no evaluation."""
     table = dataclasses.replace(
         config.round,
-        deadline_s=NEVER_S,
+        deadline_s=NO_DEADLINE_S,
         linger_s=None,
         wait_s=0.0,
         rejoin_s=0.0,

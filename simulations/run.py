@@ -36,7 +36,7 @@ from simulations.engine.rounding import simulated_rounder
 from simulations.engine.sequential import Sequential
 from simulations.engine.work import Executor, Job, Model
 from simulations.scenario import Scenario
-from simulations.world.clock import NEVER_S, VirtualTime
+from simulations.world.clock import NO_DEADLINE_S, VirtualTime
 from simulations.world.population import PopulationConfig
 from simulations.world.port import SimulatedSites
 from simulations.world.simulated import build
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from fl.aggregation.secure import Credentials
     from fl.worker.secagg import SecureSite
 
-HELD_LIMIT_BYTES = 16 << 20
+MAX_IN_MEMORY_BYTES = 16 << 20
 """If a round's updates total less than this, they are kept in memory and never written to disk."""
 
 
@@ -214,7 +214,7 @@ def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None) -> Jo
     keep: dict[str, Any] = {
         "clock": virtual.clock() if virtual else None,
         "durable": False,
-        "held_limit_bytes": 0 if config.journal.keep_updates else HELD_LIMIT_BYTES,
+        "held_limit_bytes": 0 if config.journal.keep_updates else MAX_IN_MEMORY_BYTES,
     }
     if not directory.exists():
         return Journal.create(directory, config.to_dict(), **keep)
@@ -267,8 +267,8 @@ def _with_keys(
 
 def _without_deadlines(config: RunConfig) -> RunConfig:
     """Disable deadlines for runs without simulated time, so that results do not depend on this machine's speed."""
-    rounds = dataclasses.replace(config.round, deadline_s=NEVER_S, linger_s=None)
-    secagg = config.secagg and dataclasses.replace(config.secagg, stage_deadline_s=NEVER_S)
+    rounds = dataclasses.replace(config.round, deadline_s=NO_DEADLINE_S, linger_s=None)
+    secagg = config.secagg and dataclasses.replace(config.secagg, stage_deadline_s=NO_DEADLINE_S)
     return dataclasses.replace(config, round=rounds, secagg=secagg)
 
 

@@ -177,7 +177,7 @@ class Scenario:
         """
         if path.suffix == ".json":
             return cls.from_journal(path.parent) if (path.parent / EVENTS).exists() else cls.from_dict(_read_json(path))
-        return cls.from_dict(read_toml(path)).anchored(path.resolve().parent)
+        return cls.from_dict(read_toml(path)).with_resolved_paths(path.resolve().parent)
 
     @classmethod
     def from_journal(cls, directory: Path) -> Scenario:
@@ -189,7 +189,7 @@ class Scenario:
         found = cls.from_dict(load_config(directory))
         return dataclasses.replace(found, engine=recorded(directory, found.engine))
 
-    def anchored(self, directory: Path) -> Scenario:
+    def with_resolved_paths(self, directory: Path) -> Scenario:
         """Return the scenario with paths resolved against a directory, after validating its task and strategy.
 
         Raises:
@@ -222,16 +222,20 @@ class Scenario:
 
     def to_dict(self) -> dict[str, Any]:
         """All tables as plain data, defaults filled in; ``from_dict`` gives the same object back."""
-        return {**self.config.to_dict(), **self.added(), **({"sweep": self.sweep.to_dict()} if self.sweep else {})}
+        return {
+            **self.config.to_dict(),
+            **self.simulation_tables(),
+            **({"sweep": self.sweep.to_dict()} if self.sweep else {}),
+        }
 
-    def added(self) -> dict[str, Any]:
+    def simulation_tables(self) -> dict[str, Any]:
         """Return the simulation-only tables as plain data, without the sweep."""
         tables = to_dict(self)
         return {key: table for key, table in tables.items() if key not in ("config", "sweep")}
 
     def run_config(self) -> RunConfig:
         """Return the configuration that the journal stores: the run file plus the simulation-only tables."""
-        return dataclasses.replace(self.config, simulation=self.added())
+        return dataclasses.replace(self.config, simulation=self.simulation_tables())
 
     # ---- variations ----
 

@@ -15,7 +15,7 @@ from fl.errors import ConfigError
 from fl.system.files import read_secret
 
 RolloutEvent = Literal["begin", "resume", "wave", "end", "rollback"]
-LONGEST_REASON = 500
+MAX_REASON_CHARS = 500
 
 
 class AuditReporter:
@@ -67,7 +67,7 @@ class AuditReporter:
             "version": state.version,
             "status": state.status,
             "wave": wave,
-            "reason": state.reason[:LONGEST_REASON],
+            "reason": state.reason[:MAX_REASON_CHARS],
             "sites": state.counts(),
         }
         try:

@@ -17,7 +17,7 @@ from edge.fleet.skew import numbers
 
 Level = Literal["ok", "warning", "problem"]
 
-CLOCK_S = 5.0
+MAX_CLOCK_SKEW_S = 5.0
 """Clock skew that certificates and signatures tolerate."""
 
 CERTIFICATE_DAYS = 30
@@ -81,7 +81,7 @@ def _clock(fleet: Fleet, site: Site, answers: Answers, now: datetime.datetime) -
         yield Finding("clock", "warning", "could not read the host's clock")
         return
     skew_s = clock["epoch_s"] - answers["asked_at_s"]
-    if abs(skew_s) > CLOCK_S:
+    if abs(skew_s) > MAX_CLOCK_SKEW_S:
         message = (
             f"{abs(skew_s):.0f} s {'ahead' if skew_s > 0 else 'behind'}: certificates and signatures may be rejected"
         )

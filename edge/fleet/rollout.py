@@ -23,10 +23,10 @@ from fl.errors import UnreachableError
 POLL_S = 5.0
 """Polling interval for rounds and health checks. A short soak time shortens it."""
 
-LATER = "deferred sites"
+DEFERRED_WAVE = "deferred sites"
 UNREACHABLE = "unreachable"
 AWAITING_APPROVAL = "waiting for approval"
-OUTSIDE = "outside its window"
+OUTSIDE_WINDOW = "outside its window"
 
 
 class Paused(Exception):  # noqa: N818 - not an error
@@ -139,7 +139,7 @@ class Rollout:
         for name in sites:
             window = self.fleet.site(name).window
             if window is not None and not self.state.force and not time_windows.parse(window).is_open(moment):
-                self._set(name, "deferred", f"{OUTSIDE}, {window}")
+                self._set(name, "deferred", f"{OUTSIDE_WINDOW}, {window}")
 
     def _stage(self, wave: WaveState, sites: Iterable[str]) -> None:
         waiting = [name for name in sites if self._status(name) in ("waiting", "staging", "failed", "unhealthy")]
@@ -199,9 +199,11 @@ class Rollout:
 
     def _check_reachable(self, wave: WaveState) -> None:
         """Pause if many sites are unreachable, which suggests a local fault. One site never causes a pause."""
-        lost = [name for name in self.state.of("deferred") if not self.state.sites[name].reason.startswith(OUTSIDE)]
+        lost = [
+            name for name in self.state.of("deferred") if not self.state.sites[name].reason.startswith(OUTSIDE_WINDOW)
+        ]
         total = len(self.state.sites)
-        if wave.name != LATER and len(lost) > max(1, self.fleet.rollout.max_unreachable * total):
+        if wave.name != DEFERRED_WAVE and len(lost) > max(1, self.fleet.rollout.max_unreachable * total):
             raise Paused(f"{len(lost)} of {total} sites are unreachable, more than rollout.max_unreachable")
 
     def _check_failed(self, wave: WaveState) -> None:
@@ -304,7 +306,7 @@ class Rollout:
     def _check_approved(self, wave: WaveState, healthy: Sequence[str]) -> None:
         """Pause if no site of the wave was approved, because the wave has then not tested the release."""
         unapproved = [name for name in wave.sites if self._status(name) == AWAITING_APPROVAL]
-        is_last = wave.name == LATER or all(other.is_done for other in self.state.waves if other is not wave)
+        is_last = wave.name == DEFERRED_WAVE or all(other.is_done for other in self.state.waves if other is not wave)
         if unapproved and not healthy and not is_last:
             reason = self.state.sites[unapproved[0]].reason
             raise Paused(f"wave {wave.name} is waiting for approval of {_listed(unapproved)}: {reason}")
@@ -355,7 +357,7 @@ class Rollout:
         for name in late:
             self._set(name, "waiting", save=False)
         last = max(self.state.waves, key=lambda wave: wave.parallel)
-        self._wave(WaveState(name=LATER, parallel=last.parallel, sites=tuple(late)))
+        self._wave(WaveState(name=DEFERRED_WAVE, parallel=last.parallel, sites=tuple(late)))
 
     def _roll_back_after_stop(self, stop: Stopped) -> None:
         """Roll back the sites that ``rollout.rollback`` selects."""

@@ -14,7 +14,7 @@ from edge.fleet.desired_state import DesiredState, wanted
 from edge.fleet.inventory import hosts, write_ssh_config
 from edge.fleet.site_config import Site
 from edge.fleet.state import Store
-from edge.fleet.waves import chosen
+from edge.fleet.waves import select_sites
 from fl.config.yaml import read_yaml
 from fl.errors import InputError
 from fl.system import installing
@@ -85,7 +85,7 @@ def open_fleet(
     fleet = Fleet.from_dict(read_yaml(file), beside=file.resolve().parent)
     for name in names:
         fleet.site(name)
-    selected = {site.id for site in chosen(fleet.sites, names, labels)}
+    selected = {site.id for site in select_sites(fleet.sites, names, labels)}
     store = Store((home or HOME).resolve(), fleet.fleet.name)
     store.create()
     return Session(fleet, {name: desired for name, desired in wanted(fleet).items() if name in selected}, store)

@@ -14,8 +14,8 @@ from fl.errors import ConfigError
 
 Distro = Literal["k3s", "microk8s", "existing"]
 
-UNFIT_WORD = re.compile(r"""^[-=]|[\s\0-\x1f"'%#]""")
-UNFIT_PATH = re.compile(r"""[\0-\x1f"%\\]|\$\{""")
+UNSAFE_SSH_WORD = re.compile(r"""^[-=]|[\s\0-\x1f"'%#]""")
+UNSAFE_SSH_PATH = re.compile(r"""[\0-\x1f"%\\]|\$\{""")
 """Characters with a special meaning in an OpenSSH 9 configuration, where quotes group words and ``%`` starts a token.
 See ssh_config(5)."""
 
@@ -87,10 +87,10 @@ class SshConfig:
         check_range("ssh.port", self.port, at_least=1, at_most=65535)
         check_range("ssh.connect_timeout_s", self.connect_timeout_s, at_least=1, at_most=300)
         for key, value, forbidden in (
-            ("user", self.user, UNFIT_WORD),
-            ("jump", self.jump, UNFIT_WORD),
-            ("key_file", self.key_file, UNFIT_PATH),
-            ("known_hosts", self.known_hosts, UNFIT_PATH),
+            ("user", self.user, UNSAFE_SSH_WORD),
+            ("jump", self.jump, UNSAFE_SSH_WORD),
+            ("key_file", self.key_file, UNSAFE_SSH_PATH),
+            ("known_hosts", self.known_hosts, UNSAFE_SSH_PATH),
         ):
             if value is not None and (found := forbidden.search(str(value))):
                 raise ConfigError(f"ssh.{key} is {str(value)!r}, must not contain {found[0]!r}")
@@ -287,7 +287,7 @@ class Site:
 
     def __post_init__(self) -> None:
         check_site_name(self.id)
-        if not self.host or UNFIT_WORD.search(self.host):
+        if not self.host or UNSAFE_SSH_WORD.search(self.host):
             raise ConfigError(f"host of site {self.id} is {self.host!r}, must be a name or an address")
         if self.window is not None:
             time_windows.parse(self.window)

@@ -9,7 +9,7 @@ from edge.fleet.config import WaveConfig
 from edge.fleet.site_config import Site
 from fl.errors import ConfigError
 
-LAST = WaveConfig(name="others")
+FINAL_WAVE = WaveConfig(name="others")
 """The final wave, for sites that no other wave selects."""
 
 
@@ -21,7 +21,7 @@ def waves_of(waves: Sequence[WaveConfig], sites: Sequence[Site]) -> list[tuple[W
     """
     left = list(sites)
     found = []
-    for wave in [*waves, LAST]:
+    for wave in [*waves, FINAL_WAVE]:
         max_sites = math.ceil(wave.share * len(sites) - 1e-9)
         selected = [site for site in left if has_labels(site, wave.select)][:max_sites]
         if selected:
@@ -35,7 +35,7 @@ def has_labels(site: Site, wanted: Mapping[str, str]) -> bool:
     return site.has_labels(wanted)
 
 
-def chosen(sites: Sequence[Site], names: Sequence[str], labels: Sequence[str]) -> list[Site]:
+def select_sites(sites: Sequence[Site], names: Sequence[str], labels: Sequence[str]) -> list[Site]:
     """Select sites by id and ``key=value`` labels. Without either, select all.
 
     Raises:

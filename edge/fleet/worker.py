@@ -44,11 +44,11 @@ SURVEY_TIMEOUT_S = 90
 EXAMINATION_TIMEOUT_S = 240
 PROBE_TIMEOUT_S = 10
 HOST_KEY = ("host key error", "No host key for")
-LINK = (TimeoutError, OSError, SSHException, EOFError)
+CONNECTION_ERRORS = (TimeoutError, OSError, SSHException, EOFError)
 STEP, ON_STEP = "fedfleet_step", "fedfleet_tell"
 """Keys in ``host.connector_data`` for the current operation's name and the progress callback."""
 
-LAST = ("plan", "examine", "collect", "remove")
+FINAL_ACTIONS = ("plan", "examine", "collect", "remove")
 """Actions after which a host's connection is closed, because no further request follows."""
 
 NO_SUDO = "sudo was refused: it requires a password, or does not allow the needed commands"
@@ -145,7 +145,7 @@ class Worker:
                 answer: dict[str, Any] = {"ok": True, "result": result}
             except Exception as error:
                 answer = {"ok": False, **self._failure_result(host, error)}
-            if request["do"] in LAST:
+            if request["do"] in FINAL_ACTIONS:
                 self._disconnect(host)
             answer["seconds"] = round(time.monotonic() - began, 3)
             self._send({"id": number, **answer})
@@ -284,7 +284,7 @@ class Worker:
         """Classify an exception, probing the connection to tell a failed command from a lost connection."""
         if isinstance(error, SiteError):
             return error
-        if isinstance(error, LINK):
+        if isinstance(error, CONNECTION_ERRORS):
             self._disconnect(host)
             words = "timed out" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
             return SiteError("unreachable", f"the connection was lost: {words}")
@@ -304,7 +304,7 @@ class Worker:
     def _is_reachable(self, host: Host) -> bool:
         if not host.connected:
             return True  # nothing was sent yet, so the connection is not the cause
-        with contextlib.suppress(*LINK):
+        with contextlib.suppress(*CONNECTION_ERRORS):
             return bool(host.run_shell_command("true", _timeout=PROBE_TIMEOUT_S)[0])
         return False
 

@@ -43,9 +43,9 @@ MIB = 1024 * 1024
 SMALL_BYTES, LARGE_BYTES = 8 * MIB, 2048 * MIB
 HOLD_S = 24.0
 """Maximum time to hold a request; Flower's client times out after 30 s."""
-CONFIRM_S = 20.0
+CONFIRM_HOLD_S = 20.0
 """Maximum time to hold a confirmation while the runner computes the reply."""
-ACTIVATIONS = 8
+MAX_ACTIVATION_ATTEMPTS = 8
 """Maximum attempts to forward ``activate-node`` while the centre responds with status 503."""
 HEARTBEAT_S = 3.0
 """Flower waits 5 s for the answer to a heartbeat."""
@@ -128,7 +128,7 @@ class Endpoint:
             log.warning("%s: %s", method, err.message)
             return Response(503, _error_body(err.message))
 
-    def answered(self, message_id: str) -> None:
+    def notify_reply_ready(self, message_id: str) -> None:
         """Release the held confirmation, because the runner has pushed the message's reply to the SuperNode."""
         if (event := self._reply_ready.get(message_id)) is not None:
             event.set()
@@ -143,7 +143,9 @@ class Endpoint:
         headers = {"fedfleet-holds": ",".join(self._outbox.answered_message_ids())} if self._outbox.waiting else {}
         self._status.run_id, self._message = 0, None
         self._reply_ready.clear()
-        for _ in range(ACTIVATIONS):  # a starting centre is ready soon, and Flower's own backoff is exponential
+        for _ in range(
+            MAX_ACTIVATION_ATTEMPTS
+        ):  # a starting centre is ready soon, and Flower's own backoff is exponential
             response = await self._centre.call(
                 "activate-node", body, wait_s=HOLD_S - 10, timeout_s=10.0, headers=headers
             )
@@ -303,7 +305,7 @@ class Endpoint:
         event = self._reply_ready.get(message_id)
         if event is not None and self._runner.exists():
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(event.wait(), CONFIRM_S)
+                await asyncio.wait_for(event.wait(), CONFIRM_HOLD_S)
         return Response(200, b"")
 
     async def _retry_confirm(self, body: bytes) -> None:

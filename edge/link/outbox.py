@@ -49,7 +49,7 @@ log = logging.getLogger(__name__)
 
 ANNOUNCEMENT = "announcement"
 CONCURRENT_UPLOADS = 4
-FRESH_S = 120.0
+SESSION_RENEWAL_S = 120.0
 """Age at which a session is renewed; SuperLink ends it 180 s after its last object."""
 MAX_FAILURES = 30
 """Consecutive attempts without progress after which a reply is abandoned."""
@@ -344,8 +344,8 @@ class Outbox:
     async def _renew(self, reply: OutgoingReply) -> None:
         """Renew SuperLink's session while objects take longer to upload than the session lasts."""
         while True:
-            await asyncio.sleep(FRESH_S / 8)
-            if time.monotonic() - reply.session_at > FRESH_S:
+            await asyncio.sleep(SESSION_RENEWAL_S / 8)
+            if time.monotonic() - reply.session_at > SESSION_RENEWAL_S:
                 with contextlib.suppress(FLError):
                     answer = await self._centre.call("push-messages", reply.announcement, wait_s=CALL_WAIT_S)
                     if answer.status == 200:

@@ -157,4 +157,4 @@ def _handle_notifications(notifications: NotificationSocket, endpoint: Endpoint,
         if isinstance(digest := notification.get("wanted"), str):
             files.prefetch(str(notification.get("message")), digest)
         if isinstance(message_id := notification.get("answered"), str):
-            endpoint.answered(message_id)
+            endpoint.notify_reply_ready(message_id)

@@ -29,7 +29,7 @@ async def follow(home: Home, centre: CentreClient, *, on_message: Callable[[str]
         try:
             async with centre.channel.calling() as stub:
                 reply = await stub.Trust(link_pb2.TrustRequest(roster_version=requested_version), timeout=30)
-            take(home, reply)
+            store_trust_reply(home, reply)
             requested_version = announced_version
         except LostError:
             await asyncio.sleep(POLL_S)
@@ -38,7 +38,7 @@ async def follow(home: Home, centre: CentreClient, *, on_message: Callable[[str]
             await asyncio.sleep(RETRY_S)
 
 
-def take(home: Home, reply: link_pb2.TrustReply) -> None:
+def store_trust_reply(home: Home, reply: link_pb2.TrustReply) -> None:
     """Store the received CAs, and the roster if it is signed with the pinned key and not older than the current one.
 
     Raises:

@@ -15,7 +15,7 @@ from typing import Any
 
 MIB = 1024 * 1024
 GPU_FIELDS = ("index", "name", "memory.total", "memory.used", "utilization.gpu", "driver_version")
-GPU_S = 10.0
+GPU_QUERY_TIMEOUT_S = 10.0
 
 
 def facts(home: Path) -> dict[str, Any]:
@@ -54,7 +54,7 @@ def nvidia_gpus() -> tuple[list[dict[str, Any]], str]:
         return [], "no nvidia-smi: no NVIDIA driver, or this container was not given one"
     argv = [program, f"--query-gpu={','.join(GPU_FIELDS)}", "--format=csv,noheader,nounits"]
     try:
-        result = subprocess.run(argv, capture_output=True, text=True, timeout=GPU_S, check=False)
+        result = subprocess.run(argv, capture_output=True, text=True, timeout=GPU_QUERY_TIMEOUT_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as err:
         return [], f"nvidia-smi: {type(err).__name__}"
     return read_gpus(result.stdout + result.stderr)

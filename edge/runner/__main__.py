@@ -79,7 +79,7 @@ def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
         zygotes,
         base,
         Limits.of(site),
-        threads.wanted(original_threads, site.threads),
+        threads.thread_count(original_threads, site.threads),
         folders=arguments.home.path / "runs",
     )
     try:

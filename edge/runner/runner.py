@@ -52,7 +52,7 @@ NOTIFIED_POLL_S = 5.0
 """Poll interval while the link sends notifications."""
 AFTER_MESSAGE_S, AFTER_TASK_S = 60.0, 1.0
 """How long a task is expected: after a notification, and after the last task if there are no notifications."""
-ASK_LINK_S = 2.0
+DOWNLOAD_REQUEST_INTERVAL_S = 2.0
 """Interval at which the download request for a model is repeated to the link."""
 RETRY_S = 0.5
 HEARTBEAT_S = 5.0
@@ -305,7 +305,7 @@ class Runner:
                 return ""
             if time.monotonic() > ask_at:  # the link is already downloading, unless it was restarted
                 datagrams.send(self._home.link_socket, {"wanted": digest, "message": task.message_id})
-                ask_at = time.monotonic() + ASK_LINK_S
+                ask_at = time.monotonic() + DOWNLOAD_REQUEST_INTERVAL_S
             select.select([self._mailbox.fileno()], [], [], POLL_S)
             self._beat()
             self._check_not_dropped(task)

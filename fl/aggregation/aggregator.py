@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 OLD_SITE = "runs an older release of fedfleet, which may not support this query"
 LINGER_S = 20.0
 """How long to wait for stragglers once half of the sites have replied, if a user is waiting for the result."""
-FEW_DROPOUTS = 0.05
+FIRST_DROPOUT_FRACTION = 0.05
 """The dropout fraction of a large cohort's first attempt: 500 sites then have 122 mask neighbours each, not 372."""
 PLACEHOLDER_LAYOUT = Layout((("nothing", (1,)),))
 """The vector of a masked sum that only carries metrics: a single zero."""
@@ -117,7 +117,7 @@ class Aggregator:
         self.check_quorum(sites, excluded)  # before any site discloses an answer in vain
         total = (self._masked if self.masking else self._plain)(query, sites, model, excluded)
         self.check_quorum(total.survivors, excluded)
-        if not query.can_be(total.vector_P, len(total.survivors)):
+        if not query.is_plausible(total.vector_P, len(total.survivors)):
             raise RunError(f"the sum of the {query.kind} is impossible: a site sent an invalid answer")
         return total
 
@@ -217,7 +217,7 @@ class Aggregator:
                 excluded[reply.site] = "sent an answer that is not a finite vector of the expected length"
                 continue
             integers_P = np.rint(numbers_P).astype(np.int64)
-            if not query.can_be(integers_P, 1):
+            if not query.is_plausible(integers_P, 1):
                 excluded[reply.site] = "sent an impossible answer"
                 continue
             sum_P += integers_P
@@ -247,7 +247,7 @@ class Aggregator:
         result = self.masking.sum(sites, begin, attempts=self._config.round.attempts, excluded=excluded)
         sum_P, survivors, noise = result.integers_P, result.survivors, 0.0
         if self.terms:
-            sum_P = Noised.whole(result.mean_P, result.side.num_examples)
+            sum_P = Noised.to_integers(result.mean_P, result.side.num_examples)
             noise = self._noise(
                 len(survivors), private.guaranteed_noisy_sites(self._config, len(survivors) + len(result.dropped))
             )
@@ -267,7 +267,9 @@ class Aggregator:
         section, ring = self._config.secagg, profile_named("standard")
         is_free_to_repeat = attempt == 1 < self._config.round.attempts and not self.terms
         if is_free_to_repeat and len(sites) > ring.sparse_above:
-            section = dataclasses.replace(section, max_dropout_fraction=min(section.max_dropout_fraction, FEW_DROPOUTS))
+            section = dataclasses.replace(
+                section, max_dropout_fraction=min(section.max_dropout_fraction, FIRST_DROPOUT_FRACTION)
+            )
         max_quantised = ring.q_max(len(sites))
         return self.masking.credentials.session(
             dataclasses.replace(section, profile="standard", clip=float(max_quantised), l2_clip=0.0, weight_cap=0),

@@ -36,7 +36,7 @@ class Plan:
     quorum: int
 
 
-def needed(config: RoundConfig, online: int, *, minimum: int = 1) -> int:
+def min_sites_online(config: RoundConfig, online: int, *, minimum: int = 1) -> int:
     """Return how many sites must be online to open a round: ``min_online``, and enough for the quorum."""
     target_size = share_or_count(config.cohort, max(online, config.min_online))
     return max(minimum, config.min_online, share_or_count(config.quorum, target_size))

@@ -138,11 +138,11 @@ def split_warning(site: str, fingerprint: str, method: str, lineage: Lineage | N
     return ""
 
 
-def in_lines(general: Iterable[str], by_site: Mapping[str, Iterable[str]]) -> list[str]:
+def format_warnings(general: Iterable[str], by_site: Mapping[str, Iterable[str]]) -> list[str]:
     """Format warnings for display: one line per text, with the first sites that it applies to.
 
     Example:
-        >>> in_lines([], {"b": ["check age"], "a": ["check age"]})
+        >>> format_warnings([], {"b": ["check age"], "a": ["check age"]})
         ['a, b: check age']
     """
     sites_of: dict[str, list[str]] = {}

@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
-OFFLINE_S, HOURS_S = 300.0, 8 * 86_400.0
+OFFLINE_WAIT_S, TRAINING_WINDOW_WAIT_S = 300.0, 8 * 86_400.0
 """How long to wait for offline sites and for training windows, unless ``round.wait_s`` overrides both."""
 MIN_RETRY_S = 10.0
 """Minimum wait before retrying a site that postponed a request, regardless of the time that it reported."""
@@ -191,15 +191,15 @@ class Exchange:
             online = connected
             if excluded or unavailable:
                 online = [site for site in connected if site not in excluded and site not in unavailable]
-            shortfall = cohort.needed(self.config, len(online), minimum=self.minimum) - len(online)
+            shortfall = cohort.min_sites_online(self.config, len(online), minimum=self.minimum) - len(online)
             expected = [site for site in returning if site not in connected]
             if shortfall <= 0 and (not expected or window.passed_s >= self.config.rejoin_s):
                 return online
             opens_at = sorted(unavailable[site] for site in connected if site in unavailable and site not in excluded)
             # From this time on there are enough sites, unless one goes offline.
             enough_sites_at_s = opens_at[shortfall - 1] if 0 < shortfall <= len(opens_at) else None
-            if enough_sites_at_s and self.config.wait_s == OFFLINE_S:
-                window = self.window(OFFLINE_S)  # a wait for training windows does not count
+            if enough_sites_at_s and self.config.wait_s == OFFLINE_WAIT_S:
+                window = self.window(OFFLINE_WAIT_S)  # a wait for training windows does not count
             if shortfall > 0 and not window.left_s:
                 reasons = "".join(f"; without {site}: {reason}" for site, reason in sorted(excluded.items())[:1])
                 if opens_at:
@@ -221,7 +221,7 @@ class Exchange:
                 log.info(message)
                 logged = message
             pause_s = (
-                min(WINDOW_POLL_S, enough_sites_at_s - clock.of_day(), window.left_s) if enough_sites_at_s else 0.0
+                min(WINDOW_POLL_S, enough_sites_at_s - clock.unix_time(), window.left_s) if enough_sites_at_s else 0.0
             )
             clock.sleep(max(clock.poll_s, pause_s))
 
@@ -235,12 +235,12 @@ class Exchange:
         Raises:
             TooFewSitesError: If there is no such overlap in the next days, or within ``round.wait_s``.
         """
-        clock, max_wait, logged_s = self.journal.clock, self.patience(), 0.0
+        clock, max_wait, logged_s = self.journal.clock, self.training_window_timeout(), 0.0
         while isinstance(self.sites, ReportsTrainingWindows) and (windows := self.sites.hours()):
-            connected, now_s = self.online(), clock.of_day()
+            connected, now_s = self.online(), clock.unix_time()
             excluded = without(connected)
             sites = [site for site in connected if site not in excluded]
-            needed = cohort.needed(self.config, 0, minimum=self.minimum)
+            needed = cohort.min_sites_online(self.config, 0, minimum=self.minimum)
             if len(sites) < needed:
                 return  # await_sites waits for offline sites
             opens_s = first_overlap_s(windows, sites, needed, least_s=least_s, now_s=now_s)
@@ -261,7 +261,7 @@ class Exchange:
                             phase="secagg",
                             site=site,
                             reason=f"its training window does not cover the {least_s / 60:.0f} min of a round",
-                            until_s=round(min(until_s, now_s + HOURS_S), 3),
+                            until_s=round(min(until_s, now_s + TRAINING_WINDOW_WAIT_S), 3),
                         )
                     )
             if opens_s <= now_s:
@@ -281,7 +281,7 @@ class Exchange:
         Args:
             ahead_s: Omit sites whose window opens within this many seconds.
         """
-        waits, now_s = self.journal.state.waits, self.journal.clock.of_day() + ahead_s
+        waits, now_s = self.journal.state.waits, self.journal.clock.unix_time() + ahead_s
         return {site: wait.until_s for site, wait in waits.items() if wait.until_s > now_s} if waits else {}
 
     def refresh_windows(self) -> None:
@@ -293,7 +293,7 @@ class Exchange:
             or not isinstance(self.sites, ReportsWindowChanges)
         ):
             return
-        self._checked_s, now_s = clock.monotonic(), clock.of_day()
+        self._checked_s, now_s = clock.monotonic(), clock.unix_time()
         open_sites = self.sites.allowing(unavailable, now_s)
         # A site that refuses despite an open window, as with a wrong clock, is retried only once.
         unchanged_counts = {site: checks for site, checks in self._open_checks.items() if site not in unavailable}
@@ -304,9 +304,9 @@ class Exchange:
             reason = "its training window has changed and is open now"
             self.journal.append(dataclasses.replace(wait, reason=reason, until_s=round(now_s, 3)))
 
-    def patience(self) -> Window:
+    def training_window_timeout(self) -> Window:
         """Return the maximum wait for training windows, starting now."""
-        return self.window(HOURS_S if self.config.wait_s == OFFLINE_S else self.config.wait_s)
+        return self.window(TRAINING_WINDOW_WAIT_S if self.config.wait_s == OFFLINE_WAIT_S else self.config.wait_s)
 
     def await_hours(self, purpose: str, sites: Collection[str], patience: Window) -> bool:
         """Wait until the training window of one of these sites opens.
@@ -316,12 +316,12 @@ class Exchange:
         """
         clock = self.journal.clock
         opens_s = min((until_s for site, until_s in self.closed().items() if site in sites), default=None)
-        if opens_s is None or opens_s - clock.of_day() > patience.left_s:
+        if opens_s is None or opens_s - clock.unix_time() > patience.left_s:
             return False
         log.info("%s: waiting for the sites' training windows, until %s", purpose, _format_time(opens_s))
         waiting = self.closed().keys() & sites
         while waiting <= self.closed().keys():
-            clock.sleep(min(WINDOW_POLL_S, max(0.0, opens_s - clock.of_day())))
+            clock.sleep(min(WINDOW_POLL_S, max(0.0, opens_s - clock.unix_time())))
             self.refresh_windows()
         return True
 
@@ -345,7 +345,7 @@ class Exchange:
         waiting, clock = set(asked), self.journal.clock
         while True:
             read_until_s = until_s()
-            left_s = (window.left_s if waiting else 0.0) if read_until_s is None else read_until_s - clock.of_day()
+            left_s = (window.left_s if waiting else 0.0) if read_until_s is None else read_until_s - clock.unix_time()
             if left_s <= 0:
                 return
             for reply in self.sites.replies(min(clock.poll_s, left_s)):
@@ -366,7 +366,7 @@ class Exchange:
                         self._check_data(reply)
                     yield reply, window.passed_s
 
-    def take(self, reply: Reply, waited_s: float, use: Callable[[Reply], T]) -> T | None:
+    def process_reply(self, reply: Reply, waited_s: float, use: Callable[[Reply], T]) -> T | None:
         """Return ``use(reply)``. If the reply is a failure or unusable, journal the reason and return ``None``."""
         failure = reply.failure
         if failure is None:
@@ -381,8 +381,8 @@ class Exchange:
         """Journal a site's failure, or its wait if it is only outside its training window."""
         request = reply.request
         if failure.until_s is not None:
-            now_s = self.journal.clock.of_day()
-            until_s = min(max(failure.until_s, now_s + MIN_RETRY_S), now_s + HOURS_S)
+            now_s = self.journal.clock.unix_time()
+            until_s = min(max(failure.until_s, now_s + MIN_RETRY_S), now_s + TRAINING_WINDOW_WAIT_S)
             log.info(
                 "round %d: %s is unavailable until %s: %s",
                 request.round,

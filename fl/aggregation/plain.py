@@ -18,10 +18,10 @@ from fl.protocol.port import Reply
 
 log = logging.getLogger(__name__)
 
-WANTED = "the wanted number of sites had answered"
+REASON_TARGET_REACHED = "the wanted number of sites had answered"
 MU = 0.01
 """The FedProx coefficient that keeps sites close to the global model when they take different numbers of steps."""
-ALLOWED = "the sites whose owners allow work had answered"
+REASON_AVAILABLE_REPLIED = "the sites whose owners allow work had answered"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ class PlainCollector:
             privacy=self._privacy,
         )
         if len(entry.landed) >= opened.wanted:
-            return WANTED
+            return REASON_TARGET_REACHED
         clock, linger_s = self.journal.clock, self.exchange.config.linger_s
         unavailable = self.exchange.closed()
         to_ask = [site for site in opened.cohort if site not in entry.landed | entry.failed | unavailable]
@@ -115,9 +115,9 @@ class PlainCollector:
             window = self.exchange.window(opened.deadline_s)
             for reply, _ in self.exchange.replies(request, sent_at, window, next_s):
                 waited_s = round(clock.monotonic() - sent_at.pop(reply.site), 3)
-                self.exchange.take(reply, waited_s, partial(self._store, layout, waited_s))
+                self.exchange.process_reply(reply, waited_s, partial(self._store, layout, waited_s))
                 if len(entry.landed) >= opened.wanted:
-                    return WANTED
+                    return REASON_TARGET_REACHED
                 wait = self.journal.state.waits.get(reply.site)
                 if wait and wait.until_s < opened.open_until_s:
                     opening_later.add(reply.site)
@@ -125,13 +125,17 @@ class PlainCollector:
                     window.end_after(linger_s)
                     opening_later.clear()
             if len(entry.landed) >= opened.wanted:  # reached with a late update
-                return WANTED
+                return REASON_TARGET_REACHED
             if not opening_later:
                 break
             to_ask = sorted(opening_later - self.exchange.closed().keys())
             opening_later.difference_update(to_ask)
         if sent_at.keys() <= entry.landed.keys():
-            return ALLOWED if self.exchange.closed().keys() & {*opened.cohort} else "every site had answered"
+            return (
+                REASON_AVAILABLE_REPLIED
+                if self.exchange.closed().keys() & {*opened.cohort}
+                else "every site had answered"
+            )
         return "the quorum had answered" if window.shortened else f"the deadline of {opened.deadline_s:g} s had passed"
 
     def _store_late(self, reply: Reply) -> bool:

@@ -314,7 +314,7 @@ class _Attempt(SessionCallbacks):
         else:
             failure = Failure(code="refused" if fault.refused else fault.error, reason=fault.reason)
             self._collector.exchange.record_failure(reply, failure, waited_s)
-        self._store.keep(self._session)
+        self._store.append_events(self._session)
 
     def closed(self, stage: str) -> None:
         """Journal the end of a stage.
@@ -340,4 +340,4 @@ class _Attempt(SessionCallbacks):
         self._latency_s = {}
         if session.stage == DURABLE_FROM:
             self._store.begin(session)
-        self._store.keep(session)
+        self._store.append_events(session)

@@ -41,7 +41,7 @@ class SessionStore:
         write_atomic(self._events, session.dump())
         self._stored_events = session.events
 
-    def keep(self, session: AggregatorSession) -> None:
+    def append_events(self, session: AggregatorSession) -> None:
         """Append the messages accepted since the last call; does nothing before ``begin``.
 
         Raises:

@@ -31,7 +31,7 @@ from fl.errors import ConfigError
 NUMBERS = re.compile(r"(?:[-+]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)[eE][-+]?[0-9]+|0o[0-7]+)\Z")
 """Numbers in YAML 1.2 that PyYAML reads as strings: https://yaml.org/spec/1.2.2/#1032-tag-resolution"""
 
-WORDS = re.compile(r"(?:0[0-9]+|[yYnN])\Z")
+AMBIGUOUS_STRINGS = re.compile(r"(?:0[0-9]+|[yYnN])\Z")
 """Further strings that Go's YAML parsers read as numbers or booleans."""
 
 _BOOL, _INT, _FLOAT, _TIME = (f"tag:yaml.org,2002:{name}" for name in ("bool", "int", "float", "timestamp"))
@@ -184,4 +184,4 @@ def _text(dumper: Any, text: str) -> Any:
 
 _Dumper.add_representer(str, _text)
 _Dumper.add_implicit_resolver(_FLOAT, NUMBERS, list("-+.0123456789"))
-_Dumper.add_implicit_resolver(_BOOL, WORDS, list("0yYnN"))
+_Dumper.add_implicit_resolver(_BOOL, AMBIGUOUS_STRINGS, list("0yYnN"))

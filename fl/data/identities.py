@@ -29,7 +29,7 @@ U64 = npt.NDArray[np.uint64]
 COPIES = 5
 """How many examples with the same content count as copies of one record, and therefore end up in the same set."""
 
-NOT_READING = frozenset({"path", "centre", "base", "scale", "shares", "target_mean", "target_std"})
+NON_READER_OPTIONS = frozenset({"path", "centre", "base", "scale", "shares", "target_mean", "target_std"})
 """Options of the built-in tasks that may change in a warm start, and do not affect which values a site reads."""
 
 CHUNK_BYTES = 16 << 10
@@ -98,7 +98,7 @@ def _reading_options(task: Any) -> str:
     defaults = {
         field.name: field.default_factory() if callable(field.default_factory) else field.default for field in fields
     }
-    names = (name for name in task_options if name not in NOT_READING and getattr(task, name) != defaults[name])
+    names = (name for name in task_options if name not in NON_READER_OPTIONS and getattr(task, name) != defaults[name])
     return json.dumps({name: task_options[name] for name in names}, sort_keys=True, default=str)
 
 

@@ -21,11 +21,11 @@ from fl.system.files import socket_name
 
 log = logging.getLogger(__name__)
 
-VARIABLE = "FEDFLEET_GATEWAY_SOCKET"
+SOCKET_ENV_VAR = "FEDFLEET_GATEWAY_SOCKET"
 """Environment variable with the socket's path; SuperLink's executor passes it to ServerApps."""
 
 RECONNECT_S = 2.0
-SEND_S = 2.0
+SEND_TIMEOUT_S = 2.0
 CHUNK_BYTES = 65536
 NODES_PER_MESSAGE = 10_000
 
@@ -45,13 +45,13 @@ class GatewayClient:
         self._receive_buffer = b""
         self.complete_replies: set[str] = set()
         """Messages whose replies the gateway has reported as complete; the consumer removes entries."""
-        self.most_bytes: int | None = None
+        self.max_file_bytes: int | None = None
         """The gateway's maximum file size, from the last call of ``files``."""
 
     @classmethod
     def from_environment(cls, run_id: int) -> GatewayClient:
         """Return a client for the socket in ``FEDFLEET_GATEWAY_SOCKET``, which may be unset."""
-        path = os.environ.get(VARIABLE)
+        path = os.environ.get(SOCKET_ENV_VAR)
         return cls(Path(path) if path else None, run_id)
 
     @property
@@ -64,7 +64,7 @@ class GatewayClient:
         """Whether the gateway was reachable at the last call."""
         return self._socket is not None
 
-    def mail(self, node_ids: Iterable[int]) -> None:
+    def notify_pending(self, node_ids: Iterable[int]) -> None:
         """Notify the gateway that these nodes have pending messages."""
         nodes = list(node_ids)
         for start in range(0, len(nodes), NODES_PER_MESSAGE):
@@ -99,7 +99,7 @@ class GatewayClient:
         found = self._query("files")
         if not found:
             return None, {}
-        self.most_bytes = found.get("most_bytes")
+        self.max_file_bytes = found.get("most_bytes")
         return Path(found["directory"]), {int(node): supports_files for node, supports_files in found["nodes"].items()}
 
     def _query(self, topic: str) -> dict[str, Any]:
@@ -107,7 +107,7 @@ class GatewayClient:
             return {}
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as query_socket, socket_name(self._path) as name:
-                query_socket.settimeout(SEND_S)
+                query_socket.settimeout(SEND_TIMEOUT_S)
                 query_socket.connect(name)
                 query_socket.sendall(json.dumps({topic: True}).encode() + b"\n")
                 return dict(json.loads(query_socket.makefile("rb").readline())[topic])
@@ -126,7 +126,7 @@ class GatewayClient:
         if connection is None:
             return
         try:
-            connection.settimeout(SEND_S)
+            connection.settimeout(SEND_TIMEOUT_S)
             connection.sendall(json.dumps(notification).encode() + b"\n")
         except OSError:
             self._disconnect()
@@ -138,7 +138,7 @@ class GatewayClient:
         self._again_at = time.monotonic() + RECONNECT_S
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            connection.settimeout(SEND_S)
+            connection.settimeout(SEND_TIMEOUT_S)
             with socket_name(self._path) as name:
                 connection.connect(name)
             connection.sendall(json.dumps({"run": self._run_id}).encode() + b"\n")

@@ -168,7 +168,7 @@ class GridSites:
             down_bytes, up_bytes = self._sizes(request, model, reachable[0])
             group = with_file(with_sizes(group, down_bytes, up_bytes), digest)
             if up_bytes:
-                capacity.check_reply_size(request.round, up_bytes, self._gateway.most_bytes)
+                capacity.check_reply_size(request.round, up_bytes, self._gateway.max_file_bytes)
                 capacity.check_disk(request.round, model, len(reachable), self._blob_store.place)
         if model is not None and len(file_sites) < len(reachable):
             # Release the mapped pages after each pack, so that only one copy is in memory.
@@ -198,7 +198,7 @@ class GridSites:
                         self._models[message_id] = digest
                 else:
                     self._unreachable.append((site, request))
-            self._gateway.mail(self._nodes[site] for site in reachable)
+            self._gateway.notify_pending(self._nodes[site] for site in reachable)
         self._unreachable += [(site, request) for site in sites if site not in reachable]
 
     def _sizes(self, request: Request, model: ArrayFile, site: str) -> tuple[int, int]:

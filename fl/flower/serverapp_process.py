@@ -21,13 +21,13 @@ from fl.errors import RunError
 from fl.flower.wire import moved
 from fl.flower.wire.serverapp import Run, run_process
 
-VARIABLE = "FEDFLEET_RUN_FOLDERS"
+RUN_FOLDERS_ENV_VAR = "FEDFLEET_RUN_FOLDERS"
 """Environment variable with the parent of the run directories, which are named by Flower's run id."""
 
 RUN_FILE_APP = "fl.flower.server_app:app"
 """The ServerApp of every run file, which has a journal."""
 
-LINK_WITHIN_S = 10.0
+RUN_DIRECTORY_TIMEOUT_S = 10.0
 """How long to wait for the run directory, which the scheduler creates once SuperLink has returned the run id."""
 
 
@@ -56,8 +56,8 @@ def _run(inner: Run, grid: Grid, context: Context, reference: str) -> Context:
 
 def _folder(run_id: int) -> Path:
     """Return the run's directory, creating it if the scheduler has not."""
-    folder = Path(os.environ[VARIABLE]) / str(run_id)
-    deadline = time.monotonic() + LINK_WITHIN_S
+    folder = Path(os.environ[RUN_FOLDERS_ENV_VAR]) / str(run_id)
+    deadline = time.monotonic() + RUN_DIRECTORY_TIMEOUT_S
     while not folder.exists() and time.monotonic() < deadline:
         time.sleep(0.1)
     folder.mkdir(mode=0o700, exist_ok=True)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 PACKAGES = ("fedfleet", "flwr", "numpy", "torch", "cryptography")
-GIT_LIMIT_S = 5.0
+GIT_TIMEOUT_S = 5.0
 """Timeout of ``git status``, which can be slow on a slow disk."""
 
 
@@ -55,7 +55,7 @@ def git_state(directory: Path) -> dict[str, Any] | None:
             capture_output=True,
             text=True,
             errors="replace",
-            timeout=GIT_LIMIT_S,
+            timeout=GIT_TIMEOUT_S,
             check=True,
         ).stdout
     except (OSError, subprocess.SubprocessError):

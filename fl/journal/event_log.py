@@ -46,7 +46,7 @@ from fl.system.hash_chain import decode_line, encode_line
 
 EVENTS = "events.jsonl"
 
-ONLY_IF_SET = (
+OPTIONAL_FIELDS = (
     "sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed", "base", "base_bytes",
     "split", "undefined",
 )  # fmt: skip
@@ -73,7 +73,7 @@ class Clock:
     origin_s: float | None = None
     hours: Callable[[], float] | None = None
 
-    def of_day(self) -> float:
+    def unix_time(self) -> float:
         """Return the Unix time against which training windows are checked."""
         return (self.hours or self.wall)()
 
@@ -352,7 +352,7 @@ def _require(directory: Path) -> None:
 def _encode(record: Record, previous: str) -> tuple[bytes, str]:
     event = record.event
     fields = {name: getattr(event, name) for name in event.__dataclass_fields__}
-    for name in ONLY_IF_SET:
+    for name in OPTIONAL_FIELDS:
         if not fields.get(name, True):
             del fields[name]
     return encode_line({

@@ -15,7 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 # A loopback server that runs for longer than this should use real certificates.
 VALID_FOR = datetime.timedelta(days=30)
 # Clocks of containers on one machine may differ a little.
-VALID_SINCE = datetime.timedelta(minutes=5)
+BACKDATE_BY = datetime.timedelta(minutes=5)
 
 
 def for_loopback(name: str, valid_for: datetime.timedelta = VALID_FOR) -> tuple[bytes, bytes, bytes]:
@@ -30,7 +30,7 @@ def for_loopback(name: str, valid_for: datetime.timedelta = VALID_FOR) -> tuple[
     """
     ca_key, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
     now = datetime.datetime.now(datetime.UTC)
-    since, until = now - VALID_SINCE, now + valid_for
+    since, until = now - BACKDATE_BY, now + valid_for
     ca = authority(ca_key, name, since=since, until=until)
     names = server_names(("localhost", "127.0.0.1", "::1"))
     server = issue(key.public_key(), names, ca, ca_key, is_server=True, since=since, until=until)

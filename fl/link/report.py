@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 VERSION = 1
-LONGEST_BYTES = 64 * 1024
+MAX_REPORT_BYTES = 64 * 1024
 MAX_UNIX_TIME_S = 1e11
 """Upper bound for plausible Unix times."""
 RUN_OVER = "the run is over"
@@ -76,7 +76,7 @@ def from_json(text: str) -> SiteReport:
     Raises:
         ValueError: If the text is not a valid report, or is too long.
     """
-    if len(text) > LONGEST_BYTES:
+    if len(text) > MAX_REPORT_BYTES:
         raise ValueError(f"a report of {len(text)} characters is too long")
     found = json.loads(text)
     if not isinstance(found, dict):

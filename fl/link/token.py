@@ -31,7 +31,7 @@ from fl.link.link_pb2 import JoinToken as Message
 
 PREFIX = "fl1."
 CHECK_BYTES = 4
-LONGEST = 16_384
+MAX_TOKEN_CHARS = 16_384
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,7 +123,7 @@ def decode(line: str) -> JoinToken:
         what = "from a newer fedfleet" if newer else "not a join token: it does not begin with fl1."
         raise ConfigError(f"this is {what}", hint="copy the whole line that fl site add printed")
     try:
-        if len(text) > LONGEST:
+        if len(text) > MAX_TOKEN_CHARS:
             raise ValueError("too long")
         # The checksum rules out accidental damage only; an attacker can still forge what is parsed below.
         data = base64.b64decode(text[len(PREFIX) :] + "=" * (-(len(text) - len(PREFIX)) % 4), b"-_", validate=True)

@@ -37,7 +37,7 @@ FORMAT = 1
 """Written on every line, because processes of different releases may append to one file. A line without it has format
 1. A later format must keep the hash chain, so that this release can distinguish a newer ledger from a damaged one."""
 
-KEPT_ANSWERS = 8
+MAX_STORED_ANSWERS = 8
 """How many recent runs have their last answer stored. An older run that repeats a request is charged again."""
 
 DAMAGED_MESSAGE = "this site's privacy ledger is missing or damaged, so the site refuses private runs"
@@ -364,7 +364,7 @@ class Ledger:
 
     def _store_answer(self, state: LedgerState, charge: Charge, answer: bytes) -> None:
         """Store an answer before it is charged. It is ignored unless the charge follows."""
-        runs = [run for run in state.runs if run != charge.run][1 - KEPT_ANSWERS :]
+        runs = [run for run in state.runs if run != charge.run][1 - MAX_STORED_ANSWERS :]
         retained_paths = {self._file_of(run) for run in [*runs, charge.run]}
         try:
             self._answers.mkdir(mode=0o700, exist_ok=True)

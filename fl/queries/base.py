@@ -11,11 +11,11 @@ from typing import Any, ClassVar
 from fl.arrays import F32, I64, Arrays, Layout
 from fl.config import load, to_dict
 from fl.errors import ConfigError
-from fl.queries.limbs import COUNT, digits_of, number_of
+from fl.queries.limbs import COUNT_DIGITS, digits_of, number_of
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
 
-KIND, HEAD = "kind", 2 * COUNT
+KIND, HEAD = "kind", 2 * COUNT_DIGITS
 
 VERSION = "version"
 """The key of a query's wire format version; 1 if it is missing. Version 2 needs the capability ``exact-queries``."""
@@ -77,23 +77,23 @@ class Query(abc.ABC):
     def read(self, sum_P: I64) -> dict[str, Any]:
         """Decode the sum of the sites' answers into plain data."""
 
-    def under(self, policy: Path | None) -> Query:
+    def with_policy(self, policy: Path | None) -> Query:
         """Return the query with the settings of a site's policy file applied."""
         return self
 
-    def can_be(self, sum_P: I64, sites: int) -> bool:
+    def is_plausible(self, sum_P: I64, sites: int) -> bool:
         """Return whether this many honest sites could have produced the sum."""
         return True
 
     @staticmethod
     def head(rows: int, people: int | None) -> list[int]:
         """Encode the numbers of rows and people, with which every answer starts."""
-        return [*digits_of(rows, COUNT), *digits_of(people or 0, COUNT)]
+        return [*digits_of(rows, COUNT_DIGITS), *digits_of(people or 0, COUNT_DIGITS)]
 
     @staticmethod
     def examples(numbers_P: I64) -> tuple[int, int | None]:
         """Decode the numbers of rows and people of an answer or a sum; people is ``None`` if they are not counted."""
-        return number_of(numbers_P[:COUNT]), number_of(numbers_P[COUNT:HEAD]) or None
+        return number_of(numbers_P[:COUNT_DIGITS]), number_of(numbers_P[COUNT_DIGITS:HEAD]) or None
 
     @property
     def layout(self) -> Layout:

@@ -23,7 +23,7 @@ from fl.queries.log_histogram import Grid, LinearGrid, LogGrid
 from fl.tasks.survey import Column
 
 QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
-BINS, ENDS = 10, (0.01, 0.99)
+BINS, RANGE_QUANTILES = 10, (0.01, 0.99)
 """Bins of the displayed histogram, and the quantiles between which they lie. The outer bins include the tails."""
 TOLERANCE = 0.1
 """Largest error of a reported quantile, in standard deviations."""
@@ -94,7 +94,7 @@ class Distribution:
         if not self.deviation:
             return None, None
         default = LogGrid()
-        estimates = [self._value_at(rank) for share in (*ENDS, *QUANTILES) for rank in self._ranks(share)]
+        estimates = [self._value_at(rank) for share in (*RANGE_QUANTILES, *QUANTILES) for rank in self._ranks(share)]
         is_above = any(math.isinf(error) for _, error in estimates)
         is_below = any(error and not value for value, error in estimates)
         linear = None if self._is_accurate() else LinearGrid.around(self.mean, self.deviation)
@@ -115,7 +115,7 @@ class Distribution:
         return as_facts(self.column, mean=self.mean, deviation=self.deviation, quantiles=quantiles, bins=self._bins())
 
     def _is_accurate(self) -> bool:
-        return all(self._quantile(share)[1] <= TOLERANCE * self.deviation for share in (*ENDS, *QUANTILES))
+        return all(self._quantile(share)[1] <= TOLERANCE * self.deviation for share in (*RANGE_QUANTILES, *QUANTILES))
 
     def _ranks(self, share: float) -> tuple[int, int]:
         rank = share * (self.count - 1)
@@ -138,10 +138,10 @@ class Distribution:
         return grid.estimate(int(np.searchsorted(cumulative_B, min(rank, cumulative_B[-1] - 1), side="right")))
 
     def _bins(self) -> list[Bin]:
-        low, high = (self._quantile(share)[0] for share in ENDS)
+        low, high = (self._quantile(share)[0] for share in RANGE_QUANTILES)
         if not low < high:
             return [(low, high, self.count)]
-        ranks = [rank for share in ENDS for rank in self._ranks(share)]
+        ranks = [rank for share in RANGE_QUANTILES for rank in self._ranks(share)]
         grid = min(self.histograms, key=lambda grid: max(self._on_grid(grid, rank)[1] for rank in ranks))
         counts_B = np.diff(self.histograms[grid], prepend=0)
         buckets = np.flatnonzero(counts_B)

@@ -14,7 +14,7 @@ from fl.arrays import I64, Arrays, vector_of
 from fl.errors import RunError, TaskError
 from fl.metrics import pooled
 from fl.queries.base import HEAD, Query
-from fl.queries.limbs import COUNT, FLOAT_SUM, FLOAT_UNIT, digits_of, fixed_point, number_of
+from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM, FLOAT_UNIT, digits_of, fixed_point, number_of
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
@@ -64,11 +64,11 @@ class Evaluation(Query):
     @property
     def _metric_size(self) -> int:
         """Integers per metric: the examples with a finite value, those without, and the sum."""
-        return 2 * COUNT + self.digits
+        return 2 * COUNT_DIGITS + self.digits
 
     @property
     def _sums_size(self) -> int:
-        return COUNT * len(self._names)
+        return COUNT_DIGITS * len(self._names)
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
@@ -79,8 +79,8 @@ class Evaluation(Query):
             value = found.metrics.get(name)
             is_good = value is not None and math.isfinite(value)
             total = round(Fraction(value) * number * 2**self.unit) if value is not None and is_good else 0
-            numbers += digits_of(number if is_good else 0, COUNT)
-            numbers += digits_of(number if value is not None and not is_good else 0, COUNT)
+            numbers += digits_of(number if is_good else 0, COUNT_DIGITS)
+            numbers += digits_of(number if value is not None and not is_good else 0, COUNT_DIGITS)
             numbers += digits_of(total, self.digits)
         if self.asked:
             numbers += self._encode_sums(found.sums, number)
@@ -91,7 +91,7 @@ class Evaluation(Query):
         (rows, _), rest = self.examples(sum_P), sum_P[HEAD:]
         metrics: dict[str, float | None] = {}
         for name in self.metrics:
-            *parts, rest = np.split(rest, (COUNT, 2 * COUNT, self._metric_size))
+            *parts, rest = np.split(rest, (COUNT_DIGITS, 2 * COUNT_DIGITS, self._metric_size))
             good, bad, total = map(number_of, parts)
             if good or bad:
                 metrics[name] = _quotient(total, good << self.unit, name) if good and not bad else None
@@ -106,10 +106,10 @@ class Evaluation(Query):
 
     def _encode_sums(self, sums: Mapping[str, float], rows: int) -> list[int]:
         means = pooled.masked(self.asked, self.classes, sums, max(1, rows))
-        return [digit for name in self._names for digit in digits_of(round(means[name] * rows), COUNT)]
+        return [digit for name in self._names for digit in digits_of(round(means[name] * rows), COUNT_DIGITS)]
 
     def _decode_sums(self, numbers: I64, rows: int) -> dict[str, float]:
-        totals = zip(self._names, map(number_of, numbers.reshape(-1, COUNT)), strict=True)
+        totals = zip(self._names, map(number_of, numbers.reshape(-1, COUNT_DIGITS)), strict=True)
         return pooled.unmasked({name: total / rows for name, total in totals}, rows)
 
 
@@ -129,7 +129,7 @@ class ExactEvaluation(Evaluation):
 
     @property
     def _sums_size(self) -> int:
-        return sum(COUNT if is_count else FLOAT_SUM for is_count in self._is_count.values())
+        return sum(COUNT_DIGITS if is_count else FLOAT_SUM for is_count in self._is_count.values())
 
     def _encode_sums(self, sums: Mapping[str, float], rows: int) -> list[int]:
         finite = {name: value for name, value in sums.items() if math.isfinite(value)}
@@ -138,13 +138,13 @@ class ExactEvaluation(Evaluation):
         numbers = []
         for name, is_count in self._is_count.items():
             value = float(finite.get(name, 0))
-            numbers += digits_of(round(value), COUNT) if is_count else digits_of(fixed_point(value), FLOAT_SUM)
+            numbers += digits_of(round(value), COUNT_DIGITS) if is_count else digits_of(fixed_point(value), FLOAT_SUM)
         return numbers
 
     def _decode_sums(self, numbers: I64, rows: int) -> dict[str, float]:
         sums, start = {}, 0
         for name, is_count in self._is_count.items():
-            end = start + (COUNT if is_count else FLOAT_SUM)
+            end = start + (COUNT_DIGITS if is_count else FLOAT_SUM)
             if total := number_of(numbers[start:end]):
                 sums[name] = total if is_count else _quotient(total, 1 << FLOAT_UNIT, name)
             start = end

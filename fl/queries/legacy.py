@@ -26,8 +26,8 @@ from fl.tasks.survey import Column
 UNIT, SUM, SQUARES = 30, 9, 14
 GROWTH = 1.015 / 0.985
 SMALLEST, LARGEST = 2.0**-30, 2.0**31
-SIDE = math.ceil(math.log(LARGEST / SMALLEST) / math.log(GROWTH))
-RESOLVED = 2.0**-20
+BUCKETS_PER_SIGN = math.ceil(math.log(LARGEST / SMALLEST) / math.log(GROWTH))
+MIN_RESOLVED_VALUE = 2.0**-20
 """A column whose values are all smaller than this would keep fewer than three digits."""
 
 
@@ -37,7 +37,7 @@ class StatisticsV1(Statistics):
 
     version: int = 1
 
-    buckets: ClassVar[int] = 2 * SIDE + 1
+    buckets: ClassVar[int] = 2 * BUCKETS_PER_SIGN + 1
     has_follow_up: ClassVar[bool] = False
 
     def _numeric_size(self) -> int:
@@ -46,7 +46,7 @@ class StatisticsV1(Statistics):
     def _encode_numeric(self, column: Column, values_N: F64) -> I64:
         size_N = np.abs(values_N)
         largest = size_N.max(initial=0.0)
-        if largest > LARGEST or 0 < largest < RESOLVED:
+        if largest > LARGEST or 0 < largest < MIN_RESOLVED_VALUE:
             raise TaskError(
                 f"the values of column {column.name} are too large or too small for the centre's release of fedfleet",
                 hint="upgrade fedfleet at the centre",
@@ -59,8 +59,10 @@ class StatisticsV1(Statistics):
         squares = ((squares - exact * exact // count) >> 2 * dropped) + total * total // count
         with np.errstate(divide="ignore"):
             steps_N = np.floor(np.log(size_N / SMALLEST) / math.log(GROWTH))
-        place_N = np.where(size_N < SMALLEST, 0, 1 + np.clip(steps_N, 0, SIDE - 1)) * np.sign(values_N)
-        counts = np.bincount(SIDE + place_N.astype(np.int64), minlength=2 * SIDE + 1)[: self.buckets]
+        place_N = np.where(size_N < SMALLEST, 0, 1 + np.clip(steps_N, 0, BUCKETS_PER_SIGN - 1)) * np.sign(values_N)
+        counts = np.bincount(BUCKETS_PER_SIGN + place_N.astype(np.int64), minlength=2 * BUCKETS_PER_SIGN + 1)[
+            : self.buckets
+        ]
         return np.concatenate([digits_of(total, SUM), digits_of(squares, SQUARES), counts]).astype(np.int64)
 
 
@@ -87,7 +89,7 @@ class MomentsV1(StatisticsV1):
         shift = FLOAT_UNIT - UNIT
         total, squares = number_of(numbers[:SUM]) << shift, number_of(numbers[SUM:]) << 2 * shift
         mean, deviation = moments.mean_and_deviation(count, total, squares)
-        if abs(mean) + deviation * math.sqrt(count) >= LARGEST or 0 < abs(mean) + deviation < RESOLVED:
+        if abs(mean) + deviation * math.sqrt(count) >= LARGEST or 0 < abs(mean) + deviation < MIN_RESOLVED_VALUE:
             raise RunError(
                 f"the values of column {column.name} may be too large or too small for sites with fedfleet 0.1.0",
                 hint="upgrade every site",

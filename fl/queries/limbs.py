@@ -14,12 +14,12 @@ from fl.arrays import I64
 from fl.errors import TaskError
 
 BITS = 11
-COUNT = 3
+COUNT_DIGITS = 3
 """Digits of a count: up to 8.5e9."""
 
 FLOAT_UNIT = 1074
 """Every finite float64 is an integer multiple of ``2**-1074``, and smaller than ``2**1024``."""
-FLOAT_SUM, FLOAT_SQUARES = (COUNT - power * (FLOAT_UNIT + 1024) // -BITS for power in (1, 2))
+FLOAT_SUM, FLOAT_SQUARES = (COUNT_DIGITS - power * (FLOAT_UNIT + 1024) // -BITS for power in (1, 2))
 """Digits that hold any sum of float64 values, and any sum of their squares, exactly."""
 
 _PLACE_VALUES = 1 << np.arange(BITS)

@@ -21,7 +21,7 @@ from fl.config import check_range, load, unknown
 from fl.errors import ConfigError, TaskError
 from fl.privacy.noise import MAX_NORM
 from fl.queries.base import KIND, Query
-from fl.queries.distribution import BINS, ENDS, QUANTILES, as_facts, display_value
+from fl.queries.distribution import BINS, QUANTILES, RANGE_QUANTILES, as_facts, display_value
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site, Task
 from fl.tasks.survey import Column
@@ -33,7 +33,7 @@ UNIT = 2**12
 SIGNIFICANT_SIGMAS, NEIGHBOUR_SIGMAS = 4.5, 1.0
 """In standard deviations of the noise: the threshold for a significant count, and the lower one for its neighbours."""
 
-COARSEST = 1.25
+MAX_KNOT_SPACING = 1.25
 """Widest spacing of knots, in standard deviations, at which the standard deviation is still known to about 10 %."""
 
 MIN_KEPT_FRACTION = 0.8
@@ -62,11 +62,11 @@ class Noised(Query):
         """Return the site's clipped sum, shape ``(P - 1,)``, its number of privacy units, and its number of rows."""
 
     @staticmethod
-    def whole(total_P: F32, number: int) -> I64:
+    def to_integers(total_P: F32, number: int) -> I64:
         """Convert a noised sum to the integers that ``read`` expects."""
         return np.concatenate([[number], np.rint(total_P[1:].astype(np.float64) * UNIT)]).astype(np.int64)
 
-    def can_be(self, sum_P: I64, sites: int) -> bool:
+    def is_plausible(self, sum_P: I64, sites: int) -> bool:
         """Return whether the sum has at least one record per site."""
         return bool(sum_P[0] >= sites)
 
@@ -257,7 +257,7 @@ def _distribution(column: Column, knots_K: F64, noisy_K: F64, noise: float, coun
     variance = np.average(((knots_K - mean) / unit) ** 2, weights=counts_K)
     # Sharing a value between two knots adds a sixth of their squared distance to the variance, on average.
     deviation = unit * math.sqrt(max(0.0, variance - (spacing / unit) ** 2 / 6))
-    is_coarse = spacing > COARSEST * deviation
+    is_coarse = spacing > MAX_KNOT_SPACING * deviation
     clipped_below, clipped_above = (noisy_K[end] > SIGNIFICANT_SIGMAS * noise for end in (0, -1))
     if clipped_below or clipped_above:
         lower_bound, upper_bound = (
@@ -274,7 +274,7 @@ def _distribution(column: Column, knots_K: F64, noisy_K: F64, noise: float, coun
             display_value(column, knots_K[place]) for place in (max(first - 1, 0), min(last + 1, len(knots_K) - 1))
         ]
         return as_facts(column, mean=mean if abs(mean) > spacing else None) | {"omitted": "coarse", "range": limits}
-    edges = np.linspace(quantile(ENDS[0]), quantile(ENDS[1]), BINS + 1)
+    edges = np.linspace(quantile(RANGE_QUANTILES[0]), quantile(RANGE_QUANTILES[1]), BINS + 1)
     counts = np.diff([0.0, *np.interp(edges[1:-1], borders, cumulative), total])
     return as_facts(
         column,

@@ -20,7 +20,7 @@ from fl.errors import ConfigError, TaskError
 from fl.queries import moments
 from fl.queries.base import HEAD, Query
 from fl.queries.distribution import Distribution
-from fl.queries.limbs import COUNT, FLOAT_SQUARES, FLOAT_SUM, digit_array, digits_of, number_of
+from fl.queries.limbs import COUNT_DIGITS, FLOAT_SQUARES, FLOAT_SUM, digit_array, digits_of, number_of
 from fl.queries.log_histogram import Grid, LinearGrid, LogGrid
 from fl.tasks.base import Site, Task
 from fl.tasks.survey import Column, Survey
@@ -77,12 +77,14 @@ class Statistics(Query):
         parts = [np.array(self.head(survey.rows, survey.people), np.int64)]
         for column in self.columns:
             known_N = _known(survey, column.name)
-            numbers = digits_of(len(survey.values[column.name]) - len(known_N), COUNT)
+            numbers = digits_of(len(survey.values[column.name]) - len(known_N), COUNT_DIGITS)
             if _is_numeric(column):
                 parts += [np.array(numbers, np.int64), self._encode_numeric(column, known_N)]
                 continue
             counts = np.bincount(known_N.astype(np.int64), minlength=len(column.values) + 1).tolist()
-            parts.append(np.array(numbers + [digit for count in counts for digit in digits_of(count, COUNT)], np.int64))
+            parts.append(
+                np.array(numbers + [digit for count in counts for digit in digits_of(count, COUNT_DIGITS)], np.int64)
+            )
         return np.concatenate(parts)
 
     def read(self, sum_P: I64) -> dict[str, Any]:
@@ -97,13 +99,13 @@ class Statistics(Query):
         """
         description, rest = Description(*self.examples(sum_P)), sum_P[HEAD:]
         for column in self.columns:
-            missing_digits, numbers, rest = np.split(rest, [COUNT, self._size(column)])
+            missing_digits, numbers, rest = np.split(rest, [COUNT_DIGITS, self._size(column)])
             missing = number_of(missing_digits)
             count = description.rows - missing
             facts: dict[str, Any] = {"name": column.name, "kind": column.kind, "count": count, "missing": missing}
             description.counts.append(facts)
             if not _is_numeric(column):
-                counts = [number_of(digits) for digits in numbers.reshape(-1, COUNT)]
+                counts = [number_of(digits) for digits in numbers.reshape(-1, COUNT_DIGITS)]
                 facts["values"] = dict(zip(column.values, counts, strict=False))
                 facts |= {} if column.kind == "yes_no" else {"other": counts[-1]}
             elif count > 0:
@@ -121,7 +123,7 @@ class Statistics(Query):
         return Refinement(columns=self.columns, windows=windows) if windows else None
 
     def _size(self, column: Column) -> int:
-        return COUNT + (self._numeric_size() if _is_numeric(column) else COUNT * (len(column.values) + 1))
+        return COUNT_DIGITS + (self._numeric_size() if _is_numeric(column) else COUNT_DIGITS * (len(column.values) + 1))
 
     def _numeric_size(self) -> int:
         return FLOAT_SUM + FLOAT_SQUARES + sum(grid.size for grid in self.grids)
@@ -167,7 +169,7 @@ class Window:
     @property
     def size(self) -> int:
         """Numbers in an answer: the count, the sum and the buckets."""
-        return COUNT + FLOAT_SUM + sum(grid.size for grid in self.grids)
+        return COUNT_DIGITS + FLOAT_SUM + sum(grid.size for grid in self.grids)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -210,7 +212,7 @@ class Refinement(Query):
         parts = [np.array(self.head(survey.rows, survey.people), np.int64)]
         for window in self.windows:
             known_N = _known(survey, window.column)
-            digits = digit_array(len(known_N), COUNT), digit_array(moments.sums(known_N)[0], FLOAT_SUM)
+            digits = digit_array(len(known_N), COUNT_DIGITS), digit_array(moments.sums(known_N)[0], FLOAT_SUM)
             parts += [*digits, *(grid.counts(known_N) for grid in window.grids)]
         return np.concatenate(parts)
 
@@ -235,7 +237,7 @@ class Refinement(Query):
     def _parts(self, sum_P: I64) -> Iterator[tuple[str, tuple[int, int, I64]]]:
         rest = sum_P[HEAD:]
         for window in self.windows:
-            count, total, buckets, rest = np.split(rest, [COUNT, COUNT + FLOAT_SUM, window.size])
+            count, total, buckets, rest = np.split(rest, [COUNT_DIGITS, COUNT_DIGITS + FLOAT_SUM, window.size])
             yield window.column, (number_of(count), number_of(total), buckets)
 
 

@@ -47,7 +47,7 @@ class Vote(Query):
         """The vote on this model."""
         return (f"the vote on model {self.model[:16]}",)
 
-    def under(self, policy: Path | None) -> Vote:
+    def with_policy(self, policy: Path | None) -> Vote:
         """Return the query with the owner's thresholds, replacing any that the server sent."""
         return Vote(model=self.model, bounds=read_toml(policy).get("vote", {}) if policy and policy.exists() else {})
 
@@ -67,7 +67,7 @@ class Vote(Query):
         log.info("vote on model %s: %s", self.model[:16], f"no: {'; '.join(missed)}" if missed else "yes")
         return np.array([*self.head(found.num_examples, None), not missed], np.int64)
 
-    def can_be(self, sum_P: I64, sites: int) -> bool:
+    def is_plausible(self, sum_P: I64, sites: int) -> bool:
         """Return whether the sum has at most one vote per site."""
         return 0 <= int(sum_P[HEAD]) <= sites
 

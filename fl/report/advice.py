@@ -12,7 +12,7 @@ from fl.report.facts import Facts
 from fl.report.formatting import PLACES, is_better_higher, labelled, metric, names, plural, size, undefined_phrases
 from fl.report.summary import KEEP_BEST, MAX_MESSAGES, RunSummary, undefined_hint
 
-WORSE_BY = 0.05
+DEGRADATION_THRESHOLD = 0.05
 """A note is shown if the last evaluation is worse than the best round's by more than this fraction."""
 
 _PLACES = tuple(reversed(PLACES))
@@ -237,7 +237,7 @@ def _best_round_concerns(facts: Facts) -> Iterator[Concern]:
         return
     last, (choose, word) = max(curve), (max, "highest") if is_better_higher(name) else (min, "lowest")
     number = choose(reversed(curve), key=curve.__getitem__)
-    if abs(curve[last] - curve[number]) > WORSE_BY * abs(curve[number]):
+    if abs(curve[last] - curve[number]) > DEGRADATION_THRESHOLD * abs(curve[number]):
         do = "Later rounds made the model worse. Try fewer rounds or a lower training.learning_rate"
         if best and best.round == number:
             do += (

@@ -121,7 +121,7 @@ class RunSummary:
             raise typer.Exit(RunError.exit_status)
         if self.undefined:
             phrases = "; ".join(formatting.undefined_phrases(self.undefined))
-            raise RunError(f"run {run} has all its rounds, but {phrases}", hint=undefined_hint(self.undefined))
+            raise RunError(f"run {run} completed all rounds, but {phrases}", hint=undefined_hint(self.undefined))
 
 
 class NewWarnings:

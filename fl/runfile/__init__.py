@@ -116,7 +116,7 @@ class RunConfig:
                 f"round.encoding is {self.round.encoding}, but [secagg] and [privacy] send updates as integers",
                 hint="leave it out" + ("" if self.privacy else '; secagg.profile = "packed16" halves masked updates'),
             )
-        if self.data and self.data.asks and not self.measure:
+        if self.data and self.data.needs_query and not self.measure:
             self._check_data(self.data)
         if self.privacy:
             privacy_rules.check(

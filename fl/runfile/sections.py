@@ -240,7 +240,7 @@ class DataSection:
         check_share_or_count("data.cohort", self.cohort)
 
     @property
-    def asks(self) -> bool:
+    def needs_query(self) -> bool:
         """Whether these settings need a query before the first round."""
         return self.scale == "all" or "found" in (self.categories, self.classes)
 

@@ -17,10 +17,10 @@ from fl.secagg.profiles import CHACHA_SUITE
 BLOCK_BYTES = 128 << 10
 """Bytes per call: this much keystream and the matching part of the vector fit in the L2 cache."""
 
-LONG_BYTES = 1 << 20
+GCM_MIN_BYTES = 1 << 20
 """Minimum stream length that justifies the 50 µs needed to compute GCM's IV."""
 
-GCM_MOST_BYTES = 1 << 35
+GCM_MAX_BYTES = 1 << 35
 """Longer streams use CTR, because GCM is limited to 2**36 - 32 bytes."""
 
 _ZEROS = memoryview(bytes(BLOCK_BYTES))
@@ -40,7 +40,7 @@ def cipher(key: bytes, offset_bytes: int, suite: str, *, length_bytes: int = 0) 
     if suite == CHACHA_SUITE:
         counter = (offset_bytes // 64).to_bytes(8, "little")
         return Cipher(algorithms.ChaCha20(key, counter + bytes(8)), mode=None).encryptor()
-    if length_bytes >= LONG_BYTES and offset_bytes + length_bytes <= GCM_MOST_BYTES and gcm_is_faster():
+    if length_bytes >= GCM_MIN_BYTES and offset_bytes + length_bytes <= GCM_MAX_BYTES and gcm_is_faster():
         return counter_through_gcm(key, offset_bytes)
     return _counter(key, offset_bytes)
 
@@ -70,7 +70,7 @@ def gcm_is_faster() -> bool:
 
 
 def counter_through_gcm(key: bytes, offset_bytes: int) -> CipherContext:
-    """Return AES-CTR from an offset below ``GCM_MOST_BYTES``, implemented with GCM.
+    """Return AES-CTR from an offset below ``GCM_MAX_BYTES``, implemented with GCM.
 
     GCM takes its first counter from the IV by ``J0 = (IV * H + L) * H`` in GF(2**128), where ``H`` is the encrypted
     zero block and ``L`` the length of the IV, 128 bits; data begin at the counter after it. Solved for the IV:

@@ -30,7 +30,7 @@ from fl.secagg.messages import (
 )
 from fl.secagg.policy import SitePolicy
 from fl.secagg.shamir import Random
-from fl.secagg.site_state import OVER, SiteState, open_sealed, seal
+from fl.secagg.site_state import STAGE_ENDED, SiteState, open_sealed, seal
 
 REQUESTS: tuple[type[Message], ...] = (Proposal, Keys, Masking, Survivors, Agreements)
 """The server's message of each stage."""
@@ -117,7 +117,7 @@ class SiteSession:
         """
         attempt, state = self._attempt, self._attempt.state
         number = state.stage
-        state.stage = number + 1 if number < len(STAGES) else OVER
+        state.stage = number + 1 if number < len(STAGES) else STAGE_ENDED
         try:
             if number >= len(STAGES):
                 raise StageError("the session is over: it ended, failed, or was erased")

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from fl.secagg.errors import SealError
 from fl.secagg.shamir import SHARE_BYTES, Random
 
-OVER = 99
+STAGE_ENDED = 99
 """The stage of a session that ended or failed."""
 
 LABEL = b"fl-secagg/v1 site session"
@@ -31,7 +31,7 @@ class SiteState:
     """
 
     stage: int = 0
-    """The next message's index in ``STAGES``; ``OVER`` after the last or a failed one."""
+    """The next message's index in ``STAGES``; ``STAGE_ENDED`` after the last or a failed one."""
 
     config: bytes = b""
     roster: bytes = b""
@@ -59,7 +59,7 @@ class SiteState:
         for secret in (*own_secrets, *self.shares.values(), *self.channels.values()):
             secret[:] = bytes(len(secret))
         self.shares, self.channels = {}, {}
-        self.stage = OVER
+        self.stage = STAGE_ENDED
 
     def encode(self) -> bytes:
         """Serialise the state, including its secrets."""

@@ -46,7 +46,7 @@ TILE_STEP = 1 << 10
 SCRATCH_BYTES = 4 << 20
 """Scratch memory of one thread, which should stay in the processor's cache."""
 
-KEPT_BYTES = 64 << 20
+MAX_MAPPED_BYTES = 64 << 20
 """If one block of all updates, for each thread, fits in this size, pages stay mapped until the block ends."""
 
 SPARE_SLOTS = 2
@@ -168,7 +168,7 @@ def _scratch(slots: int, rows: int) -> F32:
 def _tiles(updates: Sequence[Update], block: slice, scratch_RT: F32, threads: int) -> Iterator[tuple[Tiles, F32]]:
     """Yield each tile of a block, with contiguous scratch memory of the same length."""
     rows, length = scratch_RT.shape
-    keep_mapped = 4 * len(updates) * (block.stop - block.start) <= KEPT_BYTES // threads
+    keep_mapped = 4 * len(updates) * (block.stop - block.start) <= MAX_MAPPED_BYTES // threads
     for where in _spans(block.start, block.stop, length):
         size = where.stop - where.start
         tiles = Tiles(updates, where, releases_pages=where.stop == block.stop or not keep_mapped)

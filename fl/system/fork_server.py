@@ -24,17 +24,17 @@ import threading
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
 
-VARIABLE = "FEDFLEET_FORK_SOCKET"
+SOCKET_ENV_VAR = "FEDFLEET_FORK_SOCKET"
 MAX_REQUEST_BYTES = 1 << 20
 
 
 def forked_command(argv: Sequence[str], env: Mapping[str, str] = os.environ) -> list[str]:
     """Wrap a script or ``processes.python(…)`` command to run as a fork; unchanged if there is no fork server."""
-    return [sys.executable, "-I", "-S", __file__, "as", *argv] if VARIABLE in env else list(argv)
+    return [sys.executable, "-I", "-S", __file__, "as", *argv] if SOCKET_ENV_VAR in env else list(argv)
 
 
 def server(modules: Sequence[str]) -> list[str]:
-    """Return the command that starts a fork server on the socket that ``VARIABLE`` names."""
+    """Return the command that starts a fork server on the socket that ``SOCKET_ENV_VAR`` names."""
     return [sys.executable, "-P", __file__, "serve", *modules]
 
 
@@ -48,7 +48,7 @@ def skip_torch_finalizers() -> None:
 @contextlib.contextmanager
 def _address() -> Iterator[str]:
     """As ``fl.system.files.socket_name``, which the proxy cannot import."""
-    path, name = os.path.split(os.environ[VARIABLE])
+    path, name = os.path.split(os.environ[SOCKET_ENV_VAR])
     directory = os.open(path, os.O_PATH)
     try:
         yield f"/proc/self/fd/{directory}/{name}"

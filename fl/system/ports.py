@@ -9,7 +9,7 @@ from fl.errors import BusyError
 
 # Linux assigns ephemeral ports from 32768, so no outgoing connection can take a port of this range between its
 # selection and the start of the server.
-CHOSEN_PORTS = range(20_000, 32_768)
+PORT_RANGE = range(20_000, 32_768)
 
 
 def free_port() -> int:
@@ -18,10 +18,10 @@ def free_port() -> int:
     Raises:
         BusyError: If there is none.
     """
-    for port in random.SystemRandom().sample(CHOSEN_PORTS, 200):
+    for port in random.SystemRandom().sample(PORT_RANGE, 200):
         if is_free(port):
             return port
-    raise BusyError(f"no free port between {CHOSEN_PORTS.start} and {CHOSEN_PORTS.stop - 1}")
+    raise BusyError(f"no free port between {PORT_RANGE.start} and {PORT_RANGE.stop - 1}")
 
 
 def check_port(port: int) -> int:

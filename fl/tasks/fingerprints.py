@@ -36,7 +36,7 @@ UNCHECKED = "unchecked"
 OLDER_RELEASE = "older-release"
 """The placeholder fingerprint of an older site, which sends none and always splits by position."""
 
-SAMPLED = 16
+NUM_SAMPLED_EXAMPLES = 16
 """How many evenly spaced examples represent a dataset that loads them one by one."""
 
 
@@ -106,6 +106,6 @@ def _digest(dataset: Any) -> str:
         add(dataset.tensors)
     else:
         with deterministic(0, torch.device("cpu"), cpu_threads=1):  # random transforms give the same examples each time
-            for index in range(0, size, -(-size // SAMPLED) or 1):
+            for index in range(0, size, -(-size // NUM_SAMPLED_EXAMPLES) or 1):
                 add(dataset[index])
     return digest.hexdigest()

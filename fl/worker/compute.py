@@ -25,7 +25,7 @@ from fl.worker.job import Job, Result
 DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl task check` for details"
 
 
-def training_in(request: Request, training: TrainingConfig, site: str = "") -> TrainingConfig:
+def training_config_for(request: Request, training: TrainingConfig, site: str = "") -> TrainingConfig:
     """The run file's ``[training]`` with a request's overrides, and with the amount of work that it gives a site."""
     operation = operation_of(request)
     if not isinstance(operation, Train):
@@ -89,7 +89,7 @@ def _train(job: Job, operation: Train) -> Result:
     """The update; if it is masked, with the metrics of the global model among its own."""
     evaluates = operation.evaluate and job.is_masked
     evaluated = evaluate_at_site(job.task, job.model, job.site, job.training) if evaluates else None
-    training = training_in(job.request, job.training, job.site.id)
+    training = training_config_for(job.request, job.training, job.site.id)
     effort = min(MAX_EFFORT, max(MIN_EFFORT, float(operation.effort.get(job.site.id, 1.0))))
     seed = seeding.derive(job.request.seed, job.site.id)
     trained = train(job.task, job.model, job.site, training, seed=seed, effort=effort)

@@ -29,14 +29,14 @@ from fl.updates import LocalUpdate
 from fl.updates.half_precision import HalfArrays, narrow, widen
 
 DIRECTORY = "rounding"
-KEPT_S = 8 * 86_400.0
+RETENTION_S = 8 * 86_400.0
 """How long the error files of an idle run are kept: the longest time that a round can stay open."""
 
 
 def sweep(directory: Path) -> None:
-    """Delete the error files of runs that have been idle for ``KEPT_S``."""
+    """Delete the error files of runs that have been idle for ``RETENTION_S``."""
     for run in directory.glob("*"):
-        if run.stat().st_mtime < time.time() - KEPT_S:
+        if run.stat().st_mtime < time.time() - RETENTION_S:
             shutil.rmtree(run, ignore_errors=True)
 
 

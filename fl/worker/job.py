@@ -65,7 +65,7 @@ class Job:
         assert isinstance(self.operation, RunQuery)
         if self.private:
             return self.private.query(self.operation)
-        return query_of(self.operation.query).under(self.directory / POLICY if self.directory else None)
+        return query_of(self.operation.query).with_policy(self.directory / POLICY if self.directory else None)
 
     @functools.cached_property
     def data_policy(self) -> DataPolicy:
@@ -73,15 +73,15 @@ class Job:
         return DataPolicy.from_file(self.directory / POLICY) if self.directory else DataPolicy()
 
     @functools.cached_property
-    def payment(self) -> Charge:
+    def privacy_charge(self) -> Charge:
         """The privacy budget that this job spends; only defined under differential privacy."""
         assert self.private
-        return self.private.payment(self.request, self.operation, self.arrays)
+        return self.private.privacy_charge(self.request, self.operation, self.arrays)
 
     @functools.cached_property
     def stored_answer(self) -> bytes | None:
         """The stored answer, if the same private request was already answered unmasked."""
-        return self.private.ledger.stored_answer(self.payment) if self.private and not self.is_masked else None
+        return self.private.ledger.stored_answer(self.privacy_charge) if self.private and not self.is_masked else None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -68,7 +68,7 @@ def authorise(job: Job) -> Rule:
     if not job.is_masked:
         _authorise_unmasked(job, rule)
     if job.private and (job.request.stage == "advertise" or not (job.is_masked or job.stored_answer)):
-        job.private.ledger.check(job.payment)
+        job.private.ledger.check(job.privacy_charge)
     return rule
 
 

@@ -83,7 +83,7 @@ class PrivateSite:
         terms, run, ledger = accept(privacy_terms(request) or {}, home, getattr(task, "group", None))
         return cls(task, training, dataclasses.replace(site, secret=cls._secret(home)), terms, run, ledger)
 
-    def payment(self, request: Request, operation: Operation, arrays: Arrays | None) -> Charge:
+    def privacy_charge(self, request: Request, operation: Operation, arrays: Arrays | None) -> Charge:
         """Return the cost of a result. Each masked attempt is charged; an unmasked request is charged only once."""
         if request.phase == "secagg":
             request_id = os.urandom(16)
@@ -118,7 +118,7 @@ class PrivateSite:
         if terms.protects == "site":
             update = per_example.clipped_update(task, arrays, site, self.training, clip=terms.clip, seed=seed)
             return expand_to_layout(arrays, update.names, update.vector, 1), ""
-        trained, evaluated, division = records_in(task, site, terms, request.round)
+        trained, evaluated, division = records_for_round(task, site, terms, request.round)
         return sum_records(task, arrays, site, self.training, terms, (trained, evaluated), seed), division
 
     def noise_key(self, request: Request) -> bytes:
@@ -141,7 +141,9 @@ class PrivateSite:
         total = noise.decode(np.frombuffer(integers, "<u4").astype(np.uint32), grid)
         if isinstance(operation, RunQuery):
             query = self.query(operation)
-            return Reply(site=self.site.id, request=request, arrays=query.as_arrays(query.whole(total, num_examples)))
+            return Reply(
+                site=self.site.id, request=request, arrays=query.as_arrays(query.to_integers(total, num_examples))
+            )
         layout = Layout.of(arrays or {})
         step, metrics = private_sum.read(self.terms, layout, total, num_examples, side, self.training.learning_rate)
         return Reply(
@@ -194,7 +196,7 @@ def charge_for(terms: Terms, run: str, request: Request, question: bytes, divisi
     )
 
 
-def records_in(task: Task, site: Site, terms: Terms, number: int) -> tuple[Records, Records, str]:
+def records_for_round(task: Task, site: Site, terms: Terms, number: int) -> tuple[Records, Records, str]:
     """Return a site's training and evaluation records for a round, and ``Charge.division``.
 
     Raises:
@@ -216,7 +218,7 @@ def records_in(task: Task, site: Site, terms: Terms, number: int) -> tuple[Recor
     # The task's options come with each request, and determine the order of the records.
     options = json.dumps([type(task).__name__, to_dict(task)], default=repr)
     division = seeding.derive(site.secret, "division", len(trained), len(evaluated), options)
-    return trained.in_turn(*turn), evaluated.in_turn(*turn), f"{division:x}"
+    return trained.disjoint_part(*turn), evaluated.disjoint_part(*turn), f"{division:x}"
 
 
 def sum_records(

@@ -33,7 +33,7 @@ from fl.tasks.frozen import OTHER_BASE, BaseMismatchError
 from fl.tasks.training import TrainingConfig
 from fl.updates import LocalUpdate, Step, at_site
 from fl.worker import policy
-from fl.worker.compute import compute, training_in
+from fl.worker.compute import compute, training_config_for
 from fl.worker.job import Job, Result
 from fl.worker.policy import Rule
 
@@ -109,7 +109,7 @@ class Worker:
         from fl.worker.privacy import PrivateSite  # imports cryptography, which other runs do not need
 
         home = self.home or (self.secure.directory if self.secure else None)
-        return PrivateSite.of(self.task, training_in(request, self.training), self.site, request, home)
+        return PrivateSite.of(self.task, training_config_for(request, self.training), self.site, request, home)
 
     def _release(self, job: Job, rule: Rule) -> Result:
         """The result that may leave the site. A private answer that was already charged is not computed again."""
@@ -212,7 +212,7 @@ def _charge(job: Job, rule: Rule, exact: Result, result: Result) -> Result:
         )
     if not (job.private and rule.releases):
         return result
-    stored = job.private.ledger.charge(dataclasses.replace(job.payment, division=result.division), result.noised)
+    stored = job.private.ledger.charge(dataclasses.replace(job.privacy_charge, division=result.division), result.noised)
     return result if job.is_masked else Result(noised=stored)
 
 

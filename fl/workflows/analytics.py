@@ -44,14 +44,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Needs = Literal["refused", "unreadable"] | None
+BlockingProblem = Literal["refused", "unreadable"] | None
 """The key of a site's readiness report whose problems exclude the site; see ``Analytics.find_ready``."""
 
 RESULT, RECEIPT = "measured.json", "vote-receipt.json"
 
 
 @dataclasses.dataclass(slots=True)
-class Answers:
+class Participation:
     """Tracks which sites take part in a query run, and why the others do not.
 
     Attributes:
@@ -66,7 +66,7 @@ class Answers:
     sites: tuple[str, ...] = ()
     capabilities: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
 
-    def outdated(self) -> list[str]:
+    def legacy_sites(self) -> list[str]:
         """Return the ready sites that only support version 1 of the queries."""
         return [site for site in self.ready if EXACT_QUERIES not in self.capabilities[site]]
 
@@ -79,10 +79,10 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     """
     section = config.measure
     assert section
-    analytics, answers = Analytics(exchange, config, credentials), Answers()
+    analytics, answers = Analytics(exchange, config, credentials), Participation()
     analytics.runner.await_sites()
-    blocking_problem: dict[str, Needs] = {"readiness": "refused", "statistics": "unreadable"}
-    asked = analytics.draw(exchange.online(), section.cohort or 1.0)
+    blocking_problem: dict[str, BlockingProblem] = {"readiness": "refused", "statistics": "unreadable"}
+    asked = analytics.sample_cohort(exchange.online(), section.cohort or 1.0)
     analytics.find_ready(answers, blocking_problem.get(section.question), asked)
     analytics.aggregator.quorum = share_or_count(section.quorum or 1, len(asked))
     result: dict[str, Any]
@@ -110,15 +110,17 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
     purpose, cohort_size = "computing data statistics", config.data.cohort
 
     def sample_cohort() -> Sequence[str]:
-        return analytics.draw(exchange.await_sites(purpose, ahead_s=config.round.open_for_s or 0.0), cohort_size)
+        return analytics.sample_cohort(
+            exchange.await_sites(purpose, ahead_s=config.round.open_for_s or 0.0), cohort_size
+        )
 
-    def attempt(asked: Sequence[str]) -> tuple[dict[str, Any], Answers]:
-        answers = Answers()
+    def attempt(asked: Sequence[str]) -> tuple[dict[str, Any], Participation]:
+        answers = Participation()
         analytics.find_ready(answers, "refused", asked)
         num_available = len(set(asked) - exchange.closed().keys())
         analytics.aggregator.quorum = min(num_available, share_or_count(config.round.quorum, num_available))
         columns = analytics.agree_on_columns(answers)
-        query = (MomentsV1 if answers.outdated() else Moments)(columns=columns)
+        query = (MomentsV1 if answers.legacy_sites() else Moments)(columns=columns)
         return analytics.run(SingleQuery(Step(query)), answers).value, answers
 
     result, answers = analytics.runner.retry(purpose, sample_cohort, attempt)
@@ -149,24 +151,24 @@ class Analytics:
         # A training run sends queries before its first round and after its last.
         self.runner = Runner(self.aggregator, "evaluation" if self._journal.state.initialised else "measure")
 
-    def run(self, workflow: Workflow[Any], answers: Answers) -> Result:
+    def run(self, workflow: Workflow[Any], answers: Participation) -> Result:
         """Run a workflow on the sites that are ready, and note in ``answers`` which sites its result describes."""
         result = self.runner.run(workflow, sorted(answers.ready), answers.without)
         answers.sites, answers.without = result.basis.survivors, result.basis.excluded
         return result
 
-    def draw(self, online: Sequence[str], how_many: int | float) -> Sequence[str]:
+    def sample_cohort(self, online: Sequence[str], how_many: int | float) -> Sequence[str]:
         """Sample a fraction or a number of these sites, using the run's seed."""
         seed = seeding.derive(self._config.run.seed, "measure cohort")
         return cohort.draw(online, share_or_count(how_many, len(online)), seed=seed)
 
-    def write(self, kind: str, found: Mapping[str, Any], answers: Answers) -> events.Measured:
+    def write(self, kind: str, found: Mapping[str, Any], answers: Participation) -> events.Measured:
         """Journal a result: first its file, then its event."""
         result = {"question": kind, "secure": self.aggregator.masking is not None, **found}
         if (terms := self.aggregator.terms) and kind != "readiness":
             result |= {"privacy": terms.in_words(), "protects": terms.protects}
         result |= {"sites": list(answers.sites), "without": dict(sorted(answers.without.items()))}
-        if warnings := data_checks.in_lines(self._journal.state.warnings, self._journal.state.data_warnings):
+        if warnings := data_checks.format_warnings(self._journal.state.warnings, self._journal.state.data_warnings):
             result |= {"warnings": warnings, "site_warnings": self._journal.state.data_warnings}
         data = json.dumps(result, indent=1).encode()
         write_atomic(self._journal.directory / RESULT, data)
@@ -180,7 +182,7 @@ class Analytics:
         self._journal.append(measured)
         return measured
 
-    def find_ready(self, answers: Answers, needs: Needs, asked: Sequence[str] | None = None) -> None:
+    def find_ready(self, answers: Participation, needs: BlockingProblem, asked: Sequence[str] | None = None) -> None:
         """Ask sites whether their data is ready.
 
         Args:
@@ -201,7 +203,7 @@ class Analytics:
             else:
                 answers.ready[reply.site], answers.capabilities[reply.site] = reply.report, reply.capabilities
 
-    def agree_on_columns(self, answers: Answers) -> tuple[Column, ...]:
+    def agree_on_columns(self, answers: Participation) -> tuple[Column, ...]:
         """Return the columns that most sites report, and exclude the other sites, which may be running another release.
 
         Raises:
@@ -221,7 +223,7 @@ class Analytics:
         except (FLError, AssertionError, AttributeError, TypeError) as err:
             raise TooFewSitesError("the sites' column descriptions cannot be parsed") from err
 
-    def describe(self, answers: Answers) -> dict[str, Any]:
+    def describe(self, answers: Participation) -> dict[str, Any]:
         """Compute the statistics of all columns."""
         if self._config.privacy:
             task = self._config.task
@@ -229,17 +231,19 @@ class Analytics:
             noised = NoisedStatistics(columns=self.agree_on_columns(answers), scale=scale)
             return self.run(SingleQuery(Step(noised)), answers).value
         query = Statistics(columns=self.agree_on_columns(answers))
-        if answers.outdated():
+        if answers.legacy_sites():
             moments = MomentsV1(columns=query.columns, omitted="quantiles need fedfleet 0.2.0 at every site")
             return self.run(SingleQuery(Step(moments)), answers).value
         return self.run(Describe(query, self._config.round.attempts), answers).value
 
-    def evaluate(self, file: Path, metrics: Sequence[str], answers: Answers, *, classes: int = 0) -> dict[str, Any]:
+    def evaluate(
+        self, file: Path, metrics: Sequence[str], answers: Participation, *, classes: int = 0
+    ) -> dict[str, Any]:
         """Evaluate one model; see ``compare``."""
         return self.compare([file], metrics, answers, classes=classes)[0]
 
     def compare(
-        self, files: Sequence[Path], metrics: Sequence[str], answers: Answers, *, classes: int = 0
+        self, files: Sequence[Path], metrics: Sequence[str], answers: Participation, *, classes: int = 0
     ) -> list[dict[str, Any]]:
         """Evaluate models at the same sites.
 
@@ -254,7 +258,7 @@ class Analytics:
                 f"the models were trained with different split methods ({', '.join(methods)}), "
                 "so their results are not comparable: they do not share an evaluation set"
             )
-        prepare = partial(self._evaluation_query, metrics, classes, set(answers.outdated()))
+        prepare = partial(self._evaluation_query, metrics, classes, set(answers.legacy_sites()))
         return list(self.run(EvaluateModels(files, prepare), answers).value["models"])
 
     def _evaluation_query(
@@ -274,7 +278,7 @@ class Analytics:
         query_type = Evaluation if outdated.intersection(last.survivors if last else outdated) else ExactEvaluation
         return query_type(model=digest, metrics=tuple(metrics), asked=tuple(pooled_metrics), classes=classes)
 
-    def vote(self, file: Path, answers: Answers) -> dict[str, Any]:
+    def vote(self, file: Path, answers: Participation) -> dict[str, Any]:
         """Count the sites that accept a model. The receipt of a masked vote is kept in the journal."""
         query = Vote(model=self._prepare_model(file))
         result = self.run(SingleQuery(Step(query, file)), answers)

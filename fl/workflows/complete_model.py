@@ -78,7 +78,7 @@ def fetch_base(exchange: Exchange, trained: Layout, seed: int, deadline_s: float
     for site in list(dict.fromkeys([*filter(None, [first]), *online[:MAX_SITES_ASKED]])):
         exchange.sites.ask([site], request, None)
         for reply, waited_s in exchange.replies(request, {site}, exchange.window(deadline_s)):
-            if exchange.take(reply, waited_s, store):
+            if exchange.process_reply(reply, waited_s, store):
                 return
     exchange.warn(INCOMPLETE)
 

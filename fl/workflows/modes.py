@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
 
 RecordEvaluation = Callable[[int, str, int, int, Mapping[str, float]], None]
-LeftOut = Callable[[Sequence[str]], Mapping[str, str]]
+ExclusionFilter = Callable[[Sequence[str]], Mapping[str, str]]
 
 
 class Mode:
@@ -49,7 +49,7 @@ class Mode:
         """Return the train/evaluation split method that sites use when this one is requested."""
         return data_checks.effective(wanted, is_private=bool(self.terms))
 
-    def await_cohort(self, number: int, deadline_s: float, left_out: LeftOut) -> None:
+    def await_cohort(self, number: int, deadline_s: float, left_out: ExclusionFilter) -> None:
         """Wait until a round can open."""
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
@@ -82,7 +82,7 @@ class SecureMode(Mode):
 
         return SecureCollector(self.exchange, strategy, self.config, self.credentials)
 
-    def await_cohort(self, number: int, deadline_s: float, left_out: LeftOut) -> None:  # noqa: D102
+    def await_cohort(self, number: int, deadline_s: float, left_out: ExclusionFilter) -> None:  # noqa: D102
         self.exchange.await_window_overlap(number, deadline_s, left_out)
 
     def equal_time(self, before: Iterable[RoundState], sites: Collection[str]) -> dict[str, Any]:  # noqa: D102

@@ -182,7 +182,7 @@ class Engine:
             newest = checkpoint.model_path(self.journal.directory, self.state.committed_rounds)
             with ArrayFile(newest if self.state.initialised else Path(str(self.config.run.initial_model))) as model:
                 overrides = standardisation.of_model(model)
-        if not overrides and self.config.data and self.config.data.asks:
+        if not overrides and self.config.data and self.config.data.needs_query:
             overrides = (
                 self.state.measured or analytics.compute_standardisation(self.exchange, self.config, self.credentials)
             ).agreed
@@ -226,7 +226,7 @@ class Engine:
         seed = seeding.derive(self.config.run.seed, "initialise")
         request = Initialise(send_frozen=bool(self.config.run.send_frozen)).request(round=0, attempt=1, seed=seed)
         candidates: list[tuple[Layout, str, str]] = []
-        refused, max_wait = set[str](), self.exchange.patience()
+        refused, max_wait = set[str](), self.exchange.training_window_timeout()
         while True:
             online = self.exchange.await_sites("initial parameters")  # possibly millions; one is needed
             site = next((site for site in online if site not in refused), None)
@@ -241,7 +241,9 @@ class Engine:
                 )
             self.exchange.sites.ask([site], request, None)
             for reply, waited_s in self.exchange.replies(request, {site}, self.exchange.window(self._deadline_s(0))):
-                spooled = self.exchange.take(reply, waited_s, lambda reply: self._spool_model(path, reply.arrays or {}))
+                spooled = self.exchange.process_reply(
+                    reply, waited_s, lambda reply: self._spool_model(path, reply.arrays or {})
+                )
                 if spooled:
                     is_agreed = any(spooled[0] == layout for layout, _, _ in candidates)
                     candidates.append((*spooled, f"site {site}"))
@@ -294,7 +296,7 @@ class Engine:
             log.warning("round %d attempt %d abandoned: %s", number, opened.attempt, reason)
             closed = self.exchange.closed()
             max_survivors = len(survivors) + sum(site in closed for site in opened.cohort)
-            max_wait = max_wait or self.exchange.patience()
+            max_wait = max_wait or self.exchange.training_window_timeout()
             failed += max_survivors < opened.quorum or not max_wait.left_s
         reasons = "".join(f"; {site}: {failed.reason}" for site, failed in sorted(entry.failed.items())[:1])
         raise TooFewSitesError(
@@ -336,7 +338,7 @@ class Engine:
             deadline_s=self._deadline_s(number),
             model_digest=self.state.model_digest,
             **(self.mode.equal_time(self._before(number), chosen.cohort) if is_equal_time else {}),
-            open_until_s=round(self.journal.clock.of_day() + open_for_s, 3) if open_for_s else 0.0,
+            open_until_s=round(self.journal.clock.unix_time() + open_for_s, 3) if open_for_s else 0.0,
         )
         self.journal.append(opened)
         self.mode.charge(opened)
@@ -392,7 +394,7 @@ class Engine:
         assert evaluation
         seed = seeding.derive(self.config.run.seed, "evaluate", number)
         request = Evaluate().request(round=number, attempt=1, seed=seed)
-        max_wait = self.exchange.patience()
+        max_wait = self.exchange.training_window_timeout()
         while True:
             closed = self.exchange.closed()
             pending = {site for site in evaluation.opened.cohort if site not in evaluation.landed | evaluation.failed}
@@ -402,7 +404,7 @@ class Engine:
                     self.exchange.sites.ask(sorted(asked), request, model)
             window = self.exchange.window(evaluation.opened.deadline_s)
             for reply, waited_s in self.exchange.replies(request, asked, window):
-                self.exchange.take(reply, waited_s, partial(self._store_evaluation, waited_s))
+                self.exchange.process_reply(reply, waited_s, partial(self._store_evaluation, waited_s))
             if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", pending, max_wait):
                 break  # one reply is enough; do not wait a day for other training windows
         landed = [evaluation.landed[site] for site in sorted(evaluation.landed)]
@@ -419,7 +421,7 @@ class Engine:
     def _evaluate_last(self, number: int) -> None:
         """Evaluate the last model with a masked query, because no further round carries its metrics."""
         assert self.config.secagg
-        runner, answers = analytics.Analytics(self.exchange, self.config, self.credentials), analytics.Answers()
+        runner, answers = analytics.Analytics(self.exchange, self.config, self.credentials), analytics.Participation()
         classes = len(self.state.classes.counts) if self.state.classes else 0
         file, names = checkpoint.model_path(self.journal.directory, number), self.config.secagg.metrics
         try:

@@ -112,7 +112,7 @@ class Runner:
         Raises:
             TooFewSitesError: After ``round.attempts`` failures, with ``purpose`` and ``hint``.
         """
-        failures, max_wait = 0, self._exchange.patience()
+        failures, max_wait = 0, self._exchange.training_window_timeout()
         while True:
             closed, sites = self._exchange.closed(), cohort()
             try:

@@ -29,7 +29,7 @@ from server.actions.context import ActionContext
 from server.actions.users import check_project
 from server.flower import fab
 from server.scheduler.flower_apps import BUNDLE
-from server.scheduler.states import State, Trigger, after
+from server.scheduler.states import State, Trigger, next_state
 from server.store import audit
 from server.store.audit import Actor
 from server.store.tables import Run, Site
@@ -213,7 +213,7 @@ class RunActions:
         with self._context.store.write() as session:
             row = _run(session, name)
             before = cast(State, row.state)
-            row.state = after(before, trigger, run=name)
+            row.state = next_state(before, trigger, run=name)
             row.changed_s, row.reason = self._context.now(), f"{trigger} requested by {actor.who}"
             if row.state in ("stopped", "paused"):
                 row.finished_s = self._context.now() if row.state == "stopped" else None

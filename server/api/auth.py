@@ -22,7 +22,7 @@ from server.settings.access import ROLES, Role
 from server.store.audit import Actor, Via
 from server.views.page import NotFoundError, Visible
 
-SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
+SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 CSRF_HEADER = "X-CSRF-Token"
 SIGN_IN_HINT = "sign in, or send Authorization: Bearer TOKEN with a token from fl user token"
 
@@ -106,7 +106,7 @@ def current_user(request: Request) -> CurrentUser:
     """
     context = context_of(request)
     found = _authenticate(request, context)
-    if request.method not in SAFE:
+    if request.method not in SAFE_METHODS:
         context.writes.check(found.name, what=f"changes by {found.name}")
     return found
 
@@ -227,7 +227,7 @@ def _authenticate(request: Request, context: Context) -> CurrentUser:
         if session is not None:
             current = of_person(session[0], via="web", address=address, csrf=session[1])
             # Dashboard forms send the CSRF token as a field, and their routes call ``check_csrf`` themselves.
-            if request.method not in SAFE and request.url.path.startswith("/api/"):
+            if request.method not in SAFE_METHODS and request.url.path.startswith("/api/"):
                 check_csrf(request, current, request.headers.get(CSRF_HEADER, ""))
             return current
         if not context.access.anonymous_view:

@@ -42,13 +42,13 @@ def query_config(
     return dataclasses.replace(
         config,
         run=dataclasses.replace(config.run, name=f"{what}-{config.run.name}"[:128], initial_model=None),
-        round=dataclasses.replace(config.round, wait_s=WAIT_S, sites=named(sites) or config.round.sites),
+        round=dataclasses.replace(config.round, wait_s=WAIT_S, sites=parse_sites(sites) or config.round.sites),
         measure=dataclasses.replace(config.measure or MeasureSection(question=what), question=what, models=()),
         secagg=config.secagg or (SecAggSection() if secagg else None),
     )
 
 
-def named(sites: str) -> tuple[str, ...]:
+def parse_sites(sites: str) -> tuple[str, ...]:
     """Parse the value of ``--sites``."""
     return tuple(site.strip() for site in sites.split(",") if site.strip())
 

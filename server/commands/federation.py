@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from server.client import Client
     from server.local import LocalFederation, SiteStatus
 
-LOOK_EVERY_S = 2.0
+POLL_INTERVAL_S = 2.0
 TICK_S = 0.2
 SHOWN_RUNS = 5
 
@@ -116,7 +116,7 @@ def _watch(federation: LocalFederation) -> None:
         checked_at = float("-inf")
         while True:
             federation.poll()
-            if time.monotonic() - checked_at > LOOK_EVERY_S:
+            if time.monotonic() - checked_at > POLL_INTERVAL_S:
                 live.update(_status_display(federation, client), refresh=True)
                 checked_at = time.monotonic()
             time.sleep(TICK_S)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from fl import console
 from fl.aggregation import cohort
-from fl.aggregation.exchange import OFFLINE_S
+from fl.aggregation.exchange import OFFLINE_WAIT_S
 from fl.errors import ConfigError
 from fl.protocol.hours import Spans, first_overlap_s, next_s
 
@@ -44,7 +44,7 @@ def announce(client: Client, config: RunConfig, labels: Mapping[str, str], *, st
         least_s = config.round.deadline_max_s if deadline_s == "auto" else deadline_s
     opens_at_s = {site: next_s(spans, least_s=least_s, now_s=now_s) for site, spans in hours.items()}
     opens_at_s = {site: opens_s for site, opens_s in opens_at_s.items() if opens_s > now_s}
-    needed = cohort.needed(config.round, 0, minimum=minimum)
+    needed = cohort.min_sites_online(config.round, 0, minimum=minimum)
     if not opens_at_s or len(hours) < needed:
         return
     _show(hours, opens_at_s, now_s)
@@ -58,7 +58,7 @@ def announce(client: Client, config: RunConfig, labels: Mapping[str, str], *, st
     if opens_s > now_s:
         console.say(f"round 1 can begin at {_clock(opens_s, now_s)}, when {needed} sites are in their training windows")
         wait_s = config.round.wait_s
-        if wait_s != OFFLINE_S and opens_s - now_s > wait_s:
+        if wait_s != OFFLINE_WAIT_S and opens_s - now_s > wait_s:
             console.say(f"the run will time out before then: round.wait_s is {wait_s:g}")
         return
     open_for_s = config.round.open_for_s

@@ -153,7 +153,7 @@ def evaluate(
 
     with required_client(home, server, token_file, ca) as client:
         models, found = model_client.evaluate(
-            client, [reference, *([beside] if beside else [])], sites=data_client.named(sites), secagg=secagg
+            client, [reference, *([beside] if beside else [])], sites=data_client.parse_sites(sites), secagg=secagg
         )
     if as_json:
         console.print_json(found)
@@ -179,7 +179,7 @@ def vote(
     from server.commands import data_client, model_client
 
     with required_client(home, server, token_file, ca) as client:
-        found = model_client.vote(client, reference, sites=data_client.named(sites), secagg=secagg)
+        found = model_client.vote(client, reference, sites=data_client.parse_sites(sites), secagg=secagg)
     if as_json:
         console.print_json(found)
     else:

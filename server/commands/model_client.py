@@ -20,7 +20,7 @@ from server.views.models import ModelRow
 if TYPE_CHECKING:
     from server.client import Client
 
-MANY = 20
+MIN_SITES_FOR_WORST_TENTH = 20
 """From this many sites on, also report the worst tenth, which is more informative than the single worst site."""
 
 
@@ -118,7 +118,7 @@ def show(models: Sequence[ModelRow], found: Mapping[str, Any]) -> None:
     """Print pooled metrics, and the worst site if per-site metrics are available."""
     columns, rows = ["metric"], {name: [name] for result in found["models"] for name in result["metrics"]}
     for model, result in zip(models, found["models"], strict=True):
-        is_many = len(result["sites"]) >= MANY
+        is_many = len(result["sites"]) >= MIN_SITES_FOR_WORST_TENTH
         columns += [_label(model), *["worst tenth"] * is_many, *["worst site"] * bool(result["sites"])]
         for name, cells in rows.items():
             if name in result["metrics"]:

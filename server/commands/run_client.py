@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 ENDED = FINISHED | {"paused"}
 CONTINUING_STATES = frozenset({"queued", "starting", "running", "interrupted"})
 LOG_EVERY_S = 1.0
-LONG_S = 5.0
+QUEUED_NOTICE_AFTER_S = 5.0
 """A run that is queued for less than this gets no progress line."""
 RECONNECT_TIMEOUT_S = 600.0
 """How long to wait for a restarting SuperLink or control plane; the same as in ``server.client``."""
-SILENCE_S = 10.0
+UNREACHABLE_WARNING_AFTER_S = 10.0
 """Delay before the user is notified that the control plane is unreachable."""
 
 T = TypeVar("T")
@@ -353,7 +353,7 @@ def _retrying(call: Callable[[], T]) -> T:
             unreachable_s = time.monotonic() - since
             if unreachable_s > RECONNECT_TIMEOUT_S:
                 raise
-            if unreachable_s > SILENCE_S and not has_warned:
+            if unreachable_s > UNREACHABLE_WARNING_AFTER_S and not has_warned:
                 has_warned = True
                 console.say("the control plane is unreachable; retrying while the run continues")
             time.sleep(LOG_EVERY_S)
@@ -417,7 +417,7 @@ def _lines(client: Client, name: str) -> Iterator[str]:
 def _state_line(run: RunRow) -> str:
     """Return the progress line for a run's state, if any. ``check_outcome`` reports unsuccessful ends."""
     match run.state:
-        case "queued" if time.time() - run.changed_s > LONG_S:
+        case "queued" if time.time() - run.changed_s > QUEUED_NOTICE_AFTER_S:
             return f"the run is queued: {run.words}"
         case "interrupted":
             return f"the run was {run.words}"

@@ -14,8 +14,8 @@ from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, req
 if TYPE_CHECKING:
     from server.views.health import Status
 
-LOOK_EVERY_S = 1.0
-SHOWN = 20
+POLL_INTERVAL_S = 1.0
+MAX_ROWS = 20
 """Maximum rows of problems and of runs, to fit one screen; ``--json`` has more."""
 
 
@@ -40,14 +40,14 @@ def status(
                 if not watch or shown is None:
                     raise
                 console.say(f"{err.message}; trying again")
-                time.sleep(LOOK_EVERY_S)
+                time.sleep(POLL_INTERVAL_S)
                 continue
             if found != shown:
                 _show(found, as_json=as_json, clears=watch and console.out.is_terminal)
                 shown = found
             if not watch:
                 return
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_INTERVAL_S)
 
 
 def _show(found: Status, *, as_json: bool, clears: bool) -> None:
@@ -60,11 +60,11 @@ def _show(found: Status, *, as_json: bool, clears: bool) -> None:
         console.out.clear()
     console.out.print(found.sentence, markup=False, style="bold", soft_wrap=True)
     if found.troubles:
-        rows = [(problem.subject, problem.cause, problem.command) for problem in found.troubles[:SHOWN]]
+        rows = [(problem.subject, problem.cause, problem.command) for problem in found.troubles[:MAX_ROWS]]
         console.out.print()
         console.print_table(["site or run", "problem", "action"], rows, prose=True)
-        if more := len(found.troubles) - SHOWN + found.more if len(found.troubles) > SHOWN else found.more:
+        if more := len(found.troubles) - MAX_ROWS + found.more if len(found.troubles) > MAX_ROWS else found.more:
             console.out.print(f"and {more} more: fl site list", markup=False)
     if found.runs:
         console.out.print()
-        console.print_table(["run", "progress"], [(run.name, run.words) for run in found.runs[:SHOWN]], prose=True)
+        console.print_table(["run", "progress"], [(run.name, run.words) for run in found.runs[:MAX_ROWS]], prose=True)

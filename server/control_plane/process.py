@@ -46,7 +46,7 @@ CONTROL = "control.json"
 REFRESH_EVERY_S = 600.0
 REFRESHES_PER_LIFETIME, DAY_S = 12, 86_400.0
 GRACE_S = 3
-ANY = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "[::1]"}  # noqa: S104  # wildcard to loopback address
+WILDCARD_TO_LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "[::1]"}  # noqa: S104  # wildcard to loopback address
 
 
 def run(home: Home) -> None:
@@ -314,7 +314,7 @@ def _read_previous(path: Path) -> dict[str, object]:
 def _facts(config: ControlPlaneConfig, port: int, authorities: Path | None) -> dict[str, object]:
     control = config.control
     host = control.listen.rpartition(":")[0]
-    url = f"{'http' if control.insecure_http else 'https'}://{ANY.get(host, host)}:{port}"
+    url = f"{'http' if control.insecure_http else 'https'}://{WILDCARD_TO_LOOPBACK.get(host, host)}:{port}"
     if control.certificate_file and control.public_url:
         url = control.public_url
     return {"url": url, "ca": str(authorities) if authorities and not control.insecure_http else None, "port": port}

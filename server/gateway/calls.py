@@ -52,7 +52,7 @@ OUTBOX_HEADER = "fedfleet-holds"
 FILES_PROTOCOL = 2
 """The first link protocol version in which sites receive models as files."""
 
-ACTIVATIONS, ALREADY_ONLINE = 3, 412
+MAX_ACTIVATION_ATTEMPTS, ALREADY_ONLINE = 3, 412
 SHORTEST_HOLD_S = 0.5
 """Minimum duration of a long poll, which allows for one request to SuperLink."""
 
@@ -185,7 +185,7 @@ class Calls:
             return 200, fleet.activated(node.node_id)
         node.has_left = True  # suspends heartbeats until the activation succeeds
         interval_s = self.leases.interval_s
-        for _ in range(ACTIVATIONS):
+        for _ in range(MAX_ACTIVATION_ATTEMPTS):
             # After an unclean exit, SuperLink would refuse the activation until the old lease expires.
             await self._superlink.call("deactivate-node", fleet.deactivate(node.node_id), call.signature)
             status, body = await self._superlink.call(

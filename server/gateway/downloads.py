@@ -20,7 +20,7 @@ RUN_IS_OVER = 403
 
 HOLD_S = 3.0
 """How long to wait for an object that the ServerApp is still uploading."""
-PAUSE_S, GROWTH = 0.02, 1.3
+PAUSE_S, BACKOFF_FACTOR = 0.02, 1.3
 """Initial delay and backoff factor between requests for such an object, which gives about a dozen requests."""
 
 
@@ -84,7 +84,7 @@ class Downloads:
             if not is_early or time.monotonic() > until:
                 return Fetched(status, body)
             await asyncio.sleep(pause_s)
-            pause_s *= GROWTH
+            pause_s *= BACKOFF_FACTOR
 
     def _end_run(self, node: Node, run_id: int, status: int) -> None:
         """Drop the deliveries of a run that has ended, so that they are not delivered again."""

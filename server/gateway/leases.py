@@ -19,7 +19,7 @@ SHORTEST_S, LONGEST_S = 30.0, 900.0
 """Range of the heartbeat interval. Flower accepts 10 to 1800 s, and marks a node offline after two intervals."""
 
 LEASE_INTERVALS = 2
-SIGNATURE_S = 290.0
+SIGNATURE_REUSE_S = 290.0
 """How long a signature is reused; Flower accepts it for 300 s."""
 
 TICK_S = 1.0
@@ -72,7 +72,7 @@ class Leases:
     async def _maintain(self, node: Node) -> None:
         now = time.monotonic()
         is_present = node.calls > 0 or now - node.contact_at < self._config.lost_after_s
-        can_sign = now - node.signed_at < SIGNATURE_S
+        can_sign = now - node.signed_at < SIGNATURE_REUSE_S
         is_online = node.online_until > now
         if is_online and can_sign and (not is_present or node.is_quarantined):
             await self._end(node)

@@ -27,7 +27,7 @@ from fl.system.files import socket_name
 
 log = logging.getLogger(__name__)
 
-LONGEST_LINE = 1024 * 1024
+MAX_LINE_BYTES = 1024 * 1024
 MAX_UNREAD_BYTES = 256 * 1024
 """Unread bytes after which a ServerApp is disconnected; it then falls back to polling."""
 
@@ -56,7 +56,7 @@ class Notices:
         """Return whether a run's ServerApp is connected and reports the messages that it sends."""
         return self._runs[run_id] > 0
 
-    def update_windows(self, site: str, hours: Spans | None) -> None:
+    def set_training_windows(self, site: str, hours: Spans | None) -> None:
         """Store a site's training windows; ``None`` means no restriction."""
         self._hours.pop(site, None)
         if hours is not None:
@@ -79,7 +79,7 @@ class Notices:
         os.fchmod(listening.fileno(), 0o600)  # before bind, so that no other user can ever connect
         with socket_name(path) as name:
             listening.bind(name)
-        return await asyncio.start_unix_server(self._serve_client, sock=listening, limit=LONGEST_LINE)
+        return await asyncio.start_unix_server(self._serve_client, sock=listening, limit=MAX_LINE_BYTES)
 
     async def _serve_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._listeners[writer] = None

@@ -160,7 +160,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 self._admission.registry.seen(admitted.site, request.json)
             except RefusedError as err:
                 await abort(context, grpc.StatusCode.INVALID_ARGUMENT, err.message)
-            self._calls.notices.update_windows(admitted.site, report.from_json(request.json).hours)
+            self._calls.notices.set_training_windows(admitted.site, report.from_json(request.json).hours)
             return link.ReportReply(
                 state=admitted.state,
                 roster_version=self._admission.registry.roster_version(),

@@ -27,9 +27,9 @@ from server.settings.gateway import MIB, GatewayConfig
 
 RESTARTED = "the site was restarted while it was processing this message"
 
-AHEAD_BYTES = 1 * MIB
+READ_AHEAD_BYTES = 1 * MIB
 """How much of an object is buffered, to estimate its upload speed, before the request to SuperLink starts."""
-SLOW_S = 2.0
+SPOOL_THRESHOLD_S = 2.0
 """An object whose upload would take longer than this is spooled to disk first, because a signature expires after
 300 s and there are few connections to SuperLink."""
 
@@ -175,10 +175,10 @@ async def _read_ahead(pieces: AsyncIterator[bytes], size_bytes: int) -> tuple[li
     async for piece in pieces:
         start.append(piece)
         read_bytes += len(piece)
-        if read_bytes >= AHEAD_BYTES:
+        if read_bytes >= READ_AHEAD_BYTES:
             break
     taken_s = time.monotonic() - began
-    return start, bool(read_bytes) and taken_s * (size_bytes - read_bytes) / read_bytes > SLOW_S
+    return start, bool(read_bytes) and taken_s * (size_bytes - read_bytes) / read_bytes > SPOOL_THRESHOLD_S
 
 
 async def _checked_size(size_bytes: int, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

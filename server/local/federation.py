@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from fl.flower.wire.control import Control
 
 READY_WITHIN_S = 300.0
-SHARED = (*PROGRAMS, "torch")
+PRELOADED_MODULES = (*PROGRAMS, "torch")
 """Modules that the fork server preloads. Only libraries: ours read the environment and create RNGs on import."""
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 """Thread pools do not survive a fork, so the fork server has none; tasks set their thread count afterwards."""
@@ -240,9 +240,9 @@ class LocalFederation:
 
     def _start_forks(self, stack: contextlib.ExitStack) -> None:
         env = environment(home=self.server.superlink / "flower", extra=ONE_THREAD)
-        path = superlink.start_forks(self._group, SHARED, home=self.home, env=env)
-        os.environ[fork_server.VARIABLE] = str(path)
-        stack.callback(os.environ.pop, fork_server.VARIABLE)
+        path = superlink.start_forks(self._group, PRELOADED_MODULES, home=self.home, env=env)
+        os.environ[fork_server.SOCKET_ENV_VAR] = str(path)
+        stack.callback(os.environ.pop, fork_server.SOCKET_ENV_VAR)
         self._wait(path.exists, "the start of the fork server", tick_s=0.01)
 
     def _init_centre(self, address: str, names: list[str]) -> dict[str, JoinToken]:

@@ -19,10 +19,10 @@ from server.views import health
 from server.views.condition import OVERDUE, clock
 
 BUDGETS = ("bytes_left", "gpu_left_s")
-SOON_S = 14 * DAY_S
+EXPIRY_WARNING_S = 14 * DAY_S
 """How long before its expiry a long-lived certificate of the centre is reported."""
 
-MOST = 1000
+MAX_SUBJECTS = 1000
 """Maximum number of sites, and of runs, per check."""
 
 KINDS: dict[str, Kind] = {"away": "site.away", "failing": "site.fails", "run_waits": "run.waits"}
@@ -50,7 +50,7 @@ def current_conditions(
         now_s: The current Unix time.
         certificates: Name and path of each of the centre's own certificates.
     """
-    for problem in health.status(session, now_s, most=MOST).troubles:
+    for problem in health.status(session, now_s, most=MAX_SUBJECTS).troubles:
         kind = KINDS.get(problem.kind)
         # Waiting for a training window, or a single failure, needs no attention yet.
         if kind and problem.since_s and problem.level != "idle" and (kind != "site.fails" or problem.level == "bad"):
@@ -142,7 +142,7 @@ def _certificates_of_the_centre(files: Sequence[tuple[str, Path]], now_s: float)
         except (OSError, ValueError):  # the server that uses the certificate reports this error
             continue
         ends_s, begins_s = found.not_valid_after_utc.timestamp(), found.not_valid_before_utc.timestamp()
-        due_s = ends_s - min(OVERDUE * (ends_s - begins_s), SOON_S)
+        due_s = ends_s - min(OVERDUE * (ends_s - begins_s), EXPIRY_WARNING_S)
         if due_s < now_s:
             owner = "control plane" if name == "control room" else name  # the stored subject is a fixed value
             verb = "expires" if ends_s > now_s else "expired"

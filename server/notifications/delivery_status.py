@@ -10,7 +10,7 @@ from fl.errors import ConfigError, FLError
 from server.home import Home
 from server.notifications.messages import Message
 from server.notifications.notifier import send
-from server.notifications.outbox import waiting
+from server.notifications.outbox import pending_by_recipient
 from server.settings.control_plane import ControlPlaneConfig
 from server.settings.notify import Kind
 
@@ -47,7 +47,7 @@ def recipients(home: Home, *, is_trial: bool) -> list[RecipientFacts]:
             hint="add one with an email or a webhook",
         )
     store, centre, found = home.open_store(config.server), config.server.hosts[0], []
-    known = waiting(store)
+    known = pending_by_recipient(store)
     store.close()
     for recipient in config.notify:
         number, answer = known.get(recipient.name, (0, ""))

@@ -18,7 +18,7 @@ from server.store import Store
 
 log = logging.getLogger(__name__)
 
-LOOK_EVERY_S = 2.0
+POLL_INTERVAL_S = 2.0
 CONDITIONS_EVERY_S = 30.0
 AFTER_START_S = 120.0
 """Delay before the first check of conditions, because sites are still reconnecting when the centre starts."""
@@ -81,7 +81,7 @@ class Notifier:
             self._next_s = self._now() + CONDITIONS_EVERY_S
             with self._store.read() as session:
                 found = list(conditions.current_conditions(session, self._now(), self._certificates))
-            self.outbox.note(found)
+            self.outbox.collect_conditions(found)
 
     def deliver(self, recipient: NotifyConfig) -> None:
         """Deliver a recipient's due notifications."""
@@ -96,13 +96,13 @@ class Notifier:
                 if isinstance(err, UnreachableError) and due:  # the rest would each time out too
                     self.outbox.record_attempt(due)
                     messages, due = [*messages, *due], []
-                self.outbox.answered(messages, err.message, is_delivered=False)
+                self.outbox.record_result(messages, err.message, is_delivered=False)
                 next_step = f"retrying in {human_seconds(pause_s)}" if pause_s else "giving up"
                 log.warning(
                     "could not notify %s: %s: %s; %s", recipient.name, _summarise(messages), err.message, next_step
                 )
             else:
-                self.outbox.answered(messages, answer, is_delivered=True)
+                self.outbox.record_result(messages, answer, is_delivered=True)
                 log.info("notified %s: %s", recipient.name, _summarise(messages))
 
 
@@ -112,7 +112,7 @@ def _summarise(messages: Sequence[Message]) -> str:
 
 def _repeat(step: Callable[[], object], stopped: threading.Event) -> None:
     last_error = ""
-    while not stopped.wait(LOOK_EVERY_S):
+    while not stopped.wait(POLL_INTERVAL_S):
         try:
             step()
             last_error = ""

@@ -22,13 +22,13 @@ from server.settings.notify import Kind, NotifyConfig
 from server.store import Store
 from server.store.tables import Audit, Notification, Recipient
 
-ENDS = ("run.complete", "run.fail", "run.ended", "run.stop")
+RUN_END_ACTIONS = ("run.complete", "run.fail", "run.ended", "run.stop")
 """Audit actions that may end a run."""
 
-ENDED: tuple[Kind, ...] = ("run.ended", "run.failed")
+RUN_END_KINDS: tuple[Kind, ...] = ("run.ended", "run.failed")
 """The notification kinds that those actions produce."""
 
-SAME_S = 1.0
+SAME_OCCURRENCE_S = 1.0
 """Conditions whose start times differ by less than this are the same occurrence."""
 
 RETRY_DELAYS_S = (5.0, 300.0, 1800.0, 7200.0, 18_000.0, 36_000.0, 50_400.0, 72_000.0, 86_400.0)
@@ -83,7 +83,7 @@ class Outbox:
             cursors = dict(session.execute(select(Recipient.name, Recipient.audit)).all())
             rows = session.scalars(
                 select(Audit)
-                .where(Audit.number > min(cursors.values()), Audit.action.in_(ENDS))
+                .where(Audit.number > min(cursors.values()), Audit.action.in_(RUN_END_ACTIONS))
                 .order_by(Audit.number)
                 .limit(BATCH_SIZE)
             ).all()
@@ -104,7 +104,7 @@ class Outbox:
             session.execute(update(Recipient).where(Recipient.audit < rows[-1].number).values(audit=rows[-1].number))
         return len(created)
 
-    def note(self, conditions: Iterable[Condition]) -> int:
+    def collect_conditions(self, conditions: Iterable[Condition]) -> int:
         """Create notifications for new conditions that have lasted long enough, and return their number.
 
         Args:
@@ -118,7 +118,7 @@ class Outbox:
                 (name, kind, subject): at_s
                 for name, kind, subject, at_s in session.execute(
                     select(*key_columns, func.max(Notification.at_s))
-                    .where(Notification.kind.not_in(ENDED))
+                    .where(Notification.kind.not_in(RUN_END_KINDS))
                     .group_by(*key_columns)
                 )
             }
@@ -134,7 +134,7 @@ class Outbox:
             for key, condition in current.items()
             if condition.kind in kinds
             and self._now() - condition.since_s >= self._min_duration_s[name].get(condition.kind, 0.0)
-            and condition.since_s > last_notified_s.get((name, *key), 0.0) + SAME_S
+            and condition.since_s > last_notified_s.get((name, *key), 0.0) + SAME_OCCURRENCE_S
         ]
         if created or expired:
             with self._store.write() as session:
@@ -181,7 +181,7 @@ class Outbox:
                 row.tries += 1
         return min(delays_s, default=None)
 
-    def answered(self, messages: Iterable[Message], answer: str, *, is_delivered: bool) -> None:
+    def record_result(self, messages: Iterable[Message], answer: str, *, is_delivered: bool) -> None:
         """Record the recipient's response to an attempt and, if it succeeded, the delivery time (column ``told_s``)."""
         with self._store.write() as session:
             for row in _rows(session, messages):
@@ -202,7 +202,7 @@ class Outbox:
         )
 
 
-def waiting(store: Store) -> dict[str, tuple[int, str]]:
+def pending_by_recipient(store: Store) -> dict[str, tuple[int, str]]:
     """Return each recipient's number of pending notifications and its last response."""
     with store.read() as session:
         rows = session.execute(

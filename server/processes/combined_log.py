@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-AT_ONCE_BYTES = 1 << 20
-LONGEST = 4000
+MAX_READ_BYTES = 1 << 20
+MAX_MESSAGE_CHARS = 4000
 """Messages are truncated to this many characters."""
 
 COLOUR = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
@@ -57,7 +57,7 @@ class CombinedLog:
     def say(self, message: str, *, part: str = "fl", level: str = "info") -> None:
         """Write one message, by default on behalf of ``fl`` itself."""
         now_s = time.time()
-        text = COLOUR.sub("", message)[:LONGEST]
+        text = COLOUR.sub("", message)[:MAX_MESSAGE_CHARS]
         if self._as_json:
             facts = {"ts": round(now_s, 3), "part": part, "level": level, "message": text}
             self._write(json.dumps(facts, ensure_ascii=False))
@@ -102,11 +102,11 @@ def _fresh(entry: _Followed) -> list[str]:
             if size < entry.offset:
                 entry.offset, entry.rest = 0, b""
             file.seek(entry.offset)
-            content = file.read(AT_ONCE_BYTES)
+            content = file.read(MAX_READ_BYTES)
     except OSError:
         return []
     entry.offset += len(content)
     *lines, entry.rest = (entry.rest + content).split(b"\n")
-    if len(entry.rest) > AT_ONCE_BYTES:
+    if len(entry.rest) > MAX_READ_BYTES:
         lines, entry.rest = [*lines, entry.rest], b""
     return [line.decode(errors="replace") for line in lines]

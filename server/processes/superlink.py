@@ -97,7 +97,7 @@ def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mappin
     path = home.resolve() / "forks.sock"
     path.unlink(missing_ok=True)
     group.erase(path)
-    env = {**env, fork_server.VARIABLE: str(path)}
+    env = {**env, fork_server.SOCKET_ENV_VAR: str(path)}
     group.start(FORKS, fork_server.server(modules), env=env, log=home / "forks.log", restart=RESTART)
     return path
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from fl.errors import FLError, InputError
-from fl.flower.gateway_client import VARIABLE as GATEWAY_SOCKET
+from fl.flower.gateway_client import SOCKET_ENV_VAR as GATEWAY_SOCKET
 from fl.flower.wire.control import Control
 from fl.system import fork_server, ports, processes
 from fl.system.processes import Group, Restart, python
@@ -61,8 +61,10 @@ def start(group: Group, home: Home, *, say: Callable[[str], None]) -> Control:
     home.write_reach(f"{superlink.HOST}:{port}", files.ca)
     superlink.start(group, home=home.superlink, port=port, files=files, env=env)
     gateway.start(group, home=home.path, env=env)  # in parallel, because both are slow to start
-    if fork_server.VARIABLE not in env:
-        env[fork_server.VARIABLE] = str(superlink.start_forks(group, superlink.SERVERAPP, home=home.superlink, env=env))
+    if fork_server.SOCKET_ENV_VAR not in env:
+        env[fork_server.SOCKET_ENV_VAR] = str(
+            superlink.start_forks(group, superlink.SERVERAPP, home=home.superlink, env=env)
+        )
 
     def ready() -> bool:
         return superlink.is_healthy(port, files.ca) and gateway.is_ready(home.path)

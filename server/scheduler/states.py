@@ -100,7 +100,7 @@ def states_named(word: str) -> frozenset[State]:
     return GROUPS[word]
 
 
-def after(state: State, trigger: Trigger, *, run: str) -> State:
+def next_state(state: State, trigger: Trigger, *, run: str) -> State:
     """Return the state that follows a trigger.
 
     Args:
@@ -112,7 +112,7 @@ def after(state: State, trigger: Trigger, *, run: str) -> State:
         BusyError: If the trigger is not allowed in this state.
 
     Example:
-        >>> after("running", "died", run="r"), after("interrupted", "start", run="r")
+        >>> next_state("running", "died", run="r"), next_state("interrupted", "start", run="r")
         ('interrupted', 'starting')
     """
     to = TRANSITIONS[state].get(trigger)

@@ -24,7 +24,7 @@ from server.store.tables import Audit
 
 Via = Literal["cli", "api", "web", "controller", "gateway"]
 
-START = "0" * 64
+INITIAL_CHAIN = "0" * 64
 """The chain value that precedes the first row."""
 
 HIDDEN = ("secret", "password", "token", "private", "key_pem", "cookie")
@@ -67,7 +67,7 @@ def append(
         at_s: Unix time in seconds. Defaults to now.
     """
     last = session.execute(select(Audit.number, Audit.chain).order_by(Audit.number.desc()).limit(1)).first()
-    number, chain = (last.number, last.chain) if last else (0, START)
+    number, chain = (last.number, last.chain) if last else (0, INITIAL_CHAIN)
     row = Audit(
         number=number + 1,
         at_s=round(time.time() if at_s is None else at_s, 3),
@@ -124,7 +124,7 @@ def verify(found: Iterable[Audit], *, expect: str | None = None) -> tuple[int, s
     Raises:
         AuditError: If a row is invalid, naming the first one, or if ``expect`` does not occur.
     """
-    number, chain, has_expected = 0, START, expect in (None, START)
+    number, chain, has_expected = 0, INITIAL_CHAIN, expect in (None, INITIAL_CHAIN)
     for row in found:
         number += 1
         if row.number != number:

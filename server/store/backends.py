@@ -24,7 +24,7 @@ from fl.system.files import read_secret
 BUSY_MS = 15_000
 VARIABLE = "FEDFLEET_STORE_URL"
 DRIVER = "postgresql+psycopg"
-WRITER = 0x6665_6466_6C74  # an arbitrary advisory lock ID that no other application uses
+WRITER_LOCK_ID = 0x6665_6466_6C74  # an arbitrary advisory lock ID that no other application uses
 CONNECT_S = 10
 
 
@@ -223,4 +223,4 @@ def _begin_sqlite(connection: sqlalchemy.Connection) -> None:
 
 def _begin_postgres(connection: sqlalchemy.Connection) -> None:
     if connection.get_execution_options().get("writes", False):
-        connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({WRITER})")
+        connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({WRITER_LOCK_ID})")

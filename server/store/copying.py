@@ -8,7 +8,7 @@ from fl.errors import ConfigError
 from server.store.database import Store
 from server.store.tables import Base
 
-ROWS = 1_000
+BATCH_SIZE = 1_000
 """Number of rows held in memory at a time."""
 
 
@@ -32,7 +32,7 @@ def copy(source: Store, target: Store) -> None:
                     hint="use a database without tables",
                 )
         for table in tables:
-            found = old.execute(sa.select(table), execution_options={"yield_per": ROWS})
+            found = old.execute(sa.select(table), execution_options={"yield_per": BATCH_SIZE})
             for rows in found.mappings().partitions():
                 new.execute(table.insert(), [dict(row) for row in rows])
             number = table.autoincrement_column

@@ -26,7 +26,7 @@ from server.views.waits import Waits, waits
 MAX_LISTED = 100
 """Maximum number of sites, and of runs, that are listed."""
 
-FAILED_S = 7 * 86_400.0
+FAILED_RUN_LISTED_S = 7 * 86_400.0
 """How long a failed run is listed, unless a later run with the same title has completed."""
 
 
@@ -141,7 +141,7 @@ def _failed(session: Session, now_s: float, visible: Visible, limit: int) -> Ite
         later_run.number > Run.number,
         later_run.state == "completed",
     )
-    failed = select(Run).where(Run.state == "failed", Run.changed_s > now_s - FAILED_S, ~is_superseded)
+    failed = select(Run).where(Run.state == "failed", Run.changed_s > now_s - FAILED_RUN_LISTED_S, ~is_superseded)
     for run in session.scalars(restrict(failed, visible).order_by(Run.number.desc()).limit(limit)):
         row = run_row(run, now_s)
         yield Problem(

@@ -19,7 +19,7 @@ MAX_REPLIES = 20_000
 """Maximum number of replies in a timeline; older rounds are dropped to stay within it."""
 
 
-WANTED = "the wanted number of sites had answered"
+ENOUGH_REPLIES_REASON = "the wanted number of sites had answered"
 """The journal's reason for closing a round that selected more sites than it wanted (``fl.aggregation.plain``)."""
 
 REASONS = 3
@@ -209,7 +209,7 @@ def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, st
         .group_by(RoundReply.round, RoundReply.outcome, RoundReply.reason)
         .order_by(func.count().desc(), RoundReply.outcome)
     )
-    oversampled = {row.number for row in shown if row.because == WANTED}
+    oversampled = {row.number for row in shown if row.because == ENOUGH_REPLIES_REASON}
     by_round: dict[int, list[str]] = defaultdict(list)
     for number, outcome, reason, count, site in found:
         label = {

@@ -14,10 +14,10 @@ from server.store.tables import Round, RoundReply, Run, Site
 from server.store.tables.runs import OUTSTANDING
 from server.views.condition import OFFLINE_AFTER_S, clock
 
-NAMED = 3
+MAX_NAMED_SITES = 3
 """Maximum number of sites named in the status text."""
 
-BETWEEN_S = 30.0
+MAX_ROUND_GAP_S = 30.0
 """The longest gap between two rounds that does not count as waiting for sites."""
 
 
@@ -68,7 +68,7 @@ def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
         is_evaluating = asked[0].phase == "evaluate"
         until_s = None if is_evaluating else newest.until_s
         return Waits(
-            words=f"waits for {named(sites)}{_until(until_s, now_s)}",
+            words=f"waits for {format_site_names(sites)}{_until(until_s, now_s)}",
             asked=0 if is_evaluating else newest.cohort,
             sites=sites[:100],
             until_s=until_s,
@@ -83,7 +83,7 @@ def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
         if closed and newest.state != "committed":
             until_s = min(float(opens_s or 0.0) for _, opens_s in closed)
             sites = tuple(sorted(site for site, _ in closed))
-            description = f"waits for the training window of {named(sites)}{_until(until_s, now_s)}"
+            description = f"waits for the training window of {format_site_names(sites)}{_until(until_s, now_s)}"
             return Waits(
                 words=description,
                 asked=newest.cohort,
@@ -103,11 +103,11 @@ def _until(until_s: float | None, now_s: float) -> str:
 def _for_sites(now_s: float, run: Run, newest: Round | None) -> Waits | None:
     """Return the waiting state of a run that has no open round because too few sites are online."""
     since_s = max(run.changed_s, (newest.committed_s or newest.until_s or 0.0) if newest else 0.0)
-    if now_s - since_s < BETWEEN_S:
+    if now_s - since_s < MAX_ROUND_GAP_S:
         return None
-    from fl.aggregation.exchange import OFFLINE_S  # imported late: clients do not need the engine
+    from fl.aggregation.exchange import OFFLINE_WAIT_S  # imported late: clients do not need the engine
 
-    until_s = since_s + json.loads(run.config or "{}").get("round", {}).get("wait_s", OFFLINE_S)
+    until_s = since_s + json.loads(run.config or "{}").get("round", {}).get("wait_s", OFFLINE_WAIT_S)
     return Waits(
         words=f"waits for enough sites since {clock(since_s, now_s)}{_until(until_s, now_s)}",
         round=run.rounds_done + 1,
@@ -120,13 +120,15 @@ def _for_sites(now_s: float, run: Run, newest: Round | None) -> Waits | None:
     )
 
 
-def named(sites: Sequence[str]) -> str:
+def format_site_names(sites: Sequence[str]) -> str:
     """List the first few sites by name, and count the rest.
 
     Example:
-        >>> named(["a", "b"]), named(["a", "b", "c", "d", "e"])
+        >>> format_site_names(["a", "b"]), format_site_names(["a", "b", "c", "d", "e"])
         ('a and b', 'a, b, c and 2 more')
     """
-    shown = list(sites[:NAMED])
-    last = f"{len(sites) - NAMED} more" if len(sites) > NAMED else shown.pop() if shown else "nobody"
+    shown = list(sites[:MAX_NAMED_SITES])
+    last = (
+        f"{len(sites) - MAX_NAMED_SITES} more" if len(sites) > MAX_NAMED_SITES else shown.pop() if shown else "nobody"
+    )
     return f"{', '.join(shown)} and {last}" if shown else last

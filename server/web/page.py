@@ -20,7 +20,7 @@ from fl.errors import FLError, InputError
 from fl.report import formatting
 from fl.report.page import asset
 from fl.report.page import environment as report_environment
-from server.api.auth import SAFE, CurrentUser, check_csrf, current_user
+from server.api.auth import SAFE_METHODS, CurrentUser, check_csrf, current_user
 from server.api.context import context_of
 from server.api.errors import SignInError
 from server.views.condition import span
@@ -86,7 +86,7 @@ def redirect_with_message(path: str, message: str = "") -> RedirectResponse:
 
 def error_page(request: Request, error: FLError, status: int) -> Response:
     """Render an error page. A user who is not signed in is redirected to the sign-in page, and back afterwards."""
-    if isinstance(error, SignInError) and request.method in SAFE and request.url.path != "/sign-in":
+    if isinstance(error, SignInError) and request.method in SAFE_METHODS and request.url.path != "/sign-in":
         to = request.url.path + (f"?{request.url.query}" if request.url.query else "")
         return RedirectResponse(f"/sign-in?{urllib.parse.urlencode({'to': to})}", 303)
     return render(request, "error.html", None, status=status, error=error, code=status)

@@ -40,7 +40,7 @@ def _scenario(source: Source) -> dict[str, Any]:
 
     variants = source.scenario.variants()
     for variant in variants:
-        scenario, config = variant.scenario.anchored(source.directory), variant.scenario.config
+        scenario, config = variant.scenario.with_resolved_paths(source.directory), variant.scenario.config
         task = registry.create(
             scenario.config.task["name"], options(scenario.config.task), search_path=source.directory
         )

@@ -47,7 +47,7 @@ def parity(
         found = proof.prove(run, directory, sites=sites, data=data, progress=progress)
     if as_json:
         console.print_json(found.as_dict())
-        if found.parts_at is not None:
+        if found.first_divergent_round is not None:
             raise typer.Exit(proof.ParityError.exit_status)
         return
     rows = [

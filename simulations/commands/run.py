@@ -113,7 +113,7 @@ def run(
     engine = {"engine.mode": mode.value if mode else None, "engine.workers": workers}
     overrides = {"run.seed": seed, "population.sites": sites, **engine}
     changes |= {key: value for key, value in overrides.items() if value is not None}
-    scenario = source.scenario.changed(changes).anchored(source.directory) if changes else source.scenario
+    scenario = source.scenario.changed(changes).with_resolved_paths(source.directory) if changes else source.scenario
     directory = sources.destination(source, scenario, out, resume=resume)
     repeats = source.journal if directory != source.journal and not changes and source.is_complete else None
     exact = exact or (source.is_deployed and not changes)

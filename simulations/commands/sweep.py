@@ -57,7 +57,7 @@ def sweep(
     changes = sources.settings(options or [])
     if seeds is not None:
         changes["sweep.seeds"] = parse_seeds(seeds)
-    scenario = source.scenario.changed(changes).anchored(source.directory) if changes else source.scenario
+    scenario = source.scenario.changed(changes).with_resolved_paths(source.directory) if changes else source.scenario
     if not scenario.sweep:
         raise ConfigError(
             f"{what} has nothing to sweep", hint='pass --seeds 1,2,3, or add a [sweep] table with "key" = [values]'

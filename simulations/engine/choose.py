@@ -31,17 +31,17 @@ log = logging.getLogger(__name__)
 
 FILE = "engine.json"
 
-SHORT_S = 3.0
+MIN_TRIAL_RUN_S = 3.0
 """Runs that need less CPU time than this skip the trial. CPU time, unlike wall time, is nearly constant between
 measurements, so a short run always uses the same mode and is bit-identical when repeated."""
 
-POOL_S = 3.0
+MIN_POOL_RUN_S = 3.0
 """Runs shorter than this do not start worker processes."""
 
-UNIT_S = 0.002
+MIN_WORK_UNIT_S = 0.002
 """Work units shorter than this are faster to compute than to send to a worker."""
 
-HEAVY_S = 0.2
+SLOW_GROUP_S = 0.2
 """If a vectorised group takes longer than this, width 1 is tried too, because it balances better across workers."""
 
 MARGIN = 0.9
@@ -209,7 +209,7 @@ class _Trial:
         config, processors = self._config, self._executors.processors()
         if config.mode == "auto":
             sequential_s, cpu_s = self._time_sequential()
-            if cpu_s * self._remaining < SHORT_S:
+            if cpu_s * self._remaining < MIN_TRIAL_RUN_S:
                 return self._choice(Plan(), f"the run takes about {sequential_s * self._remaining:.2g} s")
             best = Plan(), sequential_s
         else:
@@ -250,7 +250,7 @@ class _Trial:
                 seconds, width = self._time_at_width(width, True, sequential_s)
                 return Plan(is_vectorised=True, width=width, is_compiled=True), seconds
             seconds, width = self._time_at_width(width, False, sequential_s)
-            is_heavy = seconds * min(width, len(self._jobs)) > HEAVY_S and executors.device.type == "cpu"
+            is_heavy = seconds * min(width, len(self._jobs)) > SLOW_GROUP_S and executors.device.type == "cpu"
             if is_heavy and config.width is None and width > 1:
                 one_s, _ = self._time_at_width(1, False, sequential_s)
                 if one_s < seconds / MARGIN:
@@ -317,7 +317,7 @@ class _Trial:
         of convolutions.
         """
         spread = dataclasses.replace(plan, workers=processors, width=self._balanced_width(plan, processors))
-        may_be_faster = seconds * self._remaining > POOL_S and seconds * spread.width > UNIT_S
+        may_be_faster = seconds * self._remaining > MIN_POOL_RUN_S and seconds * spread.width > MIN_WORK_UNIT_S
         if processors == 1 or not may_be_faster or len(self._jobs) <= spread.width:
             return dataclasses.replace(plan, workers=self._config.workers or 1)
         if self._config.workers is not None:

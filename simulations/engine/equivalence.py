@@ -17,7 +17,7 @@ from fl.errors import ConfigError, TaskError
 from fl.protocol.port import Reply
 from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.device import choose, choose_precision
-from fl.worker.compute import training_in
+from fl.worker.compute import training_config_for
 from simulations.engine.executors import ExecutorFactory
 from simulations.engine.work import Executor, Job, Model
 
@@ -27,7 +27,7 @@ SITES, EPOCHS, BATCHES = 3, 2, 2
 TOLERANCE, REDUCED_PRECISION_TOLERANCE = 1e-4, 4 * 2**-8
 """Largest distance between two updates, relative to their L2 norm: in float32, and with bfloat16 or a GPU's TF32."""
 
-OUTLIER = 30
+OUTLIER_FACTOR = 30
 """Multiple of the tolerance within which the median site's update must lie."""
 
 WRITERS = frozenset({
@@ -139,14 +139,14 @@ class Comparison:
         floor = 1e-6 * float(np.linalg.norm(self._model.vector_P)) / self._tolerance
         distances = [_distance(found[site].update_P, result.update_P, floor) for site, result in expected.items()]
         distance = statistics.median_high(distances)
-        if min(distances) > self._tolerance or distance > OUTLIER * self._tolerance:
+        if min(distances) > self._tolerance or distance > OUTLIER_FACTOR * self._tolerance:
             raise TaskError(f"its update differs from the sequential engine's by {distance:.2g} of the update's norm")
         if not any(self._have_same_metrics(found[site], result) for site, result in expected.items()):
             raise TaskError("its training metrics differ from the sequential engine's")
 
     def _decayed_without_gradient(self, found: dict[str, _Result], expected: dict[str, _Result]) -> str | None:
         """Optimisers skip unused parameters. The difference may be too small to see in a few steps, but adds up."""
-        if not training_in(self._jobs[0].request, self._executors.training).weight_decay:
+        if not training_config_for(self._jobs[0].request, self._executors.training).weight_decay:
             return None
         fast, slow = (
             self._model.layout.split(np.abs([result.update_P for result in results.values()]).max(0))
@@ -166,7 +166,7 @@ def _shortened(jobs: Sequence[Job], executors: ExecutorFactory) -> list[Job]:
     """The jobs with a few steps of SGD; Adam would scale rounding errors in tiny gradients up to whole steps."""
     request = jobs[0].request
     try:
-        training = training_in(request, executors.training)
+        training = training_config_for(request, executors.training)
     except ConfigError:  # each site will report it
         return list(jobs)
     options: dict[str, object] = {

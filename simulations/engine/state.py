@@ -39,7 +39,7 @@ MAX_PARTS = 20_000
 QUICK_PARTS, QUICK_ITEMS, THOROUGH_ITEMS = 256, 256, 1 << 20
 """A quick check reads the first parts and a sample of each array; a thorough check, all parts and a larger sample."""
 
-NOT_IN_ROUNDS = frozenset({"write_shard", "data_summary", "survey"})
+IGNORED_TASK_METHODS = frozenset({"write_shard", "data_summary", "survey"})
 """Methods of a task that no engine calls."""
 
 _PROJECT = frozenset({"fl", "simulations", "edge", "server"})
@@ -146,7 +146,7 @@ class Snapshot:
         self._parts.append(_Class(kind.__name__, kind))
         yield from ((base.__name__, base) for base in kind.__bases__)
         for key, value in vars(kind).items():
-            if key not in NOT_IN_ROUNDS and (callable(value) or not key.startswith("__")):
+            if key not in IGNORED_TASK_METHODS and (callable(value) or not key.startswith("__")):
                 yield f"{kind.__name__}.{key}", value
 
     def _visit_cache(self, cache: Any) -> Iterator[tuple[str, object]]:

@@ -35,7 +35,7 @@ from fl.tasks.base import Task
 from fl.tasks.trainer.per_example import Records, clipped_update
 from fl.updates import LocalUpdate
 from fl.worker import privacy
-from fl.worker.compute import training_in
+from fl.worker.compute import training_config_for
 from fl.worker.privacy import PrivateSite
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
@@ -60,7 +60,7 @@ class SeededWorker(Worker):
     """A simulated site of a private run."""
 
     def _private(self, request: Request) -> PrivateSite:
-        return _SeededSite.of(self.task, training_in(request, self.training), self.site, request, self.home)
+        return _SeededSite.of(self.task, training_config_for(request, self.training), self.site, request, self.home)
 
 
 def is_one_batch(scenario: Scenario, aggregator: BlockAggregator, *, is_timed: bool, exact: bool) -> bool:
@@ -139,7 +139,7 @@ class BatchedCohort:
                 raise RunError(f"round {opened.round}: {err.message}", hint=err.hint) from err
         std = grid.sigma / grid.scale * (1 if self._terms.mode == "central" else math.sqrt(len(survivors)))
         total = seeding.generator(opened.seed, "noise", opened.attempt).normal(summed.vector_P, std * self._noise)
-        rate = training_in(request, self._config.training).learning_rate
+        rate = training_config_for(request, self._config.training).learning_rate
         update_P, metrics = private_sum.read(
             self._terms, layout, np.asarray(total, np.float32), summed.num_examples, summed.metrics, rate
         )
@@ -185,7 +185,7 @@ class BatchedCohort:
         return asked, noisy_sites(terms, limits), limits.max_dropouts
 
     def _sum(self, request: Request, arrays: Arrays, survivors: Sequence[str]) -> LocalUpdate:
-        task, terms, training = self._task(), self._terms, training_in(request, self._config.training)
+        task, terms, training = self._task(), self._terms, training_config_for(request, self._config.training)
         if terms.protects != "site":
             site_records = [self._records(name, terms.turn(request.round)) for name in survivors]
             parts = [_joined(part) for part in zip(*site_records, strict=True)]
@@ -200,7 +200,7 @@ class BatchedCohort:
         return privacy.expand_to_layout(arrays, update.names, total, len(survivors))
 
     def _read(self, name: str, turn: int) -> tuple[Records, Records]:
-        return privacy.records_in(self._task(), self._world.site(name), self._terms, turn + 1)[:2]
+        return privacy.records_for_round(self._task(), self._world.site(name), self._terms, turn + 1)[:2]
 
 
 def _joined(parts: Sequence[Records]) -> Records:

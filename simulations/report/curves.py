@@ -23,7 +23,7 @@ MAX_CURVES = 8
 DIVERGENCE_FACTOR = 5.0
 """A loss above this multiple of the variants' median initial loss counts as diverged and is not plotted."""
 
-GRID = 60
+GRID_POINTS = 60
 """Number of points on a time or traffic axis at which a variant's seeds are aggregated."""
 
 QUANTILES = (0.0, 0.1, 0.25, 0.5, 0.75, 0.9, 1.0)
@@ -31,10 +31,10 @@ QUANTILES = (0.0, 0.1, 0.25, 0.5, 0.75, 0.9, 1.0)
 SECONDS = (1.0, 60.0, 3600.0)
 BYTES = tuple(1024.0**power for power in range(6))
 
-HOURS = XAxis(
+SIMULATED_TIME_AXIS = XAxis(
     "simulated time", formatting.seconds, lambda at_s: f"after {formatting.seconds(at_s)}", formatting.seconds, SECONDS
 )
-TRAFFIC = XAxis("traffic", formatting.size, lambda size: f"after {formatting.size(size)}", formatting.size, BYTES)
+TRAFFIC_AXIS = XAxis("traffic", formatting.size, lambda size: f"after {formatting.size(size)}", formatting.size, BYTES)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class Panel:
         chart = lines(self.title, self.columns, self.series, text, along=self.along)
         return dataclasses.replace(chart, note="; ".join(filter(None, [chart.note, self.note])))
 
-    def cut(self) -> Panel:
+    def without_diverged(self) -> Panel:
         """Return the panel without diverged loss values, which would flatten all other curves."""
         initial_values = [next(value for value in curve.values if value is not None) for curve in self.series]
         limit = DIVERGENCE_FACTOR * float(np.median(initial_values))
@@ -86,11 +86,11 @@ class Panel:
         )
 
 
-Drawn = Sequence[tuple[str, Variant]]
+PlottedVariants = Sequence[tuple[str, Variant]]
 """Variants, each with the key of its colour."""
 
 
-def panels(drawn: Drawn, place: Place, metric: str) -> tuple[Panel, ...]:
+def panels(drawn: PlottedVariants, place: Place, metric: str) -> tuple[Panel, ...]:
     """Return charts of a metric by round, by simulated time if there is any, and by traffic."""
     present = [
         (key, candidate) for key, candidate in drawn if any(trial.measures(place, metric) for trial in candidate.trials)
@@ -99,12 +99,16 @@ def panels(drawn: Drawn, place: Place, metric: str) -> tuple[Panel, ...]:
         return ()
     found = [Panel(metric, place, ROUNDS, *_by_round(present, place, metric))]
     if all(trial.is_timed for _, variant in present for trial in variant.trials):
-        found.append(Panel(metric, place, HOURS, *_interpolated(present, place, metric, lambda point: point.at_s)))
-    found.append(Panel(metric, place, TRAFFIC, *_interpolated(present, place, metric, lambda point: point.size_bytes)))
-    return tuple(panel.cut() for panel in found)
+        found.append(
+            Panel(metric, place, SIMULATED_TIME_AXIS, *_interpolated(present, place, metric, lambda point: point.at_s))
+        )
+    found.append(
+        Panel(metric, place, TRAFFIC_AXIS, *_interpolated(present, place, metric, lambda point: point.size_bytes))
+    )
+    return tuple(panel.without_diverged() for panel in found)
 
 
-def plotted_variants(variants: Sequence[Variant], place: Place, metric: str) -> Drawn:
+def plotted_variants(variants: Sequence[Variant], place: Place, metric: str) -> PlottedVariants:
     """Assign colours to variants, consistently across charts. If there are too many, only the best are plotted."""
     measured = [candidate for candidate in variants if any(trial.measures(place, metric) for trial in candidate.trials)]
     if len(measured) > MAX_CURVES:
@@ -142,7 +146,7 @@ def spread(variant: Variant, metric: str) -> Chart | None:
     return lines(f"{variant.label}: {metric} across sites", rounds, series, partial(formatting.metric, metric))
 
 
-def _by_round(drawn: Drawn, place: Place, metric: str) -> tuple[list[int], list[Series]]:
+def _by_round(drawn: PlottedVariants, place: Place, metric: str) -> tuple[list[int], list[Series]]:
     """Return the rounds that have a measurement, and one curve per variant aggregated over its seeds."""
     values = {
         trial.directory: {point.round: value for point, value in trial.curve(place, metric)}
@@ -160,7 +164,7 @@ def _by_round(drawn: Drawn, place: Place, metric: str) -> tuple[list[int], list[
 
 
 def _interpolated(
-    drawn: Drawn, place: Place, metric: str, at: Callable[[Point], float]
+    drawn: PlottedVariants, place: Place, metric: str, at: Callable[[Point], float]
 ) -> tuple[list[float], list[Series]]:
     """Return curves over time or traffic, interpolating linearly because the seeds' rounds do not coincide.
 
@@ -176,7 +180,9 @@ def _interpolated(
     for _, variant in drawn:
         x_values = [curves[trial.directory][:, 0] for trial in variant.trials if trial.directory in curves]
         ends = np.array([end for at in x_values for end in (at[0], at[-1])])
-        grids.append(x_values[0] if len(x_values) == 1 else np.union1d(np.linspace(ends.min(), ends.max(), GRID), ends))
+        grids.append(
+            x_values[0] if len(x_values) == 1 else np.union1d(np.linspace(ends.min(), ends.max(), GRID_POINTS), ends)
+        )
     x_grid = np.unique(np.concatenate(grids))
     series: list[Series] = []
     for key, variant in drawn:

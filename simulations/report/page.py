@@ -21,7 +21,7 @@ from fl.report.view import ConfigRow, Tile
 from simulations.report import curves, tables
 from simulations.report.comparison import Comparison, seeds_of
 from simulations.report.concerns import concerns, run_name
-from simulations.report.curves import MAX_CURVES, Drawn, panels, spread
+from simulations.report.curves import MAX_CURVES, PlottedVariants, panels, spread
 from simulations.report.tables import MAX_METRICS, MAX_RUNS
 from simulations.report.variants import Stat
 from simulations.scenario import SIMULATION, Scenario
@@ -117,7 +117,7 @@ def _tile(label: str, stat: Stat, text: Callable[[float | None], str], under: st
     return Tile(label, text(stat.mean), ", ".join(filter(None, [deviation, under])))
 
 
-def plotted_variants(comparison: Comparison) -> Drawn:
+def plotted_variants(comparison: Comparison) -> PlottedVariants:
     """Return the plotted variants with their colour keys."""
     if comparison.metric is None or comparison.place is None:
         return []

@@ -16,7 +16,7 @@ Text = Callable[[float | None], str]
 MAX_DIGITS = 5
 """Maximum number of decimal places. Smaller values use four significant digits instead."""
 
-WH_J = 3600
+J_PER_WH = 3600
 
 UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
@@ -90,9 +90,9 @@ def of_energy(stat: Stat | None, *, of: int | None = None) -> str:
         >>> of_energy(Stat.of([3000.0, 7000.0]))
         '1.4 ± 0.8 Wh'
     """
-    if stat is None or stat.mean < WH_J:
+    if stat is None or stat.mean < J_PER_WH:
         return over_seeds(stat, formatting.energy, of=of)
-    return over_seeds(stat, lambda value: f"{(value or 0) / WH_J:.1f} Wh", of=of)
+    return over_seeds(stat, lambda value: f"{(value or 0) / J_PER_WH:.1f} Wh", of=of)
 
 
 def number(value: float | None) -> str:

@@ -17,7 +17,7 @@ from fl.report.facts import Place
 from fl.report.plot import require_matplotlib
 from fl.system.files import write_atomic
 from simulations.report.comparison import Comparison, VariantSummary
-from simulations.report.curves import HOURS, Panel, panels, plotted_variants
+from simulations.report.curves import SIMULATED_TIME_AXIS, Panel, panels, plotted_variants
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -143,7 +143,7 @@ def _ticks(axes: Axes, panel: Panel) -> None:
     unit = max((unit for unit in panel.along.units if unit <= panel.columns[-1]), default=1.0)
     step = max(1, round(panel.columns[-1] / unit / 4))
     axes.xaxis.set_major_locator(MultipleLocator(step * unit))
-    text: Callable[[float | None], str] = formatting.seconds if panel.along is HOURS else formatting.size
+    text: Callable[[float | None], str] = formatting.seconds if panel.along is SIMULATED_TIME_AXIS else formatting.size
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: text(value) if value else "0"))
 
 

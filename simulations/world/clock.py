@@ -11,10 +11,10 @@ from fl.journal.event_log import Clock
 POLL_S = 60.0
 """Polling interval, in simulated seconds, while a simulation is idle."""
 
-BEGINS_S = datetime.datetime(2026, 1, 5, tzinfo=datetime.UTC).timestamp()
+START_TIME_S = datetime.datetime(2026, 1, 5, tzinfo=datetime.UTC).timestamp()
 """The simulated start time, a Monday at 00:00 UTC, used for training windows and availability."""
 
-NEVER_S = 365 * 86_400.0
+NO_DEADLINE_S = 365 * 86_400.0
 """A deadline that never expires, so that results without simulated time do not depend on this machine's speed."""
 
 
@@ -41,5 +41,5 @@ class VirtualTime:
             sleep=lambda seconds: self.advance(self.now_s + seconds),
             poll_s=POLL_S,
             origin_s=0.0,
-            hours=lambda: BEGINS_S + self.now_s,
+            hours=lambda: START_TIME_S + self.now_s,
         )

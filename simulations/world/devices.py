@@ -18,7 +18,7 @@ from fl import seeding
 from fl.config import check_range, load, time_windows, unknown
 from fl.errors import ConfigError
 from fl.protocol.hours import Spans
-from simulations.world.clock import BEGINS_S
+from simulations.world.clock import START_TIME_S
 
 HOUR_S = 3600.0
 
@@ -221,16 +221,16 @@ class Equipment:
         if device is None or not device.hours:
             return None
         allowed = [_window(text) for text in device.hours]
-        now = datetime.datetime.fromtimestamp(BEGINS_S + now_s, datetime.UTC)
+        now = datetime.datetime.fromtimestamp(START_TIME_S + now_s, datetime.UTC)
         if time_windows.is_open(allowed, now):
             return None
-        return min(window.next_start(now).timestamp() for window in allowed) - BEGINS_S
+        return min(window.next_start(now).timestamp() for window in allowed) - START_TIME_S
 
     def hours(self, sites: Sequence[str], now_s: float) -> dict[str, Spans | None]:
         """Return the sites' training windows for the next days; empty if no device has any."""
         if not self._have_hours:
             return {}
-        now = datetime.datetime.fromtimestamp(BEGINS_S + now_s, datetime.UTC)
+        now = datetime.datetime.fromtimestamp(START_TIME_S + now_s, datetime.UTC)
         spans = {
             device.name: time_windows.spans([[_window(text) for text in device.hours or ()]], now)
             for device in self.devices

@@ -19,13 +19,13 @@ from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
 from simulations.scenario import Scenario
 from simulations.world.attacks import Attackers, PoisonedTask
-from simulations.world.clock import BEGINS_S
+from simulations.world.clock import START_TIME_S
 from simulations.world.devices import HOUR_S, Equipment
 from simulations.world.faults import FaultConfig, sample_faults
 from simulations.world.population import Population
 from simulations.world.port import RequestOutcome
 
-MASKING = "mask"
+MASK_STAGE = "mask"
 """The stage of secure aggregation in which a site trains."""
 
 SITE_CACHE_SIZE = 4_096
@@ -79,7 +79,7 @@ class SimulatedWorld:
         training: TrainingConfig,
         seed: int,
     ) -> None:
-        self.population, self.equipment, self.faults, self.conspiracy = population, equipment, faults, conspiracy
+        self.population, self.equipment, self.faults, self.attackers = population, equipment, faults, conspiracy
         self._training, self._seed = training, seed
         self.is_timed = bool(equipment.devices or equipment.links) or faults != FaultConfig()
         self.split: Literal["hash", "position"] = "hash"
@@ -120,9 +120,9 @@ class SimulatedWorld:
         if opens_s is not None:
             reason = f"outside the site's training window: {_next_window_text(opens_s)}"
             cost = self.equipment.cost(name, samples=0, down_bytes=0, up_bytes=0)
-            failure = Failure(code="refused", reason=reason, until_s=BEGINS_S + opens_s)
+            failure = Failure(code="refused", reason=reason, until_s=START_TIME_S + opens_s)
             return RequestOutcome(seconds=cost.seconds, failure=failure)
-        is_training = request.phase == "train" or request.stage == MASKING
+        is_training = request.phase == "train" or request.stage == MASK_STAGE
         samples = self.population.examples_of(name) if is_training or request.phase == "evaluate" else 0
         if is_training:
             operation = operation_of(request)
@@ -159,19 +159,19 @@ class SimulatedWorld:
     def disguise(self, reply: Reply) -> Reply:
         """Replace a hostile site's honest update with its attack."""
         request = reply.request
-        if reply.arrays is None or request.phase != "train" or self.conspiracy.of(reply.site, request.round) is None:
+        if reply.arrays is None or request.phase != "train" or self.attackers.of(reply.site, request.round) is None:
             return reply
         update_P = vector_of(reply.arrays)
-        sent_P = self.conspiracy.corrupt(reply.site, request.round, update_P)
+        sent_P = self.attackers.corrupt(reply.site, request.round, update_P)
         return dataclasses.replace(reply, arrays=VectorArrays(Layout.of(reply.arrays), sent_P))
 
     def _attack_facts(self, name: str) -> dict[str, str]:
-        hostile = self.conspiracy.of(name)
+        hostile = self.attackers.of(name)
         return {"hostile": hostile.kind} if hostile else {}
 
 
 def _next_window_text(opens_s: float) -> str:
-    return f"the next one opens {datetime.datetime.fromtimestamp(BEGINS_S + opens_s, datetime.UTC):%a %H:%M} UTC"
+    return f"the next one opens {datetime.datetime.fromtimestamp(START_TIME_S + opens_s, datetime.UTC):%a %H:%M} UTC"
 
 
 class _NameSubset(Sequence[str]):

@@ -161,7 +161,7 @@ def test_the_help_of_fl_imports_no_command_and_matches_their_summaries(tmp_path:
     assert done.returncode == 0, done.stderr
     assert "fleet" in done.stdout
     whole, outlined = (
-        typer.main.get_command(cli.build(load=load)) for load in (importlib.metadata.EntryPoint.load, cli._outline)
+        typer.main.get_command(cli.build(load=load)) for load in (importlib.metadata.EntryPoint.load, cli._placeholder)
     )
     said = {name: command.get_short_help_str(500) for name, command in whole.commands.items()}
     assert said == {name: command.get_short_help_str(500) for name, command in outlined.commands.items()}
@@ -186,10 +186,10 @@ def test_introspection_finds_each_commands_options() -> None:
             name: options(below) for name, below in (getattr(command, "commands", None) or {}).items()
         }
 
-    known = cli._command(cli._wanted(["--help"]), is_called=False)
+    known = cli._command(cli._entries_for(["--help"]), is_called=False)
     assert isinstance(known, click.Group)
-    assert isinstance(known.commands["site"], cli._Outlined)
-    assert options(known) == options(cli._command(cli._wanted(["--help"])))
+    assert isinstance(known.commands["site"], cli._LazyCommand)
+    assert options(known) == options(cli._command(cli._entries_for(["--help"])))
 
 
 @pytest.mark.variant

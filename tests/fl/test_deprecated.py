@@ -66,7 +66,7 @@ def test_each_form_of_import_warns_at_the_users_line_and_names_the_replacement(t
         "import fl.rounds.config": "fl.rounds.config is deprecated since fedfleet 0.2.0; use fl.runfile",
         "from fl.rounds import hours": "fl.rounds.hours is deprecated since fedfleet 0.2.0; use fl.protocol.hours",
         "from fl import files": "fl.files is deprecated since fedfleet 0.2.0; use fl.system.files",
-        "from fl.report.boards import MLFLOW_BATCH": "fl.report.boards.MLFLOW_BATCH is deprecated since fedfleet 0.2.0",
+        "from fl.disclosure import tell": "fl.disclosure.tell is deprecated since fedfleet 0.2.0; use fl.disclosure.",
         "from fl.bounds import *": "fl.bounds is deprecated since fedfleet 0.2.0; use fl.metrics.thresholds",
     }
     checks = "import fl.runfile\nassert fl.rounds.config.RunConfig is fl.runfile.RunConfig and files.Lock and Bound"

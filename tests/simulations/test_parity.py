@@ -132,7 +132,7 @@ def test_an_unfinished_run_is_verified_up_to_its_last_round(tmp_path):
 def test_different_data_is_detected_in_the_first_round(tmp_path):
     simulate(RunConfig.from_dict(RUN), tmp_path / "run", sites=3)
     found = prove(tmp_path / "run", tmp_path / "again", sites=5)
-    assert found.parts_at == 1
+    assert found.first_divergent_round == 1
     with pytest.raises(
         ParityError, match=r"diverge in round 1: site-1 trained on \d+ examples, but on \d+ in the simulation"
     ):
@@ -140,7 +140,7 @@ def test_different_data_is_detected_in_the_first_round(tmp_path):
     run = {**RUN, "round": {"cohort": 3}}
     deploy(tmp_path / "split", run, sites=3, split={"kind": "quantity", "alpha": 0.5})
     found = prove(tmp_path / "split", tmp_path / "once more")
-    assert found.parts_at == 1
+    assert found.first_divergent_round == 1
     assert found.reason
     assert "site-1 trained on" in found.reason
 
@@ -168,7 +168,7 @@ def test_sites_have_their_own_data_again(tmp_path):
     simulate(RunConfig.from_dict(RUN), run, data=data)
     prove(run, tmp_path / "from its home").check()
     run.rename(tmp_path / "elsewhere")
-    assert prove(tmp_path / "elsewhere", tmp_path / "without").parts_at == 1
+    assert prove(tmp_path / "elsewhere", tmp_path / "without").first_divergent_round == 1
     prove(tmp_path / "elsewhere", tmp_path / "with", data=data).check()
     with pytest.raises(ConfigError, match=r"no such directory: .*/site-1"):
         prove(tmp_path / "elsewhere", tmp_path / "wrong", data=tmp_path / "home")
@@ -186,7 +186,7 @@ def test_runs_that_cannot_be_verified_are_rejected(tmp_path):
         prove(tmp_path / "nothing", tmp_path / "again")
     secure = RunConfig.from_dict({**RUN, "run": {"rounds": 1}, "secagg": {}})
     simulate(secure, tmp_path / "secure")
-    with pytest.raises(ConfigError, match=r"the run has \[secagg\]"):
+    with pytest.raises(ConfigError, match=r"the run uses \[secagg\]"):
         prove(tmp_path / "secure", tmp_path / "again")
     simulate(RunConfig.from_dict(RUN), tmp_path / "run", sites=4)
     with pytest.raises(ConfigError, match=r"the run selected site-3, which is not one of the 2 sites"):

@@ -126,7 +126,7 @@ def test_a_scenario_shows_its_effect_at_small_size(name: str, tmp_path: Path) ->
 def test_six_sites_are_hostile_whatever_the_seed() -> None:
     for seed in (1, 2, 3):
         world, _ = build(scenario("hostile-sites").changed({"run.seed": seed}), registry.create("digits", {}))
-        assert sum(world.conspiracy.of(name) is not None for name in world.population.names) == 6
+        assert sum(world.attackers.of(name) is not None for name in world.population.names) == 6
 
 
 @pytest.mark.slow

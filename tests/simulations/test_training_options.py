@@ -183,7 +183,7 @@ def test_a_run_whose_last_evaluation_is_not_finite_reports_it_last_and_fails(
         assert found["figures"]["score"] is None
     else:
         assert captured.err.splitlines()[-1] == (
-            "fl: error: run lost has all its rounds, but score of its last evaluation is not finite"
+            "fl: error: run lost completed all rounds, but score of its last evaluation is not finite"
         )
         assert "not finite" in captured.out
     assert math.isnan(measured(tmp_path / "run")["score"])

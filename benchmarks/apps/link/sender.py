@@ -28,6 +28,6 @@ def main(grid: Grid, context: Context) -> None:
         values = np.random.default_rng(number).standard_normal((LAYERS, size), dtype=np.float32)
         model = ArrayRecord({f"layer-{i}": Array(values[i]) for i in range(LAYERS)})
         grid.push_messages([Message(RecordDict({"arrays": model}), node, "query") for node in nodes])
-        gateway.mail(nodes)
+        gateway.notify_pending(nodes)
     while not (out / "end").exists():
         time.sleep(0.1)

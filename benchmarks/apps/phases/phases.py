@@ -35,7 +35,7 @@ def main(grid: Grid, context: Context) -> None:
             replies = list(grid.send_and_receive(messages, timeout=300))
         else:
             waiting, replies = set(grid.push_messages(messages)), []
-            gateway.mail(nodes)
+            gateway.notify_pending(nodes)
             while waiting and time.monotonic() - began < 300:
                 received = list(grid.pull_messages(list(waiting)))
                 replies += received

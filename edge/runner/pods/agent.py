@@ -75,7 +75,7 @@ class Agent:
         bundle = self._work / "bundle.fab"
         secagg = Path(order["secagg"])
         limits_ = Limits(**order["limits"])
-        executor = Executor(self._zygotes, self._base, limits_, order["threads"] or threads.wanted(given, None))
+        executor = Executor(self._zygotes, self._base, limits_, order["threads"] or threads.thread_count(given, None))
         try:
             if order.get("model"):  # first, because fetching the message starts the task's clock
                 self._runner.fetch(number, "model", model)

@@ -35,7 +35,7 @@ from fl.errors import BusyError, FLError, RefusedError, UnreachableError
 TICK_S = 0.2
 POLL_STARTING_S, POLL_RUNNING_S = 1.0, 2.0
 QUOTA_RETRY_S = 2.0
-SILENT_S = 60.0
+HEARTBEAT_TIMEOUT_S = 60.0
 """A pod without a heartbeat for this long counts as lost, because its node or the network has failed."""
 GRACE_S = 300.0
 """Allowance for start-up and shutdown in a pod's lifetime."""
@@ -340,8 +340,10 @@ class PodExecutor:
 
     def _check_heartbeat(self, pod: _Pod, now: float) -> None:
         heard_at = pod.seat.last_request_at
-        if heard_at is not None and now - heard_at > SILENT_S:
-            raise _LostError(f"its pod sent no heartbeat for {SILENT_S:g} s: its node or the network has failed")
+        if heard_at is not None and now - heard_at > HEARTBEAT_TIMEOUT_S:
+            raise _LostError(
+                f"its pod sent no heartbeat for {HEARTBEAT_TIMEOUT_S:g} s: its node or the network has failed"
+            )
 
     def _delete_pod(self) -> None:
         """Delete the current pod, if any, and revoke its token."""

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-LONGEST_BYTES = 512 * 1024
+MAX_MESSAGE_BYTES = 512 * 1024
 
 
 class Channel:
@@ -22,7 +22,7 @@ class Channel:
         """Return two connected ends. Each message is delivered atomically."""
         sockets = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in sockets:
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * LONGEST_BYTES)
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MAX_MESSAGE_BYTES)
         return cls(sockets[0]), cls(sockets[1])
 
     @classmethod
@@ -45,7 +45,7 @@ class Channel:
     def receive(self) -> tuple[dict[str, Any], list[int]] | None:
         """Wait for a message and its file descriptors; return ``None`` if the other end is closed."""
         try:
-            data, files, _, _ = socket.recv_fds(self._socket, LONGEST_BYTES, 4)
+            data, files, _, _ = socket.recv_fds(self._socket, MAX_MESSAGE_BYTES, 4)
         except ConnectionResetError:
             return None
         if not data:

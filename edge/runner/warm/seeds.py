@@ -21,7 +21,7 @@ from typing import Any, BinaryIO, NoReturn
 from edge.runner.warm import limits
 from fl.system import random_state
 
-CLOCK_S = 1.0
+REIMPORT_DELAY_S = 1.0
 """Pause between the two imports, so that ``int(time.time())`` is not mistaken for a constant seed."""
 
 
@@ -78,7 +78,7 @@ def _import_again(load: Callable[[], object], start: BinaryIO, result: BinaryIO)
     try:
         limits.die_with_parent()
         if start.read(1):
-            time.sleep(CLOCK_S)
+            time.sleep(REIMPORT_DELAY_S)
             random_state.reseed()
             load()
             digests = {name: _digest(state) for name, state in random_state.capture().items()}

@@ -26,7 +26,7 @@ def limit_to_one() -> dict[str, str]:
     return original
 
 
-def wanted(original: Mapping[str, str], threads: int | None) -> int:
+def thread_count(original: Mapping[str, str], threads: int | None) -> int:
     """Return the number of compute threads: ``threads``, else ``OMP_NUM_THREADS``, else the available cores."""
     configured = original.get("OMP_NUM_THREADS", "").partition(",")[0]
     return threads or (int(configured) if configured.isdigit() and int(configured) else len(os.sched_getaffinity(0)))

@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from fl.arrays import F32
 from fl.data.images import dicom, high_bit_depth
-from fl.data.images.pixels import MAX_PIXELS, Raster, Window, too_large
+from fl.data.images.pixels import MAX_PIXELS, Raster, Window, too_large_error
 from fl.errors import TaskError
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ def open_frame(
             if may_have_more and on_unread_frames and len(list_frames(path)) > 1:
                 on_unread_frames(path)
             if image.width * image.height > MAX_PIXELS:  # Pillow's own limit may be switched off
-                raise too_large(path)
+                raise too_large_error(path)
             yield high_bit_depth.read(image, path) or high_bit_depth.upright(image)
 
 
@@ -147,7 +147,7 @@ def reading(path: Path) -> Iterator[None]:
     try:
         yield
     except Image.DecompressionBombError as err:
-        raise too_large(path) from err
+        raise too_large_error(path) from err
     except (OSError, ValueError, SyntaxError, EOFError, TypeError) as err:  # Pillow raises all of these
         is_tiff = path.suffix.lower() in (".tif", ".tiff") and isinstance(err, UnidentifiedImageError)
         raise TaskError(

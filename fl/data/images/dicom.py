@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fl.data.images.pixels import MAX_PIXELS, Raster, too_large
+from fl.data.images.pixels import MAX_PIXELS, Raster, too_large_error
 from fl.errors import TaskError
 
 SUFFIXES = (".dcm", ".dic", ".dicom", ".ima")
@@ -82,7 +82,7 @@ def read_header(path: Path) -> Any:
             what = f"is a DICOM file without an image: it holds {kind}"
             raise _refused(path, what, "a DICOM file holds no image")
         if int(data.Rows) * int(data.Columns) > MAX_PIXELS:
-            raise too_large(path)
+            raise too_large_error(path)
     return data
 
 

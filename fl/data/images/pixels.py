@@ -95,7 +95,7 @@ class Raster:
         return levels_HWC
 
 
-def too_large(path: Path) -> TaskError:
+def too_large_error(path: Path) -> TaskError:
     """Return the error for an image that exceeds ``MAX_PIXELS``."""
     return TaskError(
         f"the image {path} has more than {MAX_PIXELS // 1_000_000} million pixels",

@@ -19,7 +19,7 @@ from fl.arrays import F64
 from fl.data import data_warnings
 from fl.data.tables import days, words
 
-MOSTLY_OTHER = 0.9
+UNLISTED_SHARE_THRESHOLD = 0.9
 """Share of a column's values outside its categories from which the site probably uses other codes."""
 
 _SENTINEL = re.compile(
@@ -109,7 +109,7 @@ def check_categories(
             spellings.setdefault(place, []).append(text)
     fix = "map the site's values with task.value_map, in its site.toml or in the run file"
     absent = [name for place, name in enumerate(names) if place not in spellings]
-    if others and others.total() >= MOSTLY_OTHER * sum(counts.values()):
+    if others and others.total() >= UNLISTED_SHARE_THRESHOLD * sum(counts.values()):
         examples = ", ".join(repr(text) for text, _ in others.most_common(3))
         data_warnings.warn(
             f"{path}: column {column} holds none of its categories in {others.total():,} of {sum(counts.values()):,} "

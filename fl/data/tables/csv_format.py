@@ -81,7 +81,7 @@ def detect_format(
     text = start.decode(encoding, errors="ignore")
     lines = _LINE_END.split(text, maxsplit=_SAMPLE_ROWS + header.TITLE_ROWS)
     if len(lines) == 1 and len(start) == _HEAD:
-        raise header.too_many(
+        raise header.too_many_columns_error(
             path, f"more than {max(text.count(candidate_separator) for candidate_separator in SEPARATORS):,}"
         )
     del lines[_SAMPLE_ROWS + header.TITLE_ROWS :]  # the unsplit remainder

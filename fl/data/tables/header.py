@@ -45,7 +45,7 @@ def locate(path: Path, wanted: Sequence[str], header: Sequence[str]) -> dict[str
         TaskError: If a column is missing or duplicated, or the table has too many columns.
     """
     if len(header) > MAX_COLUMNS:
-        raise too_many(path, f"{len(header):,}")
+        raise too_many_columns_error(path, f"{len(header):,}")
     if not any(normalise(name).strip("\0") for name in header):
         raise TaskError(f"{path} is empty", public="the table is empty")
     exact: dict[str, list[int]] = {}
@@ -107,7 +107,7 @@ def _no_column(
     return TaskError(f"{path} {lacks}", hint=hint, public=public)
 
 
-def too_many(path: Path, number: str) -> TaskError:
+def too_many_columns_error(path: Path, number: str) -> TaskError:
     """Return the error for a table that exceeds ``MAX_COLUMNS``."""
     return TaskError(
         f"{path} has {number} columns, but the limit is {MAX_COLUMNS:,}",

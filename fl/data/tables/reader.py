@@ -106,7 +106,7 @@ class Reader:
     def open_site(self, directory: Path, site_id: str, site: SiteTask) -> Table:
         """Read the one table in a site's data directory, and log how it was read."""
         table = self.open(files.find(directory, f"site {site_id}"), site)
-        log.info("%s: read as %s", table.path, table.read_as)
+        log.info("%s: read as %s", table.path, table.format_description)
         if others := files.ignored_tables(directory):
             log.info("other tables that were ignored: %s", ", ".join(others))
         return table

@@ -77,7 +77,7 @@ class Table:
         )
 
     @property
-    def read_as(self) -> str:
+    def format_description(self) -> str:
         """How the file was read and what was left out: ``semicolon, decimal comma, cp1252; 2 title rows left out``."""
         form = list(self._form)
         if any(notation.has_marks(texts) for texts in self._texts.values()):
@@ -166,7 +166,7 @@ class Table:
         """Return a column as indices into ``categories``: ``len(categories)`` for other values, NaN if missing."""
         return self._indices(column, categories, warns=warns and self._rules[column].warns)
 
-    def truths(self, column: str) -> F64:
+    def booleans(self, column: str) -> F64:
         """Return a yes/no column, in any spelling, as 1 and 0; NaN where the value is missing.
 
         Raises:

@@ -20,10 +20,10 @@ from fl.errors import StorageError
 BUSY_S, READ_BUSY_S = 10.0, 0.05
 """SQLite busy timeouts for writing and for reading."""
 
-WAITING = "SELECT DISTINCT dst_node_id FROM message_ins WHERE delivered_at = '' AND created_at + ttl > ?"
+PENDING_NODES_SQL = "SELECT DISTINCT dst_node_id FROM message_ins WHERE delivered_at = '' AND created_at + ttl > ?"
 """The same condition that SuperLink uses to select a node's messages."""
 
-MARKED = """
+DELIVERED_MESSAGES_SQL = """
 SELECT message_id FROM message_ins WHERE delivered_at <> ''
 AND EXISTS (SELECT 1 FROM objects WHERE objects.object_id = message_ins.message_id)
 AND NOT EXISTS (SELECT 1 FROM message_res WHERE message_res.reply_to_message_id = message_ins.message_id)
@@ -55,7 +55,7 @@ class Undelivered:
                 self.close()
                 self._db = sqlite3.connect(f"{self._path.resolve().as_uri()}?mode=ro", uri=True, timeout=READ_BUSY_S)
                 self._file = found.st_dev, found.st_ino
-            rows = self._db.execute(WAITING, (time.time(),)).fetchall()
+            rows = self._db.execute(PENDING_NODES_SQL, (time.time(),)).fetchall()
         except (OSError, sqlite3.Error) as err:
             raise StorageError(f"cannot read {self._path}: {err}") from err
         return {node_id % 2**64 for (node_id,) in rows}  # Flower stores them as signed integers
@@ -90,7 +90,7 @@ def release(database: Path, known: Collection[str], *, replies: bool) -> Release
         if db is None:
             return Released()
         db.execute("BEGIN IMMEDIATE")
-        lost = [row for row in db.execute(MARKED) if row[0] not in known]
+        lost = [row for row in db.execute(DELIVERED_MESSAGES_SQL) if row[0] not in known]
         db.executemany("UPDATE message_ins SET delivered_at = '' WHERE message_id = ?", lost)
         changed = 0
         if replies:

@@ -39,7 +39,7 @@ from flwr.superlink.grid.http_grid import HttpGrid
 
 from fl.flower.wire.messages import cached_object_ids, file_named, split_message
 
-PUSHES = 5
+MAX_PUSH_ATTEMPTS = 5
 """Maximum push attempts, for a SuperLink that stored an object but crashed before acknowledging it."""
 
 WAIT_S = 60.0
@@ -73,7 +73,7 @@ def push(grid: Grid, messages: Sequence[Message]) -> list[str | None]:
         request = PushAppMessagesRequest(
             messages_list=[part.head for part in parts], message_object_trees=[part.tree for part in parts]
         )
-        for tries_left in reversed(range(PUSHES)):
+        for tries_left in reversed(range(MAX_PUSH_ATTEMPTS)):
             answer = grid._runtime_client.PushMessages(request)
             try:
                 _push_objects(grid, messages[0].metadata.run_id, answer, objects)

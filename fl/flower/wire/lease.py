@@ -19,7 +19,7 @@ from pathlib import Path
 HEARTBEAT = "/v1/runtime/send-task-heartbeat"
 HEADERS = {"content-type": "application/protobuf", "accept": "application/protobuf"}
 TOKEN = "flwr-task-token"  # noqa: S105 (a header)
-EVERY_S = 10.0
+HEARTBEAT_INTERVAL_S = 10.0
 
 
 @contextlib.contextmanager
@@ -46,14 +46,14 @@ def _beat(argv: list[str], ended: threading.Event) -> None:
         token = args.token or Path(args.token_file or "").read_text(encoding="utf-8")
         address, headers = args.runtime_api_address, {**HEADERS, TOKEN: token.strip()}
         connection = (
-            http.client.HTTPConnection(address, timeout=EVERY_S)
+            http.client.HTTPConnection(address, timeout=HEARTBEAT_INTERVAL_S)
             if args.insecure
             else http.client.HTTPSConnection(
-                address, timeout=EVERY_S, context=ssl.create_default_context(cafile=args.root_certificates)
+                address, timeout=HEARTBEAT_INTERVAL_S, context=ssl.create_default_context(cafile=args.root_certificates)
             )
         )
         while not ended.is_set():
             with contextlib.closing(connection):  # reconnect for each heartbeat
                 connection.request("POST", HEARTBEAT, b"", headers)
                 connection.getresponse()
-            ended.wait(EVERY_S)
+            ended.wait(HEARTBEAT_INTERVAL_S)

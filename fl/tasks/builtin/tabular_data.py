@@ -183,7 +183,7 @@ class TabularData(Task):
             return table.choices(column, self.categories[column])
         if column in self.dates:
             return table.days(column, datetime.date.fromisoformat(str(self.dates[column])), with_time=True)
-        return table.truths(column) if column in self.yes_no else table.numbers(column)
+        return table.booleans(column) if column in self.yes_no else table.numbers(column)
 
     def read_targets(self, table: tables.Table) -> npt.NDArray[Any]:
         """Return indices into ``task.classes`` (int64), or standardised regression targets (float32)."""

@@ -12,7 +12,7 @@ from fl.tasks import shards
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular_data import TabularData
 
-REPEATED = (
+DUPLICATE_ROWS_WARNING = (
     f"many rows have more than {COPIES} identical copies, which can be in both the training and the evaluation set; "
     "remove the copies (training.class_weights replaces oversampling), or set task.group"
 )
@@ -51,7 +51,7 @@ def _of_values(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
     if task.classes:
         labels_N = task.read_targets(table)[rows]
         if _has_copied_rows(task, table, rows, hashes_N):
-            data_warnings.warn(f"{table.path}: {REPEATED}", public=REPEATED)
+            data_warnings.warn(f"{table.path}: {DUPLICATE_ROWS_WARNING}", public=DUPLICATE_ROWS_WARNING)
     else:
         task.read_targets(table)  # refuses an empty target
         hashes_N = identities.combine(hashes_N, identities.hash_columns([table.numbers(task.target)[rows]], len(rows)))

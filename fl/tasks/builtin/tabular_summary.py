@@ -42,7 +42,7 @@ def summarise(task: TabularData, site: Site) -> DataSummary:
     groups = attempt(lambda: table.keys(key)[site_rows]) if key else None
     training = attempt(lambda: split_rows(task, table, site_rows, site)["training"])
     columns = [_column(task, table, column, site_rows, attempt) for column in task.columns]
-    notes = [f"{table.path.name} read as: {attempt(lambda: table.read_as)}"]
+    notes = [f"{table.path.name} read as: {attempt(lambda: table.format_description)}"]
     if site.data_dir and (others := tables.ignored_tables(site.data_dir)):
         notes.append(f"ignored tables: {', '.join(others)}")
     targets = attempt(lambda: task.read_targets(table)[site_rows])

@@ -194,7 +194,7 @@ class Text(Task):
         table, rows = self._rows(site, "training")
         full = int((self._dataset(table, rows)[:][0][:, -1] >= 0).sum())
         notes = (
-            f"read as: {table.read_as}",
+            f"read as: {table.format_description}",
             f"{full:,} of {len(rows):,} texts for training reach task.max_tokens, and are truncated",
             f"{sum(size for size, it in sizes if it):,} of {sum(size for size, _ in sizes):,} parameters are sent",
         )

@@ -84,7 +84,7 @@ def batches(
         yield _pair(batch)
 
 
-def ends_with_one(num_examples: int, batch_size: int, at_most: int | None = None) -> bool:
+def has_single_example_last_batch(num_examples: int, batch_size: int, at_most: int | None = None) -> bool:
     """Whether the last batch of an epoch is a single example."""
     seen = num_examples if at_most is None else min(num_examples, at_most * batch_size)
     return (seen - 1) % batch_size == 0

@@ -360,7 +360,7 @@ class _Trainer:
         import torch
 
         training = self._training
-        if batches.ends_with_one(num_examples, training.batch_size, training.max_batches):
+        if batches.has_single_example_last_batch(num_examples, training.batch_size, training.max_batches):
             self._check_single_example(dataset, num_examples)
         allow_single = self.micro_batches.allow_single
         # Reseed, so that training does not depend on how the model was built. Seeding GPUs formats a stack trace.

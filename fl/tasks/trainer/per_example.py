@@ -110,7 +110,7 @@ class Records:
         """Return the number of privacy units."""
         return int(self.owners_N.max(initial=-1)) + 1
 
-    def in_turn(self, turn: int, turns: int, seed: int) -> Records:
+    def disjoint_part(self, turn: int, turns: int, seed: int) -> Records:
         """Return part ``turn`` of ``turns`` equal, disjoint parts of the privacy units, drawn from a secret seed."""
         is_in = np.random.default_rng(seed).permutation(len(self)) % turns == turn
         places = np.flatnonzero(is_in[self.owners_N])

@@ -20,7 +20,7 @@ from simulations.engine.flower.client import Answer, Job
 from simulations.engine.flower.records import copy_message
 from simulations.engine.flower.seeding import preserve_global_state
 
-PULL_S = 1.0
+PULL_TIMEOUT_S = 1.0
 """Maximum time that ``pull_messages`` blocks without a reply, so that an app can enforce its own deadline."""
 
 INTERRUPTED_S = 0.5
@@ -146,7 +146,7 @@ class InProcessGrid(Grid):
         In-process nodes run only during a pull, so this call processes the requested messages for up to a second.
         """
         wanted = list(dict.fromkeys(message_ids))
-        self._run_nodes(wanted, time.time() + PULL_S)
+        self._run_nodes(wanted, time.time() + PULL_TIMEOUT_S)
         return [reply for message_id in wanted if (reply := self._reply(message_id)) is not None]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:

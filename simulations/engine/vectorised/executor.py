@@ -24,7 +24,7 @@ from fl.tasks.trainer.device import choose, choose_precision
 from fl.tasks.trainer.loop import LoopReport, class_weights
 from fl.tasks.trainer.meter import peak_memory_bytes
 from fl.tasks.training import TrainingConfig
-from fl.worker.compute import training_in
+from fl.worker.compute import training_config_for
 from simulations.engine.flower.seeding import preserve_global_state
 from simulations.engine.memory import HeapTrimmer, retain_freed_memory
 from simulations.engine.vectorised import lanes
@@ -205,7 +205,7 @@ class Vectorised:
     def _train_batched(self, jobs: Sequence[Job], examples: Sequence[lanes.Examples], model: Model) -> dict[str, Reply]:
         started_s = time.perf_counter()
         request = jobs[0].request
-        training = training_in(request, self._training)
+        training = training_config_for(request, self._training)
         if (training.device, training.precision) != (self._training.device, self._training.precision):
             raise UnsupportedError("the strategy changes the device or the precision", public=True)
         seeds = [seeding.derive(request.seed, job.site.id) for job in jobs]
@@ -277,7 +277,7 @@ class Vectorised:
                 means.add(batch, outputs, losses_K, is_last_K)
             if others:
                 optimiser.step(len(batch.counts))
-        return parameters.minus(start_P), means.of_lanes()
+        return parameters.minus(start_P), means.per_lane()
 
     def _on_threads(self, work: Callable[[int, int], bool]) -> list[bool]:
         """Run ``work(0, n)`` in this thread, and ``work(1, n)`` to ``work(n - 1, n)`` in helper threads."""

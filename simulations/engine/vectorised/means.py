@@ -68,7 +68,7 @@ class Means:
             for name, value in measured.items():
                 self._sums[k][name] = self._sums[k].get(name, 0.0) + count * float(value)
 
-    def of_lanes(self) -> list[dict[str, float]]:
+    def per_lane(self) -> list[dict[str, float]]:
         """The means of each lane."""
         self._flush()
         losses_K = (self._losses_K.double().cpu().numpy() / self._numbers_K).tolist()

@@ -302,7 +302,7 @@ ANY = 1 << 40
 
 def train(
     layers: Any, places: Any, begins: Any, order_P: Any, sizes: Any, start_P: Any, inputs_NF: Any, targets_N: Any,
-    at_SKB: Any, counts_SK: Any, steps_K: Any, measured_K: Any, constants: Any, updates_KP: Any, losses_K: Any,
+    at_SKB: Any, counts_SK: Any, steps_K: Any, measured_K: Any, constants: Any, moved_KP: Any, losses_K: Any,
     hits_K: Any, share: Any, numbers: Any, largest: Any, targets_B: Any,
 ) -> bool:  # fmt: skip
     """Train every n-th site. Sites share no state, so threads can call this concurrently.
@@ -321,7 +321,7 @@ def train(
         steps_K: Each site's number of steps.
         measured_K: The first step that counts towards each site's metrics.
         constants: The learning rate, momentum, weight decay and FedProx's mu.
-        updates_KP: Output: each site's update.
+        moved_KP: Output: each site's update.
         losses_K: Output: each site's summed loss.
         hits_K: Output: each site's number of correct predictions.
         share: The first site to train, and the stride n.
@@ -355,7 +355,7 @@ def train(
         for place in range(size):
             w_P[place] -= ready_P[place]
         for place in range(size):
-            updates_KP[k * size + place] = w_P[order_P[place]]
+            moved_KP[k * size + place] = w_P[order_P[place]]
         k += share[1]
     return True
 

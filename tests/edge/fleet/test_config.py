@@ -7,7 +7,7 @@ import yaml
 
 from edge.fleet import schema, skew
 from edge.fleet.config import Fleet, WaveConfig
-from edge.fleet.waves import chosen, waves_of
+from edge.fleet.waves import select_sites, waves_of
 from fl.config.yaml import read_yaml
 from fl.errors import ConfigError
 from tests.support.fleet import made
@@ -115,12 +115,12 @@ def test_every_site_is_in_one_wave_and_shares_are_of_the_whole_fleet():
 
 def test_sites_are_selected_by_id_or_label():
     sites = fleet({"a": {"labels": {"country": "de"}}, "b": {}}).sites
-    assert [site.id for site in chosen(sites, (), ("country=de",))] == ["a"]
-    assert [site.id for site in chosen(sites, ("b",), ())] == ["b"]
+    assert [site.id for site in select_sites(sites, (), ("country=de",))] == ["a"]
+    assert [site.id for site in select_sites(sites, ("b",), ())] == ["b"]
     with pytest.raises(ConfigError, match="no site matches"):
-        chosen(sites, ("b",), ("country=de",))
+        select_sites(sites, ("b",), ("country=de",))
     with pytest.raises(ConfigError, match="must be key=value"):
-        chosen(sites, (), ("country",))
+        select_sites(sites, (), ("country",))
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ def test_an_expired_session_is_reopened_and_the_upload_completes(tmp_path):
 
 @pytest.mark.variant
 def test_a_session_is_renewed_during_a_slow_object(tmp_path, monkeypatch):
-    monkeypatch.setattr(outbox, "FRESH_S", 0.4)
+    monkeypatch.setattr(outbox, "SESSION_RENEWAL_S", 0.4)
 
     async def scenario():
         async def slow(centre):

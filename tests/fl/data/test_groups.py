@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from fl.data.groups import Groups
 from fl.data.partitioning import split
-from fl.errors import ConfigError
+from fl.errors import ConfigError, TaskError
 from fl.tasks import Site
 from fl.tasks.shards import divide, partition
 
@@ -27,8 +27,12 @@ def test_no_split_separates_a_group(of, kind, sites, seed):
     at_sites = [
         split(labels, sites, kind, seed, groups=of),
         [partition(len(of), Site("s", partition_id=place, num_partitions=sites), groups=of) for place in range(sites)],
-        [divide(len(of), Site("s"), part, groups=of) for part in ("training", "evaluation")],
     ]
+    if len(divide(len(of), Site("s"), "evaluation", groups=of)) == len(of):  # possible with very few groups
+        with pytest.raises(TaskError, match="all of its examples are in the evaluation set"):
+            divide(len(of), Site("s"), "training", groups=of)
+    else:
+        at_sites.append([divide(len(of), Site("s"), part, groups=of) for part in ("training", "evaluation")])
     for parts in at_sites:
         assert np.array_equal(np.sort(np.concatenate(parts)), np.arange(len(of)))
         assert sum(len(np.unique(of[part])) for part in parts) == number

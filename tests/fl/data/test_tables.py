@@ -199,7 +199,7 @@ def test_a_workbook_may_hold_dates_booleans_and_missing_values(tmp_path):
     table = tables.open_table(tmp_path / "a.xlsx", ["age", "since", "ill"], numbers=["age"])
     assert table.num_rows == 11
     assert table.days("since", day)[:10].tolist() == list(range(10))
-    assert table.truths("ill")[:2].tolist() == [1, 0]
+    assert table.booleans("ill")[:2].tolist() == [1, 0]
     assert np.isnan(table.numbers("age")[10])
 
 
@@ -323,7 +323,7 @@ def test_chunked_parsing_loses_no_row(tmp_path, monkeypatch, encoding, end):
     table = tables.open_table(tmp_path / "t.csv", ["weight", "note"], numbers=["weight"])
     np.testing.assert_equal(table.numbers("weight"), np.insert(np.arange(400) + 0.5, 200, np.nan))
     assert table.texts("note").to_pylist()[3:] == ["ä"] * 398
-    assert table.read_as.endswith("1 title row left out; 1 comment line left out; 1 empty row left out")
+    assert table.format_description.endswith("1 title row left out; 1 comment line left out; 1 empty row left out")
 
 
 @pytest.mark.parametrize(("text", "number"), [("7,5", 7.5), ("5000000000", 5e9), ("n/a", np.nan), ("-3", -3)])
@@ -335,7 +335,7 @@ def test_a_column_that_starts_with_integers_may_hold_other_values_later(
     (tmp_path / "t.csv").write_text("age;crp\n" + "53;85,2\n" * 500 + f"# a remark\n{text};1,5\n")
     table = tables.open_table(tmp_path / "t.csv", ["age", "crp"], numbers=["age", "crp"])
     np.testing.assert_equal(table.numbers("age"), [53] * 500 + [number])
-    assert table.read_as == "semicolon, decimal comma, utf-8; 1 comment line left out"
+    assert table.format_description == "semicolon, decimal comma, utf-8; 1 comment line left out"
 
 
 def test_columns_may_differ_in_their_decimal_mark_where_no_number_is_in_doubt(tmp_path):
@@ -343,6 +343,6 @@ def test_columns_may_differ_in_their_decimal_mark_where_no_number_is_in_doubt(tm
     names = ["age", "crp", "cells"]
     table = tables.open_table(tmp_path / "t.csv", names, numbers=names)
     assert [table.numbers(name).tolist() for name in names[:2]] == [[53, 61], [85.2, 7]]
-    assert table.read_as == "semicolon, decimal point or comma by column, utf-8"
+    assert table.format_description == "semicolon, decimal point or comma by column, utf-8"
     with pytest.raises(TaskError, match=r"which could be 11250 or 11\.25"):
         table.numbers("cells")

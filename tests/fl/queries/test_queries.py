@@ -204,7 +204,7 @@ def noised(values, scale=None, noise=10.0):
     question = NoisedStatistics(columns=COLUMNS, scale={"x": scale} if scale else {})
     vector, rows, _ = question.bounded(Given(values), None, TrainingConfig(), None, "record", 0)
     noisy = np.append(0, vector + np.random.default_rng(rows).normal(0, noise, len(vector)))
-    return question.read(question.whole(noisy, rows), noise)["columns"][0]
+    return question.read(question.to_integers(noisy, rows), noise)["columns"][0]
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fl.secagg import ciphers, keys, shamir
-from fl.secagg.ciphers import BLOCK_BYTES, GCM_MOST_BYTES, LONG_BYTES, cipher, counter_through_gcm, fill
+from fl.secagg.ciphers import BLOCK_BYTES, GCM_MAX_BYTES, GCM_MIN_BYTES, cipher, counter_through_gcm, fill
 from fl.secagg.encoding import dec, enc, kdf
 from fl.secagg.errors import MessageError
 from fl.secagg.keystream import SEGMENT_BYTES, Stream, add_streams, keystream
@@ -49,7 +49,7 @@ def test_gcm_generates_the_stream_of_a_known_key_too() -> None:
     assert counter_through_gcm(b"1" * 32, 0).update(bytes(16)).hex() == "b08ecf9ec7eb5f0d7b78c42556d668ac"
 
 
-@pytest.mark.parametrize("offset", [0, 64, BLOCK_BYTES, SEGMENT_BYTES - 64, 2**32, GCM_MOST_BYTES - 64])
+@pytest.mark.parametrize("offset", [0, 64, BLOCK_BYTES, SEGMENT_BYTES - 64, 2**32, GCM_MAX_BYTES - 64])
 def test_gcm_generates_the_stream_of_counter_mode_from_any_offset(offset: int) -> None:
     random = random_source(offset)
     for key in [bytes(32), b"\xff" * 32, *(random(32) for _ in range(20))]:
@@ -62,7 +62,7 @@ def test_masks_are_identical_with_ctr_and_gcm(monkeypatch: pytest.MonkeyPatch, d
     made = []
     for faster in (False, True):
         monkeypatch.setattr(ciphers, "gcm_is_faster", lambda faster=faster: faster)
-        vector = np.arange(4 * LONG_BYTES // np.dtype(dtype).itemsize + 5).astype(dtype)
+        vector = np.arange(4 * GCM_MIN_BYTES // np.dtype(dtype).itemsize + 5).astype(dtype)
         streams = [Stream(bytes([number]) * 32, "vector") for number in range(5)]
         add_streams(vector, streams[:3], streams[3:], threads=3)
         made.append(vector)
@@ -70,12 +70,12 @@ def test_masks_are_identical_with_ctr_and_gcm(monkeypatch: pytest.MonkeyPatch, d
 
 
 def test_rounding_is_identical_with_ctr_and_gcm(monkeypatch: pytest.MonkeyPatch) -> None:
-    update = np.random.default_rng(3).standard_normal(LONG_BYTES, dtype=np.float32)
+    update = np.random.default_rng(3).standard_normal(GCM_MIN_BYTES, dtype=np.float32)
     made = []
     for faster in (False, True):
         monkeypatch.setattr(ciphers, "gcm_is_faster", lambda faster=faster: faster)
         # Odd sizes of tensors: the dither is read in pieces that end within a cipher's block.
-        sizes, clips = [70_001, 3, LONG_BYTES - 70_004], [1.0, 2.0, 3.0]
+        sizes, clips = [70_001, 3, GCM_MIN_BYTES - 70_004], [1.0, 2.0, 3.0]
         rounded = quantise(
             update, sizes, clips, weight=0.3, profile=PROFILES["standard"], n_max=10, dither_key=b"d" * 32
         )

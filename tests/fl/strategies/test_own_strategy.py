@@ -73,7 +73,7 @@ def test_only_a_strategy_that_needs_the_mean_works_with_secure_aggregation(tmp_p
     config = secure_config(2, strategy={"name": "strategies:ShorterSteps"})
     assert run_securely(tmp_path / "run", sites, config, credentials).status == "completed"
     config = secure_config(2, strategy={"name": "strategies:WithoutTheLongest"})
-    with pytest.raises(ConfigError, match="strategies:WithoutTheLongest looks at each site's update") as caught:
+    with pytest.raises(ConfigError, match="strategies:WithoutTheLongest needs each site's update") as caught:
         run_securely(tmp_path / "refused", sites, config, credentials)
     assert "fedavg" in caught.value.hint
 

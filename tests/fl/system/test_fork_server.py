@@ -32,7 +32,7 @@ def answer(code, directory):
 def test_a_fork_has_its_own_environment_and_exits_with_its_proxy(tmp_path, monkeypatch, is_served, how, status):
     (tmp_path / "program.py").write_text(PROGRAM)
     with tempfile.TemporaryDirectory() as directory:
-        monkeypatch.setenv(fork_server.VARIABLE, f"{directory}/socket")
+        monkeypatch.setenv(fork_server.SOCKET_ENV_VAR, f"{directory}/socket")
         server = subprocess.Popen(fork_server.server(["wave", "no_such_module"]))
         try:
             wait_until(lambda: answer("import sys; print('wave' in sys.modules)", tmp_path) == "True", 30)
@@ -57,7 +57,7 @@ def test_forks_have_their_own_name_and_random_numbers_in_a_long_path_after_a_cra
     path = tmp_path / ("deep" * 40) / "forks.sock"
     path.parent.mkdir()
     path.touch()
-    monkeypatch.setenv(fork_server.VARIABLE, str(path))
+    monkeypatch.setenv(fork_server.SOCKET_ENV_VAR, str(path))
     with subprocess.Popen(fork_server.server(["numpy.random", "torch"])) as server:
         try:
             wait_until(lambda: answer("print(open('/proc/self/comm').read())", tmp_path) == "asked.py", 30)

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from fl.runfile import RunConfig, options
+from fl.system.deprecation import RENAMED_MEMBERS
 from fl.tasks import Site, Task, TrainingConfig, available, create
 from fl.tasks.trainer.loop import initial_arrays, train
 
@@ -50,6 +51,7 @@ def test_the_task_of_the_guide_trains(wards):
 def test_the_guide_names_every_built_in_task_and_every_default():
     assert all(f"`{name}`" in GUIDE for name in available())
     defaults = [name for name in vars(Task) if not name.startswith("_") and name not in Task.__abstractmethods__]
+    defaults = [name for name in defaults if f"Task.{name}" not in RENAMED_MEMBERS["fl.tasks.base"]]
     assert defaults
     assert all(f"`{name}(" in GUIDE for name in defaults)
 

@@ -83,7 +83,7 @@ def test_a_repeated_request_gets_the_same_update_and_foreign_or_damaged_errors_a
     next(tmp_path.glob("*/1.safetensors")).write_bytes(b"")
     assert sent(2) == first
     old, new = tmp_path.iterdir()
-    os.utime(old, (0, time.time() - error_feedback.KEPT_S - 1))
+    os.utime(old, (0, time.time() - error_feedback.RETENTION_S - 1))
     error_feedback.sweep(tmp_path)
     assert list(tmp_path.iterdir()) == [new]
 

@@ -235,7 +235,7 @@ def test_a_repeated_query_is_free_and_a_different_one_counts(tmp_path, hospitals
     for run in ("one", "again"):
         assert ask(tmp_path / run, config, sites, credentials)["rows"] == 150
     table(41, 1).to_csv(directories["site-1"] / "patients.csv", index=False)  # other data: another answer
-    with pytest.raises(TooFewSitesError, match=r"daily query limit is reached \(data.questions_per_day = 1\)"):
+    with pytest.raises(TooFewSitesError, match=r"daily query limit is reached \(data.queries_per_day = 1\)"):
         ask(tmp_path / "changed", config, sites, credentials)
 
 

@@ -148,7 +148,7 @@ def test_a_spent_budget_ends_the_run_with_its_last_model(tmp_path, mode):
     sites.before_each = other_run
     err, state = run(tmp_path / "run", sites, config(5, mode=mode))
     assert err.exit_status == 5
-    assert err.message == "the privacy budget is spent after 2 of 5 rounds; the model of round 2 stands"
+    assert err.message == "the privacy budget is spent after 2 of 5 rounds; the model of round 2 is final"
     assert "is spent; another answer would raise that to" in err.hint
     assert (state.status, state.committed_rounds) == ("completed", 2)
 

@@ -33,7 +33,7 @@ from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.images import Images
 from fl.tasks.trainer import per_example, per_example_layers
 from fl.tasks.trainer.loop import evaluate, initial_arrays
-from fl.worker.privacy import PrivateSite, records_in
+from fl.worker.privacy import PrivateSite, records_for_round
 from fl.workflows import complete_model
 from fl.workflows.training import Engine
 from server import journals
@@ -269,7 +269,7 @@ def test_an_owner_sets_the_privacy_unit_and_the_patient_column(tmp_path):
 def test_each_record_is_in_one_partition_and_is_charged_per_partition(tmp_path):
     terms = terms_of(config(6, privacy={"epsilon": 4, "rounds_each": 2, "spare_rounds": 0}))
     assert (terms.turns, terms.answers) == (3, 2)
-    parts = [records_in(LINEAR, SITE, terms, number)[0].dataset.tensors[0].tolist() for number in (1, 2, 3)]
+    parts = [records_for_round(LINEAR, SITE, terms, number)[0].dataset.tensors[0].tolist() for number in (1, 2, 3)]
     assert sorted(it for part in parts for it in part) == sorted(LINEAR.train_data(SITE).tensors[0].tolist())
     sites, model = Sites(tmp_path), initial_arrays(LINEAR, 1)
 

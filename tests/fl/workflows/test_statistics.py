@@ -188,7 +188,7 @@ def test_a_masked_drop_out_between_passes_reveals_no_difference_and_omits_the_qu
     result = federation.describe()
     assert (result["sites"], result["without"]) == (["a", "b", "c", "d"], {})
     assert_matches(result, federation.joined(), quantiles=0)
-    assert "the second pass for quantiles failed (b: is offline); ask again" in data.render(result, "awkward")
+    assert "the second pass for quantiles failed (b: is offline); repeat the query" in data.render(result, "awkward")
     federation.intercept("b", None)
     assert_matches(federation.describe("again"), federation.joined())
 

@@ -138,7 +138,10 @@ def test_without_a_control_plane_a_filter_is_applied_or_refused(fl, home):
     assert names("--limit", "1") == [first.name]
     assert len(names("--state", "active")) == 2
     assert names("--state", "failed") == []
-    for options, complaint in ((["--state", "gone"], "no run is ever 'gone'"), (["--project", "a"], "--project needs")):
+    for options, complaint in (
+        (["--state", "gone"], "unknown run state 'gone'"),
+        (["--project", "a"], "--project needs"),
+    ):
         status, _, complained = fl("run", "list", "--home", home, *options)
         assert status == 2
         assert complaint in complained

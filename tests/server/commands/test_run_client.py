@@ -66,7 +66,7 @@ def test_resuming_an_active_run_changes_nothing_and_a_completed_one_is_refused(c
 
 def test_a_run_is_followed_across_a_restart_of_the_control_plane(client, lost, monkeypatch, capsys):
     monkeypatch.setattr(run_client, "LOG_EVERY_S", 0.01)
-    monkeypatch.setattr(run_client, "SILENCE_S", 0.0)
+    monkeypatch.setattr(run_client, "UNREACHABLE_WARNING_AFTER_S", 0.0)
     answers, away = client.run, iter([True, False, True, True])
 
     def run(name):

@@ -170,7 +170,7 @@ def test_a_store_of_a_newer_release_is_refused_in_one_line_and_not_modified(fl, 
     before = (path / "store.db").read_bytes()
     output = fl(*words, status=2)
     first, *others = output.err.strip().splitlines()
-    assert "store.db is of step 9999, this fl knows steps up to" in first
+    assert "store.db has schema revision 9999, but this fl supports only up to" in first
     assert len(others) <= 1  # the hint
     assert "install the newer fedfleet" in output.err
     assert "Traceback" not in output.err

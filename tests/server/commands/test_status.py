@@ -53,7 +53,7 @@ def test_watch_prints_only_changes_and_survives_a_restart(client, capsys, monkey
         return real()
 
     monkeypatch.setattr(client, "status", look)
-    monkeypatch.setattr(status, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(status, "POLL_INTERVAL_S", 0.0)
     cli.run(["status", "--watch"])
     printed = capsys.readouterr()
     assert printed.out.count("is offline since") == 1

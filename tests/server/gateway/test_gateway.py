@@ -371,8 +371,8 @@ def test_a_slow_upload_is_spooled_first(running, run, monkeypatch):
     """Otherwise its signature would expire, and it would occupy a connection to SuperLink meanwhile."""
     from server.gateway import uploads
 
-    monkeypatch.setattr(uploads, "AHEAD_BYTES", 1000)
-    monkeypatch.setattr(uploads, "SLOW_S", 0.0)
+    monkeypatch.setattr(uploads, "READ_AHEAD_BYTES", 1000)
+    monkeypatch.setattr(uploads, "SPOOL_THRESHOLD_S", 0.0)
     with player(running, running.pair[0]) as site:
         site.activate()
         mail = site.wait_for_mail()

@@ -18,8 +18,8 @@ class Gateway:
     """The gateway's end, in a thread."""
 
     def __init__(self, path):
-        self.path, self.mail, self.changes = path, [], []
-        self.notices = Notices(lambda nodes: self.mail.append(list(nodes)), lambda: self.changes.append(1))
+        self.path, self.notify_pending, self.changes = path, [], []
+        self.notices = Notices(lambda nodes: self.notify_pending.append(list(nodes)), lambda: self.changes.append(1))
         ready = threading.Event()
 
         async def serve():
@@ -50,8 +50,8 @@ def gateway(tmp_path):
 
 def test_the_gateway_is_notified_of_pending_messages(gateway):
     line = GatewayClient(gateway.path, 7)
-    line.mail([1, 2**64 - 1])
-    wait_until(lambda: gateway.mail == [[1, 2**64 - 1]])
+    line.notify_pending([1, 2**64 - 1])
+    wait_until(lambda: gateway.notify_pending == [[1, 2**64 - 1]])
     assert gateway.notices.is_noticed(7)
     assert not gateway.notices.is_noticed(8)
     line.close()
@@ -69,9 +69,9 @@ def test_a_run_can_request_the_training_windows(gateway):
 
 def test_a_run_is_notified_of_its_own_replies_only(gateway):
     mine, other = GatewayClient(gateway.path, 7), GatewayClient(gateway.path, 8)
-    mine.mail([1])
-    other.mail([1])
-    wait_until(lambda: len(gateway.mail) == 2)
+    mine.notify_pending([1])
+    other.notify_pending([1])
+    wait_until(lambda: len(gateway.notify_pending) == 2)
     gateway.landed(7, "m1")
     assert mine.wait(10) is True
     assert other.wait(0.1) is False
@@ -81,9 +81,9 @@ def test_a_run_is_notified_of_its_own_replies_only(gateway):
 
 def test_a_notice_for_many_nodes_is_split_into_several_lines(gateway):
     line = GatewayClient(gateway.path, 7)
-    line.mail(range(25_000))
-    wait_until(lambda: sum(map(len, gateway.mail)) == 25_000)
-    assert len(gateway.mail) == 3
+    line.notify_pending(range(25_000))
+    wait_until(lambda: sum(map(len, gateway.notify_pending)) == 25_000)
+    assert len(gateway.notify_pending) == 3
     line.close()
 
 
@@ -98,7 +98,7 @@ def test_a_command_can_report_a_registry_change(gateway):
 @pytest.mark.parametrize("line", [b"nonsense\n", b"[]\n", b'{"changed": 1}\n', b'{"mail": "x"}\n', b"x" * 2_000_000])
 def test_an_invalid_line_ends_only_its_own_connection(gateway, line):
     good = GatewayClient(gateway.path, 7)
-    good.mail([1])
+    good.notify_pending([1])
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as bad:
         with socket_name(gateway.path) as name:
             bad.connect(name)
@@ -108,14 +108,14 @@ def test_an_invalid_line_ends_only_its_own_connection(gateway, line):
             assert bad.recv(10) == b""
         except ConnectionError:
             pass
-    good.mail([2])
-    wait_until(lambda: gateway.mail == [[1], [2]])
+    good.notify_pending([2])
+    wait_until(lambda: gateway.notify_pending == [[1], [2]])
     good.close()
 
 
 def test_without_a_gateway_waiting_just_sleeps(tmp_path):
     for line in (GatewayClient(None, 7), GatewayClient(tmp_path / "nobody.sock", 7)):
-        line.mail([1])
+        line.notify_pending([1])
         began = time.monotonic()
         assert line.wait(0.05) is False
         assert time.monotonic() - began >= 0.045
@@ -124,13 +124,13 @@ def test_without_a_gateway_waiting_just_sleeps(tmp_path):
 
 def test_a_gateway_that_comes_later_is_found(tmp_path, monkeypatch):
     line = GatewayClient(tmp_path / "gateway.sock", 7)
-    line.mail([1])
+    line.notify_pending([1])
     assert not line.is_open
     made = Gateway(tmp_path / "gateway.sock")
     line._again_at = 0.0  # two seconds later
-    line.mail([1])
+    line.notify_pending([1])
     assert line.is_open
-    wait_until(lambda: json.dumps(made.mail) == "[[1]]")
+    wait_until(lambda: json.dumps(made.notify_pending) == "[[1]]")
     line.close()
     made.close()
 

@@ -84,7 +84,7 @@ def test_only_tls_1_3_is_accepted(home, group):
 
 def test_a_killed_gateway_is_restarted_and_a_serverapp_reconnects(home, group):
     line = GatewayClient(home.socket, 7)
-    line.mail([1])
+    line.notify_pending([1])
     assert line.is_open
     child = group.children[GATEWAY]
     lives = child.lives
@@ -97,7 +97,7 @@ def test_a_killed_gateway_is_restarted_and_a_serverapp_reconnects(home, group):
         return child.lives > lives and is_ready(home.path)
 
     wait_until(is_back)
-    wait_until(lambda: line.mail([1]) or line.is_open, 10)
+    wait_until(lambda: line.notify_pending([1]) or line.is_open, 10)
     line.close()
 
 

@@ -10,7 +10,7 @@ from sqlalchemy import select
 from fl.config import load
 from fl.errors import StorageError
 from server.notifications.notifier import Notifier
-from server.notifications.outbox import RETRY_DELAYS_S, waiting
+from server.notifications.outbox import RETRY_DELAYS_S, pending_by_recipient
 from server.settings.notify import NotifyConfig
 from server.store.tables import Notification
 from tests.support.play import ADA, Play
@@ -127,7 +127,7 @@ def test_a_rejected_notification_is_retried_with_backoff_and_then_abandoned(play
     assert len({headers["webhook-id"] for headers, _ in server.heard}) == 1
     assert "127.0.0.1 answered 500 Oh no; retrying in 5.0 s" in caplog.text
     assert caplog.messages[-1].endswith("giving up")
-    assert waiting(play.store) == {"webhook": (0, "127.0.0.1 answered 500 Oh no")}
+    assert pending_by_recipient(play.store) == {"webhook": (0, "127.0.0.1 answered 500 Oh no")}
 
 
 @pytest.mark.variant
@@ -192,7 +192,7 @@ def test_a_recipient_that_is_no_longer_configured_is_deleted(play, tmp_path):
 
 @pytest.mark.variant
 def test_a_hanging_webhook_blocks_neither_the_scheduler_nor_email(play, tmp_path, monkeypatch):
-    monkeypatch.setattr("server.notifications.notifier.LOOK_EVERY_S", 0.02)
+    monkeypatch.setattr("server.notifications.notifier.POLL_INTERVAL_S", 0.02)
     came, ended = threading.Event(), threading.Event()
 
     def hang_and_say(connection):

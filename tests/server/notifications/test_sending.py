@@ -140,7 +140,7 @@ def test_a_refused_connection_is_reported(hook):
 
 @pytest.mark.parametrize("text", ["not base64!", "whsec_c2hvcnQ=", "whsec_"])
 def test_an_invalid_secret_is_refused_with_a_hint(hook, tmp_path, text):
-    with pytest.raises(ConfigError, match="has no secret of a webhook") as caught:
+    with pytest.raises(ConfigError, match="does not contain a valid webhook secret") as caught:
         hook("http://127.0.0.1:1", secret_file=secret_file(tmp_path, text))
     assert "head -c 32 /dev/urandom" in caught.value.hint
 
@@ -180,7 +180,7 @@ def test_a_wrong_password_is_reported_without_revealing_it(mail, tmp_path):
 
 
 def test_a_non_ascii_password_is_refused_without_revealing_it(mail, tmp_path):
-    with pytest.raises(ConfigError, match="letters beyond ASCII") as caught:
+    with pytest.raises(ConfigError, match="contains non-ASCII characters") as caught:
         mail("127.0.0.1:1", password_file=secret_file(tmp_path, "schlüssel"))
     assert "ü" not in caught.value.message
 

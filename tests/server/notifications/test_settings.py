@@ -33,24 +33,24 @@ def test_a_recipients_name_defaults_to_its_type():
     ["alerts.example.org", "https://", "ftp://example.org/x", "https://exa mple.org", "https://[::1", "https://a:b/c"],
 )
 def test_an_invalid_url_is_refused(url):
-    with pytest.raises(ConfigError, match="is no address of a server"):
+    with pytest.raises(ConfigError, match="is not a valid HTTP"):
         read({"webhook": WEBHOOK | {"url": url}})
 
 
 @pytest.mark.parametrize(
     ("table", "words"),
     [
-        ({}, "needs a webhook or an email"),
-        ({"webhook": WEBHOOK, "email": EMAIL}, "one of them"),
-        ({"webhook": WEBHOOK | {"url": "http://10.0.0.7/fl"}}, "leads to 10.0.0.7 without TLS"),
-        ({"webhook": WEBHOOK | {"url": "https://fl:secret@example.org"}}, "has a user's name or password in it"),
+        ({}, "needs exactly one of webhook and email"),
+        ({"webhook": WEBHOOK, "email": EMAIL}, "needs exactly one of webhook and email"),
+        ({"webhook": WEBHOOK | {"url": "http://10.0.0.7/fl"}}, "connects to 10.0.0.7 without TLS"),
+        ({"webhook": WEBHOOK | {"url": "https://fl:secret@example.org"}}, "contains a user name or password"),
         ({"webhook": {"url": WEBHOOK["url"]}}, "notify.webhook.secret_file is missing"),
         ({"webhook": WEBHOOK, "about": ["run.end"]}, "'run.end'"),
         ({"email": EMAIL | {"to": []}}, "notify.email.to is empty"),
-        ({"email": EMAIL | {"to": ["a@example.org\r\nBcc: b@example.org"]}}, "is no address"),
+        ({"email": EMAIL | {"to": ["a@example.org\r\nBcc: b@example.org"]}}, "is not an e-mail address"),
         ({"email": EMAIL | {"sender": "night"}}, "notify.email.sender has 'night'"),
         ({"email": EMAIL | {"server": "smtp.example.org"}}, "must be host:port"),
-        ({"email": EMAIL | {"user": "fl"}}, "go together"),
+        ({"email": EMAIL | {"user": "fl"}}, "must be set together"),
         ({"email": EMAIL | {"user": "fl", "password_file": "/p", "encryption": "none"}}, "without encryption"),
         ({"email": EMAIL | {"password": "x"}}, "unknown key notify.email.password"),
     ],

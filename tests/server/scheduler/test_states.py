@@ -4,7 +4,7 @@ import pytest
 
 from fl.errors import BusyError
 from server.scheduler import states
-from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger, after, allowed_actions
+from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger, allowed_actions, next_state
 
 STATES = typing.get_args(State)
 TRIGGERS = typing.get_args(Trigger)
@@ -32,10 +32,10 @@ def test_every_state_is_reached_from_the_queue_and_none_but_completed_is_a_dead_
 @pytest.mark.parametrize("trigger", TRIGGERS)
 def test_a_transition_that_is_not_in_the_table_is_refused_with_a_hint(state, trigger):
     if trigger in TRANSITIONS[state]:
-        assert after(state, trigger, run="r") == TRANSITIONS[state][trigger]
+        assert next_state(state, trigger, run="r") == TRANSITIONS[state][trigger]
         return
     with pytest.raises(BusyError, match=f"run r is {state} and cannot be") as caught:
-        after(state, trigger, run="r")
+        next_state(state, trigger, run="r")
     assert caught.value.hint.startswith("fl run ")
 
 

@@ -35,7 +35,7 @@ def test_the_result_names_untrained_sites_data_warnings_and_the_cause_of_an_unde
     status, out, err = fl("sim", "run", troubled_study(tmp_path), "--out", "a")
     assert status == 1
     assert {"auroc undefined", "never trained west", "data warnings 1, from north, south"} <= set(out.splitlines())
-    assert f"fl: error: run run has all its rounds, but auroc is undefined: {NO_POSITIVE}" in err
+    assert f"fl: error: run run completed all rounds, but auroc is undefined: {NO_POSITIVE}" in err
     assert "warning: west never trained: column ill holds none of the classes" in err
     assert err.count("warning: north, south: ") == 1
     assert "not finite" not in out + err

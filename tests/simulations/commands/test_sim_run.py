@@ -131,7 +131,7 @@ def test_a_completed_run_is_repeated_and_is_bit_identical(file: Path, capfd: pyt
     assert model_path(Path("first"), 2).read_bytes() == model_path(Path("second"), 2).read_bytes()
     assert Scenario.from_journal(Path("second")).config.run.seed == 9
     assert cli.run(["sim", "run", "small.toml", "--out", "first"]) == 2
-    assert "the run of first is complete" in output(capfd)
+    assert "the run in first is already complete" in output(capfd)
 
 
 def test_a_different_scenario_cannot_resume_an_unfinished_run(file: Path, capfd: pytest.CaptureFixture[str]) -> None:
@@ -217,4 +217,4 @@ def test_the_journal_of_a_deployed_run_is_simulated_on_as_many_sites(
     created = Journal.create(file.parent / "new", config.to_dict())
     created.close()
     assert cli.run(["sim", "run", "new"]) == 2
-    assert "no round of new was opened" in capsys.readouterr().err
+    assert "the run in new never started a round" in capsys.readouterr().err

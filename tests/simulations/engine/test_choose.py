@@ -64,7 +64,9 @@ def chosen(
 
 
 def test_a_tiny_model_is_vectorised(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("simulations.engine.choose.UNIT_S", 1.0)  # too little work for a pool, even on a slow machine
+    monkeypatch.setattr(
+        "simulations.engine.choose.MIN_WORK_UNIT_S", 1.0
+    )  # too little work for a pool, even on a slow machine
     with caplog.at_level(logging.INFO):
         _, choice = chosen(EngineConfig(workers=1, compile=False))
     assert choice.plan == Plan(is_vectorised=True, width=MAX_WIDTH)

@@ -126,7 +126,9 @@ def test_canaries_show_a_fault_in_the_real_protocol(monkeypatch, mode, fault):
         return dataclasses.replace(found, sigma=found.sigma / 2)
 
     if fault:
-        monkeypatch.setattr(*((Terms, "grid", halved) if fault == "half the noise" else (per_example, "FULL", 2.0)))
+        monkeypatch.setattr(
+            *((Terms, "grid", halved) if fault == "half the noise" else (per_example, "CLIP_NORM", 2.0))
+        )
     found, _ = audit(config(2, mode=mode, epsilon=16), sites=4, canaries=1000)
     assert found.passed == (fault is None)
     assert found.mu > found.allowed_mu - 5 * found.error  # it does see them

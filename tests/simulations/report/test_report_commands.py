@@ -93,7 +93,7 @@ def test_invalid_input_gives_a_one_line_error_and_writes_nothing(
     sweep: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str, arguments: list[str], message: str
 ) -> None:
     copied = tmp_path / "sweep"
-    shutil.copytree(sweep, copied)
+    shutil.copytree(sweep, copied, ignore=shutil.ignore_patterns("*.html"))  # other tests write reports into it
     assert fl(["sim", command, str(copied), *arguments]) == 2
     out, err = capsys.readouterr()
     assert out == ""

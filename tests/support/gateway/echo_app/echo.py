@@ -47,7 +47,7 @@ def main(grid: Grid, context: Context) -> None:
         content = {"config": ConfigRecord({"round": number}), "arrays": ArrayRecord([values])}
         waiting = push(grid, nodes, content)
         if line:
-            line.mail(nodes)
+            line.notify_pending(nodes)
         told, answered, failed = 0, [], {}
         while waiting and time.monotonic() - began < float(config["timeout-s"]):
             for reply in grid.pull_messages(list(waiting)):
