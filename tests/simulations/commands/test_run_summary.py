@@ -36,7 +36,7 @@ def test_the_result_names_untrained_sites_data_warnings_and_the_cause_of_an_unde
     assert status == 1
     assert {"auroc undefined", "never trained west", "data warnings 1, from north, south"} <= set(out.splitlines())
     assert f"fl: error: run run completed all rounds, but auroc is undefined: {NO_POSITIVE}" in err
-    assert "warning: west never trained: column ill holds none of the classes" in err
+    assert "warning: west never trained: column ill holds an unknown class" in err
     assert err.count("warning: north, south: ") == 1
     assert "not finite" not in out + err
 
