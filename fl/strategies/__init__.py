@@ -6,3 +6,4 @@ from fl.strategies.blockwise import AggregatedBlock, aggregate
 from fl.strategies.registry import available, create
 
 __all__ = ["AggregatedBlock", "FedAvg", "Strategy", "Update", "WeightedSum", "aggregate", "available", "create"]
+__all__ += ["FoldedBlock", "fold"]  # deprecated names, kept for star imports; see fl/deprecated.txt

@@ -63,14 +63,15 @@ def _accepting(function: Callable[..., Any], names: Mapping[str, str], warn: War
     return call_async if inspect.iscoroutinefunction(function) else call
 
 
-class _Alias:
-    """A descriptor that forwards a member's old name to its new one."""
+class _Alias(property):
+    """A property that forwards a member's old name to its new one."""
 
     def __init__(self, owner: type, old: str, new: str, warn: Warn) -> None:
+        super().__init__()
         self.owner, self.new = owner, new
         self.warn = functools.partial(warn, f"{owner.__name__}.{old}", new)
 
-    def __get__(self, instance: object, cls: type) -> Any:
+    def __get__(self, instance: Any, cls: type | None = None) -> Any:
         self.warn()
         member = inspect.getattr_static(self.owner, self.new, None)
         if hasattr(member, "__get__"):

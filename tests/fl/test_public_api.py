@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import fl
+from fl.system.deprecation import MOVED_NAMES
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/python-api.md").read_text()
 SECTIONS = dict(re.findall(r"^## `([\w.]+)`\n(.*?)(?=^## |\Z)", PAGE, re.MULTILINE | re.DOTALL))
@@ -18,7 +19,8 @@ SECTIONS = dict(re.findall(r"^## `([\w.]+)`\n(.*?)(?=^## |\Z)", PAGE, re.MULTILI
 @pytest.mark.parametrize("package", SECTIONS)
 def test_the_reference_lists_every_exported_name(package):
     module = importlib.import_module(package)
-    assert [name for name in module.__all__ if f"`{name}`" not in SECTIONS[package] or not getattr(module, name)] == []
+    current = [name for name in module.__all__ if name not in MOVED_NAMES.get(package, ())]
+    assert [name for name in current if f"`{name}`" not in SECTIONS[package] or not getattr(module, name)] == []
 
 
 def test_the_type_stub_has_the_same_objects():

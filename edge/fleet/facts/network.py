@@ -10,7 +10,7 @@ from pyinfra.api.facts import FactBase
 
 REASONS = {
     5: "the proxy's name does not resolve",
-    6: "the name does not resolve",
+    6: "the name is not known",
     7: "the connection was refused",
     28: "no answer within 10 s",
     56: "the proxy refused",
