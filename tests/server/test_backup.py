@@ -117,9 +117,9 @@ def test_a_backup_is_restored_into_either_backend(postgres, tmp_path, monkeypatc
 def test_a_database_with_rows_is_not_restored_into(postgres, tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, postgres.database())
     centre, file = members.make_centre(tmp_path / "home"), tmp_path / "centre.backup"
-    Actions(centre).add_site(Actor(who="ada", via="cli"), "north")
+    Actions(centre).sites.invite(Actor(who="ada", via="cli"), "north")
     backup.write(centre.home, file)
-    Actions(centre).add_site(Actor(who="ada", via="cli"), "south")
+    Actions(centre).sites.invite(Actor(who="ada", via="cli"), "south")
     with pytest.raises(ConfigError, match=r"PostgreSQL .* is not empty: there is a row in "):
         backup.restore(file, Home(tmp_path / "other"))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["centre.backup", "home"]

@@ -197,7 +197,7 @@ def test_a_failed_or_crashed_run_is_reported_and_the_others_continue(
     assert "RuntimeError: see the site's log" in output
     assert "how-well: accuracy " in output
     assert "fl: error: 2 of 3 runs failed: how-dies, how-fails" in output
-    assert "fl: hint: fl sim sweep fragile.toml --out swept tries again" in output
+    assert "fl: hint: to retry them: fl sim sweep fragile.toml --out swept" in output
     assert "well" in captured.out
     assert load_state(Path("swept/how-well")).status == "completed"
     assert "no data today" in Path("swept/how-fails.log").read_text()
