@@ -84,6 +84,7 @@ def test_beyond_the_budget_mirrored_files_come_first_and_the_others_take_turns()
         [broad[0], "tests/fl/test_b.py"],
     ]
     assert selection.over_budget(reasons, 0) == []
+    assert selection.over_budget(reasons, 0, 0) == [*broad, "tests/fl/test_b.py"]
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 9])

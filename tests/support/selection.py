@@ -192,7 +192,7 @@ def select_heavy(files: Mapping[str, str], changed: Iterable[str] | None, turn: 
 
 
 def over_budget(reasons: Mapping[str, str], turn: int, budget_s: float = HEAVY_BUDGET_S) -> list[str]:
-    """The selected files that have to wait for another turn, because the others fill the time budget."""
+    """The selected files that wait for another turn. The tests that mirror a changed package never wait."""
 
     def rotated(files: list[str]) -> list[str]:
         start = turn % max(1, len(files))
@@ -203,7 +203,7 @@ def over_budget(reasons: Mapping[str, str], turn: int, budget_s: float = HEAVY_B
     waiting = []
     for file in [*rotated(mirrored), *rotated(broad), *rotated(sorted(reasons.keys() - changed))]:
         seconds = next(seconds for pattern, seconds in ESTIMATES_S.items() if fnmatchcase(file, pattern))
-        if seconds <= budget_s:
+        if seconds <= budget_s or file in mirrored:
             budget_s -= seconds
         else:
             waiting.append(file)
