@@ -100,7 +100,7 @@ def test_a_crash_before_recording_the_response_resends_with_the_same_id(play, tm
         def die(*_, **__):
             raise KeyboardInterrupt
 
-        monkeypatch.setattr(it.outbox, "answered", die)
+        monkeypatch.setattr(it.outbox, "record_result", die)
         with pytest.raises(KeyboardInterrupt):
             poll_and_deliver(it, one)
         play.at_s += RETRY_DELAYS_S[0]
