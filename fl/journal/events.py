@@ -320,6 +320,20 @@ class ModelCompleted(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class RoundsPlanned(Event):
+    """A Flower app's strategy started, so the run will have ``rounds`` rounds in total."""
+
+    rounds: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ResumeDisabled(Event):
+    """A Flower app's run can no longer be resumed."""
+
+    reason: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RunEnded(Event):
     """The run ended as ``completed``, ``failed`` or ``stopped``. A failed or stopped run can be resumed."""
 

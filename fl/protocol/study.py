@@ -29,6 +29,8 @@ class Study:
     """The dataset that the run names; empty for the site's default dataset."""
     protection: str = ""
     """The protection that a run file declares (``fl.protocol.protection``); empty for a Flower app."""
+    state_id: str = ""
+    """Set for a Flower app that can resume: the key under which a site keeps ``context.state`` and its last replies."""
 
     def to_json(self) -> str:
         """Serialise the study."""
