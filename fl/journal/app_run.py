@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,8 @@ FILES = "files"
 """Subdirectory in which the ServerApp runs and writes its output."""
 REPLAY = "replay"
 """Subdirectory with the secret seed and the recorded Grid calls. No API, report, export or backup includes it."""
+SEED, CALLS = "seed", "calls"
+"""File names of the seed and of the recorded calls in that subdirectory."""
 DEFAULT_REPLAY_LIMIT_BYTES = 4 * 1024**3
 
 
@@ -59,3 +62,8 @@ class AppRun:
             JournalError: If the directory is not a journal.
         """
         return cls.of(load_config(directory))
+
+
+def discard_replay(directory: Path) -> None:
+    """Delete a journal's seed and recorded calls, which only a run that may still be resumed needs."""
+    shutil.rmtree(directory / REPLAY, ignore_errors=True)

@@ -1,0 +1,169 @@
+"""The secret seed of a Flower app's run, and the global random generators that are derived from it.
+
+The seed determines any noise that the app adds for differential privacy, so it is as sensitive as the sites' updates.
+Each generator receives its whole state from the seed, rather than the 32 bits that its ``seed`` function would keep.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import importlib.abc
+import importlib.machinery
+import random
+import secrets
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+from numpy.random import bit_generator
+
+from fl.errors import JournalError
+from fl.journal.app_run import CALLS, REPLAY, SEED
+from fl.system.files import storage_error, sync_directory, write_atomic
+
+SEED_BYTES = 32
+_MT_WORDS = 624
+"""The size of a Mersenne Twister's state, in 32-bit words."""
+_TORCH_STATE_OFFSET = 24
+"""Where those words start in torch's CPU generator state, which stores each in 64 bits."""
+
+
+def load_or_create(journal_directory: Path) -> bytes:
+    """Return the run's seed, creating it on the first start.
+
+    Raises:
+        JournalError: If the seed is damaged, or is missing although calls were recorded.
+        StorageError: If it cannot be written.
+    """
+    directory = journal_directory / REPLAY
+    path = directory / SEED
+    try:
+        if not path.exists() and not (directory / CALLS).exists():
+            directory.mkdir(mode=0o700, exist_ok=True)
+            sync_directory(journal_directory)
+            write_atomic(path, secrets.token_bytes(SEED_BYTES), mode=0o600)
+    except OSError as err:
+        raise storage_error(path, err) from err
+    try:
+        seed = path.read_bytes()
+    except OSError as err:
+        raise JournalError(f"cannot read the run's seed {path}: {err.strerror}", hint="start a new run") from err
+    if len(seed) != SEED_BYTES:
+        raise JournalError(f"{path} is damaged: it has {len(seed)} bytes, not {SEED_BYTES}", hint="start a new run")
+    return seed
+
+
+@dataclasses.dataclass(slots=True)
+class _Entropy:
+    """Stands in for the operating system's entropy when NumPy creates a generator without a seed."""
+
+    seed: bytes
+    original: Callable[[int], int]
+    draws: int = 0
+    thread: threading.Thread = dataclasses.field(default_factory=threading.current_thread)
+
+    def __call__(self, bits: int) -> int:
+        if threading.current_thread() is not self.thread:  # the order of threads is not reproducible anyway
+            return self.original(bits)
+        self.draws += 1
+        return int.from_bytes(_derive(self.seed, f"numpy generator {self.draws}", bits // 8 + 1)) % (1 << bits)
+
+
+@contextlib.contextmanager
+def seeded(seed: bytes) -> Iterator[None]:
+    """Seed the global generators of Python, NumPy and torch, and NumPy's generators that get no seed of their own.
+
+    Enter it before the app is imported. torch is seeded when the app imports it. The previous states are restored on
+    exit.
+    """
+    previous, original = generator_states(), bit_generator.randbits  # type: ignore[attr-defined]
+    finder = _OnImport("torch", lambda torch: _seed_torch(torch, seed))
+    random.seed(_derive(seed, "python", 4 * _MT_WORDS))
+    np.random.seed(_words(seed, "numpy"))
+    vars(bit_generator)["randbits"] = _Entropy(seed, original)
+    if torch := sys.modules.get("torch"):
+        _seed_torch(torch, seed)
+    else:
+        sys.meta_path.insert(0, finder)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(ValueError):
+            sys.meta_path.remove(finder)
+        vars(bit_generator)["randbits"] = original
+        restore_generators(previous)
+
+
+def generator_states() -> dict[str, Any]:
+    """Return the states of all generators that ``seeded`` controls."""
+    states: dict[str, Any] = {"python": random.getstate(), "numpy": np.random.get_state()}
+    if isinstance(entropy := vars(bit_generator)["randbits"], _Entropy):
+        states["draws"] = entropy.draws
+    if torch := sys.modules.get("torch"):
+        states["torch"] = torch.get_rng_state().numpy()
+        if torch.cuda.is_initialized():
+            states["cuda"] = [state.numpy() for state in torch.cuda.get_rng_state_all()]
+    return states
+
+
+def restore_generators(states: dict[str, Any]) -> None:
+    """Set the generators to the result of ``generator_states``."""
+    random.setstate(states["python"])
+    np.random.set_state(states["numpy"])
+    if "draws" in states:
+        vars(bit_generator)["randbits"].draws = states["draws"]
+    if "torch" in states:
+        torch = importlib.import_module("torch")  # the app had imported it when the states were saved
+        torch.set_rng_state(torch.tensor(states["torch"]))
+        if "cuda" in states:
+            torch.cuda.set_rng_state_all([torch.tensor(state) for state in states["cuda"]])
+
+
+def _derive(seed: bytes, purpose: str, size_bytes: int) -> bytes:
+    return hashlib.shake_256(seed + purpose.encode()).digest(size_bytes)
+
+
+def _words(seed: bytes, purpose: str) -> Any:
+    return np.frombuffer(_derive(seed, purpose, 4 * _MT_WORDS), dtype="<u4")
+
+
+def _seed_torch(torch: Any, seed: bytes) -> None:
+    """Seed the GPU generators with their 64 bits, and replace the state of the CPU's, which uses only 32 of them."""
+    number = int.from_bytes(_derive(seed, "torch", 8))
+    torch.manual_seed(number)
+    state = torch.get_rng_state()
+    words = state.numpy()[_TORCH_STATE_OFFSET : _TORCH_STATE_OFFSET + 8 * _MT_WORDS].view(np.uint64)
+    if words[0] != number % 2**32 or words.max() >= 2**32:
+        raise RuntimeError(f"cannot seed torch {torch.__version__}: the layout of its generator's state is unknown")
+    words[:] = _words(seed, "torch state")
+    torch.set_rng_state(state)
+
+
+class _OnImport(importlib.abc.MetaPathFinder):
+    """Calls a function with a top-level module as soon as that has been imported."""
+
+    def __init__(self, name: str, then: Callable[[ModuleType], None]) -> None:
+        self._name, self._then = name, then
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        if fullname != self._name:
+            return None
+        spec = importlib.machinery.PathFinder.find_spec(fullname, path, target)
+        if spec is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_then_call(module: ModuleType) -> None:
+            execute(module)
+            self._then(module)
+
+        vars(spec.loader)["exec_module"] = execute_then_call
+        return spec

@@ -1,0 +1,173 @@
+"""Serialise, digest and copy the messages of any Flower app.
+
+The serialised form is the length of a JSON header, the header, and the blobs whose sizes it lists. Arrays are stored as
+they are, so protobuf's 2 GiB limit does not apply to a model. Parsing executes nothing, so the bytes may be untrusted.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import json
+import struct
+import time
+from collections.abc import Iterable
+from typing import Any
+
+from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
+from flwr.app.message import make_message
+from flwr.common.serde import message_from_proto, message_to_proto
+from flwr.proto.message_pb2 import Message as MessageProto
+from flwr.proto.node_pb2 import NodeInfo
+
+Record = ArrayRecord | ConfigRecord | MetricRecord
+
+_LENGTH = struct.Struct("<Q")
+_DIGEST = "_fedfleet_digest"
+"""The attribute of an ``Array`` that caches the digest of its data, so that one model for many sites is hashed once."""
+
+
+def to_bytes(message: Message) -> bytes:
+    """Serialise a message with its metadata and its content or error."""
+    return b"".join(to_pieces(message))
+
+
+def to_pieces(message: Message) -> list[bytes]:
+    """Return the pieces that ``to_bytes`` joins, without copying the arrays."""
+    if message.has_error():
+        return _pieces(message_to_proto(message).SerializeToString(), RecordDict())
+    head = message_to_proto(make_message(message.metadata, content=RecordDict()))
+    return _pieces(head.SerializeToString(), message.content)
+
+
+def from_bytes(data: bytes | memoryview) -> Message:
+    """Deserialise a message.
+
+    Raises:
+        ValueError: If the bytes are not a serialised message.
+    """
+    try:
+        head, content = _parse(data)
+        message = message_from_proto(MessageProto.FromString(head))
+        return message if message.has_error() else make_message(message.metadata, content=content)
+    except Exception as err:  # Flower's parsers raise various errors, whose text may quote the data
+        raise ValueError(f"not a serialised message ({type(err).__name__})") from None
+
+
+def content_to_bytes(content: RecordDict) -> bytes:
+    """Serialise records without a message."""
+    return b"".join(_pieces(b"", content))
+
+
+def content_from_bytes(data: bytes | memoryview) -> RecordDict:
+    """Deserialise records.
+
+    Raises:
+        ValueError: If the bytes are not serialised records.
+    """
+    try:
+        return _parse(data)[1]
+    except Exception as err:
+        raise ValueError(f"not serialised records ({type(err).__name__})") from None
+
+
+def content_digest(message: Message) -> str:
+    """Return the SHA-256 of a message's records, in their order, or of its error. No metadata is part of it."""
+    if message.has_error():
+        return _digest([message.error.code, message.error.reason or ""])
+    return _digest([(name, record_digest(record)) for name, record in message.content.items()])
+
+
+def record_digest(record: Record) -> str:
+    """Return the SHA-256 of a record, which is the same at the centre and at the site that receives it."""
+    if not isinstance(record, ArrayRecord):
+        return hashlib.sha256(record.deflate()).hexdigest()
+    return _digest([(key, *_describe(array), _data_digest(array)) for key, array in record.items()])
+
+
+def resend_copy(message: Message, created_at: float) -> Message:
+    """Return an unsent copy of a message with an earlier creation time, by which a site recognises a repeated request.
+
+    The copy shares the message's content. Its TTL is extended, so that the message's whole TTL remains from now.
+    """
+    metadata = copy.copy(message.metadata)
+    vars(metadata)["_message_id"] = ""
+    metadata.created_at, metadata.ttl = created_at, metadata.ttl + max(0.0, time.time() - created_at)
+    return make_message(metadata, content=message.content)
+
+
+def set_reply_to(reply: Message, message_id: str) -> None:
+    """Make a reply refer to another message id: that of the original, if it answers a resent copy."""
+    vars(reply.metadata)["_reply_to_message_id"] = message_id
+
+
+def error_for(message: Message, message_id: str, code: int, reason: str) -> Message:
+    """Create the error reply to a message that could not be sent, which the app knows by ``message_id``."""
+    reply = Message(Error(code=code, reason=reason), reply_to=message)
+    set_reply_to(reply, message_id)
+    return reply
+
+
+def node_to_bytes(node: NodeInfo) -> bytes:
+    """Serialise one node of ``Grid.get_nodes``."""
+    return bytes(node.SerializeToString(deterministic=True))
+
+
+def node_from_bytes(data: bytes) -> NodeInfo:
+    """Deserialise one node of ``Grid.get_nodes``."""
+    return NodeInfo.FromString(data)
+
+
+def _digest(description: Iterable[Any]) -> str:
+    return hashlib.sha256(json.dumps(description).encode()).hexdigest()
+
+
+def _describe(array: Array) -> tuple[str, list[int], str]:
+    return array.dtype, [int(size) for size in array.shape], array.stype
+
+
+def _data_digest(array: Array) -> str:
+    data, digest = vars(array).get(_DIGEST, (None, ""))
+    if data is not array.data:
+        digest = hashlib.sha256(array.data).hexdigest()
+        if isinstance(array.data, bytes):  # any other buffer can change
+            vars(array)[_DIGEST] = (array.data, digest)
+    return str(digest)
+
+
+def _pieces(head: bytes, content: RecordDict) -> list[bytes]:
+    blobs = [head]
+    records: list[tuple[str, str, Any]] = []
+    for name, record in content.items():
+        if isinstance(record, ArrayRecord):
+            records.append((name, "arrays", [(key, *_describe(array)) for key, array in record.items()]))
+            blobs += [bytes(array.data) for array in record.values()]
+        else:
+            records.append((name, "config" if isinstance(record, ConfigRecord) else "metrics", None))
+            blobs.append(record.deflate())
+    header = json.dumps({"records": records, "sizes": [len(blob) for blob in blobs]}).encode()
+    return [_LENGTH.pack(len(header)), header, *blobs]
+
+
+def _parse(data: bytes | memoryview) -> tuple[bytes, RecordDict]:
+    view = memoryview(data)
+    offset = _LENGTH.size + _LENGTH.unpack_from(view)[0]
+    header = json.loads(bytes(view[_LENGTH.size : offset]))
+    sizes = header["sizes"]
+    if any(type(size) is not int or size < 0 for size in sizes) or offset + sum(sizes) != len(view):
+        raise ValueError("the sizes do not match the data")
+    parts = []
+    for size in sizes:
+        parts.append(bytes(view[offset : offset + size]))
+        offset += size
+    blobs = iter(parts)
+    head, content = next(blobs), RecordDict()
+    for name, kind, arrays in header["records"]:
+        if kind == "arrays":
+            record = ArrayRecord()
+            for key, dtype, shape, stype in arrays:
+                record[key] = Array(dtype, tuple(shape), stype, next(blobs))
+            content[name] = record
+        else:
+            content[name] = {"config": ConfigRecord, "metrics": MetricRecord}[kind].inflate(next(blobs))
+    return head, content
