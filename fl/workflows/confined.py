@@ -1,4 +1,4 @@
-"""Centralised evaluation of an uploaded task. This is the only place where the centre runs uploaded code.
+"""Centralised evaluation of an uploaded task, and the files in which the scheduler grants access to uploaded code.
 
 Each evaluation is one confined process (``fl.system.confinement``), which receives the code, the configuration and the
 model, and returns JSON. The ServerApp validates that JSON like a site's reply.
@@ -29,15 +29,39 @@ from fl.workflows.central_evaluation import PRIVATE_LOG
 log = logging.getLogger(__name__)
 
 GRANTS_FILE = "grants.json"
-"""File in a journal with the paths that its uploaded task may read. The scheduler writes it before each start."""
+"""File in a journal with the paths that its uploaded code may read. The scheduler writes it before each start."""
+SECAGG_FILE = "secagg-directory.json"
+"""File in an uploaded app's journal with the location of the centre's credentials. Its run config is not trusted."""
 
 TIMEOUT_S = 3600.0
 MAX_METRICS, MAX_METRIC_CHARS, MAX_MESSAGE_CHARS, MAX_WARNINGS = 256, 64, 1000, 20
 
 
 def save_grants(journal: Path, paths: Sequence[Path]) -> None:
-    """Record the paths that a journal's uploaded task may read."""
+    """Record the paths that a journal's uploaded code may read."""
     write_atomic(journal / GRANTS_FILE, json.dumps([str(path) for path in paths]))
+
+
+def load_grants(journal: Path) -> list[Path]:
+    """Invert ``save_grants``; raises ``JournalError`` if the file cannot be read."""
+    return [Path(path) for path in _load(journal / GRANTS_FILE)]
+
+
+def save_secagg_directory(journal: Path, directory: Path) -> None:
+    """Record where the credentials for an uploaded app's secure aggregation are."""
+    write_atomic(journal / SECAGG_FILE, json.dumps(str(directory)))
+
+
+def load_secagg_directory(journal: Path) -> Path:
+    """Invert ``save_secagg_directory``; raises ``JournalError`` if the file cannot be read."""
+    return Path(_load(journal / SECAGG_FILE))
+
+
+def _load(path: Path) -> Any:
+    try:
+        return json.loads(path.read_bytes())
+    except (OSError, ValueError) as err:
+        raise JournalError(f"cannot read {path}: {err}", hint="fl run resume rewrites it") from err
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -64,10 +88,7 @@ class ConfinedEvaluator:
     def __init__(self, config: RunConfig, files: Mapping[str, bytes], journal: Path) -> None:
         self._request, self._journal = _Request(files, config.to_dict(), {}, None), journal
         self._warnings: set[str] = set()
-        try:
-            self._readable = [Path(path) for path in json.loads((journal / GRANTS_FILE).read_bytes())]
-        except (OSError, ValueError) as err:
-            raise JournalError(f"cannot read {journal / GRANTS_FILE}: {err}", hint="fl run resume rewrites it") from err
+        self._readable = load_grants(journal)
         self._run(None)
 
     def amend(self, agreed: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""The conditions for running an uploaded task at this centre, checked at submission and before each start."""
+"""The conditions for running uploaded code at this centre, checked at submission and before each start."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 from fl.config import uploads
 from fl.errors import ConfigError
+from fl.journal.app_run import BUNDLE, AppRun
 from fl.system import confinement
 from server.home import FEDERATION, Home
 from server.settings.projects import grants_of
@@ -15,8 +16,12 @@ from server.settings.projects import grants_of
 log = logging.getLogger(__name__)
 
 
-def check_confinement(home: Home) -> None:
+def check_confinement(home: Home, kind: str = "task") -> None:
     """Require that uploaded code can be kept out of the centre's own processes.
+
+    Args:
+        home: The centre's state directory.
+        kind: ``task`` or ``app``, for the message.
 
     Raises:
         ConfigError: If it cannot.
@@ -30,22 +35,25 @@ def check_confinement(home: Home) -> None:
         reason = "the sites of fl up run on its host and under its account, where they could read its keys"
     if reason:
         raise ConfigError(
-            f"this centre refuses uploaded tasks: {reason}",
-            hint="an admin can review the task and submit it on the centre's host",
+            f"this centre refuses uploaded {kind}s: {reason}",
+            hint=f"an admin can review the {kind} and submit it on the centre's host",
         )
 
 
 def prepare(home: Home, journal: Path, project: str) -> None:
-    """Record the project's current grants for a run with an uploaded task; do nothing for any other run.
+    """Record the project's current grants for a run with an uploaded task or app; do nothing for any other run.
 
     Raises:
-        ConfigError: If the task cannot be confined, or the grants cannot be read.
+        ConfigError: If the code cannot be confined, or the grants cannot be read.
     """
-    if not (journal / uploads.FILE).exists():
+    # Apps of earlier releases have a bundle but no journal, and were never uploaded.
+    app = AppRun.load(journal) if (journal / BUNDLE).exists() and (journal / "config.json").exists() else None
+    is_app = app is not None and app.is_confined
+    if not is_app and not (journal / uploads.FILE).exists():
         return
-    from fl.workflows.confined import save_grants
+    from fl.workflows.confined import save_grants, save_secagg_directory
 
-    check_confinement(home)
+    check_confinement(home, "app" if is_app else "task")
     try:
         granted = grants_of(home.config().projects, project).paths
     except ConfigError as err:  # its message may name other projects and their paths
@@ -55,3 +63,5 @@ def prepare(home: Home, journal: Path, project: str) -> None:
     shared = [folder.resolve() for folder in (home.path, home.runs, home.models)]
     paths = [Path(os.path.realpath(home.path.resolve() / path)) for path in granted]
     save_grants(journal, [path for path in paths if not any(folder.is_relative_to(path) for folder in shared)])
+    if is_app:
+        save_secagg_directory(journal, home.secagg.resolve())

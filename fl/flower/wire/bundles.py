@@ -20,6 +20,7 @@ from flwr.cli.build import build_fab_from_files
 from flwr.cli.config_utils import load_and_validate
 from flwr.cli.install import install_from_fab
 from flwr.cli.utils import collect_files
+from flwr.common.config import get_fab_config
 
 from fl.flower.wire.apps import reasons
 
@@ -45,6 +46,19 @@ def pack_directory(directory: Path) -> bytes:
         return pack(collect_files(directory.resolve()))
     except ValueError as err:
         raise ValueError(reasons(err)) from err
+
+
+def validate(content: bytes) -> None:
+    """Check a bundle's ``pyproject.toml`` as SuperLink does, without importing the app.
+
+    Raises:
+        ValueError: If Flower rejects it, with its reasons.
+        KeyError: If the bundle has none.
+    """
+    try:
+        get_fab_config(content)
+    except ValueError as err:
+        raise ValueError("; ".join(err.args[0]) if isinstance(err.args[0], list) else str(err)) from err
 
 
 def unpack(content: bytes, into: Path) -> Path:

@@ -17,6 +17,7 @@ PRIVATE: Mapping[str, str] = {
     "flwr.cli.config_utils:load_and_validate": "(path, check_module)",
     "flwr.cli.install:install_from_fab": "(fab_file, install_dir, skip_prompt)",
     "flwr.cli.utils:collect_files": "(root)",
+    "flwr.common.config:get_fab_config": "(fab_file)",
     "flwr.common.config:get_fused_config_from_dir": "(project_dir, override_config)",
     "flwr.common.config:get_project_config": "(project_dir)",
     "flwr.common.constant:APP_DIR": "",
