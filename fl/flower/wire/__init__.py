@@ -17,6 +17,7 @@ module          wraps                                                    used by
 ``serverapp``   the ServerApp's program, with two patches                the ServerApp's process
 ``apps``        an app directory: its settings and components            the runner, simulations
 ``bundles``     Flower App Bundles (FABs)                                the control plane, the runner
+``legacy``      the legacy API's server, patched to use one thread       the ServerApp's process, simulations
 ``messages``    message identity, ids, serialisation and error codes     all of them
 ``simulation``  Flower's runs, nodes and simulation engine               simulations
 =============== ======================================================== =======================================

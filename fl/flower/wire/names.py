@@ -34,6 +34,11 @@ PRIVATE: Mapping[str, str] = {
     "flwr.common.serde:message_to_proto": "(message)",
     "flwr.common.serde:user_config_from_proto": "(proto)",
     "flwr.common.serde:user_config_to_proto": "(user_config)",
+    "flwr.common:Code": "OK",
+    "flwr.compat.common.recorddict_compat:evaluateins_to_recorddict": "(evaluateins, keep_input)",
+    "flwr.compat.common.recorddict_compat:fitins_to_recorddict": "(fitins, keep_input)",
+    "flwr.compat.common.recorddict_compat:recorddict_to_evaluateres": "(recorddict)",
+    "flwr.compat.common.recorddict_compat:recorddict_to_fitres": "(recorddict, keep_input)",
     "flwr.proto.control_pb2:ListNodesRequest": "",
     "flwr.proto.control_pb2:ListRunsRequest": "run_id limit",
     "flwr.proto.control_pb2:RegisterNodeRequest": "public_key name location",
@@ -82,6 +87,12 @@ PRIVATE: Mapping[str, str] = {
     "flwr.proto.runtime_pb2:PushTaskOutputRequest": "context sub_status details",
     "flwr.proto.runtime_pb2:SendTaskHeartbeatRequest": "",
     "flwr.proto.runtime_pb2:SendTaskHeartbeatResponse": "success",
+    "flwr.server.compat.app:start_update_client_manager_thread": "(grid, client_manager)",
+    "flwr.server.compat.app_utils:_update_client_manager": "(grid, client_manager, f_stop, c_done)",
+    "flwr.server.compat.grid_client_proxy:GridClientProxy": "",
+    "flwr.server.server:evaluate_clients": "(client_instructions, max_workers, timeout, group_id)",
+    "flwr.server.server:fit_clients": "(client_instructions, max_workers, timeout, group_id)",
+    "flwr.server.workflow.default_workflows:start_update_client_manager_thread": "(grid, client_manager)",
     "flwr.simulation.run_simulation:_run_simulation": (
         "(num_supernodes, exit_event, client_app, server_app, backend_config, client_app_attr, server_app_context, "
         "app_dir, run, is_app)"
