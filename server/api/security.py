@@ -32,7 +32,10 @@ SECURE: tuple[tuple[bytes, bytes], ...] = ((b"strict-transport-security", b"max-
 PRIVATE = (b"cache-control", b"no-store")
 """The default for responses without their own cache policy, because they are specific to the user."""
 
-MAX_BODY_BYTES = 2 * 1024 * 1024
+MIB = 1024 * 1024
+MAX_BODY_BYTES = 2 * MIB
+UPLOAD_BODY_BYTES = {"/api/v1/apps": 16 * MIB, "/v1/control/start-run": 11 * MIB}
+"""Limits of the routes that accept a Flower app bundle of up to 10 MiB, as Base64 and as binary data."""
 
 
 class Security:
@@ -52,6 +55,7 @@ class Security:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
+        limit_bytes = UPLOAD_BODY_BYTES.get(scope["path"], MAX_BODY_BYTES)
         received_bytes = 0
         is_refused = False
 
@@ -60,7 +64,7 @@ class Security:
             message = await receive()
             if message["type"] == "http.request":
                 received_bytes += len(message.get("body", b""))
-                if received_bytes > MAX_BODY_BYTES:
+                if received_bytes > limit_bytes:
                     is_refused = True
                     return {"type": "http.disconnect"}
             return message
@@ -75,8 +79,8 @@ class Security:
             await send(message)
 
         length = dict(scope["headers"]).get(b"content-length", b"0")
-        if not length.isdigit() or int(length) > MAX_BODY_BYTES:
-            await _too_long(send_with_headers)
+        if not length.isdigit() or int(length) > limit_bytes:
+            await _too_long(send_with_headers, limit_bytes)
             return
         try:
             await self._app(scope, receive_limited, send_with_headers)
@@ -85,11 +89,11 @@ class Security:
                 raise
         if is_refused:
             is_refused = False
-            await _too_long(send_with_headers)
+            await _too_long(send_with_headers, limit_bytes)
 
 
-async def _too_long(send: Send) -> None:
-    body = b'{"title":"InputError","status":413,"detail":"the request is longer than 2 MiB","hint":null}'
+async def _too_long(send: Send, limit_bytes: int) -> None:
+    body = b'{"title":"InputError","status":413,"detail":"the request is longer than %d MiB","hint":null}'
     headers = [(b"content-type", b"application/problem+json"), (b"connection", b"close")]
     await send({"type": "http.response.start", "status": 413, "headers": headers})
-    await send({"type": "http.response.body", "body": body})
+    await send({"type": "http.response.body", "body": body % (limit_bytes // MIB)})
