@@ -8,6 +8,7 @@ from pathlib import Path
 
 from fl.config import uploads
 from fl.errors import ConfigError
+from fl.flower.apps import uploaded
 from fl.journal.app_run import BUNDLE, AppRun
 from fl.system import confinement
 from server.home import FEDERATION, Home
@@ -65,3 +66,4 @@ def prepare(home: Home, journal: Path, project: str) -> None:
     save_grants(journal, [path for path in paths if not any(folder.is_relative_to(path) for folder in shared)])
     if is_app:
         save_secagg_directory(journal, home.secagg.resolve())
+        uploaded.mark(home.run_folders, journal / BUNDLE)
