@@ -99,6 +99,13 @@ class SiteFile:
     warm_apps: int = 3
     """Number of apps that stay imported between messages; 0 imports the app for each message, as Flower does."""
 
+    wheelhouse: Path | None = None
+    """Directory of wheels from which an admitted app's missing requirements are installed, separately for each app.
+    With task pods, it must be in one of the `mounts` of `pods.toml`. Unset installs nothing."""
+
+    wheelhouse_mib: int = 4096
+    """Maximum disk space for the packages installed from `wheelhouse`, for all apps together."""
+
     pods: Path | None = None
     """Path of `pods.toml`, which configures Kubernetes task pods; unset runs tasks as local processes."""
 
@@ -121,6 +128,7 @@ class SiteFile:
         check_range("time_s", self.time_s, above=0)
         check_range("cpu_s", self.cpu_s, above=0)
         check_range("warm_apps", self.warm_apps, at_least=0)
+        check_range("wheelhouse_mib", self.wheelhouse_mib, at_least=1)
         if not self.gateways:
             raise ConfigError("gateways is empty", hint='gateways = ["gateway.example.org:443"]')
         for address in (*self.gateways, *([self.health] if self.health else [])):

@@ -98,6 +98,10 @@ class GatewayClient:
         """Return the sites that reported having study approval enabled; empty without a gateway."""
         return sorted(self._query("approvals"))
 
+    def checks_requirements(self) -> Mapping[str, bool]:
+        """Return, for each site that has sent its status, whether it can check an app's requirements."""
+        return self._query("requirements")
+
     def files(self) -> tuple[Path | None, Mapping[int, bool]]:
         """Return the gateway's file directory and, for each node that has connected, whether it supports files."""
         found = self._query("files")

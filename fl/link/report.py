@@ -99,6 +99,8 @@ class SiteReport:
     """The site's named datasets; ``None`` from a site of 0.1.0, which would ignore the dataset that a run names."""
     has_approvals: bool = False
     """Whether the owner has enabled study approval."""
+    checks_requirements: bool = False
+    """Whether the site's runner answers the message of ``fl.protocol.requirements``."""
     pending: tuple[str, ...] = ()
     """The names of the runs that wait for the owner's approval."""
     ledger_marks: Mapping[str, str] = dataclasses.field(default_factory=dict)
@@ -136,6 +138,7 @@ def from_json(text: str) -> SiteReport:
             values["datasets"] = tuple(map(_dataset, values["datasets"]))
         values["ledger_marks"] = {str(budget): str(mark) for budget, mark in values.get("ledger_marks", {}).items()}
         values["has_approvals"] = bool(values.get("has_approvals"))
+        values["checks_requirements"] = bool(values.get("checks_requirements"))
         values["policy_version"] = int(values.get("policy_version", 1))
         if values.get("hours") is not None:
             values["hours"] = tuple((float(begins_s), float(ends_s)) for begins_s, ends_s in values["hours"])

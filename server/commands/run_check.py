@@ -35,5 +35,9 @@ def _run_file(path: Path) -> dict[str, Any]:
 
 
 def _app(directory: Path) -> dict[str, Any]:
-    _, title, _ = fab.prepared(directory, {})
+    from fl.flower.apps import requirements  # imports Flower, which the check of a run file does not need
+
+    bundle, title, _ = fab.prepared(directory, {})
+    for warning in requirements.check_locally(bundle):
+        console.warn(warning)
     return {"app": title, "keys of its run config": len(fab.flattened(fab.run_config(directory)))}

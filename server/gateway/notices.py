@@ -8,6 +8,7 @@ The protocol is JSON lines, and only processes of the gateway's user can connect
 * ``{"changed": true}``: the site registry has changed.
 * ``{"hours": true}``: requests the sites' training windows, ``{"hours": {site: [[from, to], …]}}``.
 * ``{"approvals": true}``: requests the sites that have study approval enabled, ``{"approvals": {site: true}}``.
+* ``{"requirements": true}``: requests which sites check an app's requirements, ``{"requirements": {site: bool}}``.
 * ``{"files": true}``: requests ``{"files": {"directory": …, "nodes": {node: supported}, "most_bytes": …}}``, which
   are the file directory, the nodes that support file transfer, and the upload size limit.
 """
@@ -53,6 +54,7 @@ class Notices:
         self._runs: Counter[int] = Counter()
         self._hours: dict[str, Spans] = {}
         self._approvals: dict[str, bool] = {}
+        self._checks_requirements: dict[str, bool] = {}
 
     def is_noticed(self, run_id: int) -> bool:
         """Return whether a run's ServerApp is connected and reports the messages that it sends."""
@@ -69,6 +71,10 @@ class Notices:
         self._approvals.pop(site, None)
         if has_approvals:
             self._approvals[site] = True
+
+    def set_checks_requirements(self, site: str, checks_requirements: bool) -> None:
+        """Store whether a site can check a Flower app's requirements."""
+        self._checks_requirements[site] = checks_requirements
 
     def landed(self, run_id: int, message_id: str) -> None:
         """Notify a run's ServerApp that the reply to one of its messages is complete."""
@@ -114,6 +120,8 @@ class Notices:
                 writer.write(json.dumps({"hours": self._hours}).encode() + b"\n")
             case {"approvals": True}:
                 writer.write(json.dumps({"approvals": self._approvals}).encode() + b"\n")
+            case {"requirements": True}:
+                writer.write(json.dumps({"requirements": self._checks_requirements}).encode() + b"\n")
             case {"files": True}:
                 writer.write(json.dumps({"files": self._files()}).encode() + b"\n")
             case {"changed": True}:

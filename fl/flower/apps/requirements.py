@@ -1,0 +1,144 @@
+"""Checks a Flower app's declared requirements at the centre and at the sites, before the app starts.
+
+Apps declare packages that they never import, and pin versions that they do not need, so an unmet requirement is only a
+warning. The run stops if it cannot work: a declared distribution is missing, and the ServerApp, or the ClientApp at
+every online site, unconditionally imports a module that is missing.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from flwr.app import Message, RecordDict
+
+from fl import console
+from fl.aggregation.approvals import FIRST_REPLY_TIMEOUT_S
+from fl.config.names import printable
+from fl.errors import RunError
+from fl.flower.apps import environment
+from fl.flower.apps.environment import Declaration
+from fl.flower.apps.grid import AppGrid
+from fl.flower.gateway_client import GatewayClient
+from fl.journal import events
+from fl.journal.event_log import Journal
+from fl.protocol.requirements import MAX_DETAIL_CHARS, REPORT_KEY, REQUIREMENTS_MESSAGE_TYPE, Report
+
+STRAGGLER_TIMEOUT_S = 10.0
+"""How long the other sites are awaited once one site can run the app, because their reports only add warnings."""
+WAIT_SLICE_S = 0.5
+MAX_NAMES = 8
+MAX_WARNINGS = 20
+SITE_FIX = "the site's owner must install them, add their wheels to the wheelhouse, or choose a task image for the app"
+CENTRE_FIX = "install them in the centre's Python environment"
+WITHOUT_REPLY = {
+    True: "no reply in time; the site may be busy",
+    False: "the site's release is too old for the check",
+    None: "the gateway has no status from the site",
+}
+"""Why a site is unchecked, by whether it supports the check."""
+
+
+def check(grid: AppGrid, journal: Journal, bundle: bytes) -> None:
+    """Compare the app's requirements with each environment that will run it, and journal the warnings.
+
+    A run that resumes after its first round began is not checked again. A run that restarts earlier is not stopped
+    because of its sites, which may still be reconnecting.
+
+    Raises:
+        RunError: If the ServerApp cannot be imported, or the ClientApp cannot be imported at any online site.
+        StorageError: If the journal cannot be written.
+    """
+    if journal.state.rounds:
+        return
+    declaration = Declaration.of(bundle)
+    warnings = [f"requirements not checked: {problem}" for problem in declaration.problems]
+    unmet = environment.compare(declaration)
+    if lacking := _describe(declaration, Report(unmet)):
+        is_missing = any(entry.kind == "missing" for entry in unmet)
+        if is_missing and (modules := declaration.missing_modules("serverapp")):
+            raise RunError(f"the centre lacks {lacking}, and the ServerApp imports {_names(modules)}: {CENTRE_FIX}")
+        warnings.append(f"the centre lacks {lacking}: if the ServerApp needs them, {CENTRE_FIX}")
+    if declaration.requirements:
+        reports = _ask_sites(grid, GatewayClient.from_environment(0).checks_requirements())
+        groups: dict[tuple[str, bool, str], list[str]] = {}
+        for site, report in sorted(reports.items()):
+            groups.setdefault((_describe(declaration, report), report.cannot_start, report.unchecked), []).append(site)
+        if reports and journal.state.sessions <= 1 and all(report.cannot_start for report in reports.values()):
+            where = [f"{lacking} at {_names(sites)}" for (lacking, _, _), sites in groups.items()]
+            missing = "; ".join(where[:MAX_NAMES])
+            raise RunError(f"no online site can import the ClientApp; missing: {missing}: {SITE_FIX}")
+        warnings += [_site_warning(sites, *key) for key, sites in groups.items() if any(key)]
+        if not reports:
+            warnings.append("requirements not checked at the sites: none is online yet")
+    if len(warnings) > MAX_WARNINGS:
+        warnings[MAX_WARNINGS:] = [f"{len(warnings) - MAX_WARNINGS} more warnings about requirements are not shown"]
+    for warning in warnings:
+        console.warn(warning)
+    if new := tuple(warning for warning in warnings if warning not in journal.state.warnings):
+        journal.append(events.DataChecked(warnings=new))
+
+
+def check_locally(bundle: bytes) -> list[str]:
+    """Return the warnings about an app's requirements that this computer can give, for ``fl run check``."""
+    declaration = Declaration.of(bundle)
+    warnings = [f"requirements not checked: {problem}" for problem in declaration.problems]
+    if lacking := _describe(declaration, Report(environment.compare(declaration))):
+        warnings.append(f"this computer lacks {lacking}; the centre and the sites are checked when a run starts")
+    for component, title in (("serverapp", "ServerApp"), ("clientapp", "ClientApp")):
+        if modules := declaration.missing_modules(component):
+            warnings.append(
+                f"the {title} imports {_names(modules)}, which this computer lacks: "
+                "project.dependencies must list each package that the app imports"
+            )
+    return warnings
+
+
+def _ask_sites(grid: AppGrid, is_capable: Mapping[str, bool]) -> dict[str, Report]:
+    """Return the report of each online site, asking only those that are known to support the check."""
+    sites = {node: grid.site_of(node) for node in grid.get_node_ids()}
+    asked = [node for node, site in sites.items() if is_capable.get(site)]
+    reports = {site: Report(unchecked=WITHOUT_REPLY[is_capable.get(site)]) for site in sites.values()}
+    messages = [Message(RecordDict(), node, REQUIREMENTS_MESSAGE_TYPE) for node in asked]
+    waiting = set(filter(None, grid.push_messages(messages))) if messages else set()
+    deadline = time.monotonic() + FIRST_REPLY_TIMEOUT_S
+    while waiting and (left_s := deadline - time.monotonic()) > 0:
+        for reply in grid.wait(sorted(waiting), min(left_s, WAIT_SLICE_S)):
+            waiting.discard(reply.metadata.reply_to_message_id)
+            if site := sites.get(reply.metadata.src_node_id):  # SuperLink itself replies for a site that went offline
+                report = reports[site] = _report_in(reply)
+                if not report.cannot_start:
+                    deadline = min(deadline, time.monotonic() + STRAGGLER_TIMEOUT_S)
+    return reports
+
+
+def _report_in(reply: Message) -> Report:
+    if reply.has_error():
+        return Report(unchecked=printable(reply.error.reason or "no reason given", MAX_DETAIL_CHARS))
+    record = reply.content.config_records.get(REPORT_KEY)
+    return Report.decode(None if record is None else record.get(REPORT_KEY))
+
+
+def _describe(declaration: Declaration, report: Report) -> str:
+    """List a report's unmet requirements, the missing distributions first."""
+    return _names(
+        [
+            environment.describe(requirement) + (f" ({entry.detail})" if entry.detail else "")
+            for entry in sorted(report.unmet, key=lambda entry: entry.kind != "missing")
+            if (requirement := declaration.requirements.get(entry.index))
+        ]
+    )
+
+
+def _site_warning(sites: list[str], lacking: str, cannot_start: bool, unchecked: str) -> str:
+    if unchecked:
+        return f"requirements not checked at {_names(sites)}: {unchecked}"
+    subject = f"{_names(sites)} {'lacks' if len(sites) == 1 else 'lack'} {lacking}"
+    if cannot_start:
+        return f"{subject}, so the ClientApp will fail there: {SITE_FIX}"
+    return f"{subject}: if the ClientApp needs them, {SITE_FIX}"
+
+
+def _names(names: list[str]) -> str:
+    more = len(names) - MAX_NAMES
+    return ", ".join(names[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
