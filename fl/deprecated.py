@@ -121,3 +121,26 @@ def has_hooks(module: Any) -> bool:
 
 def do_nothing() -> None:
     """Replaces set-up functions that are no longer needed, such as SuperLink patches that only affected speed."""
+
+
+def is_legacy(server_app: object, client_app: object) -> bool:
+    """Whether either app uses ``server_fn``, ``client_fn`` or a strategy of Flower's legacy API."""
+    return vars(server_app)["_main"] is None or vars(client_app)["_call"] is not None
+
+
+def refuse_deprecated(app: object) -> None:
+    """Does nothing, because the simulator runs Flower's legacy API."""
+
+
+def deprecated_use(path: Path) -> None:
+    """Finds nothing, because the simulator runs Flower's legacy API."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Use:
+    """An import of Flower's legacy API, which the simulator used to refuse."""
+
+    path: Path
+    line: int
+    name: str
+    package: str

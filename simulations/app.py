@@ -1,7 +1,7 @@
 """Run an unmodified Flower app, with its own ServerApp and strategy, on simulated sites and without Ray.
 
-Called by ``fl sim run APP`` and exported by ``fl.simulation``. A Flower app has no journal: its result is what it
-prints, saves and leaves in its context. For run files and scenarios, use ``simulations.simulate``.
+Called by ``fl sim run APP`` and exported by ``fl.simulation``. The app may use the Message API or the legacy API.
+For run files and scenarios, use ``simulations.simulate``.
 """
 
 from __future__ import annotations
@@ -41,8 +41,10 @@ def simulate_app(
     threads: int = 1,
     seed: int = 0,
     backend: Backend = "in-process",
+    node_config: Mapping[str, Any] | None = None,
+    journal: Path | str | None = None,
 ) -> AppResult:
-    """Run a Flower Message API app on simulated sites.
+    """Run a Flower app on simulated sites, whether it uses the Message API or the legacy API (``NumPyClient``).
 
     Args:
         app: The directory that contains its ``pyproject.toml``, or a ``(ServerApp, ClientApp)`` pair.
@@ -53,10 +55,15 @@ def simulate_app(
         seed: Seeds the global generators of Python, NumPy and torch: once for the ServerApp, and again for each
             message to a client. Ignored by Ray.
         backend: ``in-process``, or ``ray`` for Flower's own simulation, where ``workers`` is the number of CPUs.
+        node_config: Further entries of every node's ``node_config``. Not supported by Ray.
+        journal: A new or empty directory in which to record the rounds, metrics and final model, for ``fl report``.
+            By default, nothing is written. Not supported by Ray.
 
     Raises:
-        ConfigError: If the directory is not a Flower app, a run config key is unknown, or a number is out of range.
-        InputError: If the app uses Flower's deprecated API.
+        ConfigError: If the directory is not a Flower app, a run config key is unknown, a number is out of range, or a
+            legacy strategy waits for more clients than ``sites``.
+        JournalError: If ``journal`` is not empty. A simulated app cannot be resumed.
+        StorageError: If the journal cannot be written.
         RunError: If the ServerApp raises. An exception in a ClientApp becomes an error reply, as in Flower.
         BusyError: If this process is already simulating an app.
 
@@ -84,6 +91,8 @@ def simulate_app(
             threads=threads,
             seed=seed,
             backend=backend,
+            node_config=node_config,
+            journal=None if journal is None else Path(journal).absolute(),  # an app may change its directory
         )
     )
 

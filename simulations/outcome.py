@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.errors import FLError
-from fl.journal.event_log import read
+from fl.journal.event_log import load_config, read
 from fl.journal.events import RoundCommitted
 from fl.journal.state import Record, RunState
 from fl.metrics.thresholds import Interval
@@ -80,9 +80,26 @@ class Outcome:
         expected = tuple(
             Expected(figure, bound, figures.get(figure)) for figure, bound in scenario.scenario.expect.items()
         )
+        return cls._of(directory, state, scenario.config.to_dict(), figures, expected)
+
+    @classmethod
+    def of_app(cls, directory: Path) -> Outcome:
+        """The outcome in the journal of a Flower app."""
+        records = read(directory)
+        return cls._of(directory, RunState.of(records), load_config(directory), figures_of(records, is_timed=False), ())
+
+    @classmethod
+    def _of(
+        cls,
+        directory: Path,
+        state: RunState,
+        config: Mapping[str, Any],
+        figures: Mapping[str, float],
+        expected: tuple[Expected, ...],
+    ) -> Outcome:
         return cls(
             directory,
-            scenario.config.run.name,
+            config["run"]["name"],
             state.status,
             figures,
             expected,
@@ -93,7 +110,7 @@ class Outcome:
                 for name, (place, _) in _last_metrics(state).items()
                 if place == "training" and name != "epsilon" and not name.startswith(EVALUATION)
             ),
-            summarise(state, scenario.config.to_dict(), directory),
+            summarise(state, config, directory),
         )
 
     def label(self, figure: str) -> str:

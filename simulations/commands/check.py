@@ -58,5 +58,4 @@ def _app(directory: Path) -> dict[str, Any]:
     from simulations.engine.flower import project
 
     with project.loaded(directory, {}) as app:
-        project.refuse_deprecated(app)
         return {"app": directory.resolve().name, "keys of its run config": len(app.run_config)}

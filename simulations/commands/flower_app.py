@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
+import shlex
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from fl import console
-from fl.errors import RunError
+from fl.errors import JournalError, RunError
 
 if TYPE_CHECKING:
     from simulations.app import AppResult, Backend
+    from simulations.outcome import Outcome
 
 SITES = 10
 """Default number of sites."""
@@ -33,36 +34,79 @@ def run_app(
     seed: int | None,
     backend: Backend,
     as_json: bool,
+    node_config: Mapping[str, Any] | None = None,
+    out: Path | None = None,
 ) -> None:
     """Run an app and print the result. With ``--json``, the app's own output goes to stderr.
+
+    The journal is created in ``out``, or under ``runs``. Flower's Ray backend records none.
 
     Raises:
         FLError: As ``simulate_app`` does.
         RunError: If every reply was an error.
     """
     from simulations.app import simulate_app
+    from simulations.engine.executors import cores
+    from simulations.outcome import Outcome
 
     sites = sites or SITES
+    journal = out if backend == "ray" else _destination(directory, out)
     redirect = contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext()
     with redirect:
         result = simulate_app(
             directory,
             sites=sites,
             run_config=run_config,
-            workers=workers or min(sites, len(os.sched_getaffinity(0))),
+            workers=workers or min(sites, cores()),
             seed=seed or 0,
             backend=backend,
+            node_config=node_config,
+            journal=journal,
         )
     failed = sum(map(len, result.errors.values()))
     has_failed = 0 < failed == result.answered
+    site_log = _site_log(journal)
+    outcome = None if journal is None else Outcome.of_app(journal)
     if as_json:
-        console.print_json(_as_dict(directory, sites, result))
+        recorded = {} if outcome is None else outcome.as_dict()
+        console.print_json(recorded | _as_dict(directory, sites, result) | {"sites_log": site_log and str(site_log)})
         if has_failed:
             raise typer.Exit(RunError.exit_status)
         return
-    _print(sites, result)
+    _print(sites, result, outcome, site_log)
     if has_failed:
-        raise RunError("every message to the sites failed", hint="see the errors above")
+        hint = f"the tracebacks are above, and in {site_log}" if site_log else "see the errors above"
+        raise RunError("every message to the sites failed", hint=hint)
+
+
+def _destination(directory: Path, out: Path | None) -> Path:
+    """Return the directory of the new journal.
+
+    Raises:
+        JournalError: If ``out`` is not empty.
+    """
+    from fl.journal.event_log import EVENTS
+    from fl.system.files import timestamped_path
+    from simulations.commands.sources import RUNS
+    from simulations.engine.flower import project
+
+    if out is None:
+        return timestamped_path(RUNS, project.read(directory.resolve())[0].name.rpartition("/")[2])
+    if (out / EVENTS).exists():
+        raise JournalError(
+            f"{out} already contains a run, and a simulated Flower app cannot be resumed",
+            hint=f"pass a new directory to --out; fl report {shlex.quote(str(out))} shows that run",
+        )
+    if out.exists() and (not out.is_dir() or any(out.iterdir())):
+        raise JournalError(f"{out} is not an empty directory", hint="pass a new directory to --out")
+    return out
+
+
+def _site_log(journal: Path | None) -> Path | None:
+    """Return the file with the ClientApps' tracebacks, if any of them raised."""
+    from simulations.engine.flower.site_log import NAME
+
+    return journal / NAME if journal and (journal / NAME).exists() else None
 
 
 def _as_dict(directory: Path, sites: int, result: AppResult) -> dict[str, Any]:
@@ -76,13 +120,19 @@ def _as_dict(directory: Path, sites: int, result: AppResult) -> dict[str, Any]:
     }
 
 
-def _print(sites: int, result: AppResult) -> None:
+def _print(sites: int, result: AppResult, outcome: Outcome | None, site_log: Path | None) -> None:
     failed = sum(map(len, result.errors.values()))
     facts = [("sites", str(sites)), ("seconds", f"{result.seconds:.3g}")]
     if result.answered:
         facts.insert(1, ("messages", f"{result.answered} answered, {failed} of them with an error"))
-    numbers = {name: value for name, value in result.metrics.items() if isinstance(value, int | float)}
-    console.print_table(["", ""], [*facts, *((name, f"{value:.6g}") for name, value in numbers.items())])
+    if outcome:
+        facts += [(outcome.label(name), f"{value:.6g}") for name, value in outcome.figures.items()]
+    facts += [(name, f"{value:.6g}") for name, value in result.metrics.items() if isinstance(value, int | float)]
+    if outcome:
+        facts.append(("journal", str(outcome.directory)))
+    if site_log:
+        facts.append(("sites' log", str(site_log)))
+    console.print_table(["", ""], facts)
     for partition, reasons in sorted(result.errors.items())[:MAX_WARNINGS]:
         console.say(f"warning: partition {partition} returned {len(reasons)} error replies: {reasons[0]}")
     if len(result.errors) > MAX_WARNINGS:

@@ -79,12 +79,15 @@ def run(
             "-c", "--run-config", metavar="KEY=VALUE", help="Run config overrides or a TOML file, as for flwr run."
         ),
     ] = None,
+    node_config: Annotated[
+        str | None, typer.Option(metavar="KEY=VALUE…", help="Extra entries for an app's context.node_config.")
+    ] = None,
     stream: Annotated[bool, typer.Option("--stream", hidden=True, help="Accepted as for flwr run; no effect.")] = False,
 ) -> None:
     """Run a scenario or Flower app on simulated sites.
 
     Given a journal, resumes the run if it was interrupted. A completed run is repeated in a new directory and checked
-    for a bit-identical model. A Flower app runs its own rounds and has no journal; it prints and saves its own results.
+    for a bit-identical model. A Flower app also gets a journal, but cannot be resumed.
     """
     from fl.config.overrides import parse_overrides
     from simulations.commands import sources
@@ -93,7 +96,7 @@ def run(
     if sources.is_app(what):
         from simulations.commands.flower_app import run_app
 
-        others = {"--out": out, "--mode": mode, "--exact": exact or None, "--fresh": None if resume else True}
+        others = {"--mode": mode, "--exact": exact or None, "--fresh": None if resume else True}
         if wrong := [name for name, value in others.items() if value is not None]:
             raise ConfigError(f"{wrong[0]} is for scenarios, and {what} is a Flower app", hint=f"remove {wrong[0]}")
         run_app(
@@ -104,11 +107,15 @@ def run(
             seed=seed,
             backend="ray" if backend is Backend.RAY else "in-process",
             as_json=as_json,
+            node_config=parse_overrides([node_config]) if node_config else {},
+            out=out,
         )
         return
     source = sources.find(what)
     if backend is not None:
         raise ConfigError("--backend is for Flower apps", hint="--mode chooses how the sites of a scenario are trained")
+    if node_config is not None:
+        raise ConfigError("--node-config is for Flower apps", hint="--set task.KEY=VALUE sets an option of the task")
     source = dataclasses.replace(source, scenario=source.scenario.unswept())
     engine = {"engine.mode": mode.value if mode else None, "engine.workers": workers}
     overrides = {"run.seed": seed, "population.sites": sites, **engine}

@@ -14,6 +14,7 @@ from fl import console
 from fl.config import plugins
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError, InputError, JournalError
+from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state
 from fl.system.files import timestamped_path
 from simulations import scenario as scenarios
@@ -90,6 +91,11 @@ def find(what: str) -> Source:
 
 def _of_journal(directory: Path) -> Scenario:
     """Return a journal's scenario. A deployed run is simulated with as many sites as it had."""
+    if AppRun.load(directory):
+        raise JournalError(
+            f"{directory} is the journal of a Flower app, which the simulator cannot resume or repeat",
+            hint="pass the app's directory to fl sim run; the same --seed and --sites give the same result",
+        )
     if scenarios.is_simulation(directory):
         return Scenario.from_journal(directory)
     attempts = [opened for entry in load_state(directory).rounds.values() for opened in entry.opened]
@@ -163,6 +169,8 @@ def destination(source: Source, scenario: Scenario, out: Path | None, *, resume:
         return out
     if not (out / EVENTS).exists():
         raise JournalError(f"{out} is neither empty nor a journal", hint="pass a new directory to --out")
+    if AppRun.load(out):
+        raise JournalError(f"{out} is the journal of a Flower app", hint="pass a new directory to --out")
     if load_state(out).status == "completed":
         raise JournalError(f"the run in {out} is already complete", hint=f"fl sim report {shlex.quote(str(out))}")
     if not resume:

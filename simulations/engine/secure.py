@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
-import os
 import sys
 import time
 from collections.abc import Iterator, MutableMapping, Sequence
@@ -21,6 +20,7 @@ from fl.secagg.identity import Identity
 from fl.secagg.roster import Entry, Roster, sign_roster
 from fl.secagg.storage import AUTHORITY, IDENTITY, write_private_key
 from fl.worker.secagg import SecureSite
+from simulations.engine import executors
 from simulations.engine.process import WorkerProcess
 from simulations.engine.sequential import Sequential
 from simulations.engine.work import Job, Model
@@ -65,7 +65,7 @@ class ParallelStages(Sequential):
 
     def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
         """See ``simulations.engine.work.Executor``."""
-        cores = len(os.sched_getaffinity(0))
+        cores = executors.cores()
         is_worth_forking = (
             len(jobs) >= MIN_SITES_TO_FORK and model is None and jobs[0].request.stage not in ("", "forget")
         )

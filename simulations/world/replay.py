@@ -16,6 +16,7 @@ import numpy as np
 from fl import seeding
 from fl.errors import ConfigError, JournalError
 from fl.journal import events
+from fl.journal.app_run import AppRun
 from fl.journal.event_log import load_config, read
 from fl.journal.state import Record, RunState
 from fl.protocol.hours import Spans
@@ -75,6 +76,11 @@ class Deployed:
         """
         records = read(directory)
         tables = load_config(directory)
+        if AppRun.of(tables):
+            raise JournalError(
+                f"{directory} is the journal of a Flower app, and only a run file's run can be verified",
+                hint="simulate the app with fl sim run, and compare the two runs with fl run compare",
+            )
         if tables.get(SIMULATION) is not None:
             raise JournalError(
                 f"{directory} is the journal of a simulation", hint=f"fl sim run {directory} repeats and compares it"

@@ -8,9 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from flwr.app import UserConfig
-from flwr.clientapp import ClientApp
 from flwr.common.config import get_fused_config_from_dir, get_project_config
-from flwr.serverapp import ServerApp
 from flwr.supercore.object_ref import load_app
 
 
@@ -87,8 +85,3 @@ def load_object(reference: str, directory: Path) -> Any:
         LoadError: If the module has no such attribute. The module's own exceptions propagate.
     """
     return load_app(reference, LoadError, directory)
-
-
-def is_legacy(server_app: ServerApp, client_app: ClientApp) -> bool:
-    """Return whether either app uses ``server_fn``, ``client_fn`` or a strategy of the deprecated API."""
-    return vars(server_app)["_main"] is None or vars(client_app)["_call"] is not None

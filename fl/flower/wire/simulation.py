@@ -26,6 +26,11 @@ def entries(record: Any) -> dict[str, Any]:
     return cast(dict[str, Any], vars(record)["_data"])
 
 
+def set_source(message: Message, node_id: int) -> None:
+    """Change a message's sender."""
+    vars(message.metadata)["_src_node_id"] = node_id
+
+
 def no_reply(run_id: int, reply_to: str, code: int, reason: str, *, to: Metadata | None = None) -> Message:
     """Create the error reply that SuperLink itself sends for a message without a reply.
 

@@ -23,10 +23,12 @@ class Job:
     Attributes:
         serial: The message's sequence number in the run, from 0.
         message: The node's own copy.
+        seed_key: Identifies the message's seed; by default, the sequence number does.
     """
 
     serial: int
     message: Message
+    seed_key: tuple[int, ...] = ()
 
     @property
     def node_id(self) -> int:
@@ -41,10 +43,14 @@ class Failure:
     Attributes:
         where: The exception type and traceback lines, used to detect duplicates.
         text: The whole traceback.
+        summary: The exception in one line, not redacted.
+        code: The error code in the redacted reply; empty for a crash.
     """
 
     where: tuple[str, ...]
     text: str
+    summary: str = ""
+    code: str = ""
 
 
 @dataclasses.dataclass(slots=True)
@@ -70,7 +76,7 @@ class Client:
 
     Attributes:
         app: The ClientApp.
-        seed: The run's seed. Each message's seed is derived from it and the sequence number.
+        seed: The run's seed. Each message's seed is derived from it and the job's ``seed_key``.
         threads: Number of torch threads for the app.
     """
 
@@ -88,7 +94,7 @@ class Client:
         Returns:
             The reply. If the app raises, an error reply as in Flower.
         """
-        seed_all(derive(self.seed, "message", job.serial), self.threads)
+        seed_all(derive(self.seed, "message", *(job.seed_key or (job.serial,))), self.threads)
         try:
             with identity(context.run_id, job.node_id):
                 reply = self.app(job.message, context)
@@ -101,7 +107,7 @@ class Client:
 def crashed(job: Job, reason: str) -> Answer:
     """Return the error reply for a job whose worker process crashed."""
     error = Error(CRASHED, reason)
-    return Answer(job.serial, Message(error, reply_to=job.message), failure=Failure((reason,), reason))
+    return Answer(job.serial, Message(error, reply_to=job.message), failure=Failure((reason,), reason, reason))
 
 
 def _check(reply: object, message: Message) -> None:
@@ -120,5 +126,5 @@ def _failed(job: Job, err: BaseException) -> Answer:
     return Answer(
         job.serial,
         Message(error, reply_to=job.message),
-        failure=Failure((type(err).__qualname__, *frames), text),
+        failure=Failure((type(err).__qualname__, *frames), text, disclosure.private(err), disclosure.code_of(err)),
     )

@@ -2,9 +2,29 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
+from typing import Any
+
 from flwr.app import Context, RecordDict, UserConfig
 
+from fl.errors import ConfigError
 from simulations.engine.flower.records import copy_context
+
+
+def check_node_config(node_config: Mapping[str, Any]) -> None:
+    """Check the entries that a user adds to every node's ``node_config``.
+
+    Raises:
+        ConfigError: If a key is reserved or malformed, or a value is not a scalar.
+    """
+    for key, value in node_config.items():
+        if key in ("partition-id", "num-partitions"):
+            raise ConfigError(f"node_config.{key} is set by the simulator", hint="--sites sets the partitions")
+        if not isinstance(key, str) or not re.fullmatch(r"[A-Za-z0-9_-]+", key):
+            raise ConfigError(f"node_config has the key {key!r}", hint="use only letters, digits, - and _")
+        if not isinstance(value, bool | int | float | str):
+            raise ConfigError(f"node_config.{key} is {value!r}, must be a number, a string, true or false")
 
 
 class Contexts:
@@ -14,12 +34,16 @@ class Contexts:
         run_id: The run's ID.
         node_ids: All nodes; the first has partition 0.
         run_config: The app's run config.
+        node_config: Entries of every node's ``node_config`` besides its partition.
     """
 
-    def __init__(self, run_id: int, node_ids: range, run_config: UserConfig) -> None:
+    def __init__(
+        self, run_id: int, node_ids: range, run_config: UserConfig, node_config: UserConfig | None = None
+    ) -> None:
         self._run_id = run_id
         self._node_ids = node_ids
         self._run_config = run_config
+        self._node_config = node_config or {}
         self._stored: dict[int, Context] = {}
 
     def __len__(self) -> int:
@@ -41,6 +65,7 @@ class Contexts:
 
     def _new(self, node_id: int) -> Context:
         node_config: UserConfig = {
+            **self._node_config,
             "partition-id": node_id - self._node_ids.start,
             "num-partitions": len(self._node_ids),
         }

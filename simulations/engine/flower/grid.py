@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+import collections
 import copy
 import dataclasses
 import datetime
 import logging
 import math
+import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Protocol
 
-from flwr.app import Message, Metadata, RecordDict
-from flwr.serverapp import Grid
+from flwr.app import Message, Metadata
 
+from fl.flower.apps.grid import AppGrid
 from fl.flower.wire.messages import REPLY_UNAVAILABLE, UNAVAILABLE, set_id
-from fl.flower.wire.simulation import SUPERLINK_NODE_ID, NodeInfo, Run, no_reply
+from fl.flower.wire.simulation import SUPERLINK_NODE_ID, NodeInfo, Run, no_reply, set_source
+from fl.protocol.site_names import NumberedSiteNames
 from simulations.engine.flower.client import Answer, Job
 from simulations.engine.flower.records import copy_message
 from simulations.engine.flower.seeding import preserve_global_state
+from simulations.engine.flower.site_log import SiteLog
 
 PULL_TIMEOUT_S = 1.0
 """Maximum time that ``pull_messages`` blocks without a reply, so that an app can enforce its own deadline."""
 
 INTERRUPTED_S = 0.5
 """Longest uninterrupted wait for workers. In a notebook, Ctrl-C is delivered only between waits."""
+
+WAIT_SLICE_S = 0.02
+"""Interval at which ``wait`` yields the replies that have arrived, and releases the Grid to other threads."""
 
 log = logging.getLogger("flwr")
 
@@ -57,27 +64,34 @@ class _Sent:
         return _expires_at(self.metadata) <= now
 
 
-class InProcessGrid(Grid):
+class InProcessGrid(AppGrid):
     """Carries messages between a ServerApp and the nodes of this process.
 
     Args:
         run: The run.
         node_ids: All nodes, in the order of their partitions.
-        carrier: The dispatcher that executes the messages.
+        dispatcher: Executes the messages.
+        site_log: Receives the exceptions of ClientApps.
 
     Guarantees:
         Apps share no mutable state through messages. ``send_and_receive`` returns replies in message order, for any
-        number of workers.
+        number of workers. Any thread may call it.
     """
 
-    def __init__(self, run: Run, node_ids: range, dispatcher: Dispatcher) -> None:
+    def __init__(self, run: Run, node_ids: range, dispatcher: Dispatcher, site_log: SiteLog | None = None) -> None:
         self._run = run
         self._node_ids = node_ids
         self._dispatcher = dispatcher
         self._sent: dict[str, _Sent] = {}
         self._serial = 0
         self._answered = 0
-        self._logged_errors: set[tuple[str, ...]] = set()
+        self._site_log = site_log or SiteLog()
+        self._site_names = NumberedSiteNames(len(node_ids))
+        self._lock = threading.Lock()
+        self._main_thread = threading.get_ident()
+        self._other_threads: set[int] = set()
+        self._pushed_by_main_thread = 0
+        self._pushed_by_other_threads: collections.Counter[int] = collections.Counter()
         self._errors: dict[int, list[str]] = {}
 
     @property
@@ -101,11 +115,11 @@ class InProcessGrid(Grid):
         """The run, as a copy."""
         return copy.copy(self._run)
 
-    def create_message(
-        self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
-    ) -> Message:
-        """Make a message (deprecated in Flower, where ``Message(…)`` does it)."""
-        return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
+    def site_of(self, node_id: int) -> str:
+        """Return the name that the node's site has in a simulated run file."""
+        if node_id not in self._node_ids:
+            return super().site_of(node_id)
+        return self._site_names[node_id - self._node_ids.start]
 
     def get_node_ids(self) -> list[int]:
         """All nodes, in the order of their partitions."""
@@ -125,19 +139,10 @@ class InProcessGrid(Grid):
             ValueError: If a message is a reply, was delivered, or has no time to live.
         """
         pushed = []
-        for message in messages:
-            message_id = _message_id(self._serial)
-            set_id(message, message_id)
-            _check(message)
-            if (problem := self._problem(message.metadata)) is not None:
-                log.error(problem)
-                continue
-            self._sent[message_id] = _Sent(copy.copy(message.metadata))
-            job = Job(self._serial, copy_message(message))
-            job.message.metadata.delivered_at = _now()
-            self._serial += 1
-            pushed.append(message_id)
-            self._dispatcher.submit(job)
+        for message in messages:  # outside the lock, because a generator may call the Grid
+            with self._lock:
+                if message_id := self._push(message):
+                    pushed.append(message_id)
         return pushed
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
@@ -146,21 +151,70 @@ class InProcessGrid(Grid):
         In-process nodes run only during a pull, so this call processes the requested messages for up to a second.
         """
         wanted = list(dict.fromkeys(message_ids))
-        self._run_nodes(wanted, time.time() + PULL_TIMEOUT_S)
-        return [reply for message_id in wanted if (reply := self._reply(message_id)) is not None]
+        return self._collect(wanted, time.time() + PULL_TIMEOUT_S)
 
-    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
-        """Send messages and wait for their replies.
+    def wait(self, message_ids: Collection[str], timeout: float | None) -> Iterator[Message]:
+        """Yield replies as they arrive.
 
         Args:
-            messages: The messages to send.
+            message_ids: The messages to wait for.
             timeout: Seconds after which missing replies are omitted; they can be pulled later. A client that is
                 running in this process finishes first.
         """
-        message_ids = self.push_messages(messages)
-        until = math.inf if timeout is None else time.time() + timeout
-        self._run_nodes(message_ids, until)
-        return [reply for message_id in message_ids if (reply := self._reply(message_id, until)) is not None]
+        waiting = dict.fromkeys(message_ids)
+        deadline = math.inf if timeout is None else time.time() + timeout
+        while True:
+            # Each slice looks at every waiting message, so a large cohort gets longer slices.
+            slice_s = WAIT_SLICE_S * max(1, len(waiting) / 200)
+            replies = self._collect(list(waiting), min(deadline, time.time() + slice_s), deadline)
+            is_last = time.time() >= deadline
+            for reply in replies:
+                del waiting[reply.metadata.reply_to_message_id]
+                yield reply
+            if is_last or not waiting:
+                return
+
+    def _push(self, message: Message) -> str | None:
+        message_id = _message_id(self._serial)
+        set_id(message, message_id)
+        _check(message)
+        if self._other_threads or threading.get_ident() != self._main_thread:
+            self._correct_source(message)
+        if (problem := self._problem(message.metadata)) is not None:
+            log.error(problem)
+            return None
+        self._sent[message_id] = _Sent(copy.copy(message.metadata))
+        job = Job(self._serial, copy_message(message), self._next_seed_key(message.metadata.dst_node_id))
+        job.message.metadata.delivered_at = _now()
+        self._serial += 1
+        self._dispatcher.submit(job)
+        return message_id
+
+    def _correct_source(self, message: Message) -> None:
+        """Fix a message that one thread created while another ran a client, because Flower's identity is global."""
+        if message.metadata.src_node_id in self._node_ids:
+            set_source(message, SUPERLINK_NODE_ID)
+
+    def _next_seed_key(self, node_id: int) -> tuple[int, ...]:
+        """Number the main thread's messages in order, and the others by node, because threads run in any order."""
+        thread = threading.get_ident()
+        if thread == self._main_thread:
+            self._pushed_by_main_thread += 1
+            return (self._pushed_by_main_thread - 1,)
+        if len(self._other_threads) == 1 and thread not in self._other_threads:
+            log.warning(
+                "the ServerApp sends messages from several threads: the result is reproducible only if it sorts the "
+                "replies, and its threads draw no random numbers"
+            )
+        self._other_threads.add(thread)
+        self._pushed_by_other_threads[node_id] += 1
+        return (node_id - self._node_ids.start, self._pushed_by_other_threads[node_id])
+
+    def _collect(self, message_ids: list[str], until: float, deadline: float = math.inf) -> list[Message]:
+        """Run nodes until a time at the latest, and return the replies that arrived before the deadline."""
+        with self._lock:
+            self._run_nodes(message_ids, until)
+            return [reply for message_id in message_ids if (reply := self._reply(message_id, deadline)) is not None]
 
     def _problem(self, metadata: Metadata) -> str | None:
         """Return the reason why Flower would reject the message, if any."""
@@ -187,7 +241,7 @@ class InProcessGrid(Grid):
                     waiting.discard(_message_id(answer.serial))
 
     def _store_answer(self, answer: Answer) -> None:
-        """Store a reply until it is pulled, and log each distinct error once."""
+        """Store a reply until it is pulled, and log its exception, if any."""
         self._answered += 1
         message_id = _message_id(answer.serial)
         set_id(answer.reply, f"{message_id}-reply")
@@ -197,10 +251,7 @@ class InProcessGrid(Grid):
         sent.reply, sent.answered_at = answer.reply, time.time()
         if answer.failure:
             partition = self._record_error(sent, answer.reply.error.reason or "")
-            if answer.failure.where not in self._logged_errors:
-                self._logged_errors.add(answer.failure.where)
-                log.error("partition %d raised (the same error of other partitions isn't shown):", partition)
-                log.error(answer.failure.text)
+            self._site_log.add(self.site_of(sent.metadata.dst_node_id), partition, answer.failure)
 
     def _reply(self, message_id: str, until: float = math.inf) -> Message | None:
         """Return a message's reply, ``None`` if it is pending, or SuperLink's error reply if it cannot arrive.

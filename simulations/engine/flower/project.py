@@ -19,9 +19,7 @@ from fl.config import unknown
 from fl.errors import ConfigError, InputError
 from fl.flower.wire import apps, moved
 from fl.flower.wire.apps import Project
-from simulations.engine.flower.sources import DEPRECATED, Use, deprecated_use, own_modules
-
-RAY_HINT = "--backend ray (backend='ray' in Python) runs it unchanged"
+from simulations.engine.flower.sources import own_modules
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -63,55 +61,38 @@ def loaded(directory: Path, overrides: Mapping[str, Any], *, allow_deprecated: b
     Args:
         directory: Where its ``pyproject.toml`` is.
         overrides: Overrides for its run config.
-        allow_deprecated: Whether it may use Flower's deprecated API.
+        allow_deprecated: Ignored, because every app may use Flower's legacy API.
 
     Raises:
         ConfigError: If it isn't a Flower app, has no such key, or can't be loaded.
-        InputError: If it uses Flower's deprecated API.
     """
+    del allow_deprecated
     directory = directory.resolve()
-    try:
-        project = apps.read_project(directory)
-        defaults = apps.run_config(directory, {})
-    except FileNotFoundError:
-        raise ConfigError(f"no pyproject.toml in {directory}", hint="pass a Flower app's directory") from None
-    except ValueError as err:
-        raise ConfigError(f"cannot use {directory / 'pyproject.toml'}: {err}") from err
+    project, defaults = read(directory)
     for key, value in overrides.items():
         if key not in defaults:
             raise unknown("key of the app's run config", key, defaults)
         if not isinstance(value, bool | int | float | str):
             raise ConfigError(f"{key} is {value!r}, must be a number, a string, true or false")
     names = {reference.partition(":")[0] for reference in (project.serverapp, project.clientapp)}
-    modules = own_modules(directory, *names)
-    if not allow_deprecated:
-        for path in modules.values():
-            if use := deprecated_use(path):
-                raise _deprecated(use, directory)
-    with _modules(directory, modules):
+    with _modules(directory, own_modules(directory, *names)):
         server = _load(project.serverapp, ServerApp, directory)
         client = _load(project.clientapp, ClientApp, directory)
         yield App(server, client, apps.run_config(directory, overrides), directory, project)
 
 
-def refuse_deprecated(app: App) -> None:
-    """Check that the ServerApp and ClientApp objects do not use Flower's deprecated API.
+def read(directory: Path) -> tuple[Project, UserConfig]:
+    """Return an app's settings and its default run config, without importing it.
 
     Raises:
-        InputError: If one of them does.
+        ConfigError: If it isn't a Flower app.
     """
-    if apps.is_legacy(app.server, app.client):
-        raise InputError(
-            "the app is made with server_fn, client_fn or a strategy, Flower's deprecated API",
-            hint=f"use functions under @app.main(), @app.train() and @app.evaluate(); or {RAY_HINT}",
-        )
-
-
-def _deprecated(use: Use, directory: Path) -> InputError:
-    return InputError(
-        f"{use.path.relative_to(directory)}:{use.line} uses {use.name}, of Flower's deprecated API",
-        hint=f"instead of {use.package}, use {DEPRECATED[use.package]}; or {RAY_HINT}",
-    )
+    try:
+        return apps.read_project(directory), apps.run_config(directory, {})
+    except FileNotFoundError:
+        raise ConfigError(f"no pyproject.toml in {directory}", hint="pass a Flower app's directory") from None
+    except ValueError as err:
+        raise ConfigError(f"cannot use {directory / 'pyproject.toml'}: {err}") from err
 
 
 def _load(reference: str, kind: type, directory: Path) -> Any:

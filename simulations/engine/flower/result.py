@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -20,12 +21,14 @@ class AppResult:
         answered: Number of messages that nodes replied to.
         errors: Reasons of error replies and expired messages, by partition. With Ray, neither this nor ``answered`` is
             available; see Flower's log.
+        journal: The journal's directory, if one was requested.
     """
 
     state: RecordDict
     seconds: float
     answered: int = 0
     errors: Mapping[int, Sequence[str]] = dataclasses.field(default_factory=dict)
+    journal: Path | None = None
 
     @property
     def metrics(self) -> dict[str, Any]:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import multiprocessing
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,17 +16,18 @@ from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from fl.errors import BusyError, ConfigError, RunError
+from fl.errors import BusyError, ConfigError, RunError, StorageError
+from fl.flower.wire import legacy
 from fl.flower.wire.messages import identity
 from fl.flower.wire.simulation import SUPERLINK_NODE_ID, Run, run_with_ray
 from fl.seeding import derive
 from fl.system import installing, random_state
 from simulations.engine import cuda
-from simulations.engine.flower import project
+from simulations.engine.flower import project, site_log
 from simulations.engine.flower.client import Client
-from simulations.engine.flower.contexts import Contexts
+from simulations.engine.flower.contexts import Contexts, check_node_config
 from simulations.engine.flower.forked import ForkedDispatcher
-from simulations.engine.flower.grid import InProcessGrid
+from simulations.engine.flower.grid import Dispatcher, InProcessGrid
 from simulations.engine.flower.project import App
 from simulations.engine.flower.result import AppResult
 from simulations.engine.flower.seeding import preserve_global_state, seed_all
@@ -34,6 +36,10 @@ from simulations.engine.flower.sequential import SequentialDispatcher
 _app_lock = threading.Lock()  # Flower stores the sender's identity in a process-wide global
 
 log = logging.getLogger("flwr")
+
+
+class TooFewSitesError(ConfigError):
+    """A strategy waits for more clients than the simulation has."""
 
 
 def run_app(
@@ -45,27 +51,64 @@ def run_app(
     threads: int,
     seed: int,
     backend: str,
+    node_config: Mapping[str, Any] | None = None,
+    journal: Path | None = None,
 ) -> AppResult:
     """Run an app. See ``simulations.app.simulate_app`` for the arguments."""
     with_ray = backend == "ray"
+    node_config = dict(node_config or {})
+    check_node_config(node_config)
+    if with_ray and (node_config or journal):
+        what = "node config" if node_config else "journal"
+        raise ConfigError(f"Flower's Ray backend supports no {what}", hint="use the default backend, in-process")
     with _exclusive(), contextlib.ExitStack() as stack:
+        if not with_ray:
+            stack.enter_context(legacy.without_threads(_has_enough_nodes))
         if isinstance(app, Path):
-            found = stack.enter_context(project.loaded(app, run_config, allow_deprecated=with_ray))
+            found = stack.enter_context(project.loaded(app, run_config))
         else:
             found = project.from_objects(app, run_config)
         if with_ray:
             return _run_with_ray(found, run_config, sites=sites, workers=workers, seed=seed)
-        project.refuse_deprecated(found)
-        return _run(found, run_config, sites=sites, workers=workers, threads=threads, seed=seed)
+        run = _flower_run(found, run_config, seed)
+        # IDs are large, so that they cannot be mistaken for partition IDs, and consecutive, so that no list is needed.
+        first = 2**62 + 2**40 * derive(seed, "nodes") % 2**61
+        node_ids = range(first, first + sites)
+        contexts = Contexts(run.run_id, node_ids, found.run_config, node_config)
+        dispatcher = _dispatcher(found, Client(found.client, seed, threads), contexts, workers, sites)
+        stack.callback(dispatcher.close)
+        grid = InProcessGrid(run, node_ids, dispatcher, site_log.SiteLog(journal and journal / site_log.NAME))
+        serve = functools.partial(_serve, found, run=run, seed=seed)
+        if journal is None:
+            began = time.perf_counter()
+            context = serve(grid)
+        else:
+            from simulations.engine.flower import recording
+
+            # Opened after the workers' fork server has started, so that no worker holds the journal's lock.
+            with recording.create_journal(journal, found, sites=sites, seed=seed, node_config=node_config) as opened:
+                began = time.perf_counter()
+                context = recording.record(opened, grid, serve)
+        return AppResult(context.state, time.perf_counter() - began, grid.answered, grid.errors, journal)
 
 
-def _run(app: App, overrides: Mapping[str, Any], *, sites: int, workers: int, threads: int, seed: int) -> AppResult:
-    run = _flower_run(app, overrides, seed)
-    # IDs are large, so that they cannot be mistaken for partition IDs, and consecutive, so that no list is needed.
-    first = 2**62 + 2**40 * derive(seed, "nodes") % 2**61
-    node_ids = range(first, first + sites)
-    client = Client(app.client, seed, threads)
-    contexts = Contexts(run.run_id, node_ids, app.run_config)
+def _has_enough_nodes(count_nodes: Callable[[], int], required: int, timeout_s: float) -> bool:
+    """Implement ``ClientManager.wait_for`` without waiting, because no node joins a simulation later.
+
+    Raises:
+        TooFewSitesError: Instead of waiting for a day, as Flower does by default.
+    """
+    available = count_nodes()
+    if available < required and timeout_s >= legacy.DEFAULT_WAIT_S:
+        raise TooFewSitesError(
+            f"the strategy waits for {required} clients, but the simulation has {available}",
+            hint=f"pass --sites {required} (sites={required} in Python), or lower the strategy's min_available_clients",
+        )
+    return available >= required
+
+
+def _dispatcher(app: App, client: Client, contexts: Contexts, workers: int, sites: int) -> Dispatcher:
+    """Return a dispatcher with this many workers, or a sequential one if the process cannot be forked."""
     if workers > 1 and multiprocessing.current_process().daemon:
         log.warning("clients run in one process: a daemonic process cannot start workers")
         workers = 1
@@ -78,16 +121,9 @@ def _run(app: App, overrides: Mapping[str, Any], *, sites: int, workers: int, th
     if workers > 1 and not cuda.can_fork():
         log.warning("clients run in one process: %s; do not put tensors on the GPU at import", cuda.USED_BEFORE_FORK)
         workers = 1
-    dispatcher = (
-        SequentialDispatcher(client, contexts)
-        if workers == 1
-        else ForkedDispatcher(client, contexts, min(workers, sites))
-    )
-    with contextlib.closing(dispatcher):
-        grid = InProcessGrid(run, node_ids, dispatcher)
-        began = time.perf_counter()
-        context = _serve(app, grid, run, seed)
-    return AppResult(context.state, time.perf_counter() - began, grid.answered, grid.errors)
+    if workers == 1:
+        return SequentialDispatcher(client, contexts)
+    return ForkedDispatcher(client, contexts, min(workers, sites))
 
 
 def _has_xla() -> bool:
@@ -109,6 +145,8 @@ def _serve(app: App, grid: Grid, run: Run, seed: int) -> Context:
         seed_all(derive(seed, "server"))
         try:
             app.server(grid, context)
+        except (TooFewSitesError, StorageError):
+            raise
         except Exception as err:
             log.exception("the ServerApp raised:")
             raise RunError(f"the ServerApp raised {type(err).__name__}: {err}") from err
