@@ -37,6 +37,7 @@ from server.actions.path_settings import PathSetting, map_paths, setting_types
 from server.actions.users import person
 from server.home import Home
 from server.settings.projects import ProjectConfig, grants_of
+from server.settings.server import ServerConfig
 from server.store.tables import Model, Run, User
 from server.views.page import Visible
 
@@ -217,13 +218,22 @@ class RunAuthoriser:
     @cached_property
     def _grants(self) -> ProjectConfig:
         """Read for each request, so that a grant or its removal needs no restart."""
-        try:
-            return grants_of(self._home.config().projects, self._project)
-        except ConfigError as err:  # its message may name other projects and their paths
-            log.error("cannot read the grants of project %s: %s", self._project, err.message)
-            raise ConfigError(
-                "the centre's server.toml is invalid", hint="an admin can find the cause in the control plane's log"
-            ) from None
+        return grants_of(server_config(self._home).projects, self._project)
+
+
+def server_config(home: Home) -> ServerConfig:
+    """Read the current ``server.toml`` for a user's request.
+
+    Raises:
+        ConfigError: If it is invalid. The cause is only logged, because it may name other projects and their paths.
+    """
+    try:
+        return home.config()
+    except ConfigError as err:
+        log.error("cannot read server.toml: %s", err.message)
+        raise ConfigError(
+            "the centre's server.toml is invalid", hint="an admin can find the cause in the control plane's log"
+        ) from None
 
 
 def _absolute(home: Home, path: str | Path) -> str:

@@ -8,8 +8,11 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import io
 import json
+import os
 import shutil
+import zipfile
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, cast
@@ -20,8 +23,9 @@ from sqlalchemy.orm import Session
 from fl.config import plugins, uploads
 from fl.config.toml import parse_toml
 from fl.errors import BusyError, ConfigError, JournalError
+from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config
-from fl.protocol.study import check_study
+from fl.protocol.study import DEFAULT_DATASET, check_study
 from fl.runfile import RunConfig
 from fl.system.files import storage_error, timestamped_path, write_atomic
 from server import journals
@@ -32,12 +36,12 @@ from server.actions.authorisation import (
     permissions_of,
     resolve,
     run_of_model,
+    server_config,
 )
 from server.actions.context import ActionContext
 from server.actions.users import check_project
 from server.flower import fab
 from server.scheduler import uploaded_tasks
-from server.scheduler.flower_apps import BUNDLE
 from server.scheduler.states import State, Trigger, next_state
 from server.store import audit
 from server.store.audit import Actor
@@ -144,8 +148,9 @@ class RunActions:
         start_s: float = 0.0,
         dataset: str | None = None,
         purpose: str | None = None,
+        sites: Mapping[str, str] | None = None,
     ) -> str:
-        """Queue an unmodified Flower app. It has no journal and samples its sites itself.
+        """Queue an unmodified Flower app from a directory on the centre's host. Its code is trusted.
 
         Args:
             actor: The submitter.
@@ -156,6 +161,7 @@ class RunActions:
             start_s: Earliest start as a Unix time; 0 for immediately.
             dataset: The dataset that the app uses at each site; unset for each site's default dataset.
             purpose: Why the data is needed, for the sites' owners.
+            sites: Labels that a site must have for the app to see it; empty selects all sites.
 
         Returns:
             The run's name.
@@ -165,40 +171,43 @@ class RunActions:
                 the dataset.
             StorageError: If the app bundle cannot be written.
         """
-        check_project(project)
-        check_study(dataset, purpose)
-        if dataset:
-            with self._context.store.read() as session:
-                check_app_dataset(session, dataset, project)
-        app, title, config = fab.prepared(directory, changes, secagg=self._context.home.secagg)
-        folder = timestamped_path(self._runs_dir(), title.rpartition("/")[2][:64])
-        with _removed_on_failure(folder):
-            folder.mkdir(parents=True)
-            write_atomic(folder / BUNDLE, app)
-            row = Run(
-                name=folder.name,
-                title=title[:128],
-                project=project,
-                priority=priority,
-                kind="app",
-                config=json.dumps(config, sort_keys=True),
-                app_digest=hashlib.sha256(app).hexdigest(),
-                start_s=start_s,
-                dataset=dataset or "",
-                purpose=purpose or "",
-            )
-            self._enqueue(actor, row, {"app": title})
-        return folder.name
+        app = fab.prepared(directory, changes, secagg=self._context.home.secagg)
+        row = Run(project=project, priority=priority, start_s=start_s, dataset=dataset, purpose=purpose)
+        return self._enqueue_app(actor, row, app, sites or {}, is_uploaded=False)
+
+    def submit_bundle(
+        self,
+        actor: Actor,
+        bundle: bytes,
+        changes: Mapping[str, bool | int | float | str],
+        *,
+        project: str = "default",
+        priority: int = 0,
+        start_s: float = 0.0,
+        dataset: str | None = None,
+        purpose: str | None = None,
+        sites: Mapping[str, str] | None = None,
+    ) -> str:
+        """Queue an uploaded Flower App Bundle, whose ServerApp runs confined. See ``submit_app`` for the rest.
+
+        Raises:
+            MissingPermissionError: If the user may not submit code.
+            ConfigError: If the bundle is invalid, or this centre cannot confine it.
+        """
+        self._check_may_upload(actor, "app")
+        app = fab.uploaded(bundle, changes, secagg=self._context.home.secagg)
+        row = Run(project=project, priority=priority, start_s=start_s, dataset=dataset, purpose=purpose)
+        return self._enqueue_app(actor, row, app, sites or {}, is_uploaded=True)
 
     def pause(self, actor: Actor, name: str) -> None:
         """Pause a run.
 
         Raises:
-            BusyError: If the run's state does not allow it, or it is a Flower app, which cannot resume.
+            BusyError: If the run's state does not allow it, or the run could not be resumed.
         """
         with self._context.store.read() as session:
-            if _run(session, name).kind == "app":
-                raise BusyError(f"{name} is a Flower app, and cannot be paused", hint=f"fl run stop {name}")
+            if reason := _run(session, name).resume_disabled:
+                raise BusyError(f"run {name} cannot be paused: {reason}", hint=f"fl run stop {name}")
         self._transition(actor, name, "pause")
 
     def stop(self, actor: Actor, name: str) -> None:
@@ -210,8 +219,14 @@ class RunActions:
 
         Raises:
             ConfigError: If the run names something that its project may no longer use.
-            MissingPermissionError: If its task was uploaded, and its submitter may no longer submit code.
+            MissingPermissionError: If its code was uploaded, and its submitter may no longer submit code.
+            BusyError: If the run's state does not allow it, or it is a Flower app that cannot be replayed.
         """
+        with self._context.store.read() as session:
+            run = _run(session, name)
+            next_state(cast(State, run.state), "resume", run=name)
+            if run.has_journal and (reason := run.resume_disabled):
+                raise BusyError(f"run {name} cannot be resumed: {reason}", hint="submit the app again")
         self._authorise_again(actor, name)
         self._transition(actor, name, "resume")
 
@@ -232,6 +247,61 @@ class RunActions:
                 if run is not None and (visible is None or run.project in visible):
                     return run.project
         return only_project(visible)
+
+    def _enqueue_app(
+        self,
+        actor: Actor,
+        row: Run,
+        app: tuple[bytes, str, dict[str, bool | int | float | str]],
+        labels: Mapping[str, str],
+        *,
+        is_uploaded: bool,
+    ) -> str:
+        """Complete a row with an app from ``server.flower.fab``, create its journal, and queue it."""
+        check_project(row.project)
+        check_study(row.dataset, row.purpose)
+        (bundle, title, overrides), home = app, self._context.home
+        row.dataset, row.purpose = row.dataset or "", row.purpose or ""
+        # On a noexec file system, Flower starts the ServerApp without the launcher that records it and filters sites.
+        has_journal = not os.statvfs(home.superlink if home.superlink.exists() else home.path).f_flag & os.ST_NOEXEC
+        settings = AppRun(
+            app=title,
+            run_config={**_declared_run_config(bundle), **overrides},
+            sites=self._app_sites(row, labels, has_journal=has_journal),
+            is_confined=is_uploaded,
+            replay_limit_bytes=int(server_config(home).apps.replay_limit_gib * 1024**3),
+        )
+        folder = timestamped_path(self._runs_dir(), title.rpartition("/")[2][:64])
+        with _removed_on_failure(folder):
+            folder.mkdir()
+            if has_journal:
+                settings.create_journal(folder).close()
+            write_atomic(folder / BUNDLE, bundle)
+            row.name, row.title, row.kind, row.lines = folder.name, title[:128], "app", int(has_journal)
+            row.config, row.sites = json.dumps(overrides, sort_keys=True), json.dumps(dict(labels), sort_keys=True)
+            row.app_digest = hashlib.sha256(bundle).hexdigest()
+            facts: dict[str, Any] = {"app": title, **({"sites": dict(labels)} if labels else {})}
+            if is_uploaded:
+                facts["upload"] = {"sha256": row.app_digest, "size_bytes": len(bundle)}
+            self._enqueue(actor, row, facts)
+        return folder.name
+
+    def _app_sites(self, run: Run, labels: Mapping[str, str], *, has_journal: bool) -> tuple[str, ...] | None:
+        """Select an app's sites as for a run file. The scheduler narrows them to those that admit its project."""
+        if labels and not has_journal:
+            raise ConfigError(
+                "this centre cannot select the sites of a Flower app, because its state directory is mounted noexec",
+                hint="omit --sites, or mount the directory with exec",
+            )
+        sites = self._sites_with_labels(labels, ()) if labels else None
+        with self._context.store.read() as session:
+            if run.dataset and not has_journal:
+                check_app_dataset(session, run.dataset, run.project)
+            elif run.dataset:
+                return sites_offering(session, run.dataset, run.project, sites or ())
+            elif sites or session.scalar(select(Site.id).where(Site.state == "active").limit(1)):
+                sites_offering(session, DEFAULT_DATASET, run.project, sites or ())  # or the app would wait for ever
+        return sites
 
     def _enqueue(self, actor: Actor, row: Run, facts: Mapping[str, Any]) -> None:
         """Insert a new run and its audit log entry."""
@@ -294,12 +364,15 @@ class RunActions:
         saved_modules = journal / plugins.MODULES_DIRECTORY
         return saved_modules if saved_modules.is_dir() else None, {}
 
-    def _check_upload(self, actor: Actor, config: RunConfig, upload: Mapping[str, bytes]) -> None:
+    def _check_may_upload(self, actor: Actor, kind: str) -> None:
         with self._context.store.read() as session:
             permissions = permissions_of(session, actor.who)
         if actor.via != "cli" and not (permissions and permissions.may_submit_code):
-            raise _may_not_submit_code(actor.who)
-        uploaded_tasks.check_confinement(self._context.home)
+            raise _may_not_submit_code(actor.who, kind)
+        uploaded_tasks.check_confinement(self._context.home, kind)
+
+    def _check_upload(self, actor: Actor, config: RunConfig, upload: Mapping[str, bytes]) -> None:
+        self._check_may_upload(actor, "task")
         task, strategy = str(config.task["name"]), str(config.strategy["name"])
         uploads.check(task, upload)
         if ":" in strategy and _top_level_module(strategy) == _top_level_module(task):
@@ -327,11 +400,15 @@ class RunActions:
         with self._context.store.read() as session:
             run = _run(session, name)
             submitter, requester = permissions_of(session, run.submitted_by), permissions_of(session, actor.who)
-            if run.kind == "app" or submitter is None or submitter.is_admin or (requester and requester.is_admin):
+            if submitter is None or submitter.is_admin or (requester and requester.is_admin):
+                return
+            if run.kind == "app":  # a remote user's app was uploaded; the scheduler applies the current grants
+                if not submitter.may_submit_code:
+                    raise _may_not_submit_code(run.submitted_by, "app")
                 return
             is_query = "measure" in json.loads(run.config)  # may reuse the upload of the model's run
             if (home.runs / name / uploads.FILE).exists() and not is_query and not submitter.may_submit_code:
-                raise _may_not_submit_code(run.submitted_by)
+                raise _may_not_submit_code(run.submitted_by, "task")
             try:
                 tables = load_config(home.runs / name)  # its model path is valid even if the directory moved
             except JournalError:
@@ -345,11 +422,18 @@ def only_project(visible: Visible) -> str:
     return next(iter(visible)) if visible is not None and len(visible) == 1 else "default"
 
 
-def _may_not_submit_code(user: str) -> MissingPermissionError:
+def _may_not_submit_code(user: str, kind: str) -> MissingPermissionError:
     return MissingPermissionError(
-        f"{user} does not have the permission to submit a custom task",
+        f"{user} does not have the permission to submit a {'Flower app' if kind == 'app' else 'custom task'}",
         hint=f"ask an admin to run: fl user grant {user} submit-code",
     )
+
+
+def _declared_run_config(bundle: bytes) -> dict[str, Any]:
+    """Return the default run config of a validated bundle."""
+    with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
+        project = parse_toml(archive.read("pyproject.toml").decode("utf-8-sig"), "the app's pyproject.toml")
+    return dict(fab.flattened(project["tool"]["flwr"]["app"].get("config", {})))
 
 
 def _top_level_module(import_path: str) -> str:

@@ -17,6 +17,7 @@ from server.actions.users import LOCAL, check_project
 from server.api.auth import CurrentUser, Operator, Viewer
 from server.api.context import context_of
 from server.api.errors import ForbiddenError
+from server.scheduler.states import ACTIVE
 from server.views import datasets
 from server.views import queue as queues
 from server.views import runs as views
@@ -132,8 +133,6 @@ def start_run(request: Request, current: Operator, body: RunRequest) -> RunName:
             hint="start a Flower app on that host; fl run start FILE uploads a custom task from any machine",
         )
     if body.app is not None:
-        if body.sites:
-            raise InputError("a Flower app samples its sites itself", hint="omit sites")
         name = actions.runs.submit_app(
             current.actor,
             Path(body.app),
@@ -143,6 +142,7 @@ def start_run(request: Request, current: Operator, body: RunRequest) -> RunName:
             start_s=body.start_s,
             dataset=body.dataset,
             purpose=body.purpose,
+            sites=body.sites,
         )
         return RunName(name=name)
     name = actions.runs.submit(
@@ -195,12 +195,12 @@ def show_curves(
 
 @router.get("/runs/{name}/log")
 def show_log(request: Request, current: Viewer, name: Name, after: Annotated[float, Query(ge=0, le=1e11)] = 0.0) -> Log:
-    """Get the ServerApp's log of the run's current or last attempt, since `after`."""
+    """Get the ServerApp's log since `after`: of every attempt of a Flower app, or of a run file's latest attempt."""
     context = context_of(request)
     with context.store.read() as session:
         run = find_run(session, name, current.visible)
     text, after, is_finished = context.log(run.name, run.flower_run, after=after)
-    return Log(text=text, after=after, is_finished=is_finished)
+    return Log(text=text, after=after, is_finished=is_finished and run.state not in ACTIVE | {"queued"})
 
 
 @router.get("/runs/{name}/measured")
@@ -222,7 +222,7 @@ def pause_run(request: Request, current: Operator, name: Name) -> RunName:
 
 @router.post("/runs/{name}/stop", status_code=202)
 def stop_run(request: Request, current: Operator, name: Name) -> RunName:
-    """Stop a run. A run with a journal can be resumed later."""
+    """Stop a run. It can be resumed later, unless `resume_disabled` gives a reason."""
     found = _visible_run_name(request, current, name)
     context_of(request).actions.runs.stop(current.actor, found)
     return RunName(name=found)

@@ -97,8 +97,6 @@ def start(
         raise ConfigError(
             f"there is no federation {federation}", hint=f"omit --federation; the only one is {FEDERATION}"
         )
-    if app_directory is not None and sites:
-        raise ConfigError("a Flower app samples its sites itself", hint="omit --sites")
     from server import journals
     from server.commands import run_client
 
@@ -116,6 +114,7 @@ def start(
                 at=at,
                 dataset=dataset,
                 purpose=purpose,
+                sites=sites or [],
             )
         else:
             assert file is not None
@@ -181,7 +180,7 @@ def stop(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Stop a run; a run with a journal can be resumed."""
+    """Stop a run; fl run resume continues it."""
     from server.commands import run_client
 
     with required_client(home, server, token_file, ca) as client, _compatible_exit_status(home, server):

@@ -108,6 +108,7 @@ def start_app(
     at: str | None,
     dataset: str | None = None,
     purpose: str | None = None,
+    sites: Iterable[str] = (),
 ) -> str:
     """Submit a Flower app to a local control plane and return the run's name."""
     from server.flower import fab
@@ -115,6 +116,7 @@ def start_app(
     name = client.start_run(
         app=str(directory.resolve()),
         app_config=fab.parse_overrides(options),
+        sites=_labels(sites),
         priority=priority,
         start_s=_parse_start_time(at) if at else 0.0,
         **given(project=project, dataset=dataset, purpose=purpose),
@@ -124,7 +126,7 @@ def start_app(
 
 
 def follow(client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool) -> None:
-    """Print a run's progress until it ends: its rounds, or a Flower app's log.
+    """Print a run's progress until it ends: its rounds, and a Flower app's log.
 
     Args:
         client: The control plane client.
@@ -148,22 +150,29 @@ def follow(client: Client, name: str, journals: Path | None, *, follow: bool, as
 def _follow(client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool) -> None:
     run = _retrying(lambda: client.run(name))
     row, summary = run.row, _summary(run, None)
-    if follow and row.kind == "app":
-        stream = sys.stderr if as_json else sys.stdout
-        row = _print_log(client, name, lambda text: stream.write(text if stream.isatty() else readable(text)))
-        if files := _files(row, journals):
-            console.say(f"the app's files are in {files}")
-    elif follow:
-        for line in _lines(client, name):
-            console.say(line)
+    if follow:
+        shown = _Progress(client, name)
+        if row.kind == "app":
+            stream = sys.stderr if as_json else sys.stdout
+
+            def write(text: str) -> None:
+                stream.write(text if stream.isatty() else readable(text))
+                stream.flush()
+                shown.print_new(_retrying(shown.fetch))
+
+            if files := _files(_print_log(client, name, write), journals):
+                console.say(f"the app's files are in {files}")
+        else:
+            for row in _watch(client, name, shown.fetch, "run", "round", "metric"):
+                shown.print_new(row)
         run = _retrying(lambda: client.run(name))
         row, summary = run.row, _summary(run, None)
         for label, text in summary.rows(journals and journals / name):
             console.say(f"{label}: {text}")
         for warning in summary.failure_lines():
             console.warn(warning)
-        if journals:
-            console.say(f"for an HTML report: fl report {journals / name}")
+        if journal := _journal(row, journals):
+            console.say(f"for an HTML report: fl report {journal}")
     if as_json:
         facts = {"run": name, "status": row.state, "reason": row.words, "rounds": row.rounds_done}
         console.print_json(
@@ -181,7 +190,7 @@ def check_outcome(run: RunRow) -> None:
         RunError: If the run did not complete.
     """
     if run.state != "completed":
-        raise RunError(f"run {run.name} {run.words}", hint=f"fl run resume {run.name}")
+        raise RunError(f"run {run.name} {run.words}", hint=run.advice or f"fl run resume {run.name}")
 
 
 def _check_metrics(run: RunRow, summary: RunSummary, rounds: Iterable[RoundRow], *, as_json: bool) -> None:
@@ -258,7 +267,8 @@ def list_runs(
         return
     rows = []
     for run in found:
-        rounds = f"{run.rounds_done}/{run.rounds_wanted}" if run.rounds_wanted else "–"  # unknown for a Flower app
+        # A Flower app may not state its number of rounds.
+        rounds = f"{run.rounds_done}/{run.rounds_wanted}" if run.rounds_wanted else str(run.rounds_done or "–")
         rows.append((run.name, run.project, run.state, rounds, run.words, run.submitted_by))
     console.print_table(["run", "project", "state", "rounds", "", "by"], rows)
 
@@ -295,7 +305,7 @@ def show(
         ("state", run.row.words),
         ("sites", ", ".join(f"{key}={value}" for key, value in run.sites.items()) or "all"),
         ("started by", f"{run.row.submitted_by}, {_time(run.row.submitted_s)}"),
-        *_privacy(run.config, run.newest),
+        *(_app_rows(run) if run.row.kind == "app" else _privacy(run.config, run.newest)),
         *summary.rows(journals and journals / run.row.name),
         *_usage_rows(run.usage),
         *([("files", str(files))] if files else []),
@@ -303,6 +313,8 @@ def show(
     console.print_table(["", ""], [*facts, *([("next", run.row.advice)] if run.row.advice else [])])
     names = [(place, name) for place in formatting.PLACES for name in run.places.get(place, ())]
     shown = [key for key in names if key[1] in ("loss", "accuracy")] or names[:2]
+    if run.row.kind == "app":  # an app chooses its own names, such as train_loss and eval_acc
+        shown = [key for key in names if "loss" in key[1] or "acc" in key[1]][:6] or names[:4]
     columns = ["round", "sites", "state", "took", "received", *(f"{name}, {place}" for place, name in shown)]
     columns += ["without"] if any(entry.why for entry in found) else []
     rows = [
@@ -427,40 +439,45 @@ def last_state(client: Client, name: str) -> RunState:
     return next(row for row in _watch(client, name, lambda: client.run_state(name), "run") if row.state in ENDED)
 
 
-def _lines(client: Client, name: str) -> Iterator[str]:
-    """The progress lines of a run, until it has ended."""
-    printed: set[str] = set()
-    new, summary = NewWarnings(), RunSummary()
+class _Progress:
+    """Prints each progress line of a run once."""
 
-    def fetch() -> RunRow:
-        nonlocal summary
-        run = client.run(name)
-        summary = _summary(run, None)
+    def __init__(self, client: Client, name: str) -> None:
+        self._client, self._name = client, name
+        self._printed: set[str] = set()
+        self._warnings, self._summary = NewWarnings(), RunSummary()
+
+    def fetch(self) -> RunRow:
+        """Return the run's current row, and update its summary."""
+        run = self._client.run(self._name)
+        self._summary = _summary(run, None)
         return run.row
 
-    for row in _watch(client, name, fetch, "run", "round", "metric"):
-        rounds = _retrying(lambda: client.rounds(name, limit=50))
+    def print_new(self, row: RunRow) -> None:
+        """Print the lines up to a row from ``fetch``."""
+        for line in self._lines(row):
+            if line not in self._printed:
+                self._printed.add(line)
+                console.say(line)
+
+    def _lines(self, row: RunRow) -> Iterator[str]:
+        rounds = _retrying(lambda: self._client.rounds(self._name, limit=50))
         without_value = {
             metric for entry in rounds for values in entry.metrics.values() for metric in not_finite(values)
         }
-        if without_value.difference(summary.undefined_in_any_round):
-            _retrying(fetch)  # the rounds may be newer than the summary that has the cause
+        if without_value.difference(self._summary.undefined_in_any_round):
+            _retrying(self.fetch)  # the rounds may be newer than the summary that has the cause
         # Data warnings wait for the first round, so that one line names all sites that have sent them.
-        due = summary.data_warnings if row.rounds_done or row.state in ENDED else ()
-        for warning in (*summary.run_warnings, *new.lines(due)):
-            if warning not in printed:
-                printed.add(warning)
-                yield f"warning: {warning}"
+        due = self._summary.data_warnings if row.rounds_done or row.state in ENDED else ()
+        yield from (f"warning: {warning}" for warning in (*self._summary.run_warnings, *self._warnings.lines(due)))
         for entry in reversed(rounds):
-            for line in _round_lines(entry, summary):
-                if line not in printed:
-                    printed.add(line)
-                    yield line
-        if row.waits and row.waits.is_for_approval and row.waits.words not in printed:
-            printed.add(row.waits.words)
+            yield from _round_lines(entry, self._summary)
+        if row.has_journal and row.resume_disabled:
+            yield f"warning: the run cannot be paused or resumed: {printable(row.resume_disabled)}"
+        if row.waits and row.waits.is_for_approval:
             yield row.waits.words
-        if row.state not in printed and (line := _state_line(row)):
-            printed.add(row.state)
+        if row.state not in self._printed and (line := _state_line(row)):
+            self._printed.add(row.state)
             yield line
 
 
@@ -486,7 +503,7 @@ def _round_lines(entry: RoundRow, summary: RunSummary) -> Iterator[str]:
     for place in ("sites", "centre"):
         if found := entry.metrics.get(place):
             shown = ", ".join(
-                f"{name} {_reported(summary, name, found) if value is None else formatting.decimals(value)}"
+                f"{printable(name)} {_reported(summary, name, found) if value is None else formatting.decimals(value)}"
                 for name, value in sorted(found.items())
             )
             yield f"round {entry.number}: {shown} at the {place}"
@@ -499,6 +516,15 @@ def _privacy(config: Mapping[str, Any], newest: Mapping[str, Mapping[str, float 
 
     epsilon = newest.get("training", {}).get("epsilon")
     return [("privacy", describe_guarantee(config) + (f"; {epsilon:.2f} so far" if epsilon else ""))]
+
+
+def _app_rows(run: RunDetail) -> list[tuple[str, str]]:
+    rows = [("app", f"{printable(run.row.title)}, sha256 {run.app_digest[:16]}")]
+    if run.epsilon is not None:
+        rows.append(("privacy", f"ε {run.epsilon:.2f} so far"))
+    if run.row.state != "completed" and (run.row.has_journal or run.row.resume_disabled):  # older centres send neither
+        rows.append(("resumable", f"no: {printable(run.row.resume_disabled)}" if run.row.resume_disabled else "yes"))
+    return rows
 
 
 def _usage_rows(amount: Amount) -> list[tuple[str, str]]:
@@ -519,7 +545,7 @@ def _usage_rows(amount: Amount) -> list[tuple[str, str]]:
     return rows
 
 
-def _labels(pairs: list[str]) -> dict[str, str]:
+def _labels(pairs: Iterable[str]) -> dict[str, str]:
     labels = {}
     for text in pairs:
         key, equals, value = text.partition("=")
@@ -559,7 +585,7 @@ def _listed(run: RunRow, journals: Path | None) -> dict[str, Any]:
 
 
 def _rounds(run: RunRow, journals: Path) -> dict[str, Any]:
-    if run.kind != "run":
+    if run.kind != "run" and not run.has_journal:
         return {}
     from fl.journal.event_log import load_state
 
@@ -569,14 +595,14 @@ def _rounds(run: RunRow, journals: Path) -> dict[str, Any]:
 
 def _files(run: RunRow, journals: Path | None) -> Path | None:
     """Return the directory of the files that a Flower app's ServerApp wrote, if any."""
-    from server.scheduler.flower_apps import FILES
+    from fl.journal.app_run import FILES
 
     folder = journals / run.name / FILES if journals and run.kind == "app" else None
     return folder if folder and folder.is_dir() and any(folder.iterdir()) else None
 
 
 def _journal(run: RunRow, journals: Path | None) -> str | None:
-    return str(journals / run.name) if journals and run.kind == "run" else None
+    return str(journals / run.name) if journals and (run.kind == "run" or run.has_journal) else None
 
 
 def _number(run: RunRow) -> int | None:

@@ -55,6 +55,12 @@ class JournalSummary:
     """Creation as Unix time in seconds."""
     opened_s: dict[int, float] = dataclasses.field(default_factory=dict)
     """When each round was first opened."""
+    resume_disabled: str = ""
+    """Why a Flower app's run can no longer be resumed."""
+    epsilon: float | None = None
+    """The latest total privacy loss."""
+    is_secure: bool = False
+    """Whether a round has used secure aggregation."""
 
     def take(self, record: Record) -> None:
         """Process the next journal record."""
@@ -73,6 +79,12 @@ class JournalSummary:
                 self.committed = event
             case events.ModelCompleted() as event:
                 self.completed_models[event.round] = event.model_digest
+            case events.ResumeDisabled() as event:
+                self.resume_disabled = event.reason
+            case events.PrivacyPaid() as event:
+                self.epsilon = event.epsilon
+            case events.StageClosed() | events.SumLanded():
+                self.is_secure = True
 
 
 @dataclasses.dataclass(slots=True)
@@ -149,7 +161,10 @@ class Ingest:
         for (place, name, number), value in self._metrics.items():
             stored = math.inf if math.isnan(value) else value  # SQLite has no NaN; both are shown as "not finite"
             session.merge(Metric(run=self.run, place=place, name=name, round=number, value=stored))
-        run.summary = json.dumps(summarise(self._state, json.loads(run.config or "{}"), self._journal).as_dict())
+        summary = summarise(self._state, run.run_file, self._journal).as_dict()
+        if run.kind == "app":
+            summary |= {key: getattr(self.seen, key) for key in ("resume_disabled", "epsilon", "is_secure")}
+        run.summary = json.dumps(summary)
         run.lines = records[-1].seq + 1
         session.flush()
 
@@ -179,7 +194,7 @@ class Ingest:
     def _handle_event(self, session: Session, run: Run, replies: dict[Key, dict[str, Any]], record: Record) -> None:
         at_s = record.time.timestamp()
         match record.event:
-            case events.RunCreated() as event:
+            case events.RunCreated() | events.RoundsPlanned() as event:
                 run.rounds_wanted = event.rounds
             case events.RoundOpened() as event:
                 self._open(session, event, at_s)

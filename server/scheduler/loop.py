@@ -12,7 +12,8 @@ Several times a second, ``tick`` does three things:
 3. It resubmits interrupted runs to SuperLink, then fills the free run slots from the queue (``queue``). A ServerApp
    resumes from the end of its journal.
 
-Runs of kind ``app`` have no journal; ``flower_apps`` tracks them through SuperLink.
+Run files and Flower apps differ only in how they are submitted (``submissions``). ``flower_apps`` tracks the apps that
+have no journal.
 
 Invariants:
 
@@ -26,32 +27,31 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import hashlib
-import json
 import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.errors import BusyError, FLError, InputError, JournalError, StorageError, UnreachableError
-from fl.flower.wire.control import Control
+from fl.flower.wire.control import Control, FlowerRun
 from fl.journal import events
+from fl.journal.app_run import AppRun, discard_replay
 from fl.journal.event_log import Journal
 from fl.workflows.analytics import RESULT
 from server.events.hub import EventHub
-from server.flower import runs
 from server.home import Home
-from server.scheduler import journal_lock, models, queue, uploaded_tasks
+from server.scheduler import journal_lock, models, queue
 from server.scheduler.audit_watch import AuditWatch
 from server.scheduler.flower_apps import Apps
 from server.scheduler.ingest import Ingest
 from server.scheduler.notify import publish
 from server.scheduler.states import ACTIVE
+from server.scheduler.submissions import FLOWER_EXCEPTION, Submissions
 from server.scheduler.traces import Traces
 from server.scheduler.transitions import Transitions
 from server.store import Store
@@ -75,6 +75,7 @@ class _Watched:
     ingest: Ingest
     answer: Path | None = None
     """Path of the result file, if the run is a federated analytics query."""
+    app: AppRun | None = None
     checked_s: float = 0.0
     busy_since_s: float | None = None
     """Since when the journal has been locked by a ServerApp that should have exited."""
@@ -115,12 +116,12 @@ class Controller:
         self.store, self.home, self.live, self.now = store, home, live, now
         self.transitions = Transitions(store, live, now=now)
         self._audit_watch = AuditWatch(store, live)
+        self._submissions = Submissions(store, home, connect or home.connect)
+        self._superlink = self._submissions.superlink
         self._apps = Apps(
             self.transitions, home.path.resolve() / "runs", home.run_folders, self._superlink, now=lambda: self.now()
         )
         self._runs_at_once, self._weights = runs_at_once, weights or {}
-        self._connect = connect or home.connect
-        self._control: Control | None = None
         self._traces = traces
         self._watched: dict[int, _Watched] = {}
         self._poked = threading.Event()
@@ -143,7 +144,7 @@ class Controller:
             except Exception:
                 log.exception("unexpected error in the run controller; continuing")
                 time.sleep(1.0)
-        self._disconnect()
+        self._submissions.disconnect()
 
     def _sleep(self) -> None:
         """Sleep until the next tick, a ``poke``, or the result of a query, for which a user is waiting."""
@@ -171,13 +172,18 @@ class Controller:
         for number in self._watched.keys() - {run.number for run in active}:
             del self._watched[number]
         unreachable: UnreachableError | None = None
+        try:
+            self._submissions.apps.stop_orphans()
+        except UnreachableError as err:
+            self._submissions.disconnect()
+            unreachable = err
         for run in active:
             try:
                 self._step(run)
             except JournalError as err:
                 self.transitions.move(run, "fail", err.message)
             except UnreachableError as err:
-                self._disconnect()
+                self._submissions.disconnect()
                 unreachable = err
         self.transitions.tidy_uses()
         if unreachable:
@@ -187,7 +193,7 @@ class Controller:
     # ---- one run ----
 
     def _step(self, run: Run) -> None:
-        if run.kind == "app":
+        if not run.has_journal:
             self._apps.step(run)
             return
         watched = self._watch(run)
@@ -200,9 +206,8 @@ class Controller:
             self._end(run, watched)
         elif run.state == "interrupted":
             return
-        elif end_event and end_event.status == "stopped":  # stopped locally, bypassing the control plane
-            if self.transitions.move(run, "stop", end_event.reason):
-                self.transitions.move(run, "ended", end_event.reason)
+        elif end_event and end_event.status == "stopped":
+            self.transitions.stop(run, end_event.reason)
         elif end_event:
             self.transitions.move(run, "fail", end_event.reason)
         else:
@@ -212,36 +217,52 @@ class Controller:
             if self.now() - watched.checked_s >= CHECK_INTERVAL_S:
                 watched.checked_s = self.now()
                 self._check_alive(run, watched, has_begun)
+                if watched.app:
+                    self._submissions.permit_sites(run, watched.app)
 
     def _check_alive(self, run: Run, watched: _Watched, has_begun: bool) -> None:
         """Check that a run's ServerApp is alive."""
         if run.flower_run is None:  # the controller crashed during submission
-            found = next(self._unfinished_flower_runs(run), None)
-            if found is None:
-                self._handle_crash(run, watched, "the controller was restarted")
+            if unfinished := self._submissions.unfinished(run):
+                self.transitions.set(run, flower_run=str(unfinished[0]))
             else:
-                self._set(run, flower_run=str(found))
+                self._handle_crash(run, watched, "the controller was restarted")
             return
-        is_gone = has_begun and not journal_lock.is_held(self._journal(run))
-        reason = "its ServerApp exited unexpectedly" if is_gone else self._finished_reason(run)
-        if reason is None:
+        found = None
+        if has_begun and not journal_lock.is_held(self._journal(run)):
+            reason = "its ServerApp exited unexpectedly"
+            with contextlib.suppress(UnreachableError):
+                found = self._submissions.latest(run) if watched.app else None
+        elif (found := self._submissions.latest(run)) is None:
+            reason = "SuperLink no longer has this run"
+        elif found.is_finished:
+            reason = f"its ServerApp {found.details.removeprefix('ServerApp ') or found.state}"
+        else:
             return
         # The ServerApp may have recorded a regular end since the last read, which takes precedence.
         self._ingest(run, watched)
-        if watched.ingest.seen.ended_line < run.from_line:
+        if watched.ingest.seen.ended_line >= run.from_line:
+            return
+        if not (watched.app and found and self._end_app(run, watched, found)):
             self._handle_crash(run, watched, reason)
 
-    def _finished_reason(self, run: Run) -> str | None:
-        """Return why Flower considers a run finished, or ``None`` if it does not."""
-        try:
-            found = self._superlink().run(int(run.flower_run or 0))
-        except UnreachableError:
-            raise
-        except (FLError, KeyError):  # SuperLink has a new database
-            return "SuperLink no longer has this run"
-        return f"its ServerApp {found.details or found.state}" if found.is_finished else None
+    def _end_app(self, run: Run, watched: _Watched, found: FlowerRun) -> bool:
+        """End a Flower app's run if SuperLink shows that it did not crash, and return whether it does."""
+        has_begun = watched.ingest.seen.started_line >= run.from_line
+        if found.state == "stopped" and watched.asked_to_end != run.flower_run:
+            self.transitions.move(run, "stop", "it was stopped in SuperLink")
+        elif not has_begun and found.details.startswith(FLOWER_EXCEPTION) and "cannot write" not in found.details:
+            self.transitions.move(run, "fail", found.details)  # the same bundle would fail in the same way again
+        elif not has_begun and found.state == "completed":
+            self.transitions.move(run, "fail", "its ServerApp ran without its journal, so no result was recorded")
+        else:
+            return False
+        return True
 
     def _handle_crash(self, run: Run, watched: _Watched, reason: str) -> None:
+        if disabled := watched.ingest.seen.resume_disabled:
+            self.transitions.move(run, "fail", f"{reason}, and the run cannot be resumed: {disabled}")
+            return
         done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
         crashes = 1 if done > watched.rounds else watched.crashes + 1
         if crashes >= MAX_CRASHES:
@@ -256,6 +277,8 @@ class Controller:
 
     def _end(self, run: Run, watched: _Watched) -> None:
         """Stop a run's ServerApp, and record the stop in the journal once the lock is free."""
+        if run.flower_run is None and (unfinished := self._submissions.unfinished(run) if watched.app else []):
+            self.transitions.set(run, flower_run=str(unfinished[0]))  # the controller crashed during submission
         if run.flower_run is not None and watched.asked_to_end != run.flower_run:
             with contextlib.suppress(InputError):  # already finished
                 self._superlink().stop(int(run.flower_run))
@@ -278,6 +301,8 @@ class Controller:
             models.audit_vote(session, row, journal)
             registered.append(models.register(session, row, journal, watched.ingest.seen, now_s=self.now()))
 
+        if watched.app:
+            discard_replay(journal)  # first, because a completed run is never visited again
         if self.transitions.move(run, "complete", then=register) and registered[0] is not None:
             self.live.publish("model", str(registered[0].number), project=run.project, run=run.name)
 
@@ -295,15 +320,14 @@ class Controller:
         to_start = [run for run in active if run.state == "interrupted"]
         to_start += [waiting[entry.run] for entry in ordered[:free]]
         for run in to_start:
-            if run.kind == "app":
+            if not run.has_journal:
                 self._apps.start(run)
                 continue
-            watched = self._watch(run)
-            if now_s >= watched.restart_at_s:
-                try:
+            try:
+                if now_s >= (watched := self._watch(run)).restart_at_s:
                     self._start(run, watched)
-                except JournalError as err:
-                    self.transitions.move(run, "fail", err.message)
+            except JournalError as err:
+                self.transitions.move(run, "fail", err.message)
 
     def _start(self, run: Run, watched: _Watched) -> None:
         """Submit a run to SuperLink, once its journal's lock is free."""
@@ -313,7 +337,7 @@ class Controller:
             return
         watched.busy_since_s = None
         control = self._superlink()
-        for flower_run in self._unfinished_flower_runs(run):  # Flower may still list the run as running or pending
+        for flower_run in self._submissions.unfinished(run):  # Flower may still list the run as running or pending
             with contextlib.suppress(InputError):
                 control.stop(flower_run)
         self._ingest(run, watched)
@@ -321,34 +345,26 @@ class Controller:
         if end_event and end_event.status == "completed":
             self._complete(run, watched)  # a ServerApp that was presumed dead finished the run
             return
+        if disabled := watched.ingest.seen.resume_disabled:
+            self.transitions.move(run, "fail", f"it cannot be resumed: {disabled}")
+            return
         lines = watched.ingest.lines
         if not self.transitions.move(run, "start", lives=run.lives + 1, from_line=lines, flower_run=None):
             return
         try:
-            uploaded_tasks.prepare(self.home, journal, run.project)
-            app = runs.build_app(journal)
-            started = runs.submit_run(control, journal, app, secagg=self.home.secagg)
+            started, digest = self._submissions.submit(run, watched.app)
         except UnreachableError as err:
-            self._disconnect()
+            self._submissions.disconnect()
             self._handle_crash(run, watched, err.message)
             return
         except FLError as err:
-            self.transitions.move(run, "fail", err.message)
+            if watched.app and isinstance(err, StorageError):
+                self._handle_crash(run, watched, err.message)
+            else:
+                self.transitions.move(run, "fail", err.message)
             return
-        self._set(run, flower_run=str(started), app_digest=hashlib.sha256(app).hexdigest())
+        self.transitions.set(run, flower_run=str(started), app_digest=digest)
         log.info("run %s was submitted to SuperLink as %d", run.name, started, extra={"run_id": started})
-
-    def _unfinished_flower_runs(self, run: Run) -> Iterator[int]:
-        """Return the IDs of the unfinished Flower runs that use this run's journal."""
-        journal = str(self._journal(run).resolve())
-        found = self._superlink().runs()
-        return iter(
-            [
-                flower_run.run_id
-                for flower_run in found
-                if flower_run.config.get(runs.JOURNAL_KEY) == journal and not flower_run.is_finished
-            ]
-        )
 
     def _wait_for_journal(self, run: Run, watched: _Watched) -> None:
         """Wait for a ServerApp to release the journal, and kill it after ``KILL_AFTER_S``."""
@@ -365,9 +381,11 @@ class Controller:
         watched = self._watched.get(run.number)
         # The store differs if a commit succeeded but its response was lost, or if a failover lost recent commits.
         if watched is None or watched.ingest.lines != run.lines:
-            config, journal = json.loads(run.config), self._journal(run)
+            config, journal = run.run_file, self._journal(run)
             ingest = Ingest(run.number, journal, run.lines, is_secure=bool(config.get("secagg")))
-            watched = self._watched[run.number] = _Watched(ingest, journal / RESULT if config.get("measure") else None)
+            answer = journal / RESULT if config.get("measure") else None
+            app = AppRun.load(journal) if run.kind == "app" else None
+            watched = self._watched[run.number] = _Watched(ingest, answer, app)
         return watched
 
     def _ingest(self, run: Run, watched: _Watched) -> None:
@@ -386,26 +404,8 @@ class Controller:
             if self._traces:
                 self._traces.send(run.name, run.project, records, ingest.seen)
 
-    def _set(self, run: Run, **changes: object) -> None:
-        with self.store.write() as session:
-            row = session.get_one(Run, run.number)
-            for key, value in changes.items():
-                setattr(row, key, value)
-                setattr(run, key, value)
-
     def _journal(self, run: Run) -> Path:
         return self.home.path.resolve() / "runs" / run.name
-
-    def _superlink(self) -> Control:
-        if self._control is None:
-            self._control = self._connect()
-        return self._control
-
-    def _disconnect(self) -> None:
-        """Drop the client. After a restart of the centre, SuperLink has a new port and certificate to read."""
-        if self._control is not None:
-            self._control.close()
-            self._control = None
 
     def _warn_once(self, message: str) -> None:
         if message and message != self._last_warning:

@@ -35,7 +35,7 @@ def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *,
     """
     if seen.committed is None:
         return None
-    config = json.loads(run.config)
+    config = run.run_file
     if config.get("journal", {}).get("keep_best"):
         state = load_state(journal)
         best = best_round(state, config["evaluation"].get("best_by"))
@@ -51,7 +51,7 @@ def _register_round(
     found = session.scalar(select(Model).where(Model.run == run.number, Model.round == number))
     if found is not None or not path.is_file():
         return found
-    task = json.loads(run.config).get("task", {})
+    task = run.run_file.get("task", {"app": run.app_digest})
     row = Model(
         run=run.number,
         round=number,
@@ -69,7 +69,7 @@ def _register_round(
 
 def audit_vote(session: Session, run: Run, journal: Path) -> None:
     """If the run was a vote, audit the model's digest, the voters, the approvals and the receipt's digest."""
-    if json.loads(run.config).get("measure", {}).get("question") != "vote":
+    if run.run_file.get("measure", {}).get("question") != "vote":
         return
     try:
         found = journals.read_query_result(journal)

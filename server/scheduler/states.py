@@ -122,18 +122,16 @@ def next_state(state: State, trigger: Trigger, *, run: str) -> State:
     return to
 
 
-def allowed_actions(state: State, *, kind: str = "run") -> list[str]:
+def allowed_actions(state: State, *, kind: str = "run", is_resumable: bool = True) -> list[str]:
     """Return the operator actions that are allowed in a state: any of ``pause``, ``stop`` and ``resume``.
 
     Args:
         state: The current state.
-        kind: ``run`` or ``app``. An app cannot be paused, because without a journal it would restart from scratch.
+        kind: ``app`` for a Flower app without a journal. It cannot be paused, because it would restart from scratch.
+        is_resumable: Whether the run's journal allows it to continue.
     """
-    return [
-        trigger
-        for trigger in OPERATOR_TRIGGERS
-        if trigger in TRANSITIONS[state] and (kind, trigger) != ("app", "pause")
-    ]
+    refused = ("pause", "resume") if not is_resumable else ("pause",) if kind == "app" else ()
+    return [trigger for trigger in OPERATOR_TRIGGERS if trigger in TRANSITIONS[state] and trigger not in refused]
 
 
 def _hint(state: State, run: str) -> str:

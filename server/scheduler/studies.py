@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import hashlib
 
 from sqlalchemy import select
 
@@ -35,5 +35,11 @@ def study_of(store: Store, flower_run: int) -> Study | None:
             submitter=run.submitted_by,
             purpose=run.purpose,
             dataset=run.dataset,
-            protection=protection.declared(json.loads(run.config or "{}")) if run.kind == "run" else "",
+            protection=protection.declared(run.run_file) if run.kind == "run" else "",
+            state_id=_state_id(run) if run.kind == "app" and run.has_journal else "",
         )
+
+
+def _state_id(run: Run) -> str:
+    """Identify a run across its restarts. The name alone could recur at a centre that was set up again."""
+    return hashlib.sha256(f"{run.name} {run.submitted_s:.3f} {run.app_digest}".encode()).hexdigest()[:32]

@@ -83,6 +83,19 @@ class Transitions:
             self.live.publish("audit", run.name)
         return True
 
+    def stop(self, run: Run, reason: str) -> None:
+        """Mark a run as stopped whose ServerApp was stopped locally, bypassing the control plane."""
+        if self.move(run, "stop", reason):
+            self.move(run, "ended", reason)
+
+    def set(self, run: Run, **changes: object) -> None:
+        """Set columns other than the state, in the store and in ``run``."""
+        with self.store.write() as session:
+            row = session.get_one(Run, run.number)
+            for key, value in changes.items():
+                setattr(row, key, value)
+                setattr(run, key, value)
+
     def tidy_uses(self) -> None:
         """Open a usage period for each run that has a slot, and close those of runs that no longer have one.
 

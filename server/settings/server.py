@@ -75,6 +75,18 @@ class ControlConfig:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class AppsConfig:
+    """The ``[apps]`` table: limits for the runs of Flower apps."""
+
+    replay_limit_gib: float = 4.0
+    """Disk space for the recorded replies of one run, in GiB. A run that needs more continues, but cannot be resumed.
+    A change applies to runs that are submitted afterwards."""
+
+    def __post_init__(self) -> None:
+        check_range("apps.replay_limit_gib", self.replay_limit_gib, at_least=0, at_most=1_000_000)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class StoreConfig:
     """The ``[store]`` table: the database of sites, runs, users and the audit log."""
 
@@ -100,6 +112,9 @@ class ServerConfig:
 
     store: StoreConfig = dataclasses.field(default_factory=StoreConfig)
     """The database: SQLite or PostgreSQL."""
+
+    apps: AppsConfig = dataclasses.field(default_factory=AppsConfig)
+    """Limits for the runs of Flower apps."""
 
     access: dict[str, Any] = dataclasses.field(default_factory=dict)
     """Access control and rate limits of the control plane (``server.settings.access.AccessConfig``)."""

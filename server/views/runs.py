@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from fl.aggregation.data_checks import POSITION
 from fl.errors import InputError
+from fl.report.formatting import plural
 from fl.report.prices import NO_PRICES, Prices
 from fl.report.settings import features, with_defaults
 from fl.report.summary import RunSummary, split_warning
@@ -81,6 +82,10 @@ class RunRow:
     """The dataset that it uses; empty for each site's default dataset."""
     purpose: str = ""
     """The submitter's statement of why the data is needed."""
+    has_journal: bool = False
+    """Whether its rounds are recorded; false only for Flower apps of earlier releases."""
+    resume_disabled: str = ""
+    """Why a Flower app's run cannot continue from where it ended; empty if it can."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +95,7 @@ class RunDetail:
     row: RunRow
     reason: str
     config: Mapping[str, Any]
-    """The resolved run file."""
+    """The resolved run file, or the overrides of a Flower app's run config."""
     sites: Mapping[str, str]
     """Labels that a site must have to take part."""
     app_digest: str
@@ -109,6 +114,8 @@ class RunDetail:
     usage: Amount
     summary: RunSummary | None = None
     """Its best round, sites that never trained, undefined metrics and data warnings; ``None`` if none is stored."""
+    epsilon: float | None = None
+    """The privacy loss so far of a Flower app whose secure rounds are private."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -203,13 +210,14 @@ def run(
         app_digest=found.app_digest,
         flower_run=found.flower_run or "",
         journal_lines=found.lines,
-        is_secure=bool(config.get("secagg")),
+        is_secure=bool(found.run_file.get("secagg") or found.app_summary.get("is_secure")),
         stage=stage or "",
         places={place: tuple(sorted(values)) for place, values in newest.items()},
         newest=newest,
         models=tuple(models),
         usage=of_run(session, found, prices) if with_usage else NOT_SUMMED,
         summary=_summary(found),
+        epsilon=found.app_summary.get("epsilon"),
     )
 
 
@@ -237,7 +245,8 @@ def compare(
         raise InputError(f"{len(set(names))} runs to compare, must be 2 to 10", hint="fl run compare RUN RUN")
     found = [find_run(session, name, visible) for name in dict.fromkeys(names)]
     stored = [json.loads(run.config or "{}") for run in found]
-    flat = [dict(flatten(features(config)) + flatten(config)) for config in with_defaults(stored)]
+    run_files = iter(with_defaults([run.run_file for run in found if run.kind == "run"]))
+    flat = [_settings(run, next(run_files) if run.kind == "run" else None) for run in found]
     shared = set.intersection(*(set(flatten(config)) for config in stored))
     # As in earlier releases, this includes a key that one run omits and another sets to its default.
     differing = {key for config in stored for key, _ in set(flatten(config)) - shared}
@@ -250,7 +259,7 @@ def compare(
     methods = {
         run.name: summary.split_method if summary else POSITION
         for run, summary in zip(found, summaries, strict=True)
-        if run.rounds_done
+        if run.rounds_done and run.kind == "run"
     }
     return Compared(
         runs=tuple(run_row(run, now_s) for run in found),
@@ -264,6 +273,12 @@ def compare(
         summaries=summaries,
         warnings=(warning,) if (warning := split_warning(methods)) else (),
     )
+
+
+def _settings(run: Run, run_file: Mapping[str, Any] | None) -> dict[str, str]:
+    if run_file is not None:
+        return dict(flatten(features(run_file)) + flatten(run_file))
+    return dict(flatten({"flower_app": f"{run.title} {run.app_digest[:12]}"}) + flatten(json.loads(run.config)))
 
 
 def _summary(run: Run) -> RunSummary | None:
@@ -298,7 +313,7 @@ def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:
         level=LEVELS.get(run.state, "warn"),
         words=description,
         advice=advice,
-        can=tuple(allowed_actions(cast(State, run.state), kind=run.kind)),
+        can=tuple(_allowed_actions(run)),
         rounds_done=run.rounds_done,
         rounds_wanted=run.rounds_wanted,
         submitted_by=run.submitted_by,
@@ -311,13 +326,24 @@ def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:
         purpose=run.purpose or "",
         flower_run=run.flower_run or "",
         waits=waits,
+        has_journal=run.has_journal,
+        resume_disabled=run.resume_disabled,
     )
+
+
+def _allowed_actions(run: Run) -> list[str]:
+    if not run.has_journal:
+        return allowed_actions(cast(State, run.state), kind="app")
+    return allowed_actions(cast(State, run.state), is_resumable=not run.resume_disabled)
 
 
 def _words(run: Run, now_s: float) -> tuple[str, str]:
     """Return a run's status text and suggested command."""
     since = span(now_s - run.changed_s)
     rounds = f"{run.rounds_done} of {run.rounds_wanted} rounds" if run.rounds_wanted else "no rounds"
+    if run.kind == "app" and run.rounds_done > run.rounds_wanted:  # the app did not state its number of rounds
+        rounds = plural(run.rounds_done, "round")
+    advice = f"fl run log {run.name}" if run.has_journal and run.resume_disabled else f"fl run resume {run.name}"
     reason_suffix = f": {run.reason}" if run.reason else ""
     match run.state:
         case "queued" if run.start_s > now_s:
@@ -326,6 +352,8 @@ def _words(run: Run, now_s: float) -> tuple[str, str]:
             return f"waiting for a free slot, {since} so far{reason_suffix}", ""
         case "starting":
             return f"starting for {since}{reason_suffix}", ""
+        case "running" if run.kind == "app" and run.rounds_done > run.rounds_wanted:
+            return f"running, {rounds} so far", ""
         case "running" if run.rounds_wanted:
             return f"round {min(run.rounds_done + 1, run.rounds_wanted)} of {run.rounds_wanted}", ""
         case "running":
@@ -333,9 +361,9 @@ def _words(run: Run, now_s: float) -> tuple[str, str]:
         case "interrupted":
             return f"interrupted {ago(now_s - run.changed_s)}, resumes automatically{reason_suffix}", ""
         case "failed":
-            return f"failed after {rounds}{reason_suffix}", f"fl run resume {run.name}"
+            return f"failed after {rounds}{reason_suffix}", advice
         case "paused" | "stopped":
-            return f"{run.state} after {rounds}{reason_suffix}", f"fl run resume {run.name}"
+            return f"{run.state} after {rounds}{reason_suffix}", advice
         case "completed":
             took = f" in {span(run.finished_s - run.submitted_s)}" if run.finished_s else ""
             return f"{rounds if run.rounds_wanted or run.kind == 'app' else 'sites have answered'}{took}", ""

@@ -6,6 +6,9 @@ A run's journal is the source of truth for its rounds. ``rounds``, ``replies`` a
 
 from __future__ import annotations
 
+import json
+from typing import Any
+
 from sqlalchemy import BigInteger, ForeignKey, Index, String, Text, text
 from sqlalchemy.orm import Mapped, mapped_column
 
@@ -27,7 +30,7 @@ class Run(Base):
     project: Mapped[str] = mapped_column(String(63), index=True)
     priority: Mapped[int]
     kind: Mapped[str] = mapped_column(String(16))
-    """``run`` (a run file, with a journal) or ``app`` (any Flower app, without one)."""
+    """``run`` (a run file) or ``app`` (any Flower app)."""
     state: Mapped[str] = mapped_column(String(16), index=True)
     """See ``server.scheduler.states``."""
     reason: Mapped[str] = mapped_column(Text, default="")
@@ -56,11 +59,34 @@ class Run(Base):
     rounds_wanted: Mapped[int] = mapped_column(default=0)
     rounds_done: Mapped[int] = mapped_column(default=0)
     summary: Mapped[str] = mapped_column(Text, default="", server_default="")
-    """``fl.report.summary.RunSummary`` as JSON; empty for a Flower app, and for runs that predate revision 0006."""
+    """``fl.report.summary.RunSummary`` as JSON, with ``resume_disabled``, ``epsilon`` and ``is_secure`` for a Flower
+    app. Empty before the run has started, without a journal, and for runs that predate revision 0006."""
     dataset: Mapped[str] = mapped_column(Text, default="", server_default="")
     """The dataset that the run uses at each site; empty for the site's default dataset."""
     purpose: Mapped[str] = mapped_column(Text, default="", server_default="")
     """The submitter's statement of what the run is for, which the sites' owners see."""
+
+    @property
+    def has_journal(self) -> bool:
+        """Whether the run has a journal. An app's first journal line counts as ingested from its submission."""
+        return self.kind == "run" or bool(self.lines)
+
+    @property
+    def run_file(self) -> dict[str, Any]:
+        """The tables of the run file. Empty for a Flower app, whose run config may use the same names as keys."""
+        return json.loads(self.config or "{}") if self.kind == "run" else {}
+
+    @property
+    def app_summary(self) -> dict[str, Any]:
+        """The ``summary`` of a Flower app; empty for a run file."""
+        return json.loads(self.summary or "{}") if self.kind == "app" else {}
+
+    @property
+    def resume_disabled(self) -> str:
+        """Why the run cannot continue from where it ended; empty if it can."""
+        if not self.has_journal:
+            return "it has no journal, so fl run resume restarts it from the beginning"
+        return str(self.app_summary.get("resume_disabled", ""))
 
 
 class Use(Base):

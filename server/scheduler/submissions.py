@@ -1,0 +1,118 @@
+"""Submit runs to SuperLink and find their Flower runs, for the run controller: a run file or a Flower app."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from sqlalchemy import select
+
+from fl.journal import app_sites
+from fl.journal.app_run import AppRun
+from fl.link.report import SiteReport, from_json
+from fl.protocol.study import DEFAULT_DATASET
+from server.flower import runs
+from server.home import Home
+from server.scheduler import uploaded_tasks
+from server.scheduler.app_submissions import AppSubmissions, find_flower_run
+from server.store import Store
+from server.store.tables import Run, Site
+
+if TYPE_CHECKING:
+    from fl.flower.wire.control import Control, FlowerRun
+
+FLOWER_EXCEPTION = "ServerApp failed with exception: "
+"""Flower's prefix of the details of a run whose ServerApp process raised an exception."""
+
+
+class Submissions:
+    """The run controller's connection to SuperLink. Methods raise ``UnreachableError`` if SuperLink does not respond.
+
+    Args:
+        store: The database of runs.
+        home: The centre's state directory.
+        connect: Creates a client for SuperLink.
+    """
+
+    def __init__(self, store: Store, home: Home, connect: Callable[[], Control]) -> None:
+        self._store, self._home, self._connect = store, home, connect
+        self._runs = home.path.resolve() / "runs"
+        self._control: Control | None = None
+        self.apps = AppSubmissions(store, self._runs, home.run_folders, self.superlink)
+
+    def superlink(self) -> Control:
+        """Return the client, connecting if necessary."""
+        if self._control is None:
+            self._control = self._connect()
+        return self._control
+
+    def disconnect(self) -> None:
+        """Drop the client. After a restart of the centre, SuperLink has a new port and certificate to read."""
+        if self._control is not None:
+            self._control.close()
+            self._control = None
+
+    def submit(self, run: Run, app: AppRun | None) -> tuple[int, str]:
+        """Submit a run, and return the Flower run ID and the SHA-256 of the bundle.
+
+        Args:
+            run: The run.
+            app: The settings in its journal, if it is a Flower app.
+
+        Raises:
+            FLError: If the run cannot be submitted.
+        """
+        journal = self._runs / run.name
+        uploaded_tasks.prepare(self._home, journal, run.project)
+        if app is not None:
+            self.permit_sites(run, app)
+            return self.apps.submit(run), run.app_digest
+        bundle = runs.build_app(journal)
+        started = runs.submit_run(self.superlink(), journal, bundle, secagg=self._home.secagg)
+        return started, hashlib.sha256(bundle).hexdigest()
+
+    def permit_sites(self, run: Run, app: AppRun) -> None:
+        """Record those of an app's sites that currently offer its dataset to its project, or accept requests for it."""
+        with self._store.read() as session:
+            reports = session.execute(select(Site.id, Site.report).where(Site.state.in_(("active", "quarantined"))))
+            selected = None if app.sites is None else set(app.sites)
+            permitted = [
+                site
+                for site, report in reports
+                if (selected is None or site in selected) and _offers(report, run.dataset, run.project)
+            ]
+        app_sites.save(self._runs / run.name, permitted)
+
+    def latest(self, run: Run) -> FlowerRun | None:
+        """Return a run's latest Flower run; ``None`` if SuperLink has a new database."""
+        return find_flower_run(self.superlink(), run)
+
+    def unfinished(self, run: Run) -> list[int]:
+        """Return the IDs of the unfinished Flower runs that use this run's journal."""
+        found = [flower_run for flower_run in self.superlink().runs() if not flower_run.is_finished]
+        if run.kind == "app":
+            return [flower_run.run_id for flower_run in found if self.apps.is_linked(run, flower_run.run_id)]
+        journal = str(Path(self._runs, run.name).resolve())
+        return [
+            flower_run.run_id
+            for flower_run in found
+            # An app's run config is its submitter's, and may name any journal.
+            if flower_run.config.get(runs.JOURNAL_KEY) == journal
+            and not (self._home.run_folders / str(flower_run.run_id)).is_symlink()
+        ]
+
+
+def _offers(report_json: str, dataset: str, project: str) -> bool:
+    try:
+        report = from_json(report_json) if report_json else SiteReport()
+    except (ValueError, RecursionError):
+        report = SiteReport()
+    if report.datasets is None:  # an earlier release, or a site that has not reported yet
+        return dataset in ("", DEFAULT_DATASET)
+    return any(
+        offer.name == (dataset or DEFAULT_DATASET)
+        and (offer.projects is None or project in offer.projects or offer.accepts_requests)
+        for offer in report.datasets
+    )
