@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, Literal
 
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
@@ -109,6 +110,10 @@ class AppGrid(Grid):
         """Run a round of secure aggregation as one call, so that no layer sees or stores the protocol's messages."""
         return run(self, messages)
 
+    def secure_directory(self) -> Path | None:
+        """Return an existing directory for the counters of an unfinished secure round, if the run can resume."""
+        return None
+
     def wants_snapshot(self) -> bool:
         """Return whether the recorded replies have grown enough to replace them with a snapshot."""
         return False
@@ -167,6 +172,10 @@ class GridLayer(AppGrid):
     def secure_round(self, messages: Sequence[Message], run: SecureRound) -> SecureSum:
         """See ``AppGrid``."""
         return self.inner.secure_round(messages, run)
+
+    def secure_directory(self) -> Path | None:
+        """See ``AppGrid``."""
+        return self.inner.secure_directory()
 
     def wants_snapshot(self) -> bool:
         """See ``AppGrid``."""

@@ -1,10 +1,15 @@
-"""Secure aggregation in a Flower app's ServerApp: ``SecAggWorkflow`` runs it, and ``SecureGrid`` wraps it as a Grid."""
+"""Secure aggregation in a Flower app's ServerApp: ``SecAggWorkflow`` runs it, and ``SecureGrid`` wraps it as a Grid.
+
+On an ``AppGrid``, a round is a single ``secure_round`` call, of which only the result is recorded and replayed. A round
+that a crash interrupted is redone with fresh keys (``_ResumableWorkflow``).
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import json
 import logging
+import math
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -23,14 +28,17 @@ from fl.arrays import F32, Layout, vector_of
 from fl.config import check_range
 from fl.errors import BudgetError, ConfigError, TooFewSitesError
 from fl.flower import records
+from fl.flower.apps.grid import AppGrid, SecureSum
 from fl.flower.grid import POLL_MAX_S, site_id
-from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, model_of
+from fl.flower.secagg.resumable import RUN_PREFIX, SUM, Counters, Progress, RoundSettings, decode_sum, encode_sum
+from fl.flower.secagg.wire import RECORD, STEP, TERMS, VECTOR, float32, is_training, model_of
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import Terms
 from fl.protocol import private_sum
 from fl.runfile import SecAggSection
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.config import CUSTOM_APP
+from fl.secagg.errors import TooFewSurvivorsError
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.vectors import Pieces
 
@@ -52,6 +60,7 @@ class SecAggWorkflow:
 
     Attributes:
         results: The unmasked sum of each round, in order.
+        counters: On an ``AppGrid``, the state that the next round continues from.
     """
 
     def __init__(
@@ -72,8 +81,9 @@ class SecAggWorkflow:
         self.attempts, self.receipts = attempts, receipts
         self.results: list[RoundSum] = []
         # A run may have several workflows, and each counts its own rounds.
-        self._run = f"flower {grid.run.run_id} {secrets.token_hex(4)}"
-        self._round, self._attempt, self._stage = 0, 0, ""
+        self._run = f"{RUN_PREFIX}{grid.run.run_id} {secrets.token_hex(4)}"
+        self.counters = Counters()
+        self._round, self._attempt, self._stage, self._step = 0, 0, "", ""
         self._messages: dict[str, Message] = {}
         self._timeout_s = 0.0
 
@@ -104,27 +114,58 @@ class SecAggWorkflow:
             RunError: If every attempt fails, with the reason for the last one.
             BudgetError: If the attempts fail because the privacy budget is spent.
         """
+        if isinstance(self.grid, AppGrid):
+            content, result = self._train_recorded(self.grid, messages, timeout_s)
+        else:
+            self._round += 1
+            content, result = self._sum(messages, timeout_s)
+            self.counters = Counters(sums=self.counters.sums + 1)
+        log.info("the sum of %d sites: %s", len(result.survivors), ", ".join(result.survivors))
+        self.results.append(result)
+        if self.receipts:
+            self.receipts.mkdir(parents=True, exist_ok=True)
+            self._masking.save_receipt(result, self.receipts / f"round-{self._round}.json")
+        return content
+
+    def _train_recorded(
+        self, grid: AppGrid, messages: Sequence[Message], timeout_s: float
+    ) -> tuple[RecordDict, RoundSum]:
+        """Run or replay a round as one call, and continue from the counters in its result."""
+        settings = RoundSettings(
+            section=self.section,
+            attempts=self.attempts,
+            terms=self.terms,
+            learning_rate=float(self._learning_rate),
+            timeout_s=float(timeout_s) if math.isfinite(timeout_s) else None,
+            counters=self.counters,
+        )
+        self._masking.roster()
+        summed = run_round(grid, messages, settings, self.credentials)
+        self.counters = Counters.from_json(summed.state)
+        self._round, self._spent = self.counters.round, self.counters.spent
+        if summed.content is None:
+            raise self._budget_error()
+        return decode_sum(summed)
+
+    def _budget_error(self) -> BudgetError:
+        return BudgetError(f"the privacy budget is spent after {self.counters.sums} rounds", hint=self._spent)
+
+    def _sum(self, messages: Sequence[Message], timeout_s: float) -> tuple[RecordDict, RoundSum]:
+        """Run the attempts at the current round, and return the content for the app with the unmasked sum."""
         sites = self.sites()
         self._messages = {name: m for m in messages if (name := sites.get(m.metadata.dst_node_id)) is not None}
-        self._round, self._spent, self._timeout_s = self._round + 1, "", timeout_s
+        self._spent, self._timeout_s = "", timeout_s
         try:
             result = self._masking.sum(sorted(self._messages), self._begin, attempts=self.attempts, excluded={})
             name, model = model_of(self._messages[result.survivors[0]].content, "the message to a site")
         except TooFewSitesError as err:
             if not self._spent:
                 raise
-            raise BudgetError(
-                f"the privacy budget is spent after {len(self.results)} rounds", hint=self._spent
-            ) from err
+            raise self._budget_error() from err
         finally:
             self._messages = {}
-        log.info("the sum of %d sites: %s", len(result.survivors), ", ".join(result.survivors))
-        self.results.append(result)
-        if self.receipts:
-            self.receipts.mkdir(parents=True, exist_ok=True)
-            self._masking.save_receipt(result, self.receipts / f"round-{self._round}.json")
         update_P, metrics = self._read(model, result)
-        return RecordDict({name: _apply_update(model, update_P), "metrics": metrics})
+        return RecordDict({name: _apply_update(model, update_P), "metrics": metrics}), result
 
     def _read(self, model: ArrayRecord, result: RoundSum) -> tuple[F32, MetricRecord]:
         """Return the mean update and the metrics from an unmasked sum."""
@@ -192,6 +233,8 @@ class SecAggWorkflow:
             stage_record = ConfigRecord(
                 {"round": self._round, "attempt": self._attempt, "stage": stage, "payload": payload}
             )
+            if self._step:
+                stage_record[STEP] = self._step
             if self.terms:
                 stage_record[TERMS] = json.dumps(private.option(self.terms, self._run))
             content = (
@@ -206,6 +249,133 @@ class SecAggWorkflow:
             names.append(site)
         ids = self.grid.push_messages(messages)
         return {message_id: site for message_id, site in zip(ids, names, strict=True) if message_id}
+
+
+def run_round(
+    grid: AppGrid, messages: Sequence[Message], settings: RoundSettings, credentials: Credentials
+) -> SecureSum:
+    """Run or replay one secure round. The trusted process calls this on behalf of a confined app.
+
+    Raises:
+        RunError: If every attempt fails. Nothing is recorded then, so that a resumed run tries the round again.
+        StorageError: If the round's counters cannot be stored.
+    """
+    progress = Progress(grid.secure_directory(), settings)
+    summed = grid.secure_round(messages, RoundRunner(settings, credentials, progress))
+    progress.clear()
+    return summed
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RoundRunner:
+    """The ``SecureRound`` of ``run_round``. A confined app's Grid forwards its ``settings`` instead of calling it."""
+
+    settings: RoundSettings
+    credentials: Credentials
+    progress: Progress
+
+    def __call__(self, grid: Grid, messages: Sequence[Message]) -> SecureSum:
+        """Run the protocol on a Grid that records nothing."""
+        return _ResumableWorkflow(grid, self).run(messages)
+
+
+class _ResumableWorkflow(SecAggWorkflow):
+    """One round, which stores its counters so that it can be redone after a crash at any point.
+
+    The repetition has a later attempt number, and a later round number if shares may have been revealed, because sites
+    reveal them once per round. In that case the sites compute the same updates again, so without noise only a sum over
+    the same survivors is unmasked: the difference of two sums would otherwise reveal updates.
+    """
+
+    def __init__(self, grid: Grid, runner: RoundRunner) -> None:
+        settings, self._progress = runner.settings, runner.progress
+        super().__init__(
+            grid, runner.credentials, settings.section, attempts=settings.attempts, learning_rate=settings.learning_rate
+        )
+        interrupted = self._progress.read()
+        self.terms, self.counters = settings.terms, interrupted or settings.counters
+        self._timeout_s = math.inf if settings.timeout_s is None else settings.timeout_s
+        self._run, self._answers = self.counters.run or self._run, self.counters.answers
+        self._round = self.counters.round + (interrupted is None or interrupted.unmasking)
+        self._attempt, self._required_sites = self.counters.attempt, self.counters.survivors
+        self._step = f"{self._run} {self.counters.sums + 1}"
+        self._survivors: tuple[str, ...] = ()
+        self._asked: set[str] = set()
+        self._size_bytes = 0
+
+    def run(self, messages: Sequence[Message]) -> SecureSum:
+        """Run the round."""
+        self._await_nodes({message.metadata.dst_node_id for message in messages})
+        try:
+            content, result = self._sum(messages, self._timeout_s)
+        except BudgetError:
+            if not self.counters.sums:
+                raise
+            return SecureSum(content=None, state=self._state(self.counters.sums, spent=self._spent))
+        content[SUM] = encode_sum(result)
+        return SecureSum(
+            content=content,
+            survivors=result.survivors,
+            dropped=tuple(sorted(self._asked - set(result.survivors))),
+            size_bytes=self._size_bytes,
+            receipt=result.receipt.decode(),
+            epsilon=self.terms.epsilon_after(min(self._answers, self.terms.answers)) if self.terms else None,
+            state=self._state(self.counters.sums + 1),
+        )
+
+    def _state(self, sums: int, spent: str = "") -> str:
+        return Counters(run=self._run, sums=sums, round=self._round, answers=self._answers, spent=spent).to_json()
+
+    def _await_nodes(self, node_ids: set[int]) -> None:
+        """Wait for the sampled nodes, which reconnect one by one after a restart of the centre."""
+        deadline = time.monotonic() + min(self._timeout_s, self.section.stage_deadline_s)
+        while node_ids - {node.node_id for node in self.grid.get_nodes()} and time.monotonic() < deadline:
+            time.sleep(POLL_MAX_S)
+
+    def _begin(self, attempt: int, sites: Sequence[str]) -> tuple[AggregatorSession, SecAggWorkflow]:
+        if missing := sorted(set(self._required_sites) - set(sites)):
+            raise TooFewSitesError(
+                f"the round was interrupted during unmasking, so it cannot be summed without {', '.join(missing)}",
+                hint="resume the run when they are back",
+            )
+        self._asked |= set(sites)
+        session, _ = super()._begin(self._attempt + 1, sites)
+        self._size_bytes = session.config.length * session.config.ring.dtype.itemsize
+        return session, self
+
+    def exchange(self, stage: str, payloads: Mapping[str, bytes]) -> Iterator[tuple[str, bytes, Pieces | None]]:
+        """See ``SecAggWorkflow``."""
+        if self._required_sites and stage == "mask":  # the others are dropouts again
+            payloads = {site: payload for site, payload in payloads.items() if site in self._required_sites}
+        if stage == "agree":
+            self._survivors = tuple(sorted(payloads))
+            if missing := sorted(set(self._required_sites) - set(payloads)):
+                raise TooFewSurvivorsError(
+                    f"the round was interrupted during unmasking, so it cannot be summed without {missing[0]}"
+                )
+        if stage in ("advertise", "mask", "unmask"):
+            self._save(answers=self._answers + (stage == "mask"), unmasking=stage == "unmask")
+        return super().exchange(stage, payloads)
+
+    def forget(self, sites: Sequence[str]) -> None:
+        """See ``SecAggWorkflow``. A failed attempt has no sum, so the next one may have other survivors."""
+        super().forget(sites)
+        self._stage = ""
+        self._save(answers=self._answers, unmasking=False)
+
+    def _save(self, *, answers: int, unmasking: bool) -> None:
+        survivors = self._survivors if unmasking and not self.terms else self._required_sites
+        self._progress.write(
+            Counters(
+                run=self._run,
+                sums=self.counters.sums,
+                round=self._round,
+                attempt=self._attempt,
+                answers=answers,
+                unmasking=unmasking,
+                survivors=survivors,
+            )
+        )
 
 
 class SecureGrid(Grid):
@@ -266,7 +436,7 @@ class SecureGrid(Grid):
         try:
             content = self.workflow.train(messages, timeout_s=float("inf") if timeout is None else timeout)
         except BudgetError as err:
-            if not self.workflow.results:
+            if not self.workflow.counters.sums:
                 raise
             log.warning("%s; keeping the last model: %s", err.message, err.hint)
             return []

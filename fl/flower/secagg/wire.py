@@ -17,6 +17,9 @@ VECTOR = "fedfleet.vector"
 TERMS = "privacy"
 """Key in ``RECORD`` of a private round: the run and its terms, as JSON."""
 
+STEP = "step"
+"""Key in ``RECORD`` that is the same for all attempts at one of the app's rounds, also after a crash."""
+
 TRAIN = "train"
 """Prefix of the message types for training."""
 
