@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
+import httpx
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.app.message.arraychunk import ArrayChunk
 from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree
@@ -53,6 +54,13 @@ class ReplyLostError(Exception):
 def can_stream(grid: Grid) -> bool:
     """Return whether this is the Grid of a deployed ServerApp, which the functions in this module require."""
     return isinstance(grid, HttpGrid)
+
+
+def is_superlink_failure(err: Exception) -> bool:
+    """Return whether a Grid call failed because SuperLink crashed or ended the task, and not because it was invalid."""
+    if isinstance(err, httpx.HTTPStatusError):
+        return err.response.is_server_error or err.response.status_code in (401, 403)
+    return isinstance(err, httpx.HTTPError | ObjectPushError)
 
 
 def push(grid: Grid, messages: Sequence[Message]) -> list[str | None]:

@@ -150,6 +150,7 @@ PRIVATE: Mapping[str, str] = {
     "flwr.superlink.cli.flwr_serverapp:flwr_serverapp": "()",
     "flwr.superlink.grid.http_grid:HttpGrid._runtime_client": "",
     "flwr.superlink.main:_get_middleware": "()",
+    "flwr.superlink.runtime.run_serverapp:get_project_dir": "(fab_id, fab_version, fab_hash)",
     "flwr.superlink.runtime.run_serverapp:install_from_fab": "(fab_file, skip_prompt)",
     "flwr.superlink.runtime.run_serverapp:run_": "(grid, context, server_app_dir, server_app_attr)",
 }

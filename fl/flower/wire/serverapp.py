@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import importlib
 import tempfile
 from collections.abc import Callable
@@ -42,13 +43,15 @@ def run_process(around: Callable[[Run, Grid, Context, str], Context]) -> None:
 
     module.run_ = run
     module.install_from_fab = _install
+    module.get_project_dir = lambda _name, _version, digest: get_flwr_home() / APP_DIR / digest
     flwr_serverapp()
 
 
 def _install(content: bytes, *, skip_prompt: bool) -> None:
-    """Install an app atomically where Flower looks for it.
+    """Install an app atomically, under its whole digest.
 
     Flower treats a directory left incomplete by a full disk or a kill as installed, so the directory is renamed last.
+    Flower's own name has only 32 bits of the digest, which an uploaded app could choose to match those of another app.
 
     Raises:
         StorageError: If a write fails.
@@ -59,7 +62,7 @@ def _install(content: bytes, *, skip_prompt: bool) -> None:
         apps.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=apps) as part:
             app = bundles.unpack(content, Path(part))
-            app.rename(apps / app.name)
+            app.rename(apps / hashlib.sha256(content).hexdigest())
     except OSError as err:
         if err.errno not in (errno.EEXIST, errno.ENOTEMPTY):  # these mean that an earlier run has installed the app
             raise storage_error(apps / "app", err) from err
