@@ -130,7 +130,7 @@ def start_run(request: Request, current: Operator, body: RunRequest) -> RunName:
     if (body.beside is not None or body.app is not None) and current.name != LOCAL:
         raise ForbiddenError(
             "only the local operator can name a directory on the centre's host",
-            hint="start a Flower app on that host; fl run start FILE uploads a custom task from any machine",
+            hint="fl run start uploads a Flower app or a custom task from any machine",
         )
     if body.app is not None:
         name = actions.runs.submit_app(

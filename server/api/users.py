@@ -31,7 +31,7 @@ from server.views.page import MAX_PAGE_SIZE, Page
 router = APIRouter(tags=["people"])
 
 Name = Annotated[str, InPath(max_length=64, description="A user's name.")]
-Permission = Annotated[str, InPath(max_length=64, description="`submit-code`: upload a custom task with a run.")]
+Permission = Annotated[str, InPath(max_length=64, description="`submit-code`: upload a custom task or a Flower app.")]
 Role = Literal["viewer", "operator", "admin"]
 Projects = Annotated[list[Annotated[str, Field(max_length=63)]], Field(max_length=100)]
 

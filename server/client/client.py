@@ -12,6 +12,7 @@ Example::
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import dataclasses
 import functools
@@ -310,6 +311,37 @@ class Client:
     def start_run(self, **wanted: Any) -> str:
         """Start a run and return its name; keyword arguments are the body of ``POST /runs``."""
         return str(self._change("POST", "/runs", wanted)["name"])
+
+    def start_app(
+        self, directory: Path, run_config: Mapping[str, bool | int | float | str] | None = None, **wanted: Any
+    ) -> str:
+        """Start a Flower app and return the run's name.
+
+        The local operator's app is read from its directory. Any other user's is uploaded, which needs the permission
+        ``submit-code``, and its ServerApp runs confined.
+
+        Args:
+            directory: The app, with its ``pyproject.toml``.
+            run_config: Overrides of the app's run config.
+            wanted: Further fields of ``POST /apps``, such as ``project``, ``sites``, ``dataset`` and ``purpose``.
+
+        Raises:
+            ConfigError: If the directory is not a Flower app, or exceeds the limits of an upload.
+            RefusedError: If the user may not submit code.
+        """
+        body = {"app_config": dict(run_config or {}), **wanted}
+        if self.me().name == "local":
+            return self.start_run(app=str(directory.resolve()), **body)
+        from server.flower import fab
+
+        bundle, _, _ = fab.uploaded(fab.from_directory(directory), body["app_config"])
+        try:
+            return str(self._change("POST", "/apps", {"bundle": base64.b64encode(bundle).decode(), **body})["name"])
+        except InputError as err:
+            if err.message != "not found":
+                raise
+            hint = "upgrade it, or start the app on its host"
+            raise ConfigError(f"the centre at {self.url} is too old to accept an uploaded app", hint=hint) from err
 
     def change_run(self, name: str, what: str) -> str:
         """``pause``, ``stop`` or ``resume`` a run. Returns its name."""

@@ -110,12 +110,12 @@ def start_app(
     purpose: str | None = None,
     sites: Iterable[str] = (),
 ) -> str:
-    """Submit a Flower app to a local control plane and return the run's name."""
-    from server.flower import fab
+    """Submit a Flower app and return the run's name."""
+    from fl.config.overrides import parse_overrides
 
-    name = client.start_run(
-        app=str(directory.resolve()),
-        app_config=fab.parse_overrides(options),
+    name = client.start_app(
+        directory,
+        parse_overrides(options),
         sites=_labels(sites),
         priority=priority,
         start_s=_parse_start_time(at) if at else 0.0,

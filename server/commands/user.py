@@ -20,7 +20,7 @@ Projects = Annotated[
     typer.Option("--project", help="A project that the user can access; repeatable. [dim]default: all[/]"),
 ]
 Permission = Annotated[
-    str, typer.Argument(metavar="PERMISSION", help="submit-code: upload a custom task from another machine.")
+    str, typer.Argument(metavar="PERMISSION", help="submit-code: upload a custom task or a Flower app.")
 ]
 Days = Annotated[float, typer.Option(help="Validity of the token.")]
 Out = Annotated[Path | None, typer.Option(help="Write the token to this file (mode 0600) instead of stdout.")]
@@ -145,7 +145,7 @@ def grant(
     token_file: TokenFile = None,
     ca: CaFile = None,
 ) -> None:
-    """Grant a user the permission to submit custom tasks.
+    """Grant a user the permission to upload custom tasks and Flower apps.
 
     No role includes it. The user must also be an operator or an admin.
     """

@@ -170,6 +170,7 @@ ROUTES = {
     f"GET {API}/status": [READ],
     f"GET {API}/runs": [READ, Rule("viewer", "project=<project>"), Rule("viewer", "text=<run>")],
     f"POST {API}/runs": [Rule("operator", body={"file": DIGITS, "project": "<project>"})],
+    f"POST {API}/apps": [Rule("operator", body={"bundle": "not Base64", "project": "<project>"})],
     **{
         f"GET {API}/runs/{{name}}{part}": [READ]
         for part in ("", "/rounds", "/timeline", "/curves", "/log", "/measured")
