@@ -33,7 +33,7 @@ LOCAL = "local"
 """Reserved user name of the local operator on the centre's host."""
 
 SUBMIT_CODE = "submit-code"
-"""The permission to upload a custom task with a run."""
+"""The permission to upload a custom task or a Flower app."""
 
 DAY_S = 86_400.0
 
@@ -161,7 +161,9 @@ class UserActions:
 
     # ---- tokens ----
 
-    def add_token(self, actor: Actor, user: str, name: str = "", *, days: float = TOKEN_DAYS) -> NewToken:
+    def add_token(
+        self, actor: Actor, user: str, name: str = "", *, days: float = TOKEN_DAYS, prefix: str = TOKEN_PREFIX
+    ) -> NewToken:
         """Create an access token.
 
         Args:
@@ -169,12 +171,13 @@ class UserActions:
             user: The token's owner.
             name: A label for the token's purpose.
             days: Validity period.
+            prefix: The start of the secret, which determines the routes that accept it.
 
         Raises:
             ConfigError: If there is no such user, or it is disabled.
         """
         check_range("days", days, above=0, at_most=MAX_TOKEN_DAYS)
-        secret, now_s = TOKEN_PREFIX + secrets.token_urlsafe(32), self.now()
+        secret, now_s = prefix + secrets.token_urlsafe(32), self.now()
         expires_s = now_s + days * DAY_S
         with self.store.write() as session:
             row = find_user(session, user)

@@ -12,7 +12,20 @@ from fastapi.routing import APIRoute
 
 from fl import __version__
 from fl.report.prices import NO_PRICES, Prices
-from server.api import errors, events, fleet, metrics, models, oidc, run_output, runs, sites, status, users
+from server.api import (
+    errors,
+    events,
+    fleet,
+    flower_control,
+    metrics,
+    models,
+    oidc,
+    run_output,
+    runs,
+    sites,
+    status,
+    users,
+)
 from server.api.context import Context, context_of
 from server.api.limits import Limit
 from server.api.security import Security
@@ -99,6 +112,7 @@ def create_app(
     errors.install(app)
     for part in (status, runs, sites, fleet, models, users, events):
         app.include_router(part.router, prefix=PREFIX)
+    app.include_router(flower_control.router)
     metrics.install(app)
     if oidc_config is not None:
         oidc.install(app, oidc_config)

@@ -15,6 +15,7 @@ from typing import Annotated
 
 from fastapi import Depends, Request
 
+from server.actions import device_logins
 from server.actions.users import LOCAL, Person, digest
 from server.api.context import Context, context_of
 from server.api.errors import ForbiddenError, SignInError
@@ -111,6 +112,20 @@ def current_user(request: Request) -> CurrentUser:
     return found
 
 
+def flower_cli_user(request: Request) -> CurrentUser:
+    """Authenticate a call of Flower's Control API, the only API that accepts the token of ``flwr login``.
+
+    Raises:
+        SignInError: If the request has no valid bearer token.
+        RateLimitError: After too many invalid tokens.
+    """
+    secret = bearer_of(request)
+    found = secret and find_token(context_of(request), secret, address_of(request), is_flower_cli=True)
+    if not found:
+        raise SignInError("the access token is missing, expired or revoked", hint="flwr login")
+    return found
+
+
 def signed_in(request: Request) -> CurrentUser | None:
     """Return the requesting user, or ``None`` if not signed in. Use only for ``GET``: forms need a CSRF check."""
     try:
@@ -185,8 +200,10 @@ def bearer_of(request: Request) -> str | None:
     return secret.strip() if scheme.lower() == "bearer" else None
 
 
-def find_token(context: Context, secret: str, address: str) -> CurrentUser | None:
+def find_token(context: Context, secret: str, address: str, *, is_flower_cli: bool = False) -> CurrentUser | None:
     """Return the owner of an access token, or ``None``. Invalid tokens are rate-limited per address.
+
+    A token of ``flwr login`` is valid only with ``is_flower_cli``, so that it cannot create other tokens or a session.
 
     Raises:
         TooOftenError: After too many invalid tokens from one address.
@@ -194,7 +211,8 @@ def find_token(context: Context, secret: str, address: str) -> CurrentUser | Non
     context.sign_ins.check_only(address, what=f"invalid tokens from {address}")
     if context.local_token and hmac.compare_digest(digest(secret), context.local_token):
         return CurrentUser(name=LOCAL, role="admin", visible=None, via="cli", address=address)
-    person = context.actions.users.find_token(secret)
+    is_in_scope = is_flower_cli or not secret.startswith(device_logins.TOKEN_PREFIX)
+    person = context.actions.users.find_token(secret) if is_in_scope else None
     if person is None:
         context.sign_ins.count(address)
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
@@ -42,6 +43,8 @@ class Context:
     """SHA-256 of the local operator's token (``HOME/control.json``); empty for none."""
     sign_ins: Limit
     writes: Limit
+    log_streams: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
+    """The number of open ``flwr log`` streams, by user."""
 
 
 def context_of(request: Request) -> Context:

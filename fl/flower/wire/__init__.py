@@ -22,6 +22,8 @@ module          wraps                                                    used by
 ``simulation``  Flower's runs, nodes and simulation engine               simulations
 =============== ======================================================== =======================================
 
+``control_server`` is the server side of the Control API, through which the control plane answers the ``flwr`` command.
+
 ``names.PRIVATE`` lists every private name with the arguments that fedfleet passes, and ``names.TABLES`` the database
 columns that it uses. Contract tests compare both with the installed flwr, and the names with this package's imports.
 ``make flower VERSION=1.43.0`` runs these and all dependent tests against a new version.

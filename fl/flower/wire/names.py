@@ -21,12 +21,14 @@ PRIVATE: Mapping[str, str] = {
     "flwr.common.config:get_fused_config_from_dir": "(project_dir, override_config)",
     "flwr.common.config:get_project_config": "(project_dir)",
     "flwr.common.constant:APP_DIR": "",
+    "flwr.common.constant:AuthnType": "OIDC",
     "flwr.common.constant:ErrorCode": (
         "LOAD_CLIENT_APP_EXCEPTION CLIENT_APP_RAISED_EXCEPTION MESSAGE_UNAVAILABLE REPLY_MESSAGE_UNAVAILABLE "
         "NODE_UNAVAILABLE MOD_FAILED_PRECONDITION INVALID_FAB CLIENT_APP_CRASHED"
     ),
     "flwr.common.constant:SUPERLINK_NODE_ID": "",
-    "flwr.common.constant:SubStatus": "COMPLETED FAILED",
+    "flwr.common.constant:Status": "PENDING STARTING RUNNING FINISHED",
+    "flwr.common.constant:SubStatus": "COMPLETED FAILED STOPPED",
     "flwr.common.serde:context_from_proto": "(context_proto)",
     "flwr.common.serde:context_to_proto": "(context)",
     "flwr.common.serde:fab_to_proto": "(fab)",
@@ -39,12 +41,21 @@ PRIVATE: Mapping[str, str] = {
     "flwr.compat.common.recorddict_compat:fitins_to_recorddict": "(fitins, keep_input)",
     "flwr.compat.common.recorddict_compat:recorddict_to_evaluateres": "(recorddict)",
     "flwr.compat.common.recorddict_compat:recorddict_to_fitres": "(recorddict, keep_input)",
+    "flwr.proto.control_pb2:GetAuthTokensRequest": "device_code",
+    "flwr.proto.control_pb2:GetAuthTokensResponse": "access_token refresh_token",
+    "flwr.proto.control_pb2:GetLoginDetailsResponse": (
+        "authn_type device_code verification_uri_complete expires_in interval"
+    ),
     "flwr.proto.control_pb2:ListNodesRequest": "",
-    "flwr.proto.control_pb2:ListRunsRequest": "run_id limit",
+    "flwr.proto.control_pb2:ListRunsRequest": "run_id limit skip",
+    "flwr.proto.control_pb2:ListRunsResponse": "run_dict now",
     "flwr.proto.control_pb2:RegisterNodeRequest": "public_key name location",
-    "flwr.proto.control_pb2:StartRunRequest": "fab override_config",
+    "flwr.proto.control_pb2:StartRunRequest": "fab override_config override_federation_config app_spec federation",
+    "flwr.proto.control_pb2:StartRunResponse": "run_id federation note",
     "flwr.proto.control_pb2:StopRunRequest": "run_id",
+    "flwr.proto.control_pb2:StopRunResponse": "success",
     "flwr.proto.control_pb2:StreamLogsRequest": "run_id after_timestamp",
+    "flwr.proto.control_pb2:StreamLogsResponse": "log_output latest_timestamp",
     "flwr.proto.control_pb2:UnregisterNodeRequest": "node_id",
     "flwr.proto.fab_pb2:GetFabRequest": "node hash_str run_id",
     "flwr.proto.fab_pb2:GetFabResponse": "fab",
@@ -74,7 +85,10 @@ PRIVATE: Mapping[str, str] = {
     "flwr.proto.recorddict_pb2:RecordDict": "",
     "flwr.proto.run_pb2:GetRunRequest": "node run_id",
     "flwr.proto.run_pb2:GetRunResponse": "run",
-    "flwr.proto.run_pb2:Run": "fab_hash run_id fab_id status pending_at running_at finished_at override_config",
+    "flwr.proto.run_pb2:Run": (
+        "fab_hash run_id fab_id status pending_at running_at finished_at override_config federation fab_version "
+        "account_name starting_at bytes_recv bytes_sent clientapp_runtime"
+    ),
     "flwr.proto.run_pb2:RunStatus": "status sub_status details",
     "flwr.proto.runtime_pb2:AcquireTaskRequest": "supported_task_types",
     "flwr.proto.runtime_pb2:AcquireTaskResponse": "task token",
@@ -133,6 +147,9 @@ PRIVATE: Mapping[str, str] = {
     "flwr.supercore.object_ref:load_app": "(module_attribute_str, error_type, project_dir)",
     "flwr.supercore.protobuf.client:ProtobufCall": "",
     "flwr.supercore.protobuf.client:ProtobufRequestContext": "(rpc_method, message, request)",
+    "flwr.supercore.protobuf.constants:PROTOBUF_MEDIA_TYPE": "",
+    "flwr.supercore.protobuf.constants:PROTOBUF_STREAM_MEDIA_TYPE": "",
+    "flwr.supercore.protobuf.framing:frame_message": "(message)",
     "flwr.supercore.run:Run.create_empty": "(run_id)",
     "flwr.supercore.runtime:RuntimeHttpClient.AcquireTask": "(self, request)",
     "flwr.supercore.runtime:RuntimeHttpClient.ConfirmMessageReceived": "(self, request)",
