@@ -52,8 +52,8 @@ def simulate_app(
         run_config: Overrides for the app's run config; the whole run config if ``app`` is a pair.
         workers: Number of client processes. With 1, clients run in this process while the ServerApp waits for them.
         threads: Number of torch threads per client.
-        seed: Seeds the global generators of Python, NumPy and torch: once for the ServerApp, and again for each
-            message to a client. Ignored by Ray.
+        seed: Seeds the global generators of Python, NumPy and torch: for the app's import, for the ServerApp, and
+            for each message to a client. Ray's ServerApp and clients are not seeded.
         backend: ``in-process``, or ``ray`` for Flower's own simulation, where ``workers`` is the number of CPUs.
         node_config: Further entries of every node's ``node_config``. Not supported by Ray.
         journal: A new or empty directory in which to record the rounds, metrics and final model, for ``fl report``.

@@ -43,6 +43,7 @@ WATCHED = ["docs/how-to/notifications.md", "docs/how-to/monitor-with-prometheus.
 BUNDLES = ["docs/how-to/air-gap-bundle.md", "docs/tutorials/roll-out-a-fleet.md"]
 CHARTS = ["docs/how-to/install-a-site-on-kubernetes.md", "docs/how-to/install-the-centre-on-kubernetes.md"]
 TEXT = "docs/tutorials/fine-tune-a-language-model.md"
+SIMULATED_APP = "docs/how-to/simulate-a-flower-app.md"
 QUICKSTART = "docs/quickstart.md"
 EGRESS = "docs/how-to/review-what-left-a-site.md"
 APPROVALS = "docs/how-to/approve-studies.md"
@@ -104,6 +105,7 @@ def test_every_page_with_a_command_is_tested():
     typed = {*CENTRE, *FEDERATION, *REPORTS, *ALONE, *QUESTIONS, *WATCHED, *BUNDLES, RARE, TABLES, TEXT, QUICKSTART}
     typed |= {RECOVERY, EGRESS}
     typed |= {POLICY, APPROVALS}
+    typed |= {SIMULATED_APP}
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
 
 
@@ -165,6 +167,14 @@ def write_ward(session):
 def test_a_table_is_checked_as_the_page_says(session):
     write_ward(session)
     session.follow(TABLES, without=["fl up", "fl run"])
+
+
+@pytest.mark.slow
+def test_flower_apps_are_simulated_as_the_page_says(session):
+    session.copy("flower_app")
+    session.copy("legacy_app")
+    session.follow(SIMULATED_APP)
+    assert (session.directory / "final_model.pt").is_file()
 
 
 @pytest.mark.slow

@@ -36,16 +36,23 @@ def pack(files: Mapping[str, bytes] | Mapping[str, Path]) -> bytes:
 
 
 def pack_directory(directory: Path) -> bytes:
-    """Build a bundle from an app directory, as ``flwr build`` does.
+    """Build a bundle from an app directory, as ``flwr build`` does, but without the journals of simulations in it.
 
     Raises:
         ValueError: If Flower finds no app in it, with its reasons.
     """
     try:
         load_and_validate(directory / "pyproject.toml", check_module=False)
-        return pack(collect_files(directory.resolve()))
+        return pack(_without_journals(collect_files(directory.resolve())))
     except ValueError as err:
         raise ValueError(reasons(err)) from err
+
+
+def _without_journals(files: Mapping[str, Path]) -> dict[str, Path]:
+    """Drop the directories that ``fl sim run .`` leaves, which would be sent to the sites and change the digest."""
+    candidates = (name.removesuffix("events.jsonl") for name in files if name.endswith("/events.jsonl"))
+    journals = tuple(prefix for prefix in candidates if f"{prefix}environment.json" in files)
+    return {name: path for name, path in files.items() if not name.startswith(journals)}
 
 
 def validate(content: bytes) -> None:

@@ -17,6 +17,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from fl.errors import BusyError, ConfigError, RunError, StorageError
+from fl.flower.apps.seed import seeded
 from fl.flower.wire import legacy
 from fl.flower.wire.messages import identity
 from fl.flower.wire.simulation import SUPERLINK_NODE_ID, Run, run_with_ray
@@ -65,7 +66,8 @@ def run_app(
         if not with_ray:
             stack.enter_context(legacy.without_threads(_has_enough_nodes))
         if isinstance(app, Path):
-            found = stack.enter_context(project.loaded(app, run_config))
+            with seeded(str(seed).encode()):  # many apps create their initial model when they are imported
+                found = stack.enter_context(project.loaded(app, run_config))
         else:
             found = project.from_objects(app, run_config)
         if with_ray:

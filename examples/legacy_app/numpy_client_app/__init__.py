@@ -1,0 +1,1 @@
+"""A Flower app that uses the legacy API and does not depend on fedfleet."""
