@@ -1,19 +1,20 @@
-"""Calls a function in a short-lived process that the kernel confines, for code that the centre does not trust.
+"""Calls a function in a process that the kernel confines, for code that the centre does not trust.
 
 The process starts with an empty environment, and confines itself while it has one thread and before it imports the
 function. Three layers are needed (see ``docs/design/trust.md``):
 
-* Landlock limits it to reading Python, the system's libraries and the given paths, and to writing one scratch
-  directory. It also prevents signals to other processes, and access to their memory and environment.
+* Landlock limits it to reading Python, the system's libraries and the given paths, and to writing its scratch
+  and working directories. It also prevents signals to other processes, and access to their memory and environment.
 * A seccomp allowlist removes what Landlock does not cover: every kind of socket, new processes, System V IPC, and
   changes to the mode or owner of a file or to the limits of another process.
 * It drops all capabilities, because the centre may run as root.
 
-The caller receives only bytes, from a file that it opened itself. It never reads the scratch directory.
+The caller receives only bytes, from files or pipes that it opened itself. It never reads the scratch directory.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import os
@@ -28,9 +29,9 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from fl.errors import ProcessError
 
@@ -38,7 +39,7 @@ MIN_LANDLOCK_ABI = 6
 """The first ABI that restricts signals; Linux 6.12."""
 MAX_RESULT_BYTES = 1024 * 1024
 MAX_FILE_BYTES = 1024**3
-"""Limit of each file in the scratch directory."""
+"""Limit of each file that the process writes."""
 
 _MACHINES = ("x86_64", "aarch64")
 """Architectures with the system call numbers and the argument order of ``clone`` that are used below."""
@@ -55,10 +56,10 @@ _BOOTSTRAP = "import sys; sys.path.append(sys.argv[1]); from fl.system.confineme
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _QUERY_VERSION = _RULE_PATH_BENEATH = 1
 _WRITE_FILE, _READ_FILE, _READ_DIR, _REMOVE_DIR, _REMOVE_FILE = (1 << bit for bit in (1, 2, 3, 4, 5))
-_MAKE_DIR, _MAKE_REG, _TRUNCATE = (1 << bit for bit in (7, 8, 14))
+_MAKE_DIR, _MAKE_REG, _REFER, _TRUNCATE = (1 << bit for bit in (7, 8, 13, 14))
 _ALL_FILE_RIGHTS, _ALL_TCP_RIGHTS, _ALL_SCOPES = (1 << 16) - 1, 0b11, 0b11
 _READ = _READ_FILE | _READ_DIR
-_WRITE = _READ | _WRITE_FILE | _TRUNCATE | _MAKE_DIR | _MAKE_REG | _REMOVE_DIR | _REMOVE_FILE
+_WRITE = _READ | _WRITE_FILE | _TRUNCATE | _MAKE_DIR | _MAKE_REG | _REMOVE_DIR | _REMOVE_FILE | _REFER
 
 # From linux/prctl.h, linux/capability.h, linux/sched.h and seccomp.h.
 _SET_PDEATHSIG, _SET_NO_NEW_PRIVS, _CAPABILITY_VERSION_3, _CLONE_THREAD = 1, 38, 0x20080522, 0x10000
@@ -126,36 +127,76 @@ def call(function: str, argument: object, *, readable: Sequence[Path] = (), time
     """
     with (
         tempfile.TemporaryDirectory(prefix="fedfleet-confined-", ignore_cleanup_errors=True) as scratch,
-        tempfile.TemporaryFile() as request,
         tempfile.TemporaryFile() as result,
+        start(function, argument, scratch=Path(scratch), readable=readable, result=result) as process,
     ):
-        pickle.dump((function, [str(path) for path in (*_libraries(), *readable)]), request)
-        pickle.dump(argument, request)
-        request.seek(0)
-        env = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
-        env |= {"HOME": scratch, "TMPDIR": scratch, "USER": "confined", "PYTHONUSERBASE": site.getuserbase()}
         try:
-            status = subprocess.run(
-                [sys.executable, "-P", "-B", "-X", "utf8", "-c", _BOOTSTRAP, str(_PACKAGE.parent)],
-                stdin=request,
-                stdout=result,
-                stderr=subprocess.DEVNULL,
-                cwd=scratch,
-                env=env,
-                timeout=timeout_s,
-                check=False,
-            ).returncode
+            status = process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             raise ProcessError(f"the confined process did not finish within {timeout_s:g} s") from None
         content = os.pread(result.fileno(), MAX_RESULT_BYTES + 1, 0)
-    if status == os.EX_OSERR:
-        raise ProcessError("the process could not be confined", hint="the kernel must allow Landlock and seccomp")
     if status:
-        ending = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
-        raise ProcessError(f"the confined process {ending}")
+        raise exit_error(status)
     if len(content) > MAX_RESULT_BYTES:
         raise ProcessError(f"the confined process returned more than {MAX_RESULT_BYTES:,} bytes")
     return content
+
+
+@contextlib.contextmanager
+def start(
+    function: str,
+    argument: object,
+    *,
+    scratch: Path,
+    directory: Path | None = None,
+    readable: Sequence[Path] = (),
+    result: IO[bytes] | int = subprocess.DEVNULL,
+    output: int = subprocess.DEVNULL,
+    pass_fds: Sequence[int] = (),
+    variables: Mapping[str, str] | None = None,
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a function in a confined process, which is killed when the context or the calling thread ends.
+
+    Args:
+        function: See ``call``.
+        argument: See ``call``.
+        scratch: An existing directory that the process may write; its home and temporary directory.
+        directory: Its working directory, which it may also write; by default ``scratch``.
+        readable: See ``call``.
+        result: The file for the function's result.
+        output: The file descriptor for its standard output and error.
+        pass_fds: Further file descriptors that it inherits.
+        variables: Further environment variables.
+    """
+    home = str(scratch.resolve())
+    env = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
+    env |= {"HOME": home, "TMPDIR": home, "USER": "confined", "PYTHONUSERBASE": site.getuserbase(), **(variables or {})}
+    with tempfile.TemporaryFile() as request:
+        pickle.dump((function, [str(path) for path in (*_libraries(), *readable)], os.getpid()), request)
+        pickle.dump(argument, request)
+        request.seek(0)
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-B", "-X", "utf8", "-c", _BOOTSTRAP, str(_PACKAGE.parent)],
+            stdin=request,
+            stdout=result,
+            stderr=output,
+            pass_fds=pass_fds,
+            cwd=directory or scratch,
+            env=env,
+        )
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+def exit_error(status: int) -> ProcessError:
+    """Describe the return code of a confined process that ended without a result."""
+    if status == os.EX_OSERR:
+        return ProcessError("the process could not be confined", hint="the kernel must allow Landlock and seccomp")
+    ending = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+    return ProcessError(f"the confined process {ending}")
 
 
 def _libraries() -> list[Path]:
@@ -169,11 +210,13 @@ def _main() -> None:
     """Run in the child process."""
     result = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # so that a print statement does not corrupt the result
-    function, readable = pickle.load(sys.stdin.buffer)  # noqa: S301  # from the parent
+    function, readable, parent = pickle.load(sys.stdin.buffer)  # noqa: S301  # from the parent
     try:
         _confine(readable)
     except OSError:
         os._exit(os.EX_OSERR)
+    if os.getppid() != parent:  # it died before the parent death signal was set
+        os._exit(1)
     result.write(pkgutil.resolve_name(function)(pickle.load(sys.stdin.buffer)))  # noqa: S301
     result.flush()
     os._exit(0)  # without waiting for threads that the function left behind
@@ -187,7 +230,7 @@ def _confine(readable: Sequence[str]) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_FILE_BYTES, MAX_FILE_BYTES))
     _check(libc.prctl(*map(ctypes.c_ulong, (_SET_NO_NEW_PRIVS, 1, 0, 0, 0))))
-    _restrict_files({**dict.fromkeys(readable, _READ), os.devnull: _WRITE, ".": _WRITE})
+    _restrict_files(dict.fromkeys(readable, _READ) | dict.fromkeys((os.devnull, os.environ["HOME"], "."), _WRITE))
     _check(libc.capset(ctypes.create_string_buffer(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0)), bytes(24)))
     _check(libc.prctl(*map(ctypes.c_ulong, (_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0))))
     _restrict_system_calls(seccomp)
