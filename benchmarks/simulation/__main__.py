@@ -6,6 +6,7 @@ Every engine uses the same data, model, initial parameters, sites and batch orde
 The engines run in turn, each in its own process. The median round counts, because Flower's rounds take 0.1 or 0.2 s
 depending on its polling, and an engine's fastest round may be an outlier. The first run installs Flower and
 pfl-research into ``.fedfleet/benchmarks/simulation``; ``--quick`` measures them only if they are already there.
+Ray runs in a network namespace, which needs ``unshare`` and ``ip``.
 """
 
 from __future__ import annotations
@@ -70,13 +71,25 @@ def foreign(quick: bool) -> Path | None:
     return python
 
 
-def _run(command: list[str], **environment: str) -> None:
+def _run(command: list[str], cwd: Path = ROOT, **environment: str) -> None:
     settings = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "RAY_DEDUP_LOGS": "1", "FLWR_TELEMETRY_ENABLED": "0"}
     done = subprocess.run(
-        command, cwd=ROOT, env={**os.environ, **settings, **environment}, capture_output=True, text=True, check=False
+        command, cwd=cwd, env={**os.environ, **settings, **environment}, capture_output=True, text=True, check=False
     )
     if done.returncode:
         raise SystemExit(f"{' '.join(command)}\n{done.stdout[-2000:]}\n{done.stderr[-4000:]}")
+
+
+def _run_ray(command: list[str], cwd: Path = ROOT, **environment: str) -> None:
+    """Run a command that starts Ray in a network namespace with only a loopback interface.
+
+    Ray also queries cloud metadata addresses unless its home directory has a ``ray_bootstrap_config.yaml``.
+    """
+    namespace = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as home:
+        Path(home, "ray_bootstrap_config.yaml").write_text("{}\n")
+        loopback_only = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_USAGE_STATS_ENABLED": "0"}
+        _run([*namespace, *command], cwd, HOME=home, **loopback_only, **environment)
 
 
 def _engine(engine: str, python: Path, schedule: Path, result: Path, **environment: str) -> None:
@@ -84,7 +97,8 @@ def _engine(engine: str, python: Path, schedule: Path, result: Path, **environme
     if engine == "pfl":
         count = str(len(os.sched_getaffinity(0)))
         script = ["-m", "torch.distributed.run", "--standalone", "--nproc_per_node", count, *script]
-    _run([str(python), *script], PFL_PYTORCH_DEVICE="cpu", **environment)
+    run = _run_ray if engine == "flower" else _run
+    run([str(python), *script], ROOT, PFL_PYTORCH_DEVICE="cpu", **environment)
 
 
 @functools.cache
@@ -191,6 +205,34 @@ def w2(quick: bool) -> Iterator[Row]:
 def w3(quick: bool) -> Iterator[Row]:
     """CNN of 1.2 M parameters, 32 × 32 × 3, 100 sites × 500, 10 per round, batches of 50."""
     return _rows("w3", quick)
+
+
+def legacy_app(quick: bool) -> Iterator[Row]:
+    """Time ``examples/legacy_app``, a ``NumPyClient`` app with 20 sites, against Flower's Ray backend."""
+    if (python := foreign(quick)) is None:
+        return
+    rounds, took, models = 5 if quick else 30, {}, {}
+    for backend, run, interpreter in (("in-process", _run, sys.executable), ("ray", _run_ray, str(python))):
+        with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as scratch:
+            run([interpreter, "-m", "benchmarks.simulation.legacy_app", backend, "20", str(rounds)], Path(scratch))
+            found = json.loads(Path(scratch, "seconds.json").read_text())
+            took[backend] = {"run": found["run"], "round": statistics.median(found["rounds"][2:])}
+            weights = torch.load(Path(scratch, "final_model.pt")).values()
+            models[backend] = torch.cat([tensor.flatten() for tensor in weights])
+    distance = float((models["ray"] - models["in-process"]).norm() / models["in-process"].norm())
+    if not distance < TOLERANCE:
+        raise SystemExit(f"legacy_app: the model on Ray differs from fedfleet's by {distance:.2g}")
+    for part, label in (("run", f"for {rounds} rounds with start-up"), ("round", "per round")):
+        ray_s, ours_s = took["ray"][part], took["in-process"][part]
+        yield Row(
+            f"legacy_app_{part}_vs_flower",
+            ray_s / ours_s,
+            "×",
+            f"Flower, Ray {ray_s:.3g} s {label}, here {ours_s:.3g}",
+            f"relative distance of the models {distance:.1g}",
+            "≥ 5",
+            ray_s / ours_s >= 5,
+        )
 
 
 EMPTY = """
@@ -324,4 +366,4 @@ def population(quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main(__doc__ or "", [w1, w2, w3, empty_client, start, memory_flat, population])
+    main(__doc__ or "", [w1, w2, w3, legacy_app, empty_client, start, memory_flat, population])

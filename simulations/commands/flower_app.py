@@ -121,6 +121,8 @@ def _as_dict(directory: Path, sites: int, result: AppResult) -> dict[str, Any]:
 
 
 def _print(sites: int, result: AppResult, outcome: Outcome | None, site_log: Path | None) -> None:
+    from fl.journal.checkpoint import MODEL
+
     failed = sum(map(len, result.errors.values()))
     facts = [("sites", str(sites)), ("seconds", f"{result.seconds:.3g}")]
     if result.answered:
@@ -129,6 +131,7 @@ def _print(sites: int, result: AppResult, outcome: Outcome | None, site_log: Pat
         facts += [(outcome.label(name), f"{value:.6g}") for name, value in outcome.figures.items()]
     facts += [(name, f"{value:.6g}") for name, value in result.metrics.items() if isinstance(value, int | float)]
     if outcome:
+        facts += [("model", str(path)) for path in outcome.directory.glob(f"rounds/*/{MODEL}")]  # only the final one
         facts.append(("journal", str(outcome.directory)))
     if site_log:
         facts.append(("sites' log", str(site_log)))

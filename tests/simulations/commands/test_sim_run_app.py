@@ -2,16 +2,96 @@
 
 from __future__ import annotations
 
+import csv
 import json
+import re
+import shutil
 from pathlib import Path
 
 import pytest
 
 from fl import cli
+from fl.flower.wire import bundles
+from fl.journal.event_log import load_config, load_state
 from tests.support.pages import ROOT
 
 MEAN = str(ROOT / "tests" / "e2e" / "apps" / "mean")
 EXAMPLE = str(ROOT / "examples" / "flower_app")
+LEGACY = str(ROOT / "tests" / "e2e" / "apps" / "legacy")
+
+
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def simulated(capsys, *words):
+    assert cli.run(["sim", "run", *words, "--json"]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.variant
+def test_an_app_gets_a_journal_that_the_report_commands_read(capsys):
+    first = simulated(capsys, LEGACY, "--sites", "3", "-c", "rounds=2")
+    assert re.fullmatch(r"runs/\d{8}-\d{6}-legacy-app", first["journal"])
+    # The sites have 1, 2 and 3, and the loss is the mean distance from their mean.
+    assert (first["status"], first["figures"]["rounds"]) == ("completed", 2)
+    assert first["figures"]["loss"] == pytest.approx(2 / 3)
+    assert simulated(capsys, LEGACY, "--sites", "3", "-c", "rounds=2", "--seed", "1", "--out", "b")["journal"] == "b"
+    simulated(capsys, LEGACY, "--sites", "5", "-c", "rounds=2", "--out", "c")
+    for command in (["report", "b"], ["sim", "report", "b"]):
+        assert cli.run(command) == 0, command
+        assert capsys.readouterr().out
+    assert cli.run(["sim", "compare", first["journal"], "b", "c", "--csv"]) == 0
+    rows = list(csv.reader(capsys.readouterr().out.splitlines()))[1:]
+    assert [row[0] for row in rows] == ["sites 3", "sites 5"]
+
+
+@pytest.mark.variant
+def test_the_journal_of_an_app_is_not_resumed_repeated_or_overwritten(capsys):
+    simulated(capsys, LEGACY, "--sites", "2", "--out", "run")
+    before = Path("run/events.jsonl").read_bytes()
+    for words, message in (
+        (["run", "run"], "is the journal of a Flower app, which the simulator cannot resume or repeat"),
+        (["run", LEGACY, "--out", "run"], "a simulated Flower app cannot be resumed"),
+        (["run", "first-steps", "--out", "run"], "run is the journal of a Flower app"),
+        (["sweep", "run"], "is the journal of a Flower app"),
+        (["parity", "run"], "is the journal of a Flower app"),
+    ):
+        assert cli.run(["sim", *words]) == 2
+        assert message in capsys.readouterr().err
+    assert Path("run/events.jsonl").read_bytes() == before
+
+
+@pytest.mark.variant
+def test_an_error_code_leads_to_its_traceback_and_a_node_config_reaches_the_clients(capsys):
+    client = Path(shutil.copytree(LEGACY, "app")) / "legacy_app" / "client.py"
+    client.write_text(client.read_text().replace("+ 1.0", '+ context.node_config["offset"]'))
+    server = client.with_name("server.py")
+    server.write_text(server.read_text().replace("Telling(min", "FedAvg(min"))
+    assert cli.run(["sim", "run", "app", "--sites", "2", "--out", "run"]) == 1
+    err = capsys.readouterr().err
+    assert "run/sites.log" in err
+    (code,) = set(re.findall(r"KeyError: see the site's log, error code (\w{8})", err))
+    log = Path("run/sites.log").read_text()
+    assert f"partition 1 raised (site-2, error code {code}): KeyError: 'offset'" in log
+    assert log.count("in client_fn") == 1
+    assert load_state(Path("run")).status == "failed"
+    assert cli.run(["sim", "run", "app", "--sites", "2", "--node-config", "offset=10 name='a b'", "--out", "b"]) == 0
+    assert not Path("b/sites.log").exists()
+    assert load_config(Path("b"))["simulation"]["node_config"] == {"offset": 10, "name": "a b"}
+
+
+def test_a_journal_in_the_apps_directory_is_not_part_of_its_bundle(monkeypatch, capsys):
+    monkeypatch.chdir(shutil.copytree(MEAN, "app"))
+    before = bundles.pack_directory(Path())
+    assert Path(simulated(capsys, ".", "--sites", "2", "--workers", "1")["journal"]).parent == Path("runs")
+    assert bundles.pack_directory(Path()) == before
+
+
+def test_an_app_runs_where_python_cannot_list_the_usable_cores(monkeypatch, capsys):
+    monkeypatch.delattr("os.sched_getaffinity")
+    assert simulated(capsys, MEAN, "--sites", "2")["answered"] == 2
 
 
 @pytest.mark.variant
@@ -78,7 +158,10 @@ def test_failing_sites_are_reported_and_the_run_continues(tmp_path, capsys):
     [
         (["--set", "ruonds=2"], "unknown key of the app's run config ruonds", "did you mean rounds?"),
         (["--set", "rounds={a=1}"], "rounds is {'a': 1}, must be a number, a string, true or false", ""),
-        (["--out", "somewhere"], "--out is for scenarios, and", "remove --out"),
+        (["--node-config", "partition-id=3"], "node_config.partition-id is set by the simulator", "--sites"),
+        (["--node-config", "size=1", "--backend", "ray"], "Ray backend supports no node config", "in-process"),
+        (["--out", "somewhere", "--backend", "ray"], "Ray backend supports no journal", "in-process"),
+        (["--out", MEAN], "is not an empty directory", "pass a new directory to --out"),
         (["--mode", "pool"], "--mode is for scenarios", "remove --mode"),
         (["--fresh"], "--fresh is for scenarios", "remove --fresh"),
     ],
@@ -89,11 +172,14 @@ def test_options_that_do_not_apply_to_apps_are_rejected_in_one_line(options, mes
     assert message in err
     assert hint in err
     assert "Traceback" not in err
+    assert list(Path().iterdir()) == []
 
 
 def test_the_options_of_apps_are_refused_for_scenarios(capsys):
     assert cli.run(["sim", "run", "first-steps", "--backend", "ray"]) == 2
     assert "--backend is for Flower apps" in capsys.readouterr().err
+    assert cli.run(["sim", "run", "first-steps", "--node-config", "size=1"]) == 2
+    assert "--node-config is for Flower apps" in capsys.readouterr().err
 
 
 def test_a_directory_that_is_neither_journal_nor_app_is_rejected(tmp_path, capsys):
