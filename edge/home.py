@@ -15,7 +15,8 @@
     secagg/              identity.key, authority.pub, roster, ledger: secure aggregation state
     outbox/              replies waiting to be uploaded
     files/               downloaded models, and updates waiting to be uploaded
-    runs/                output of Flower apps, one directory per Flower run id
+    runs/                output of Flower apps, one directory per run, named after its first Flower run id
+    app-state/           context.state and the last replies of Flower apps (edge.runner.app_state_store)
     status.json          written by the link, read by fl site status
     usage.json           today's traffic and GPU time
     devices.json         in a cluster: requested and available GPUs
@@ -81,6 +82,9 @@ class SiteFile:
     outbox_mib: int = 4096
     """Maximum disk space for replies that are waiting to be uploaded."""
 
+    app_state_mib: int = 4096
+    """Maximum disk space for the `context.state` and the last replies of Flower apps, which a resumed run needs."""
+
     longest_backoff_s: float = 30.0
     """Maximum delay between attempts to connect to the gateway. Jitter scales each delay by 0.5 to 1."""
 
@@ -122,6 +126,7 @@ class SiteFile:
         for key, value in self.node_config.items():
             _check_node_config(key, value)
         check_range("outbox_mib", self.outbox_mib, at_least=1)
+        check_range("app_state_mib", self.app_state_mib, at_least=1)
         check_range("longest_backoff_s", self.longest_backoff_s, at_least=0.1, at_most=600)
         check_range("threads", self.threads, at_least=1)
         check_range("memory_mib", self.memory_mib, at_least=64)
@@ -262,6 +267,11 @@ class Home:
     def secagg(self) -> Path:
         """Directory of secure aggregation state."""
         return self.path / "secagg"
+
+    @property
+    def app_state(self) -> Path:
+        """Directory of the stored state and replies of Flower apps."""
+        return self.path / "app-state"
 
     @property
     def outbox(self) -> Path:

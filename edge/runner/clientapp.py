@@ -17,7 +17,7 @@ import zipfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from flwr.app import Context, Error, Message, RecordDict
+from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from edge.request import SiteRequest
@@ -34,6 +34,7 @@ from fl.flower.wire.messages import CRASHED
 from fl.flower.wire.task import Task
 from fl.protocol.port import Request
 from fl.protocol.release import Release
+from fl.protocol.requirements import REPORT_KEY, Report
 
 OBJECT = "object/"
 MAX_FAILURE_REPLY_BYTES = 1 << 20
@@ -155,10 +156,12 @@ def size_of(path: Path, reply: SerialisedReply) -> int:
     return path.stat().st_size - len(reply.context or b"") + attached
 
 
-def write_input(writer: task_file.Writer, task: Task, context: bytes) -> None:
-    """Write the task's metadata, without its token, and the context to the input file."""
+def write_input(writer: task_file.Writer, task: Task, context: bytes, folder: str = "") -> None:
+    """Write the task's metadata (without its token), the context and the working directory's name to the input file."""
     writer.add("task", json.dumps(task.as_json() | {"token": ""}).encode())
     writer.add("context", context)
+    if folder:
+        writer.add("folder", folder.encode())
 
 
 def embed_model(received: Path, whole: Path) -> None:
@@ -209,12 +212,12 @@ def answer(reference: str, directory: Path, received: Path, answered: Path, *, f
     Returns:
         The unredacted errors, for the site only; empty if there were none.
     """
-    context, message = _open(received)
+    context, message, folder = _open(received)
     blob_store = files.SiteBlobStore(task_file.attachment_path(received), task_file.attachment_path(answered), folders)
     with disclosure.capture_errors() as errors, files.use_blob_store(blob_store):
         try:
             if folders and reference != RUN_FILE_APP:
-                _enter(folders / str(context.run_id))
+                _enter(folders / (folder or str(context.run_id)))
             reply = load(reference, directory)(message=message, context=context)
             if not isinstance(reply, Message):
                 raise TaskError(f"the app returned a {type(reply).__name__}, not a Message", public=True)
@@ -232,6 +235,18 @@ def write_error(path: Path, task: Task, code: int, reason: str) -> None:
 def write_empty(path: Path, task: Task) -> None:
     """Write a reply without content on behalf of an app."""
     _write_reply(path, messages.empty_reply(task.message), None)
+
+
+def write_requirements(path: Path, task: Task, report: Report) -> None:
+    """Write the site's report on the app's requirements on behalf of the app."""
+    reply = messages.empty_reply(task.message)
+    reply.content[REPORT_KEY] = ConfigRecord({REPORT_KEY: report.encode()})
+    _write_reply(path, reply, None)
+
+
+def write_repeated(path: Path, reply: Message) -> None:
+    """Write a stored reply again, leaving the context unchanged."""
+    _write_reply(path, reply, None)
 
 
 def read_reply(path: Path) -> SerialisedReply:
@@ -274,13 +289,14 @@ def _enter(folder: Path) -> None:
     os.chdir(folder)
 
 
-def _open(received: Path) -> tuple[Context, Message]:
+def _open(received: Path) -> tuple[Context, Message, str]:
     pieces = dict(task_file.read(received))
     task = Task.from_json(json.loads(pieces.pop("task")))
     messages.identify(task.run_id, task.task_id, task.node_id)
     context = messages.context_from_bytes(pieces.pop("context"))
+    folder = pieces.pop("folder", b"").decode()
     contents = {name.removeprefix(OBJECT): pieces.pop(name) for name in list(pieces)}
-    return context, messages.assemble_message(task.message_id, contents)
+    return context, messages.assemble_message(task.message_id, contents), folder
 
 
 def _write_reply(path: Path, reply: Message, context: Context | None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+from collections.abc import Mapping
 from pathlib import Path
 
 from edge import datagrams, egress, studies
@@ -12,6 +13,8 @@ from edge.admission import Admission, admit
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from edge.runner import clientapp
+from edge.runner.app_state import AppState
+from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App
 from edge.usage import Usage
 from fl import disclosure
@@ -21,6 +24,7 @@ from fl.flower.wire import messages
 from fl.flower.wire.task import Task
 from fl.privacy.ledger import note_unprotected
 from fl.protocol.approval import is_pending
+from fl.protocol.release import Release
 from fl.protocol.study import Study
 
 NO_AGENTS = "this site runs client apps only"
@@ -44,6 +48,8 @@ class Oversight:
         self._refusal = ""
         self.is_from_app = False
         """Whether the app wrote the reply. The runner sets it, because the output file is under the app's control."""
+        self.release: Release | None = None
+        """The app's description of its reply, which the runner sets together with ``is_from_app``."""
         self._study_error: RefusedError | None = None
         try:
             self._request = dataclasses.replace(self._request, study=studies.load(home, task.run_id))
@@ -90,6 +96,17 @@ class Oversight:
             node_config["run-name"] = self._request.study.run
         return messages.with_node_config(context, node_config), self._admission.mount
 
+    def app_state(self, store: Store, configs: Mapping[str, bytes]) -> AppState | None:
+        """Return the stored state that an admitted task may use; ``None`` unless it belongs to a resumable Flower app.
+
+        Raises:
+            RefusedError: If the state is damaged, or was computed from another dataset or run config.
+        """
+        assert self._admission
+        if self._request.is_run_file or not self._request.study.state_id:
+            return None
+        return AppState(store, self._request, self._admission.dataset.name, self._task, configs)
+
     def refuse(self, err: InputError) -> str:
         """Have the link count a refusal in the site's status, and return the reason for the error reply."""
         until_s = err.until_s if isinstance(err, NotNowError) else None
@@ -105,7 +122,7 @@ class Oversight:
             StorageError: If the write fails. The reply must then not be sent.
         """
         request, admission, reply = self._request, self._admission, clientapp.read_reply(answered)
-        release = clientapp.release_of(self._task, reply) if self.is_from_app else None
+        release = self.release if self.is_from_app else None
         if (
             admission
             and self.is_from_app

@@ -9,6 +9,7 @@ The loop is single-threaded. A task (the execution of one message) has these sta
 * *polling*: immediately after a notification from the link, else every 5 s; four times a second without notifications.
 * *recorded*: the app is unpacked, the message's objects are written to the input file as they arrive, the request is
   admitted (``edge.admission``), and the executor runs the app. Every failure produces an error reply with a reason.
+* *replied*: a resumable Flower app's state and reply are also committed to disk (``edge.runner.app_state``).
 * *logged*: the egress log has the reply. If it cannot be written, the task is abandoned.
 * *announced*: the SuperNode now waits for the reply's objects, without a timeout.
 
@@ -34,6 +35,8 @@ from edge import policy as policies
 from edge.datagrams import NotificationSocket
 from edge.home import Home
 from edge.runner import clientapp, task_file
+from edge.runner.app_state import AppState
+from edge.runner.app_state_store import MIB, Store
 from edge.runner.clientapp import App, AppError
 from edge.runner.events import TaskEvents
 from edge.runner.outcome import Outcome
@@ -41,11 +44,12 @@ from edge.runner.oversight import MAX_FAILURE_CHARS, Oversight
 from edge.runner.record import ClaimedTask, Record
 from edge.site_log import PRIVATE_LOG, TASKS_LOG
 from edge.usage import Usage
+from fl import disclosure
 from fl.errors import FLError, InputError, StorageError
-from fl.flower.records import Job
 from fl.flower.wire import messages
 from fl.flower.wire.runtime import RuntimeApi, SuperNodeUnreachableError, Task, TaskGoneError
 from fl.protocol.approval import PROBE_MESSAGE_TYPE
+from fl.protocol.requirements import REQUIREMENTS_MESSAGE_TYPE, Report
 from fl.worker import error_feedback
 
 FAST_POLL_S = 0.05
@@ -85,6 +89,11 @@ class TaskExecutor(Protocol):
         A task pod mounts only ``dataset_path``, or all volumes if it is ``None``.
         """
 
+    def check_requirements(
+        self, app: App, received: Path, *, beat: Callable[[], None], dataset_path: Path | None = None
+    ) -> Report:
+        """Compare the app's declared requirements with the environment of its tasks, without running the app."""
+
     def settle(self) -> None:
         """Clean up after a task, once its reply has been pushed."""
 
@@ -116,6 +125,7 @@ class Runner:
         self._received = self._work / "received.parcel"
         self._answered = self._work / "answered.parcel"
         self._record = Record(self._work / "task.json")
+        self._states = Store(home.app_state, self._site.app_state_mib * MIB)
         self._api = RuntimeApi(runtime_api, home.executor_secret.read_bytes())
         self._mailbox = NotificationSocket(home.runner_socket)
         self._executor = executor
@@ -151,6 +161,7 @@ class Runner:
             self._executor.prepare()
         last_error = ""
         while True:
+            self._states.sweep_if_due()
             pause_s = self._pause_s()
             try:
                 task = self._api.acquire()
@@ -280,8 +291,17 @@ class Runner:
             gpu_left_s = oversight.check_limits()
             app = clientapp.unpack(bundle, task.digest, self._apps)
             with contextlib.closing(task_file.Writer(self._received)) as writer:
-                context, mount = oversight.admit(app, context, self._receive(task, writer))
-                clientapp.write_input(writer, task, context)
+                configs = self._receive(task, writer)
+                context, mount = oversight.admit(app, context, clientapp.job_of(task, configs))
+                is_for_app = task.kind not in (PROBE_MESSAGE_TYPE, REQUIREMENTS_MESSAGE_TYPE)
+                state = oversight.app_state(self._states, configs) if is_for_app else None
+                if state and (stored := state.stored_reply()):
+                    clientapp.write_repeated(self._answered, stored[0])
+                    oversight.is_from_app, oversight.release = True, stored[1]
+                    return "answered a repeated request with the stored reply"
+                if state:
+                    context = state.restore(context)
+                clientapp.write_input(writer, task, context, state.folder if state else "")
                 writer.finish()
         except AppError as err:
             return self._answer_error(task, messages.INVALID, str(err))
@@ -290,11 +310,19 @@ class Runner:
         if task.kind == PROBE_MESSAGE_TYPE:
             clientapp.write_empty(self._answered, task)
             return "answered that the app may run"
+        if task.kind == REQUIREMENTS_MESSAGE_TYPE:
+            report = self._executor.check_requirements(app, self._received, beat=self._beat, dataset_path=mount)
+            clientapp.write_requirements(self._answered, task, report)
+            return f"answered that {len(report.unmet)} of the app's requirements are not met"
         if (digest := messages.attachment_digest(task.message)) and (reason := self._await_model(task, digest)):
             return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {reason}")
         outcome = self._executor.run(
             app, self._received, self._answered, beat=self._beat, gpu_left_s=gpu_left_s, dataset_path=mount
         )
+        if not outcome.failure:
+            oversight.release = clientapp.release_of(task, clientapp.read_reply(self._answered))
+            if state:
+                outcome = self._commit(state, oversight, outcome)
         self._has_raised, oversight.is_from_app = bool(outcome.raised), not outcome.failure
         if outcome.used_gpu:
             self._count_gpu(outcome.passed_s)
@@ -308,6 +336,19 @@ class Runner:
         summary = f"answered with {outcome.raised}" if outcome.raised else "answered"
         return f"{summary} by app {app.digest[:8]} after {outcome.passed_s:.2f} s with {outcome.peak_mib} MiB"
 
+    def _commit(self, state: AppState, oversight: Oversight, outcome: Outcome) -> Outcome:
+        """Store the app's state with its reply. If that fails, the reply is discarded and the task has failed."""
+        try:
+            state.commit(self._answered, oversight.release)
+        except StorageError as err:
+            failure, detail = f"the site cannot store context.state: {disclosure.public(err)}", err.message
+        except ValueError:
+            failure, detail = "the app's process wrote an invalid context", ""
+        else:
+            return outcome
+        self._answered.unlink()  # frees the space for the error reply
+        return dataclasses.replace(outcome, failure=failure, detail=detail)
+
     def _answer_error(self, task: Task, code: int, reason: str) -> str:
         clientapp.write_error(self._answered, task, code, reason)
         return f"answered with an error: {reason}"
@@ -318,8 +359,8 @@ class Runner:
         self._record.write(claimed)
         return claimed
 
-    def _receive(self, task: Task, writer: task_file.Writer) -> Job | None:
-        """Write the message's objects to the input file as the SuperNode receives them, and return its job, if any."""
+    def _receive(self, task: Task, writer: task_file.Writer) -> dict[str, bytes]:
+        """Write the message's objects to the input file as they arrive, and return those that hold its settings."""
         configs = {}
         if self._received_message_id not in (
             "",
@@ -338,7 +379,7 @@ class Runner:
                 configs[object_id] = piece
             self._beat()
         self._api.confirm(task)
-        return clientapp.job_of(task, configs)
+        return configs
 
     def _await_model(self, task: Task, digest: str) -> str:
         """Wait until the link has downloaded the message's model, and hard-link it next to the input file.

@@ -34,10 +34,8 @@ class Writer:
 
     def add(self, name: str, data: bytes) -> None:
         """Append an entry."""
-        encoded = name.encode()
         try:
-            self._file.write(_HEAD.pack(len(encoded), len(data)) + encoded)
-            self._file.write(data)
+            self._file.writelines(encode(name, data))
         except OSError as err:
             raise storage_error(self._part, err) from err
 
@@ -57,6 +55,12 @@ class Writer:
         with contextlib.suppress(OSError):
             self._file.close()
         self._part.unlink(missing_ok=True)
+
+
+def encode(name: str, data: bytes) -> tuple[bytes, bytes]:
+    """Return the two pieces of an entry, without copying its data."""
+    encoded = name.encode()
+    return _HEAD.pack(len(encoded), len(data)) + encoded, data
 
 
 def attachment_path(path: Path) -> Path:

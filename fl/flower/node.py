@@ -25,6 +25,9 @@ from fl.tasks.base import Site
 from fl.worker.secagg import SecureSite
 
 RECORD, RELEASE = "secagg", "fedfleet.release"
+STAGE_RECORD, STEP = "fedfleet.secagg", "step"
+"""A message's record for secure aggregation, and its key that is the same for all attempts at one of an app's rounds.
+They are here because the runner reads them, and importing ``fl.flower.secagg`` loads the server side."""
 
 
 def site_of(context: Context) -> Site:

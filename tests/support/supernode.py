@@ -97,12 +97,13 @@ class Node:
         self._server.should_exit = True
         self._thread.join()
 
-    def deliver(self, fab, content=None, run_id=None, kind="train", pull_object=None, pieces=None):
+    def deliver(self, fab, content=None, run_id=None, kind="train", pull_object=None, pieces=None, created_at=None):
         """Take a message in as the SuperNode does; return its id."""
         digest = hashlib.sha256(fab).hexdigest()
         run_id = run_id or int(digest[:12], 16)  # a run has one app
         content = content or RecordDict({"question": ConfigRecord({"x": 1})})
         message = Message(content, dst_node_id=7, message_type=kind)
+        message.metadata.created_at = created_at or message.metadata.created_at
         message.metadata.__dict__["_run_id"] = run_id
         message.metadata.__dict__["_message_id"] = message.object_id
         tree = get_object_tree(message)

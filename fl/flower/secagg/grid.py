@@ -30,8 +30,9 @@ from fl.errors import BudgetError, ConfigError, TooFewSitesError
 from fl.flower import records
 from fl.flower.apps.grid import AppGrid, SecureSum
 from fl.flower.grid import POLL_MAX_S, site_id
+from fl.flower.node import STEP
 from fl.flower.secagg.resumable import RUN_PREFIX, SUM, Counters, Progress, RoundSettings, decode_sum, encode_sum
-from fl.flower.secagg.wire import RECORD, STEP, TERMS, VECTOR, float32, is_training, model_of
+from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, model_of
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import Terms
 from fl.protocol import private_sum

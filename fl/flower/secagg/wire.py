@@ -6,9 +6,10 @@ import numpy as np
 from flwr.app import ArrayRecord, RecordDict
 
 from fl.arrays import F32
+from fl.flower.node import STAGE_RECORD
 from fl.secagg.errors import UpdateError
 
-RECORD = "fedfleet.secagg"
+RECORD = STAGE_RECORD
 """Name of the record that carries the protocol messages, next to the app's own records."""
 
 VECTOR = "fedfleet.vector"
@@ -16,9 +17,6 @@ VECTOR = "fedfleet.vector"
 
 TERMS = "privacy"
 """Key in ``RECORD`` of a private round: the run and its terms, as JSON."""
-
-STEP = "step"
-"""Key in ``RECORD`` that is the same for all attempts at one of the app's rounds, also after a crash."""
 
 TRAIN = "train"
 """Prefix of the message types for training."""

@@ -19,6 +19,7 @@ module          wraps                                                    used by
 ``bundles``     Flower App Bundles (FABs)                                the control plane, the runner
 ``legacy``      the legacy API's server, patched to use one thread       the ServerApp's process, simulations
 ``messages``    message identity, ids, serialisation and error codes     all of them
+``node_state``  the state in a serialised context; repeated requests     the site's runner
 ``simulation``  Flower's runs, nodes and simulation engine               simulations
 =============== ======================================================== =======================================
 

@@ -70,7 +70,7 @@ PRIVATE: Mapping[str, str] = {
     "flwr.proto.heartbeat_pb2:SendNodeHeartbeatRequest": "node heartbeat_interval",
     "flwr.proto.heartbeat_pb2:SendNodeHeartbeatResponse": "success",
     "flwr.proto.message_pb2:ConfirmMessageReceivedRequest": "node run_id message_object_id",
-    "flwr.proto.message_pb2:Context": "run_id node_id node_config run_config",
+    "flwr.proto.message_pb2:Context": "run_id node_id node_config run_config state",
     "flwr.proto.message_pb2:Message": "metadata error content",
     "flwr.proto.message_pb2:Metadata": (
         "run_id message_id dst_node_id reply_to_message_id src_node_id group_id ttl message_type created_at"
@@ -82,7 +82,8 @@ PRIVATE: Mapping[str, str] = {
     "flwr.proto.message_pb2:PushObjectResponse": "stored",
     "flwr.proto.node_pb2:Node": "node_id",
     "flwr.proto.node_pb2:NodeInfo": "node_id name status location online_until public_key",
-    "flwr.proto.recorddict_pb2:RecordDict": "",
+    "flwr.proto.recorddict_pb2:RecordDict": "items",
+    "flwr.proto.recorddict_pb2:RecordDict.Item": "key config_record",
     "flwr.proto.run_pb2:GetRunRequest": "node run_id",
     "flwr.proto.run_pb2:GetRunResponse": "run",
     "flwr.proto.run_pb2:Run": (
