@@ -45,10 +45,12 @@ from fl.system.files import Lock, storage_error, sync_directory, write_atomic
 from fl.system.hash_chain import decode_line, encode_line
 
 EVENTS = "events.jsonl"
+APP_TABLE = "flower_app"
+"""The table of ``config.json`` that only a Flower app's journal has."""
 
 OPTIONAL_FIELDS = (
     "sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed", "base", "base_bytes",
-    "split", "undefined",
+    "split", "undefined", "phase", "sent_bytes", "received_bytes", "origin", "num_parameters",
 )  # fmt: skip
 """Event fields that are omitted from a line when they are empty or zero."""
 
@@ -166,7 +168,7 @@ class Journal:
             raise JournalError(f"{directory} is not empty", hint="a new run needs a directory of its own")
         text = json.dumps(config, indent=2, sort_keys=True) + "\n"
         created = events.RunCreated(
-            format=events.FORMAT,
+            format=events.FORMAT if APP_TABLE in config else events.RUN_FILE_FORMAT,
             run=config["run"]["name"],
             rounds=0 if config.get("measure") else config["run"]["rounds"],
             seed=config["run"]["seed"],
@@ -353,7 +355,7 @@ def _encode(record: Record, previous: str) -> tuple[bytes, str]:
     event = record.event
     fields = {name: getattr(event, name) for name in event.__dataclass_fields__}
     for name in OPTIONAL_FIELDS:
-        if not fields.get(name, True):
+        if not fields.get(name, True) and name not in _required_fields(type(event)):
             del fields[name]
     return encode_line({
         "seq": record.seq,
@@ -362,6 +364,12 @@ def _encode(record: Record, previous: str) -> tuple[bytes, str]:
         "event": event.kind,
         **fields,
     }, previous)  # fmt: skip
+
+
+@functools.cache
+def _required_fields(cls: type[Event]) -> frozenset[str]:
+    missing = dataclasses.MISSING
+    return frozenset(f.name for f in dataclasses.fields(cls) if f.default is missing and f.default_factory is missing)
 
 
 def _record(fields: dict[str, Any]) -> Record:

@@ -15,8 +15,10 @@ from typing import Any
 from fl.config import load
 from fl.errors import JournalError
 
-FORMAT = 1
-"""Version of the journal's format; a reader refuses a newer one."""
+FORMAT = 2
+"""The newest version of the journal's format; a reader refuses a newer one. Version 2 adds Flower apps."""
+RUN_FILE_FORMAT = 1
+"""The format of a run file's journal, which needs nothing of version 2, so that earlier releases can read it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,7 +78,10 @@ class TailDropped(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ModelInitialised(Event):
-    """The initial model (round 0) is on disk; ``base`` is the SHA-256 of its frozen part, if that stays at sites."""
+    """The initial model (round 0) is on disk; ``base`` is the SHA-256 of its frozen part, if that stays at sites.
+
+    Of a Flower app's initial model, only the digest is kept.
+    """
 
     source: str
     digest: str
@@ -143,6 +148,20 @@ class RoundOpened(Event):
     open_until_s: float = 0.0
     work: dict[str, tuple[int, int]] = dataclasses.field(default_factory=dict)
     effort: dict[str, float] = dataclasses.field(default_factory=dict)
+    phase: str = ""
+    """For a Flower app: ``train``, ``secagg``, ``query``, or ``evaluate`` if the round has no training."""
+    sent_bytes: int = 0
+    """For a Flower app: the mean size of a message."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class CohortExtended(Event):
+    """A Flower app sent messages to more sites in a round or evaluation that was already open."""
+
+    round: int
+    phase: str
+    sites: tuple[str, ...]
+    sent_bytes: int
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -284,6 +303,8 @@ class EvaluationOpened(Event):
     round: int
     cohort: tuple[str, ...]
     deadline_s: float
+    sent_bytes: int = 0
+    """For a Flower app: the mean size of a message."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -296,6 +317,22 @@ class EvaluationLanded(Event):
     metrics: dict[str, float]
     waited_s: float
     sums: dict[str, float] = dataclasses.field(default_factory=dict)
+    received_bytes: int = 0
+    """For a Flower app: the size of the reply."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ReplyLanded(Event):
+    """A site answered a Flower app's message that is not part of a round's training or evaluation."""
+
+    round: int
+    site: str
+    message_type: str
+    num_examples: int
+    metrics: dict[str, float]
+    size_bytes: int
+    waited_s: float
+    sent_bytes: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -313,17 +350,37 @@ class Evaluated(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ModelCompleted(Event):
-    """The frozen parameters were added to a round's model file, which now has this digest."""
+    """A round's model file now has this digest: frozen parameters were added, or it is a Flower app's final model."""
 
     round: int
     model_digest: str
+    origin: str = ""
+    """For a Flower app: where it left the model."""
+    num_parameters: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RoundsPlanned(Event):
-    """A Flower app's strategy started, so the run will have ``rounds`` rounds in total."""
+    """A Flower app's strategy started, so the run will have ``rounds`` rounds in total; 0 if that is unknown."""
 
     rounds: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class RoundsDiscarded(Event):
+    """A Flower app's failed run was resumed, so the rounds after ``last_round``, which had no result, are repeated."""
+
+    last_round: int
+    with_evaluation: bool
+    """Whether the evaluation of ``last_round`` at the sites is repeated too."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class StrategyStateSaved(Event):
+    """The numbers and texts in a Flower strategy's state after a round; valid once the round is committed."""
+
+    round: int
+    values: dict[str, Any]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

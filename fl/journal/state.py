@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 from collections.abc import Iterable
+from typing import Any
 
 from fl.journal import events
 from fl.journal.events import Event
@@ -50,6 +51,7 @@ class RoundState:
         committed: Set when the round's model is on disk.
         evaluation: The federated evaluation, once it has been opened.
         evaluated: Finished evaluations by location, ``"sites"`` or ``"centre"``.
+        strategy_values: The numbers and texts in a Flower strategy's state after the round.
     """
 
     number: int
@@ -65,6 +67,21 @@ class RoundState:
     committed: events.RoundCommitted | None = None
     evaluation: EvaluationState | None = None
     evaluated: dict[str, events.Evaluated] = dataclasses.field(default_factory=dict)
+    strategy_values: dict[str, Any] = dataclasses.field(default_factory=dict)
+
+    def extend(self, event: events.CohortExtended) -> None:
+        """Add sites to the cohort of the current attempt or of the evaluation."""
+        if event.phase != "evaluate":
+            cohort = self.opened[-1].cohort + event.sites
+            self.opened[-1] = dataclasses.replace(self.opened[-1], cohort=cohort, wanted=len(cohort))
+        elif self.evaluation:
+            opened = self.evaluation.opened
+            self.evaluation.opened = dataclasses.replace(opened, cohort=opened.cohort + event.sites)
+
+    @property
+    def phase(self) -> str:
+        """The kind of a Flower app's round; see ``RoundOpened``. It is empty for a run file."""
+        return self.opened[-1].phase if self.opened else ""
 
     @property
     def received_bytes(self) -> int:
@@ -105,6 +122,9 @@ class RunState:
         completed_models: The digests of the model files that the frozen parameters were added to, by round.
         round_offset: 0, or after a restore from a backup the number that is added to the round and session numbers of
             secure aggregation; see ``fl.journal.snapshot.mark_restored``.
+        planned_rounds: The total number of rounds; 0 for a query run, or while a Flower app's is unknown.
+        resume_disabled: Why a Flower app's run cannot be resumed; empty if it can.
+        final_model: Set when a Flower app's final model is on disk.
     """
 
     created: events.RunCreated | None = None
@@ -127,6 +147,9 @@ class RunState:
     never_trained: dict[str, str] = dataclasses.field(default_factory=dict)
     completed_models: dict[int, str] = dataclasses.field(default_factory=dict)
     round_offset: int = 0
+    planned_rounds: int = 0
+    resume_disabled: str = ""
+    final_model: events.ModelCompleted | None = None
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> RunState:
@@ -141,7 +164,15 @@ class RunState:
         self.updated = record.time
         match record.event:
             case events.RunCreated() as event:
-                self.created, self.created_at = event, record.time
+                self.created, self.created_at, self.planned_rounds = event, record.time, event.rounds
+            case events.RoundsPlanned() as event:
+                self.planned_rounds = event.rounds
+            case events.RoundsDiscarded() as event:
+                self._discard(event)
+            case events.StrategyStateSaved() as event:
+                self.round(event.round).strategy_values = event.values
+            case events.ResumeDisabled() as event:
+                self.resume_disabled = event.reason
             case events.RunStarted():
                 self.sessions += 1
                 self.ended = None
@@ -159,6 +190,7 @@ class RunState:
                     self.fingerprints.setdefault(event.site, []).append(event.fingerprint)
             case events.ModelCompleted() as event:
                 self.completed_models[event.round] = event.model_digest
+                self.final_model = event if event.origin else None
             case events.ClassesCounted() as event:
                 self.classes = event
             case events.SumRecorded() as event:
@@ -171,6 +203,8 @@ class RunState:
                 entry = self.round(event.round)
                 entry.opened.append(event)
                 entry.abandoned, entry.failed, entry.stages = False, {}, []
+            case events.CohortExtended() as event:
+                self.round(event.round).extend(event)
             case events.SiteWaits() as event:
                 self.waits[event.site] = event
                 if event.reason == DECIDED:
@@ -199,10 +233,14 @@ class RunState:
                     entry.refused[event.site] = event
             case events.ReplyFailed(phase="evaluate") as event if evaluation := self.round(event.round).evaluation:
                 evaluation.failed[event.site] = event
+            case events.ReplyFailed(phase="query") as event:
+                self.round(event.round).failed[event.site] = event
             case events.ReplyFailed(phase="initialise") as event:
                 self._left_out(event)
             case events.ReplyLate() as event:
                 self.round(event.round).late.append(event.site)
+            case events.RoundClosed() as event if self.round(event.round).phase == "query":
+                self.round(event.round).closed = event
             case events.RoundClosed() as event:
                 self.round(event.round).closed = event
                 self.trained.update(event.survivors)
@@ -225,14 +263,27 @@ class RunState:
             case events.Evaluated() as event:
                 self.round(event.round).evaluated[event.at] = event
 
+    def _discard(self, event: events.RoundsDiscarded) -> None:
+        self.rounds = {number: entry for number, entry in self.rounds.items() if number <= event.last_round}
+        self.committed_rounds = min(self.committed_rounds, event.last_round)
+        if event.with_evaluation and (entry := self.rounds.get(event.last_round)):
+            entry.evaluation = None
+            entry.evaluated.pop("sites", None)
+
     def _left_out(self, event: events.ReplyFailed | events.SiteWaits) -> None:
-        if event.site not in self.trained and self.created and self.created.rounds:
+        is_training = event.phase in ("train", "secagg") if self.is_app else self.planned_rounds > 0
+        if event.site not in self.trained and is_training:
             self.never_trained[event.site] = event.reason
 
     @property
+    def is_app(self) -> bool:
+        """Whether this is the journal of a Flower app, which has no run file."""
+        return self.created is not None and self.created.format > events.RUN_FILE_FORMAT
+
+    @property
     def split(self) -> str:
-        """The train/evaluation split method; empty until there is an initial model."""
-        return (self.initialised.split or "position") if self.initialised else ""
+        """The train/evaluation split method; empty for a Flower app, and until there is an initial model."""
+        return (self.initialised.split or "position") if self.initialised and not self.is_app else ""
 
     @property
     def undefined(self) -> dict[str, str]:
@@ -276,7 +327,9 @@ class RunState:
 
     @property
     def model_digest(self) -> str | None:
-        """SHA-256 of the newest committed model file."""
+        """SHA-256 of the newest committed model file. A Flower app has none until its final model is stored."""
+        if self.is_app:
+            return self.final_model.model_digest if self.final_model else None
         if self.committed_rounds in self.completed_models:
             return self.completed_models[self.committed_rounds]
         last = self.rounds[self.committed_rounds].committed if self.committed_rounds else None

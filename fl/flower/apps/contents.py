@@ -1,0 +1,152 @@
+"""Extracts what the journal records from a Flower app's messages: phases, sizes, metrics and errors.
+
+Metric names, values and error reasons come from sites and are untrusted, so each is bounded here.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import math
+import numbers
+import re
+from collections.abc import Iterable, Iterator, Mapping
+
+from flwr.app import ArrayRecord, Message, RecordDict
+
+from fl.flower.wire.messages import FAILURES, REFUSED, split_retry_time
+
+MAX_METRICS = 64
+"""Metric names that are recorded per run for each site, and for each kind of aggregated metrics."""
+MAX_LIST_LENGTH = 16
+"""A list of up to this many numbers is recorded as ``name[0]``, ``name[1]`` and so on."""
+MAX_REASON_LENGTH = 500
+MAX_EXAMPLES = 2**31 - 1
+"""The largest count that the centre's store holds. A reply with another count has no weight."""
+METRIC_NAME = re.compile(r"\w[\w .:/@%+()\[\]-]{0,63}")
+EXAMPLE_COUNTS = ("num-examples", "num_examples")
+LEGACY_METRICS = ("fitres.metrics", "evaluateres.metrics")
+"""The ConfigRecords in which Flower's legacy clients return metrics."""
+LEGACY_STATUS = ("fitres.status", "evaluateres.status", "getparametersres.status", "getpropertiesres.status")
+SECAGG_PLUS = "secaggplus_configs"
+"""The ConfigRecord in every message of Flower's own secure aggregation."""
+SECAGG_PLUS_STAGES = {"setup": "advertise", "share_keys": "share", "collect_masked_vectors": "mask", "unmask": "unmask"}
+"""Its stages, with the names of the corresponding stages in ``fl.secagg``."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Failure:
+    """Why a reply has no result. ``until_s`` is the Unix time at which a site that declined is available again."""
+
+    code: str
+    reason: str
+    until_s: float | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Measurements:
+    """Metrics that are safe to record; ``is_complete`` is false if others were left out."""
+
+    num_examples: int
+    metrics: dict[str, float]
+    is_complete: bool = True
+
+
+def phase_of(message: Message) -> str:
+    """Return ``train``, ``secagg``, ``evaluate``, ``initialise`` or ``query``."""
+    category = message.metadata.message_type.partition(".")[0]
+    if category == "train":
+        return "secagg" if stage_of(message) else "train"
+    return {"evaluate": "evaluate", "get_parameters": "initialise"}.get(category, "query")
+
+
+def stage_of(message: Message) -> str:
+    """Return the stage of a message of Flower's SecAgg+ workflow; empty for any other message."""
+    record = _content(message).config_records.get(SECAGG_PLUS)
+    return SECAGG_PLUS_STAGES.get(str(record.get("stage")), "") if record else ""
+
+
+def model_of(message: Message) -> ArrayRecord | None:
+    """Return the largest ArrayRecord of a message."""
+    return max(_content(message).array_records.values(), key=_array_bytes, default=None)
+
+
+def size_bytes(message: Message) -> int:
+    """Return the size of a message's arrays and values, without Flower's framing."""
+    content = _content(message)
+    values = itertools.chain(content.metric_records.values(), content.config_records.values())
+    return sum(map(_array_bytes, content.array_records.values())) + sum(
+        len(name) + _value_bytes(value) for record in values for name, value in record.items()
+    )
+
+
+def failure_of(reply: Message) -> Failure | None:
+    """Return a reply's error, or the status of a legacy client's result if it is not OK."""
+    if reply.has_error():
+        code, reason, until_s = FAILURES.get(reply.error.code, "flower_error"), str(reply.error.reason or ""), None
+        if reply.error.code == REFUSED:
+            reason, until_s = split_retry_time(reason)
+        return Failure(code, one_line(reason) or "no reason given", until_s)
+    for name in LEGACY_STATUS:
+        if (status := _content(reply).config_records.get(name)) and status.get("code"):
+            return Failure("status", one_line(str(status.get("message", ""))) or "its status is not OK")
+    return None
+
+
+def measure_reply(reply: Message) -> Measurements:
+    """Return the metrics of all MetricRecords of a reply. A name that is already taken gets its record's as prefix."""
+    content = _content(reply)
+    legacy = {name: content.config_records[name] for name in LEGACY_METRICS if name in content.config_records}
+    values: dict[str, object] = {}
+    for record_name, record in {**content.metric_records, **legacy}.items():
+        for name, value in record.items():
+            is_taken = name in values and values[name] != value
+            values[f"{record_name}.{name}" if is_taken else name] = value
+    return measure(values)
+
+
+def measure(values: Mapping[str, object]) -> Measurements:
+    """Return the number of examples and the numeric values. NaN and infinity are kept, because they show divergence."""
+    num_examples, metrics, is_complete = 0, dict[str, float](), True
+    for name, value in _flatten(values.items()):
+        if name in EXAMPLE_COUNTS:
+            num_examples = num_examples or (int(value) if value is not None and 0 <= value <= MAX_EXAMPLES else 0)
+        elif value is not None and len(metrics) < MAX_METRICS and METRIC_NAME.fullmatch(name):
+            metrics[name] = value
+        else:
+            is_complete = False
+    return Measurements(num_examples, metrics, is_complete)
+
+
+def one_line(text: str) -> str:
+    """Return text as one bounded line without control characters."""
+    words = text[: 8 * MAX_REASON_LENGTH].split()
+    return "".join(character if character.isprintable() else "?" for character in " ".join(words)[:MAX_REASON_LENGTH])
+
+
+def _flatten(items: Iterable[tuple[str, object]]) -> Iterator[tuple[str, float | None]]:
+    """Yield each number, and ``None`` for a list that is too long. Text and flags are not metrics."""
+    for name, value in items:
+        if isinstance(value, list) and len(value) > MAX_LIST_LENGTH:
+            yield name, None
+        elif isinstance(value, list):
+            yield from _flatten((f"{name}[{index}]", item) for index, item in enumerate(value))
+        elif isinstance(value, numbers.Real) and not isinstance(value, bool):
+            try:
+                yield name, float(value)
+            except OverflowError:
+                yield name, math.inf
+
+
+def _content(message: Message) -> RecordDict:
+    return message.content if message.has_content() else RecordDict()
+
+
+def _array_bytes(record: ArrayRecord) -> int:
+    return sum(len(array.data) for array in record.values())
+
+
+def _value_bytes(value: object) -> int:
+    if isinstance(value, list):
+        return sum(map(len, value)) if value and isinstance(value[0], str | bytes) else 8 * len(value)
+    return len(value) if isinstance(value, str | bytes) else 8

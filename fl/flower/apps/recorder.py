@@ -1,0 +1,254 @@
+"""The Grid layer that records a Flower app's traffic in the run's journal, and stores the app's final model.
+
+It passes every message and reply through unchanged. ``fl.flower.apps.rounds`` decides what a round is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import threading
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any
+
+from flwr.app import Context, Message
+
+from fl import console
+from fl.errors import RunError, StorageError
+from fl.flower.apps import contents
+from fl.flower.apps.final_model import AppModel
+from fl.flower.apps.grid import AppGrid, GridLayer, Observation, SecureRound, SecureSum
+from fl.flower.apps.rounds import Request, Rounds
+from fl.journal import events
+from fl.journal.checkpoint import MODEL
+from fl.journal.event_log import Journal
+
+STATE_NAMES = ("model", "arrays")
+"""The names that identify the final model if ``context.state`` has several candidates."""
+NO_MODEL = "the run has no final model"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Result:
+    """A model that a strategy returned, when the sites had sent ``updates`` training results."""
+
+    model: AppModel
+    updates: int
+
+
+class Recorder(GridLayer):
+    """Records rounds, replies, errors, timings, sizes and metrics. Several threads may call it.
+
+    After a restart it receives all calls again, and appends only the events that the journal lacks.
+
+    Args:
+        inner: The next layer.
+        journal: The run's journal.
+    """
+
+    def __init__(self, inner: AppGrid, journal: Journal) -> None:
+        super().__init__(inner)
+        self._journal, self._rounds = journal, Rounds(journal)
+        self._lock = threading.RLock()
+        self._storage_error: StorageError | None = None
+        self._result: _Result | None = None
+        self._updates_at_start = 0
+        self._sent_models: dict[str, int] = {}
+        """By digest, the number of training results when a model was last sent for training outside a strategy."""
+        self._sent_names: set[tuple[str, ...]] = set()
+
+    def get_nodes(self) -> Iterable[Any]:
+        """See ``Grid``."""
+        nodes = list(self.inner.get_nodes())
+        self._rounds.position.online = len(nodes)
+        return nodes
+
+    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+        """See ``Grid``."""
+        return self._push(list(messages), None)
+
+    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
+        """See ``Grid``."""
+        with self._recording() as rounds:
+            replies = list(self.inner.pull_messages(message_ids))
+            for reply in replies:
+                rounds.receive(reply)
+        return replies
+
+    def wait(self, message_ids: Collection[str], timeout: float | None) -> Iterator[Message]:
+        """See ``AppGrid``."""
+        for reply in self.inner.wait(message_ids, timeout):
+            with self._recording() as rounds:
+                rounds.receive(reply)
+            yield reply
+        with self._recording() as rounds:
+            rounds.expire(message_ids)
+
+    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
+        """See ``AppGrid``. The timeout is recorded as the round's deadline."""
+        ids = [message_id for message_id in self._push(list(messages), timeout) if message_id]
+        position = {message_id: number for number, message_id in enumerate(ids)}
+        return sorted(self.wait(ids, timeout), key=lambda reply: position[reply.metadata.reply_to_message_id])
+
+    def secure_round(self, messages: Sequence[Message], run: SecureRound) -> SecureSum:
+        """See ``AppGrid``."""
+        with self._recording() as rounds:
+            requests = [self._request(message, None) for message in messages]
+            rounds.open_secure_round(requests, self._note_model(messages))
+        result = self.inner.secure_round(messages, run)
+        with self._recording() as rounds:
+            rounds.close_secure_round(result)
+        return result
+
+    def observe(self, observation: Observation) -> None:
+        """See ``AppGrid``."""
+        with self._recording() as rounds:
+            self.inner.observe(observation)
+            position = rounds.position
+            if observation.kind == "masked":
+                position.is_masked = True
+            elif observation.kind == "planned":
+                rounds.start_strategy(observation.round)
+                self._updates_at_start = position.updates
+                if observation.arrays:
+                    self._initialise(AppModel(observation.arrays))
+            elif observation.kind == "finished":
+                rounds.end_strategy()
+                if observation.arrays and position.updates > self._updates_at_start:
+                    self._result = _Result(AppModel(observation.arrays), position.updates)
+            else:
+                rounds.aggregate(observation.kind, observation.round, observation.metrics)
+
+    def save_snapshot(self, state: bytes) -> None:
+        """See ``AppGrid``. The snapshot's first line is the position of the recording."""
+        with self._recording() as rounds:
+            self.inner.save_snapshot(rounds.save() + b"\n" + state)
+
+    def load_snapshot(self) -> bytes | None:
+        """See ``AppGrid``."""
+        with self._recording() as rounds:
+            if (snapshot := self.inner.load_snapshot()) is None:
+                return None
+            position, _, state = snapshot.partition(b"\n")
+            rounds.load(position)
+        return state
+
+    def check(self) -> None:
+        """Raise the cause of a failed run. Call it if the app raises an exception, which may be only a consequence.
+
+        Raises:
+            StorageError: If the journal could not be written, even if the app caught that error.
+            RunError: If every reply was an error, with the first site's reason.
+        """
+        with self._recording() as rounds:
+            errors = rounds.position.errors
+            if errors and all(errors.values()):
+                site, reason = next(iter(errors.items()))
+                raise RunError(f"every site failed; {site}: {reason}")
+
+    def finish(self, context: Context) -> None:
+        """Close the last round and store the final model, after the app has returned.
+
+        The final model is the result of the last strategy, unless sites trained after it. Otherwise it is an
+        ArrayRecord in ``context.state``. If sites trained but there is neither, a warning of the run says so.
+
+        Raises:
+            StorageError: If a write fails, or has failed before.
+            RunError: If every reply was an error.
+        """
+        with self._recording() as rounds:
+            rounds.end_strategy()
+            self.check()
+            rounds.finish()
+            for site, reason in rounds.position.errors.items():
+                if reason:  # Flower's log shows only node ids
+                    console.say(f"{site} failed on every request: {reason}")
+            if rounds.position.updates:
+                self._store_final_model(context)
+
+    @contextlib.contextmanager
+    def _recording(self) -> Iterator[Rounds]:
+        """Lock the recording. After a failed write every call fails, so that the app never continues unrecorded."""
+        with self._lock:
+            if self._storage_error:
+                raise self._storage_error
+            try:
+                yield self._rounds
+            except StorageError as err:
+                self._storage_error = err
+                raise
+
+    def _push(self, messages: Sequence[Message], timeout: float | None) -> list[str]:
+        with self._recording() as rounds:
+            requests = [self._request(message, timeout) for message in messages]
+            model_digest = self._note_model(messages)
+            ids = list(self.inner.push_messages(messages))
+            rounds.send({key: request for key, request in zip(ids, requests, strict=False) if key}, model_digest)
+        return ids
+
+    def _request(self, message: Message, timeout: float | None) -> Request:
+        metadata = message.metadata
+        return Request(
+            site=self.inner.site_of(metadata.dst_node_id),
+            phase=contents.phase_of(message),
+            message_type=metadata.message_type,
+            group=metadata.group_id or "",
+            stage=contents.stage_of(message),
+            size_bytes=contents.size_bytes(message),
+            deadline_s=min(metadata.ttl, metadata.ttl if timeout is None else timeout),
+        )
+
+    def _note_model(self, messages: Sequence[Message]) -> str:
+        """Return the digest of the model in the first train message. A strategy's models are not hashed."""
+        position = self._rounds.position
+        if position.strategy_round is not None and self._journal.state.initialised:
+            return ""
+        training = (message for message in messages if contents.phase_of(message) in ("train", "secagg"))
+        if not (record := next(map(contents.model_of, training), None)):
+            return ""
+        model = AppModel(record)
+        self._initialise(model)
+        if position.strategy_round is not None:
+            return ""
+        self._sent_models[digest := model.digest()] = position.updates
+        self._sent_names.add(model.names)
+        return digest
+
+    def _initialise(self, model: AppModel) -> None:
+        if self._journal.state.initialised is None and model.names:
+            self._journal.append(
+                events.ModelInitialised(source="app", digest=model.digest(), parameters=model.num_parameters)
+            )
+
+    def _store_final_model(self, context: Context) -> None:
+        journal, position = self._journal, self._rounds.position
+        if journal.state.final_model:
+            return
+        if self._result and self._result.updates == position.updates and self._result.model.names:
+            candidates = {"the strategy's result": self._result.model}
+        else:
+            candidates = self._models_in_state(context)
+        if len(candidates) != 1:
+            cause = "several ArrayRecords in context.state could be it" if candidates else "the app returned none"
+            self._rounds.warn(f'{NO_MODEL}: {cause}; set context.state["model"] to it before the ServerApp returns')
+            return
+        ((origin, model),) = candidates.items()
+        model.write(journal.round_directory(position.round) / MODEL, durable=journal.durable)
+        journal.append(
+            events.ModelCompleted(
+                round=position.round, model_digest=model.digest(), origin=origin, num_parameters=model.num_parameters
+            )
+        )
+
+    def _models_in_state(self, context: Context) -> dict[str, AppModel]:
+        """Return the ArrayRecords that can be the final model. One that sites have trained further is not."""
+        updates, initial = self._rounds.position.updates, self._journal.state.initialised
+        outdated = {digest for digest, then in self._sent_models.items() if then < updates}
+        outdated |= {initial.digest} if initial else set()
+        outdated |= {self._result.model.digest()} if self._result else set()
+        models = {name: AppModel(record) for name, record in context.state.array_records.items()}
+        models = {name: model for name, model in models.items() if model.names and model.digest() not in outdated}
+        names = [name for name in STATE_NAMES if name in models][:1]
+        names = names or [name for name, model in models.items() if model.names in self._sent_names]
+        return {f"context.state[{json.dumps(name[:64])}]": models[name] for name in names}
