@@ -84,7 +84,7 @@ properties:
           className: {type: string, default: "", description: "IngressClass; empty uses the cluster's default."}
           host: {type: string, default: "", description: "Host name of the dashboard."}
           tlsSecret: {type: string, default: "", description: "Secret with the certificate for that name; empty: the controller's own."}
-          annotations: {type: object, additionalProperties: {type: string}, default: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS}, description: "Annotations that make the controller use HTTPS to the backend."}
+          annotations: {type: object, additionalProperties: {type: string}, default: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS, nginx.ingress.kubernetes.io/proxy-body-size: 16m}, description: "Annotations that make the controller use HTTPS to the backend, and accept uploaded Flower apps of up to 16 MiB."}
       gatewayApi:
         type: object
         description: Expose the dashboard through the Gateway API (HTTPRoute).
@@ -93,6 +93,7 @@ properties:
           parentRefs: {type: array, items: {type: object, additionalProperties: true}, default: [], description: "Gateways and their HTTPS listeners to attach to."}
           host: {type: string, default: "", description: "Host name of the dashboard."}
           caConfigMap: {type: string, default: "", description: "ConfigMap with the centre's CA certificate (key `ca.crt`), for a BackendTLSPolicy that makes the Gateway use HTTPS to the control plane."}
+          logStreamTimeout: {type: string, default: "", description: "Request timeout for `flwr log`, such as `0s` for none; needs a Gateway that supports HTTPRoute timeouts. Empty: the Gateway's default, which is 15 s for Envoy."}
       api:
         type: object
         description: Run the API and dashboard in separate, scalable pods, to which the routes then lead. Needs PostgreSQL (`store`) and a shared volume (`storage`).

@@ -134,8 +134,8 @@ control:
     host: ""
     # Secret with the certificate for that name; empty: the controller's own.
     tlsSecret: ""
-    # Annotations that make the controller use HTTPS to the backend.
-    annotations: {"nginx.ingress.kubernetes.io/backend-protocol": "HTTPS"}
+    # Annotations that make the controller use HTTPS to the backend, and accept uploaded Flower apps of up to 16 MiB.
+    annotations: {"nginx.ingress.kubernetes.io/backend-protocol": "HTTPS", "nginx.ingress.kubernetes.io/proxy-body-size": "16m"}
   # Expose the dashboard through the Gateway API (HTTPRoute).
   gatewayApi:
     # Create the HTTPRoute.
@@ -147,6 +147,9 @@ control:
     # ConfigMap with the centre's CA certificate (key `ca.crt`), for a BackendTLSPolicy that makes the Gateway use
     # HTTPS to the control plane.
     caConfigMap: ""
+    # Request timeout for `flwr log`, such as `0s` for none; needs a Gateway that supports HTTPRoute timeouts. Empty:
+    # the Gateway's default, which is 15 s for Envoy.
+    logStreamTimeout: ""
   # Run the API and dashboard in separate, scalable pods, to which the routes then lead. Needs PostgreSQL (`store`)
   # and a shared volume (`storage`).
   api:

@@ -6,7 +6,7 @@ store: {existingSecret: postgres}
 control:
   oidc: {existingSecret: oidc}
   ingress: {enabled: true, host: control.example.org}
-  gatewayApi: {enabled: true, parentRefs: [{name: edge}], host: control.example.org, caConfigMap: fl-authority}
+  gatewayApi: {enabled: true, parentRefs: [{name: edge}], host: control.example.org, caConfigMap: fl-authority, logStreamTimeout: 0s}
   api:
     enabled: true
     autoscaling: {enabled: true, minReplicas: 3, maxReplicas: 12, cpuPercent: 60}

@@ -61,6 +61,20 @@ spec:
           name: {{ $service }}
           port: {{ $.Values.control.port }}
           weight: 1
+    {{- with .logStreamTimeout }}
+    - matches:
+        - path:
+            type: Exact
+            value: /v1/control/stream-logs
+      timeouts:
+        request: {{ quote . }}
+      backendRefs:
+        - group: ""
+          kind: Service
+          name: {{ $service }}
+          port: {{ $.Values.control.port }}
+          weight: 1
+    {{- end }}
 {{- with .caConfigMap }}
 ---
 apiVersion: {{ include "server.gatewayVersion" (dict "root" $ "key" "control.gatewayApi.caConfigMap" "kind" "BackendTLSPolicy" "versions" (list "v1" "v1alpha3") "given" "gateway.networking.k8s.io/v1" "isDefault" true "since" "Gateway API 1.4, or the experimental channel of an earlier one") }}
