@@ -4,6 +4,7 @@ A backup contains the store as a SQLite file (a SQLite online backup, or a singl
 ``server.toml``, the certificate authority, the gateway's key, the roster and its signing key, and the models that have
 an alias. It can be restored into either database backend. Journals are large, so by default the backup only lists
 them. Included journals are read after the store (``fl.journal.snapshot``), so none is older than its run's rows.
+A Flower app's secret seed and recorded replies are never included.
 
 ``restore`` unpacks into a staging directory and renames it last. The commands call it through
 ``server.actions.recovery``, which suspends the access that may have been revoked since the backup.
@@ -44,7 +45,7 @@ INCLUDED = ("server.toml", "ca", "gateway", "secagg", "models")
 EXCLUDED_SUFFIXES = (".log", ".sock", ".part", "lock", "ledger.db", "ledger.db-wal", "ledger.db-shm")
 """Suffixes of the files that are excluded."""
 APP_BUNDLE = "app.fab"
-"""The only file that a Flower app's run needs in order to start."""
+"""The only file that a Flower app without a journal needs in order to start."""
 
 Journals = Literal["none", "unfinished", "all"]
 
@@ -258,17 +259,17 @@ def _journals(folder: Path, wanted: Journals) -> list[Listed]:
 
 
 def _add_runs(tar: tarfile.TarFile, folder: Path, listed: list[Listed], wanted: Journals) -> None:
-    """Add the included journals, and the directories of Flower apps and of damaged journals."""
+    """Add the included journals, and the directories of damaged journals and of Flower apps without one."""
     journals = {entry.name: entry for entry in listed}
     for directory in sorted(folder.iterdir()) if folder.is_dir() else []:
         if directory.name not in journals:
-            paths = sorted(directory.rglob("*")) if wanted == "all" else [directory / APP_BUNDLE]
+            paths = snapshot.all_paths(directory) if wanted == "all" else [directory / APP_BUNDLE]
             _add_files(tar, directory, snapshot.plain_files(directory, paths))
         elif journals[directory.name].is_included:
             try:
                 _add_files(tar, directory, snapshot.files(directory))
             except JournalError:  # raised before the first file; one damaged journal must not prevent backups
-                _add_files(tar, directory, snapshot.plain_files(directory, sorted(directory.rglob("*"))))
+                _add_files(tar, directory, snapshot.plain_files(directory, snapshot.all_paths(directory)))
 
 
 def _add_files(tar: tarfile.TarFile, directory: Path, files: Iterator[snapshot.SnapshotFile]) -> None:
@@ -283,7 +284,7 @@ def _mark_restored(folder: Path) -> set[str]:
     """Mark the unpacked journals as restored, and return the names of all unpacked runs."""
     directories = list(folder.iterdir()) if folder.is_dir() else []
     for directory in directories:
-        with contextlib.suppress(JournalError):  # a Flower app, or a journal that cannot be resumed anyway
+        with contextlib.suppress(JournalError):  # no journal, or one that cannot be resumed anyway
             snapshot.mark_restored(directory, time.time())
     return {directory.name for directory in directories}
 

@@ -31,7 +31,7 @@ class Listed:
     status: str
     """``created``, ``running``, ``completed``, ``failed``, ``stopped``, or ``interrupted``, which can be resumed."""
     rounds: str
-    """Completed and planned rounds, such as ``3/10``; empty without a journal."""
+    """Completed and planned rounds, such as ``3/10``, or ``3`` if a Flower app states no total; empty without a journal."""
     started: str
     """When it was submitted, ISO 8601."""
     flower_run: int | None
@@ -155,7 +155,9 @@ def read(directory: Path, *, flower_run: int | None = None, is_alive: bool = Fal
         id=directory.name,
         app=state.created.run,
         status=status,
-        rounds=f"{state.committed_rounds}/{state.created.rounds}",
+        rounds=f"{state.committed_rounds}/{state.planned_rounds}"
+        if state.planned_rounds or not state.is_app
+        else str(state.committed_rounds),
         started=state.created_at.isoformat(),
         flower_run=flower_run,
         journal=directory,

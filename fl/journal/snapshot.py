@@ -8,17 +8,23 @@ such an event was appended meanwhile. An open file stays readable after it is de
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import os
+import shutil
+import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
 from fl.errors import BusyError
 from fl.journal import events, spool
+from fl.journal.app_run import FILES, REPLAY
 from fl.journal.best_round import best_round
 from fl.journal.event_log import EVENTS, Journal, Reader, load_config, round_directory
 from fl.journal.state import RunState
+
+log = logging.getLogger(__name__)
 
 CHECKPOINT_EVENTS = (
     events.ModelInitialised,
@@ -31,6 +37,11 @@ CHECKPOINT_EVENTS = (
 MAX_ATTEMPTS = 100
 OFFSET_PER_S = 100
 """No federation completes this many secure rounds per second, and the offset stays below the protocol's 2**40."""
+
+MAX_DEPTH, MAX_PATH_BYTES = 32, 1024
+"""Limits of a path within a journal, so that no Flower app can write a file that prevents a backup or restore."""
+RESTORED = "the centre was restored from a backup, which has no recorded Grid calls, and the sites may be ahead of it"
+"""Why a Flower app that had started cannot be resumed."""
 
 SnapshotFile = tuple[Path, BinaryIO, int]
 """A file's path relative to the journal, the open file, and the number of its bytes that belong to the snapshot."""
@@ -70,11 +81,31 @@ def files(directory: Path) -> Iterator[SnapshotFile]:
 
 
 def plain_files(directory: Path, paths: Iterable[Path]) -> Iterator[SnapshotFile]:
-    """Yield those of a directory's paths that are regular, non-transient files and still exist."""
+    """Yield those of a directory's paths that are regular, non-transient files and still exist.
+
+    A Flower app's ``replay/`` is never included, even through a link.
+    """
+    secret = directory.resolve() / REPLAY
     for path in paths:
-        if file := _open(path):
-            with file:
-                yield path.relative_to(directory), file, os.fstat(file.fileno()).st_size
+        relative = path.relative_to(directory)
+        if len(relative.parts) > MAX_DEPTH or len(os.fsencode(relative)) > MAX_PATH_BYTES:
+            log.warning("%.200r is left out, because its path is too long", str(path))
+        elif relative.parts[0] != FILES:
+            if not Path(os.path.realpath(path)).is_relative_to(secret) and (file := _open(path)):
+                with file:
+                    yield relative, file, os.fstat(file.fileno()).st_size
+        elif file := _open_app_file(path, directory):
+            with file, tempfile.TemporaryFile(dir=directory) as copy:  # the app may truncate its file at any time
+                shutil.copyfileobj(file, copy)
+                copy.seek(0)
+                yield relative, copy, os.fstat(copy.fileno()).st_size
+
+
+def all_paths(directory: Path) -> Iterator[Path]:
+    """Yield the paths of a directory's files, without following links."""
+    for folder, subfolders, names in os.walk(directory):
+        subfolders[:] = sorted(subfolders) if len(Path(folder).relative_to(directory).parts) < MAX_DEPTH else []
+        yield from (Path(folder, name) for name in sorted(names))
 
 
 def mark_restored(directory: Path, restored_s: float) -> None:
@@ -83,6 +114,8 @@ def mark_restored(directory: Path, restored_s: float) -> None:
     Sites reveal their secure aggregation shares only once per round number, and refuse earlier rounds. The rounds after
     the backup are unknown, so the numbers continue from the time of the restore, which also exceeds the numbers of any
     earlier restore. The repeated rounds then have new seeds, like any attempt after a sum may have been revealed.
+
+    A Flower app that had started cannot be resumed, and its run fails.
 
     Raises:
         JournalError: If the directory is not a journal, or is damaged.
@@ -93,20 +126,39 @@ def mark_restored(directory: Path, restored_s: float) -> None:
         state = journal.state
         is_older = state.created_at is not None and state.created_at.timestamp() < restored_s
         if is_older and state.status != "completed" and state.round_offset < offset:
+            if state.sessions and state.is_app:
+                if not state.resume_disabled:
+                    journal.append(events.ResumeDisabled(reason=RESTORED))
+                if state.ended is None:
+                    journal.append(events.RunEnded(status="failed", reason=RESTORED))
             journal.append(events.RunRestored(round_offset=offset))
 
 
 def _remaining(directory: Path, done: set[Path], committed: int) -> Iterator[Path]:
-    """Yield the other paths: earlier rounds, the open round's updates, and a custom task's module."""
+    """Yield the other paths: earlier rounds, the open round's updates, a custom task's module, and an app's files."""
+    yield from all_paths(directory / FILES)
     for folder, subfolders, names in os.walk(directory):
         parent = Path(folder)
         if parent == directory:
-            subfolders[:], names = [name for name in subfolders if name != spool.SUMS], []
+            subfolders[:], names = [name for name in subfolders if name not in (spool.SUMS, FILES, REPLAY)], []
         elif parent == directory / "rounds":
             subfolders[:] = [name for name in subfolders if name.isdecimal() and int(name) <= committed + 1]
         elif parent == round_directory(directory, committed):
             names = [name for name in names if spool.is_update(name)]
         yield from (parent / name for name in sorted(names) if parent / name not in done)
+
+
+def _open_app_file(path: Path, directory: Path) -> BinaryIO | None:
+    """Open a file of a Flower app, whatever its name, unless its path has a link or it cannot be read."""
+    try:
+        if Path(os.path.realpath(path)) != directory.resolve() / path.relative_to(directory) or not path.is_file():
+            return None
+        return path.open("rb")
+    except FileNotFoundError:
+        return None
+    except PermissionError:
+        log.warning("%.200r is left out, because it is not readable", str(path))
+        return None
 
 
 def _open(path: Path) -> BinaryIO | None:

@@ -15,7 +15,6 @@ A refusal never reveals whether a file that the user may not use exists.
 from __future__ import annotations
 
 import dataclasses
-import json
 import logging
 import os
 import re
@@ -29,6 +28,7 @@ from sqlalchemy.orm import Session
 
 from fl.config import plugins
 from fl.errors import ConfigError, RefusedError
+from fl.journal.app_run import FILES, REPLAY
 from fl.journal.checkpoint import MODEL
 from fl.runfile import RunConfig, options
 from fl.strategies.registry import STRATEGIES
@@ -73,9 +73,18 @@ def run_of_model(session: Session, home: Home, model: Path) -> Run | None:
         return session.scalar(select(Run).join(Model, Model.run == Run.number).where(Model.number == int(match[1])))
     if runs not in model.parents:
         return None
-    run = session.scalar(select(Run).where(Run.name == model.relative_to(runs).parts[0]))
+    name, *inside = model.relative_to(runs).parts
+    run = session.scalar(select(Run).where(Run.name == name))
+    if run is None or _is_replay(home, model):
+        return None
     # A journal also holds the updates of single sites, which a warm start would make downloadable.
-    return run if run is not None and (run.kind == "app" or model.name == MODEL) else None
+    return run if model.name == MODEL or (run.kind == "app" and inside[:1] == [FILES]) else None
+
+
+def _is_replay(home: Home, path: Path) -> bool:
+    """Whether a resolved path is among a Flower app's secret seed and recorded replies, which no user may name."""
+    runs = home.runs.resolve()
+    return path.is_relative_to(runs) and path.relative_to(runs).parts[1:2] == (REPLAY,)
 
 
 def resolve(home: Home, path: str | Path) -> Path | None:
@@ -147,9 +156,7 @@ class RunAuthoriser:
         """The ``[task]`` table of the run whose model is evaluated or voted on; empty for any other run."""
         model = resolve(self._home, config.measure.models[0]) if config.measure and config.measure.models else None
         run = self._visible_run(model) if model else None
-        if run is None or run.kind == "app":
-            return {}
-        task: Mapping[str, Any] = json.loads(run.config).get("task", {})
+        task: Mapping[str, Any] = run.run_file.get("task", {}) if run else {}
         return task
 
     def _check_strategy(self, table: dict[str, Any]) -> Any:
@@ -171,6 +178,8 @@ class RunAuthoriser:
         path = resolve(self._home, setting.value)
         if path is None:
             raise ConfigError(f"{setting.key} is {setting.value[:200]!r}, which is not a valid path")
+        if _is_replay(self._home, path):
+            raise ConfigError(f"{setting.key}: no such file: {setting.value[:200]}", hint="fl model list")
         if setting.is_model:
             self._check_model(setting, path)
         elif not self._permissions.is_admin and not self._is_granted(path):

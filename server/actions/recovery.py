@@ -21,12 +21,14 @@ from sqlalchemy.orm import Session
 
 from fl.errors import BusyError, ConfigError, JournalError
 from fl.journal import snapshot
-from fl.journal.event_log import load_state
+from fl.journal.app_run import BUNDLE
+from fl.journal.event_log import EVENTS, load_state
 from server import backup
 from server.home import Home
 from server.registry.roster import Rosters
 from server.registry.sites import Registry
-from server.scheduler.flower_apps import BUNDLE
+from server.scheduler.ingest import ingest_all
+from server.scheduler.states import ACTIVE, FINISHED
 from server.store import Store, audit
 from server.store.audit import Actor
 from server.store.rows import find, record_site_event
@@ -45,7 +47,7 @@ class PausedRun:
 
     name: str
     rounds: int | None
-    """The committed rounds in its journal, 0 for a Flower app, or ``None`` if its directory is missing."""
+    """The committed rounds in its journal, 0 for a Flower app without one, or ``None`` if its directory is missing."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -72,6 +74,7 @@ def restore(
     def adjust(staged: Home, store: Store) -> None:
         rosters = Rosters(staged.secagg)
         rosters.skip_versions(time.time())
+        _end_started_apps(staged, store, actor)
         with store.write() as session:
             session.execute(update(Key).values(node_id=None))  # SuperLink's database is not in the backup
             if not suspend:
@@ -164,6 +167,31 @@ def confirm(
 # ---- suspending ----
 
 
+def _end_started_apps(home: Home, store: Store, actor: Actor) -> None:
+    """Fail the Flower apps that had started, after ingesting their journals if the backup has them."""
+    with store.read() as session:
+        apps = session.scalars(select(Run).where(Run.kind == "app", Run.state != "completed")).all()
+    for app in (app for app in apps if app.has_journal):
+        has_started = app.lives > 0
+        with contextlib.suppress(JournalError):
+            snapshot.mark_restored(home.runs / app.name, time.time())
+            seen = ingest_all(store, app, home.runs / app.name)
+            has_started = seen.started_line >= 0 or app.state in ACTIVE
+            if seen.ended and seen.ended.status == "completed" and app.state in ACTIVE:
+                continue
+        if not has_started:
+            continue
+        with store.write() as session:
+            run = session.get_one(Run, app.number)
+            run.update_app_summary(resume_disabled=snapshot.RESTORED)
+            if run.state not in FINISHED:
+                audit.append(
+                    session, actor, "run.fail", run.name, before={"state": run.state}, after={"state": "failed"}
+                )
+                run.state, run.reason, run.flower_run = "failed", snapshot.RESTORED, None
+                run.changed_s = run.finished_s = time.time()
+
+
 def _withdraw_join_tokens(session: Session) -> list[str]:
     now_s = time.time()
     unused = (Token.used_s.is_(None), Token.withdrawn_s.is_(None), Token.expires_s > now_s)
@@ -188,7 +216,7 @@ def _suspend_users(session: Session, actor: Actor) -> None:
 
 def _pause_runs(session: Session, actor: Actor, backup_s: float) -> None:
     session.execute(update(Use).where(Use.to_s.is_(None), Use.from_s < backup_s).values(to_s=backup_s))
-    # A Flower app that had started cannot resume; the run controller marks it as failed.
+    # A Flower app that is still active has completed in its journal, or has none; the run controller ends it.
     has_journal = (Run.kind != "app") & Run.state.in_(("starting", "running", "interrupted"))
     for run in session.scalars(select(Run).where(has_journal | (Run.state == "queued")).order_by(Run.number)).all():
         audit.append(session, actor, "run.pause", run.name, before={"state": run.state}, after={"state": "paused"})
@@ -209,8 +237,9 @@ def _suspended_users(session: Session) -> list[User]:
 
 
 def _rounds_in(directory: Path) -> int | None:
+    is_bare = (directory / BUNDLE).is_file() and not (directory / EVENTS).is_file()
     try:
-        return 0 if (directory / BUNDLE).is_file() else load_state(directory).committed_rounds
+        return 0 if is_bare else load_state(directory).committed_rounds
     except JournalError:
         return None
 

@@ -287,7 +287,7 @@ def _active(session: Session, now_s: float, active: Any) -> Iterator[Family]:
         name: GaugeMetricFamily(f"fedfleet_run_{name}", help_text, labels=labels)
         for name, help_text in (
             ("rounds_done", "Rounds that an active run has committed."),
-            ("rounds_wanted", "Rounds that the run is configured for."),
+            ("rounds_wanted", "Rounds that the run is configured for; 0 if a Flower app states no total."),
             ("lives", "Submissions of the run to SuperLink; more than 1 after a crash or a pause."),
             ("cohort_sites", "Sites selected for the current round."),
             ("survivor_sites", "Sites that contributed to the last closed round."),

@@ -179,7 +179,8 @@ def _verdict(model: ModelRow, models: list[Mapping[str, Any]], where: str, name:
         return Verdict(where=where, metric=name, wanted=bound.in_words(), found=value, holds=is_within, words=text)
 
     if where == "centre":
-        otherwise = "was not measured at the centre, see evaluation.centre_every"
+        setting = "the strategy's evaluate_fn" if model.app else "evaluation.centre_every"
+        otherwise = f"was not measured at the centre, see {setting}"
         return verdict(_metric_value(model.metrics.get("centre", {}), name, otherwise))
     if where == "against" and len(models) < 2:
         return verdict(None, "nothing to compare with", holds=True)

@@ -81,6 +81,7 @@ def show(
     """
     from fl.report import formatting
     from fl.secagg.roster import iso
+    from server.commands.model_client import app_rows
     from server.commands.run_client import as_plain
 
     with required_client(home, server, token_file, ca) as client:
@@ -98,7 +99,7 @@ def show(
             ("size", console.human_bytes(model.size_bytes)),
             ("digest", model.digest),
             *([("base", model.base)] if model.base else []),
-            ("data schema", model.schema_digest),
+            *(app_rows(model.app) if model.app else [("data schema", model.schema_digest)]),
             ("app", model.app_digest or "built-in"),
             ("created", iso(model.created_s)),
             *(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import math
 import re
 from collections.abc import Mapping, Sequence
@@ -10,13 +11,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from fl import console
+from fl.config.names import printable
 from fl.errors import ConfigError, RunError
 from fl.journal.checkpoint import model_path
 from fl.report import formatting
 from fl.runfile import MeasureSection, RunConfig
 from server import journals
 from server.commands import data_client
-from server.views.models import ModelRow
+from server.views.models import AppLineage, ModelRow
 
 if TYPE_CHECKING:
     from server.client import Client
@@ -92,7 +94,9 @@ def find(client: Client, reference: str, project: str | None = None) -> ModelRow
     if not match:
         return client.model(reference, project=None if reference.isdigit() else project)
     run, number = client.run(match[1]), int(match[2])
-    if run.row.kind != "run" or not 0 < number <= run.row.rounds_done:
+    if run.row.kind == "app":
+        raise _has_no_task(f"run {run.row.name} is")
+    if not 0 < number <= run.row.rounds_done:
         raise ConfigError(f"run {run.row.name} has no model of round {number}", hint=f"fl run show {run.row.name}")
     return ModelRow(
         number=0,
@@ -112,6 +116,24 @@ def find(client: Client, reference: str, project: str | None = None) -> ModelRow
     )
 
 
+def app_rows(app: AppLineage) -> list[tuple[str, str]]:
+    """Return the lineage of a Flower app's model as rows of a table."""
+    return [
+        ("Flower app", printable(app.name)),
+        *((f"config {printable(key)}", printable(json.dumps(value))) for key, value in app.run_config.items()),
+        ("sites", formatting.names(app.sites, 20) or "none"),
+        *([("aggregation", "secure")] if app.is_secure else []),
+        *([("privacy", f"ε {app.epsilon:.2f}")] if app.epsilon is not None else []),
+    ]
+
+
+def _has_no_task(subject: str) -> ConfigError:
+    return ConfigError(
+        f"{subject} a Flower app, which has no task with which sites could evaluate a model",
+        hint="evaluate it in the app; a gate's [centre] table can check the app's server-side metrics",
+    )
+
+
 def _label(model: ModelRow) -> str:
     return f"model {model.number}" if model.number else f"{model.title}@{model.round}"
 
@@ -124,6 +146,8 @@ def _ask(
     secagg: bool,
     scope: Scope,
 ) -> dict[str, Any]:
+    if of_app := next((model for model in models if model.app), None):
+        raise _has_no_task(f"{_label(of_app)} comes from")
     first, *others = models
     config = RunConfig.from_dict(client.run(first.run).config)
     if other := next((model for model in others if client.run(model.run).config["task"] != config.task), None):

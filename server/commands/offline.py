@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 from pathlib import Path
 from typing import Any
 
 from fl import console
+from fl.config.names import printable
 from fl.errors import InputError
 from fl.report.summary import summarise
 from fl.system.files import check_exists
@@ -33,6 +35,15 @@ def list_runs(home: Path, *, state: str, project: str, limit: int, as_json: bool
     console.print_table(columns, rows)
 
 
+def is_simulation(reference: str) -> bool:
+    """Return whether a reference is the path of a simulation's journal, which no centre has."""
+    if not os.path.isfile(os.path.join(reference, "events.jsonl")):
+        return False
+    from fl.journal.event_log import load_config
+
+    return bool(load_config(Path(reference)).get("simulation"))
+
+
 def show(home: Path, reference: str, *, as_json: bool) -> None:
     """Show one run from its journal."""
     from fl.journal.event_log import load_config, load_state
@@ -40,15 +51,23 @@ def show(home: Path, reference: str, *, as_json: bool) -> None:
 
     if len(Path(reference).parts) > 1:
         check_exists(Path(reference))
-    run = journals.find_in(home.resolve() / "runs", reference)
+    if is_simulation(reference):
+        run = journals.read(Path(reference).resolve())
+    else:
+        run = journals.find_in(home.resolve() / "runs", reference)
     assert run.journal
     state = load_state(run.journal)
     summary = summarise(state, load_config(run.journal), run.journal)
     if as_json:
-        console.print_json(facts(run) | summary.as_dict())
+        console.print_json(
+            facts(run) | summary.as_dict() | ({"resume_disabled": state.resume_disabled} if state.is_app else {})
+        )
     else:
         console.out.print(progress.table(state, title=f"{run.id}: {run.status}"))
-        if rows := summary.rows(run.journal):
+        rows = summary.rows(run.journal)
+        if state.is_app and state.status != "completed":
+            rows.append(("resumable", f"no: {printable(state.resume_disabled)}" if state.resume_disabled else "yes"))
+        if rows:
             console.print_table(["", ""], rows)
         progress.print_warnings(summary)
     if state.status == "completed":

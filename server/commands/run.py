@@ -228,6 +228,9 @@ def show(
 ) -> None:
     """Show a run's rounds, sites, metrics and resource usage."""
     where = choose_home(home)
+    if server is None and offline.is_simulation(reference):
+        offline.show(where, reference, as_json=as_json)
+        return
     with optional_client(where, server, token_file, ca) as client:
         if client is None:
             check_exists(home)

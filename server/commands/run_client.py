@@ -313,8 +313,10 @@ def show(
     console.print_table(["", ""], [*facts, *([("next", run.row.advice)] if run.row.advice else [])])
     names = [(place, name) for place in formatting.PLACES for name in run.places.get(place, ())]
     shown = [key for key in names if key[1] in ("loss", "accuracy")] or names[:2]
-    if run.row.kind == "app":  # an app chooses its own names, such as train_loss and eval_acc
-        shown = [key for key in names if "loss" in key[1] or "acc" in key[1]][:6] or names[:4]
+    if run.row.kind == "app":
+        from server.views.runs import headline_metrics
+
+        shown = [key for key in names if key[1] in headline_metrics(run.places)]
     columns = ["round", "sites", "state", "took", "received", *(f"{name}, {place}" for place, name in shown)]
     columns += ["without"] if any(entry.why for entry in found) else []
     rows = [
@@ -528,7 +530,9 @@ def _app_rows(run: RunDetail) -> list[tuple[str, str]]:
 
 
 def _usage_rows(amount: Amount) -> list[tuple[str, str]]:
-    rows = [("received", formatting.size(amount.up_bytes)), ("time at sites", formatting.seconds(amount.wall_s))]
+    rows = [("received", formatting.size(amount.up_bytes))]
+    if amount.wall_s or not amount.trainings:  # a Flower app's sites do not report their time
+        rows.append(("time at sites", formatting.seconds(amount.wall_s)))
     if amount.gpu_s:
         rows.append(("GPU time", formatting.seconds(amount.gpu_s)))
     if amount.cpu_s is not None:

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fl.config import plugins, uploads
+from fl.errors import ConfigError
+from fl.journal.app_run import AppRun
 from fl.journal.event_log import load_config
 from server.flower import fab
 
@@ -48,9 +50,11 @@ def build_app(journal: Path, beside: Path | None = None) -> bytes:
     A custom task is sent to the sites in the bundle. A custom strategy stays at the centre.
 
     Raises:
-        ConfigError: If the task's module is not found.
+        ConfigError: If the task's module is not found, or the journal is a Flower app's.
     """
     tables, saved_modules = load_config(journal), journal / plugins.MODULES_DIRECTORY
+    if AppRun.of(tables):
+        raise ConfigError(f"{journal.name} is the run of a Flower app", hint=f"fl run resume {journal.name}")
     task, strategy = str(tables["task"]["name"]), str(tables["strategy"]["name"])
     source = saved_modules if saved_modules.is_dir() else beside
     files = {"pyproject.toml": PYPROJECT.encode()}

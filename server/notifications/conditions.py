@@ -97,7 +97,7 @@ def budgets(session: Session, now_s: float) -> Iterator[Condition]:
     has_budget = or_(*(Site.report.contains(f'"{key}":') & ~Site.report.contains(f'"{key}":null') for key in BUDGETS))
     last = (
         select(RoundReply.number)
-        .where(RoundReply.site == Site.id, RoundReply.outcome == "landed", RoundReply.phase != "evaluate")
+        .where(RoundReply.site == Site.id, RoundReply.outcome == "landed", RoundReply.phase.in_(("train", "secagg")))
         .order_by(RoundReply.number.desc())
         .limit(1)
         .correlate(Site)

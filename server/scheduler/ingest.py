@@ -17,11 +17,13 @@ from typing import Any, cast
 from sqlalchemy import Table, bindparam, func, insert, select, update
 from sqlalchemy.orm import Session
 
+from fl.config.names import printable
 from fl.journal import events
 from fl.journal.event_log import Reader
 from fl.journal.state import Record, RoundState, RunState
 from fl.protocol.port import EVALUATION
 from fl.report.summary import summarise
+from server.store import Store
 from server.store.rows import invalidate_standing
 from server.store.tables import Failure, Metric, Round, RoundReply, Run
 
@@ -33,6 +35,15 @@ Key = tuple[int, int, str, str]
 
 OFFLINE_CODES = frozenset({"site_lost", "session_lost"})
 """Failure codes that mean that a site is offline. They do not count as task failures."""
+
+APP_QUERY_PHASES = ("query", "other")
+"""A Flower app's messages that are neither training nor evaluation, so that they say nothing about a site's health."""
+
+APP_SUMMARY = ("resume_disabled", "round_offset", "epsilon", "is_secure")
+"""The fields of ``JournalSummary`` that are stored in the summary of a Flower app's run."""
+
+MAX_INTEGER = 2**31 - 1
+"""Limit of PostgreSQL's integer columns. A Flower app may plan any number of rounds."""
 
 COLUMNS = ("outcome", "code", "reason", "at_s", "waited_s", "size_bytes", "num_examples", "report", "until_s")
 
@@ -55,12 +66,16 @@ class JournalSummary:
     """Creation as Unix time in seconds."""
     opened_s: dict[int, float] = dataclasses.field(default_factory=dict)
     """When each round was first opened."""
+    final_model: events.ModelCompleted | None = None
+    """Set when a Flower app's final model is on disk."""
     resume_disabled: str = ""
     """Why a Flower app's run can no longer be resumed."""
+    round_offset: int = 0
+    """Changes with each restore from a backup."""
     epsilon: float | None = None
     """The latest total privacy loss."""
     is_secure: bool = False
-    """Whether a round has used secure aggregation."""
+    """Whether a round of a Flower app has used secure aggregation."""
 
     def take(self, record: Record) -> None:
         """Process the next journal record."""
@@ -69,6 +84,7 @@ class JournalSummary:
                 self.created_s = record.time.timestamp()
             case events.RoundOpened() as event:
                 self.opened_s.setdefault(event.round, record.time.timestamp())
+                self.is_secure |= event.phase == "secagg"
             case events.RunStarted():
                 self.started_line, self.ended = record.seq, None
             case events.RunEnded() as event:
@@ -79,12 +95,13 @@ class JournalSummary:
                 self.committed = event
             case events.ModelCompleted() as event:
                 self.completed_models[event.round] = event.model_digest
+                self.final_model = event if event.origin else None
             case events.ResumeDisabled() as event:
-                self.resume_disabled = event.reason
+                self.resume_disabled = printable(event.reason)
+            case events.RunRestored() as event:
+                self.round_offset = event.round_offset
             case events.PrivacyPaid() as event:
                 self.epsilon = event.epsilon
-            case events.StageClosed() | events.SumLanded():
-                self.is_secure = True
 
 
 @dataclasses.dataclass(slots=True)
@@ -107,6 +124,16 @@ class _Streak:
         self.is_new, self.count, self.last = True, 0, None
 
 
+def ingest_all(store: Store, run: Run, journal: Path) -> JournalSummary:
+    """Ingest the rest of a journal that the run controller is not watching."""
+    ingest = Ingest(run.number, journal, run.lines, is_secure=bool(run.run_file.get("secagg")))
+    while records := ingest.more():
+        with store.write() as session:
+            ingest.write(session, records)
+        ingest.done(records)
+    return ingest.seen
+
+
 class Ingest:
     """Keeps one run's rows up to date with its journal.
 
@@ -123,11 +150,13 @@ class Ingest:
     def __init__(self, run: int, journal: Path, lines: int, *, is_secure: bool) -> None:
         self.run, self.lines = run, lines
         self._phase = "secagg" if is_secure else "train"
+        self._phases: dict[int, str] = {}
         self.seen = JournalSummary()
         self._journal, self._reader, self._state = journal, Reader(journal), RunState()
         self._waiting: list[Record] = []
         self._replies: dict[Key, dict[str, Any]] | None = None
         self._changed: set[Key] = set()
+        self._loaded: set[int] = set()
         self._rounds: dict[int, Round] = {}
         self._metrics: dict[tuple[str, str, int], float] = {}
         self._streaks: dict[tuple[str, str], _Streak] = {}
@@ -151,6 +180,7 @@ class Ingest:
         run = session.get_one(Run, self.run)
         replies = self._replies = self._load_recent_replies(session) if self._replies is None else self._replies
         self._changed.clear()
+        self._loaded.clear()
         self._metrics.clear()
         self._streaks.clear()
         for record in records:
@@ -163,7 +193,7 @@ class Ingest:
             session.merge(Metric(run=self.run, place=place, name=name, round=number, value=stored))
         summary = summarise(self._state, run.run_file, self._journal).as_dict()
         if run.kind == "app":
-            summary |= {key: getattr(self.seen, key) for key in ("resume_disabled", "epsilon", "is_secure")}
+            summary |= {key: getattr(self.seen, key) for key in APP_SUMMARY}
         run.summary = json.dumps(summary)
         run.lines = records[-1].seq + 1
         session.flush()
@@ -188,14 +218,18 @@ class Ingest:
     def _apply(self, record: Record) -> None:
         """Update the state behind the run summary, dropping old rounds' replies because they grow with the sites."""
         self._state.apply(record)
+        if isinstance(record.event, events.RoundOpened) and record.event.phase in ("secagg", "query"):
+            self._phases[record.event.round] = record.event.phase
         if isinstance(record.event, events.RoundCommitted) and (old := self._state.rounds.get(record.event.round - 2)):
             self._state.rounds[old.number] = RoundState(old.number, committed=old.committed, evaluated=old.evaluated)
 
     def _handle_event(self, session: Session, run: Run, replies: dict[Key, dict[str, Any]], record: Record) -> None:
         at_s = record.time.timestamp()
+        if run.kind == "app":
+            self._load_old_round(session, replies, getattr(record.event, "round", None))
         match record.event:
             case events.RunCreated() | events.RoundsPlanned() as event:
-                run.rounds_wanted = event.rounds
+                run.rounds_wanted = min(event.rounds, MAX_INTEGER)
             case events.RoundOpened() as event:
                 self._open(session, event, at_s)
                 reply_columns = {
@@ -203,7 +237,20 @@ class Ingest:
                 }
                 for site in event.cohort:
                     if site not in reply_columns:
-                        self._set((event.round, event.attempt, self._phase, site), at_s, outcome="asked")
+                        self._set(
+                            (event.round, event.attempt, self._phase_of(event.round), site), at_s, outcome="asked"
+                        )
+            case events.CohortExtended() as event:
+                if event.phase != "evaluate":
+                    entry = self._round(session, event.round)
+                    entry.cohort = entry.wanted = entry.cohort + len(event.sites)
+                    entry.online = max(entry.online, entry.cohort)
+                for site in event.sites:
+                    self._set((event.round, 1, event.phase, site), at_s, outcome="asked")
+            case events.ReplyLanded() as event:
+                key = (event.round, 1, "other", event.site)
+                size_bytes = replies.get(key, {}).get("size_bytes", 0) + event.size_bytes
+                self._set(key, at_s, outcome="landed", waited_s=event.waited_s, size_bytes=size_bytes)
             case events.UpdateLanded() as event:
                 self._record_update(session, event, at_s)
             case events.StageClosed() as event:
@@ -217,7 +264,7 @@ class Ingest:
                 self._set(
                     key, at_s, outcome="failed", code=event.code[:32], reason=event.reason, waited_s=event.waited_s
                 )
-                if event.code not in OFFLINE_CODES:
+                if event.code not in OFFLINE_CODES and event.phase not in APP_QUERY_PHASES:
                     self._streak(event.site, event.phase).add(event, at_s)
             case events.SiteWaits() as event:
                 key = (event.round, event.attempt, event.phase, event.site)
@@ -230,11 +277,11 @@ class Ingest:
                 entry = self._round(session, event.round)
                 entry.state, entry.closed_s, entry.survivors = "closed", at_s, len(event.survivors)
                 entry.because = event.because[:64]
-                self._mark_missing(event.round, event.attempt, {"train", "secagg"}, at_s)
+                self._mark_missing(event.round, event.attempt, {"train", "secagg", "query"}, at_s)
             case events.RoundAbandoned() as event:
                 entry = self._round(session, event.round)
                 entry.state, entry.because = "abandoned", event.because[:64]
-                self._mark_missing(event.round, event.attempt, {"train", "secagg"}, at_s)
+                self._mark_missing(event.round, event.attempt, {"train", "secagg", "query"}, at_s)
             case events.RoundCommitted() as event:
                 entry = self._round(session, event.round)
                 entry.state, entry.committed_s, entry.fold_s = "committed", at_s, event.fold_s
@@ -247,11 +294,16 @@ class Ingest:
             case events.EvaluationLanded() as event:
                 key = (event.round, 1, "evaluate", event.site)
                 self._streak(event.site, "evaluate").end()
-                self._set(key, at_s, outcome="landed", waited_s=event.waited_s, num_examples=event.num_examples)
+                sizes = {"num_examples": event.num_examples, "size_bytes": event.received_bytes}
+                self._set(key, at_s, outcome="landed", waited_s=event.waited_s, **sizes)
             case events.Evaluated() as event:
                 self._record_metrics(event.at, event.round, event.metrics)
                 if event.at == "sites":
                     self._mark_missing(event.round, 1, {"evaluate"}, at_s)
+
+    def _phase_of(self, number: int) -> str:
+        """Return the phase of a round's replies. A Flower app chooses it for each round."""
+        return self._phases.get(number, self._phase)
 
     def _open(self, session: Session, event: events.RoundOpened, at_s: float) -> None:
         entry = session.get(Round, (self.run, event.round))
@@ -260,20 +312,25 @@ class Ingest:
             session.add(entry)
         entry.state, entry.attempts, entry.because, entry.stage = "open", event.attempt, "", ""
         entry.online, entry.cohort = event.online, len(event.cohort)
-        entry.wanted, entry.quorum, entry.until_s = event.wanted, event.quorum, at_s + event.deadline_s
+        entry.wanted, entry.quorum = event.wanted, event.quorum
+        entry.until_s = at_s + event.deadline_s if 0 < event.deadline_s < math.inf else None
         self._rounds[event.round] = entry
 
     def _record_update(self, session: Session, event: events.UpdateLanded, at_s: float) -> None:
         self._round(session, event.round).received_bytes += event.size_bytes
-        self._streak(event.site, self._phase).end()
+        key = (event.round, event.attempt, self._phase_of(event.round), event.site)
+        if key[2] not in APP_QUERY_PHASES:
+            self._streak(event.site, self._phase).end()
+        # An asynchronous app may receive several updates from a site in one round.
+        earlier_bytes = (self._replies or {}).get(key, {}).get("size_bytes", 0) if self._state.is_app else 0
         self._set(
-            (event.round, event.attempt, self._phase, event.site),
+            key,
             at_s,
             outcome="landed",
             code="",
             reason="",
             waited_s=event.waited_s,
-            size_bytes=event.size_bytes,
+            size_bytes=earlier_bytes + event.size_bytes,
             num_examples=event.num_examples,
             report=json.dumps(event.report) if event.report else "",
         )
@@ -383,6 +440,14 @@ class Ingest:
             row.count += streak.count
             row.run, row.round = self.run, streak.last.round
             row.code, row.reason = streak.last.code[:32], streak.last.reason
+
+    def _load_old_round(self, session: Session, replies: dict[Key, dict[str, Any]], number: int | None) -> None:
+        """Cache the replies of an earlier round, because a Flower app may receive a reply at any time."""
+        if number is not None and number not in self._loaded:
+            self._loaded.add(number)
+            query = select(RoundReply).where(RoundReply.run == self.run, RoundReply.round == number)
+            if all(key[0] != number for key in replies):
+                replies.update(_cache_entries(session.scalars(query)))
 
     def _load_recent_replies(self, session: Session) -> dict[Key, dict[str, Any]]:
         """Load the replies of the last two rounds from the store."""

@@ -10,14 +10,15 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.errors import FLError
+from fl.journal.app_run import AppRun
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
-from fl.journal.events import RoundCommitted
+from fl.journal.events import ModelCompleted, RoundCommitted
 from server import journals
 from server.scheduler.ingest import JournalSummary
 from server.store import audit
-from server.store.tables import Model, Run
+from server.store.tables import Model, RoundReply, Run
 
 
 def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *, now_s: float) -> Model | None:
@@ -35,6 +36,11 @@ def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *,
     """
     if seen.committed is None:
         return None
+    if run.kind == "app":
+        if seen.final_model is None:
+            return None
+        _record_lineage(session, run, journal)
+        return _register_round(session, run, journal, seen, seen.final_model, now_s)
     config = run.run_file
     if config.get("journal", {}).get("keep_best"):
         state = load_state(journal)
@@ -44,20 +50,36 @@ def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *,
     return _register_round(session, run, journal, seen, seen.committed, now_s)
 
 
+def _record_lineage(session: Session, run: Run, journal: Path) -> None:
+    """Store what a Flower app's model came from, so that it outlasts the journal. A run file states this itself."""
+    app = AppRun.load(journal)
+    replied = select(RoundReply.site).where(
+        RoundReply.run == run.number, RoundReply.phase.in_(("train", "secagg")), RoundReply.outcome == "landed"
+    )
+    sites = sorted(session.scalars(replied.distinct()))
+    run.update_app_summary(lineage={"run_config": app.run_config if app else {}, "sites": sites})
+
+
 def _register_round(
-    session: Session, run: Run, journal: Path, seen: JournalSummary, committed: RoundCommitted, now_s: float
+    session: Session,
+    run: Run,
+    journal: Path,
+    seen: JournalSummary,
+    committed: RoundCommitted | ModelCompleted,
+    now_s: float,
 ) -> Model | None:
     number, path = committed.round, model_path(journal, committed.round)
     found = session.scalar(select(Model).where(Model.run == run.number, Model.round == number))
     if found is not None or not path.is_file():
         return found
     task = run.run_file.get("task", {"app": run.app_digest})
+    parameters = seen.initialised.parameters if seen.initialised else 0
     row = Model(
         run=run.number,
         round=number,
         digest=seen.completed_models.get(number, committed.model_digest)[:64],
         size_bytes=path.stat().st_size,
-        parameters=seen.initialised.parameters if seen.initialised else 0,
+        parameters=seen.final_model.num_parameters if seen.final_model else parameters,
         schema_digest=hashlib.sha256(json.dumps(task, sort_keys=True).encode()).hexdigest(),
         app_digest=run.app_digest,
         created_s=now_s,

@@ -20,6 +20,9 @@ def publish(live: EventHub, name: str, project: str, records: Sequence[Record], 
         match record.event:
             case events.RoundOpened() as event:
                 live.publish("round", name, project=project, round=event.round, state="open", cohort=len(event.cohort))
+            case events.CohortExtended() as event:
+                for site in event.sites:
+                    live.publish("reply", name, project=project, round=event.round, site=site, outcome="asked")
             case events.StageClosed() as event:
                 live.publish("round", name, project=project, round=event.round, state="open", stage=event.stage)
             case events.RoundClosed() as event:
@@ -32,7 +35,7 @@ def publish(live: EventHub, name: str, project: str, records: Sequence[Record], 
                 live.publish("metric", name, project=project, round=event.round, place="training", values=event.metrics)
             case events.Evaluated() as event:
                 live.publish("metric", name, project=project, round=event.round, place=event.at, values=event.metrics)
-            case events.UpdateLanded() | events.EvaluationLanded() as event:
+            case events.UpdateLanded() | events.EvaluationLanded() | events.ReplyLanded() as event:
                 live.publish("reply", name, project=project, round=event.round, site=event.site, outcome="landed")
             case events.ReplyFailed() as event:
                 live.publish("reply", name, project=project, round=event.round, site=event.site, outcome="failed")

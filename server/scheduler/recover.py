@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from pathlib import Path
 
 from sqlalchemy import select
 
 from fl.errors import JournalError
+from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config, load_state
-from server.scheduler.ingest import Ingest
+from server.scheduler.ingest import ingest_all
 from server.scheduler.models import register
 from server.scheduler.states import ACTIVE
 from server.scheduler.transitions import CONTROLLER_ACTOR
@@ -57,6 +59,8 @@ def adopt(store: Store, folder: Path) -> list[str]:
                 rounds_wanted=state.created.rounds,
                 rounds_done=state.committed_rounds,
             )
+            if app := AppRun.of(config):
+                _describe_app(row, app, directory / BUNDLE)
             session.add(row)
             audit.append(session, CONTROLLER_ACTOR, "run.found", directory.name, after={"state": status})
         _fill(store, row, directory)
@@ -77,13 +81,18 @@ def stop_unfinished(store: Store, reason: str, *, now_s: float) -> None:
             run.state, run.reason, run.changed_s, run.finished_s = "stopped", reason, now_s, now_s
 
 
+def _describe_app(run: Run, app: AppRun, bundle: Path) -> None:
+    run.kind, run.title, run.lines = "app", app.app[:128], 1
+    run.config = json.dumps(app.run_config, sort_keys=True)
+    run.app_digest = hashlib.sha256(bundle.read_bytes()).hexdigest() if bundle.is_file() else ""
+
+
 def _fill(store: Store, run: Run, journal: Path) -> None:
     """Ingest a whole journal into the store."""
-    ingest = Ingest(run.number, journal, run.lines, is_secure=bool(json.loads(run.config).get("secagg")))
-    while records := ingest.more():
-        with store.write() as session:
-            ingest.write(session, records)
-        ingest.done(records)
-    if run.state == "completed":
-        with store.write() as session:
-            register(session, session.get_one(Run, run.number), journal, ingest.seen, now_s=run.changed_s)
+    seen = ingest_all(store, run, journal)
+    with store.write() as session:
+        row = session.get_one(Run, run.number)
+        if run.state == "completed":
+            register(session, row, journal, seen, now_s=run.changed_s)
+        elif run.kind == "app":
+            row.update_app_summary(resume_disabled="its journal was imported without its project, dataset and state ID")

@@ -41,5 +41,6 @@ def study_of(store: Store, flower_run: int) -> Study | None:
 
 
 def _state_id(run: Run) -> str:
-    """Identify a run across its restarts. The name alone could recur at a centre that was set up again."""
-    return hashlib.sha256(f"{run.name} {run.submitted_s:.3f} {run.app_digest}".encode()).hexdigest()[:32]
+    """Identify a run across its restarts, but not across a restore from a backup, which sites may be ahead of."""
+    identity = f"{run.name} {run.submitted_s:.3f} {run.app_digest} {run.app_summary.get('round_offset', 0)}"
+    return hashlib.sha256(identity.encode()).hexdigest()[:32]

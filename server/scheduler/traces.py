@@ -62,6 +62,9 @@ def spans(run: str, project: str, records: Sequence[Record], seen: JournalSummar
             case events.EvaluationLanded() as event:
                 attributes = {"site": event.site, "examples": event.num_examples}
                 yield _part("evaluate", record, event.round, event.waited_s, attributes)
+            case events.ReplyLanded() as event:
+                attributes = {"site": event.site, "bytes": event.size_bytes}
+                yield _part(event.message_type, record, event.round, event.waited_s, attributes)
             case events.ReplyFailed() as event:
                 attributes = {"site": event.site, "attempt": event.attempt, "code": event.code}
                 yield _part(event.phase, record, event.round, event.waited_s, attributes, event.reason)
@@ -96,7 +99,9 @@ def _part(
     """Build a child span of a round. The record's time is the span's end."""
     end_s = record.time.timestamp()
     attributes = {"round": number, **attributes}
-    return Span(name, f"{record.seq} {name}", _round(number), end_s - took_s, end_s, attributes, error)
+    return Span(
+        name, f"{record.seq} {name}", _round(number) if number else "", end_s - took_s, end_s, attributes, error
+    )
 
 
 def _round(number: int) -> str:

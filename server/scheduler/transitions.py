@@ -9,6 +9,7 @@ from typing import Any, cast
 from sqlalchemy import select, update
 from sqlalchemy.orm import Session
 
+from fl.config.names import printable
 from server.events.hub import EventHub
 from server.scheduler import site_count
 from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger
@@ -19,6 +20,7 @@ from server.store.tables import RoundReply, Run, Use
 from server.store.tables.runs import OUTSTANDING
 
 CONTROLLER_ACTOR = Actor(who="fl", via="controller")
+MAX_APP_REASON_CHARS = 2000
 NOT_AUDITED: frozenset[Trigger] = frozenset({"began"})
 """Transitions that are not audited, because the journal already records them."""
 
@@ -56,6 +58,8 @@ class Transitions:
         Returns:
             Whether the transition was applied.
         """
+        if run.kind == "app":  # the text of an app's exception
+            reason = printable(reason, MAX_APP_REASON_CHARS)
         with self.store.write() as session:
             row = session.get_one(Run, run.number)
             before = cast(State, row.state)

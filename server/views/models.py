@@ -23,6 +23,22 @@ from server.views.page import NotFoundError, Page, Visible, check_limit, find_ru
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class AppLineage:
+    """How a Flower app produced a model. The model's ``app_digest`` identifies the bundle."""
+
+    name: str
+    """The app's publisher and name."""
+    run_config: Mapping[str, bool | int | float | str]
+    """The app's defaults with the run's overrides."""
+    sites: tuple[str, ...]
+    """The sites that returned a training result in at least one round."""
+    is_secure: bool
+    """Whether it used secure aggregation."""
+    epsilon: float | None
+    """The privacy loss of its private secure rounds. ``None`` without them; an app's own noise is not accounted."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ModelRow:
     """A registered model and its lineage."""
 
@@ -48,6 +64,8 @@ class ModelRow:
     """Metrics of the model's round, by place and name."""
     base: str = ""
     """SHA-256 of the frozen base model, which the file does not contain; empty for a complete model."""
+    app: AppLineage | None = None
+    """Set if a Flower app trained the model."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -387,6 +405,19 @@ def _row(session: Session, home: Home, model: Model, run: Run, names: Mapping[in
         aliases=names.get(model.number, ()),
         metrics=metrics,
         base=_base(model_file(home, model, run.name)),
+        app=_app_lineage(run) if run.kind == "app" else None,
+    )
+
+
+def _app_lineage(run: Run) -> AppLineage:
+    summary = run.app_summary
+    lineage = summary.get("lineage", {})
+    return AppLineage(
+        name=run.title,
+        run_config=lineage.get("run_config", {}),
+        sites=tuple(lineage.get("sites", ())),
+        is_secure=summary.get("is_secure", False),
+        epsilon=summary.get("epsilon"),
     )
 
 

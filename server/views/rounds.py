@@ -68,7 +68,7 @@ class Span:
     round: int
     attempt: int
     phase: str
-    """``train``, ``evaluate`` or ``secagg``."""
+    """``train``, ``evaluate`` or ``secagg``; for a Flower app also ``query``, ``initialise`` or ``other``."""
     outcome: str
     code: str
     reason: str
@@ -139,7 +139,7 @@ def rounds(
         .where(
             RoundReply.run == run,
             RoundReply.round.between(*within),
-            RoundReply.phase != "evaluate",
+            RoundReply.phase.not_in(("evaluate", "other")),
             # A received update also counts in later attempts; a missing reply counts only in its own.
             (RoundReply.attempt == Round.attempts) | (RoundReply.phase == "train") & (RoundReply.outcome == "landed"),
         )
@@ -203,7 +203,7 @@ def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, st
         .where(
             RoundReply.run == run,
             RoundReply.round.between(shown[-1].number, shown[0].number),
-            RoundReply.phase != "evaluate",
+            RoundReply.phase.not_in(("evaluate", "other")),
             RoundReply.attempt == Round.attempts,
             RoundReply.outcome.in_(("failed", "late", "missing", "waits")),
         )
@@ -259,7 +259,9 @@ def _words(row: Round, outcomes: Mapping[str, int]) -> str:
         case "open" if row.stage:
             return f"secure aggregation, after stage {row.stage}"
         case "open":
-            return f"{outcomes.get('landed', 0)} of {row.cohort} sites answered, {row.quorum} needed"
+            return f"{outcomes.get('landed', 0)} of {row.cohort} sites answered" + f", {row.quorum} needed" * bool(
+                row.quorum
+            )
         case "abandoned":
             return f"trying again: {row.because or 'too few sites'}"
         case "closed":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
 
 from pydantic import TypeAdapter
@@ -27,6 +27,8 @@ from server.views.waits import Waits, waits
 
 Curve = tuple[tuple[float | None, ...], ...]
 """Pairs of round and value; in JSON a value that is not finite is null."""
+
+MAX_HEADLINE_METRICS = 4
 
 _SUMMARY = TypeAdapter(RunSummary)
 
@@ -283,6 +285,12 @@ def _settings(run: Run, run_file: Mapping[str, Any] | None) -> dict[str, str]:
 
 def _summary(run: Run) -> RunSummary | None:
     return _SUMMARY.validate_json(run.summary) if run.summary else None
+
+
+def headline_metrics(places: Mapping[str, Iterable[str]]) -> list[str]:
+    """Choose a few of a Flower app's metrics, whose names are its own, such as ``train_loss`` and ``eval_acc``."""
+    names = sorted({name for names in places.values() for name in names})
+    return ([name for name in names if "loss" in name or "acc" in name] or names)[:MAX_HEADLINE_METRICS]
 
 
 def projects(session: Session, *, visible: Visible = None) -> tuple[str, ...]:

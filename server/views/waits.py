@@ -71,14 +71,14 @@ def _for_approval(run: Run, sites: Sequence[str], since_s: float, until_s: float
 
 
 def _app_waits(session: Session, now_s: float, run: Run) -> Waits | None:
-    """Return the online sites that report a Flower app as pending; an app has no journal that would record them."""
+    """Return the online sites that report a Flower app as pending, or else those that owe it a reply."""
     reports = session.execute(
         select(Site.id, Site.report)
         .where(Site.seen_s > now_s - OFFLINE_AFTER_S, Site.report.contains(json.dumps(run.name), autoescape=True))
         .order_by(Site.id)
     )
     sites = [site for site, report in reports if run.name in report_of(report).pending]
-    return _for_approval(run, sites, run.changed_s, None) if sites else None
+    return _for_approval(run, sites, run.changed_s, None) if sites else _for_replies(session, now_s, run, 0.0)
 
 
 def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
@@ -151,11 +151,11 @@ def _until(until_s: float | None, now_s: float) -> str:
 def _for_sites(now_s: float, run: Run, newest: Round | None, released_s: float) -> Waits | None:
     """Return the waiting state of a run that has no open round because too few sites are online."""
     since_s = max(run.changed_s, released_s, (newest.committed_s or newest.until_s or 0.0) if newest else 0.0)
-    if now_s - since_s < MAX_ROUND_GAP_S:
+    if now_s - since_s < MAX_ROUND_GAP_S or run.kind == "app":  # an app may compute for any time between rounds
         return None
     from fl.aggregation.exchange import OFFLINE_WAIT_S  # imported late: clients do not need the engine
 
-    until_s = since_s + json.loads(run.config or "{}").get("round", {}).get("wait_s", OFFLINE_WAIT_S)
+    until_s = since_s + run.run_file.get("round", {}).get("wait_s", OFFLINE_WAIT_S)
     return Waits(
         words=f"waits for enough sites since {clock(since_s, now_s)}{_until(until_s, now_s)}",
         round=run.rounds_done + 1,

@@ -80,8 +80,8 @@ def show_run(request: Request, name: str, before: str = "", round: str = "") -> 
         "run.html",
         current,
         run=found,
-        promise=describe_guarantee(found.config),
-        cards=_cards(found.newest),
+        promise=describe_guarantee(found.config) if found.row.kind == "run" else "",
+        cards=_cards(found.newest, is_app=found.row.kind == "app"),
         summary=summary,
         concerns=list(summary_concerns(summary)),
         keep_best=KEEP_BEST,
@@ -139,12 +139,15 @@ def change_run(request: Request, name: str, change: str, csrf: Annotated[str, Fo
     return redirect_with_message(f"/runs/{found}", f"{change}: requested")
 
 
-def _cards(newest: Mapping[str, Mapping[str, float | None]]) -> dict[str, list[tuple[str, float | None]]]:
+def _cards(
+    newest: Mapping[str, Mapping[str, float | None]], *, is_app: bool
+) -> dict[str, list[tuple[str, float | None]]]:
     """Return the headline metrics, each with its last value per place."""
     places = {"centre": "at the centre", "sites": "at the sites", "training": "in training"}
+    names = views.headline_metrics(newest) if is_app else ["accuracy", "loss", "epsilon"]
     found = {
         name: [(label, newest[place][name]) for place, label in places.items() if name in newest.get(place, {})]
-        for name in ("accuracy", "loss", "epsilon")
+        for name in names
     }
     return {name: rows for name, rows in found.items() if rows}
 
@@ -200,7 +203,7 @@ def lanes(shown: Timeline, now_s: float) -> list[Lane]:
 
 
 def _describe_spans(spans: Sequence[Span], now_s: float) -> str:
-    verbs = {"train": "training", "evaluate": "evaluation", "secagg": "secure aggregation"}
+    verbs = {"train": "training", "evaluate": "evaluation", "secagg": "secure aggregation", "other": "other messages"}
     parts = []
     for span in spans:
         phase, outcome = verbs.get(span.phase, span.phase), span.outcome

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import datetime
 
 from sqlalchemy import select
 
@@ -31,7 +32,8 @@ class PlayedSuperLink:
     def start_run(self, bundle, config):
         self._check()
         number = len(self.known) + 1
-        self.known[number] = FlowerRun(number, "fedfleet/run", "running", "", "", "t", "t", "", dict(config))
+        now = datetime.datetime.now(datetime.UTC).isoformat()
+        self.known[number] = FlowerRun(number, "fedfleet/run", "running", "", "", now, now, "", dict(config))
         return number
 
     def runs(self):

@@ -2,6 +2,7 @@
 
 from server.store.tables.audit import Audit
 from server.store.tables.base import Base
+from server.store.tables.device_logins import DeviceLogin
 from server.store.tables.models import Alias, Model
 from server.store.tables.notifications import Notification, Recipient
 from server.store.tables.runs import Failure, Metric, Round, RoundReply, Run, Use
@@ -15,6 +16,7 @@ __all__ = [
     "Base",
     "Certificate",
     "Counter",
+    "DeviceLogin",
     "Event",
     "Failure",
     "Key",

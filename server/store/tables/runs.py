@@ -59,8 +59,8 @@ class Run(Base):
     rounds_wanted: Mapped[int] = mapped_column(default=0)
     rounds_done: Mapped[int] = mapped_column(default=0)
     summary: Mapped[str] = mapped_column(Text, default="", server_default="")
-    """``fl.report.summary.RunSummary`` as JSON, with ``resume_disabled``, ``epsilon`` and ``is_secure`` for a Flower
-    app. Empty before the run has started, without a journal, and for runs that predate revision 0006."""
+    """``fl.report.summary.RunSummary`` as JSON; a Flower app's also has ``server.scheduler.ingest.APP_SUMMARY``, and
+    finally its model's ``lineage``. Empty before the run starts, without a journal, and before revision 0006."""
     dataset: Mapped[str] = mapped_column(Text, default="", server_default="")
     """The dataset that the run uses at each site; empty for the site's default dataset."""
     purpose: Mapped[str] = mapped_column(Text, default="", server_default="")
@@ -80,6 +80,10 @@ class Run(Base):
     def app_summary(self) -> dict[str, Any]:
         """The ``summary`` of a Flower app; empty for a run file."""
         return json.loads(self.summary or "{}") if self.kind == "app" else {}
+
+    def update_app_summary(self, **values: object) -> None:
+        """Set keys of ``app_summary``."""
+        self.summary = json.dumps(self.app_summary | values)
 
     @property
     def resume_disabled(self) -> str:
@@ -137,7 +141,7 @@ class RoundReply(Base):
     round: Mapped[int]
     attempt: Mapped[int]
     phase: Mapped[str] = mapped_column(String(16))
-    """``train``, ``evaluate`` or ``secagg``."""
+    """``train``, ``evaluate`` or ``secagg``; for a Flower app also ``query``, ``initialise`` or ``other``."""
     site: Mapped[str] = mapped_column(String(63))
     outcome: Mapped[str] = mapped_column(String(16))
     """``asked``, ``landed`` (received), ``failed``, ``late``, ``missing``, or ``waits`` (for its training window)."""
