@@ -2,11 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, Protocol, runtime_checkable
 
+from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.runfile import RunConfig
 from fl.tasks.trainer.class_counts import balanced
+
+
+@runtime_checkable
+class ConfiguresRounds(Protocol):
+    """A strategy that prepares each round, as Flower's do."""
+
+    def configure(self, journal: Journal, config: RunConfig, number: int) -> Mapping[str, Any]:
+        """Prepare an opened round, and return the keys of ``[training]`` that it overrides. May be called again.
+
+        Raises:
+            RunError: If the strategy fails, or sends something that no task would receive.
+        """
+        ...
+
+
+def strategy_options(strategy: object, journal: Journal, config: RunConfig, number: int) -> Mapping[str, Any]:
+    """Return the overrides of a round that a strategy sets, if it sets any."""
+    return strategy.configure(journal, config, number) if isinstance(strategy, ConfiguresRounds) else {}
 
 
 def site_options(config: RunConfig, state: RunState, number: int) -> dict[str, Any]:

@@ -1,38 +1,47 @@
 """Adapts any strategy of ``flwr.serverapp.strategy`` to the round engine.
 
 A run file selects one with ``name = "flwr.serverapp.strategy:FedTrimmedAvg"`` and the strategy's own arguments. As in
-Flower's loop, the strategy receives each surviving site's parameters and ``num-examples``. It therefore holds about one
-model per site in memory, in addition to its own arrays, unlike the strategies of ``fl.strategies``.
-
-A Flower strategy keeps its state in attributes. Dicts and lists of arrays of the model's size, such as FedOpt's
-moments, are saved in the journal and restored when a run resumes. Any other state is reset on resume.
+Flower's loop, ``configure_train`` is called before each round, and ``aggregate_train`` receives each surviving site's
+parameters and metrics. The strategy therefore holds about one model per site in memory, unlike those of
+``fl.strategies``.
 """
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from types import ModuleType
 from typing import Any, Literal, cast
 
 import numpy as np
-from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvgM, FedYogi
+from flwr.serverapp import strategy as flower_strategies
+from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvgM, FedXgbBagging, FedXgbCyclic, FedYogi, QFedAvg
 from flwr.serverapp.strategy import Strategy as FlowerStrategy
 
 from fl.arrays import F32, Layout
 from fl.config import unknown
 from fl.errors import ConfigError, RunError
-from fl.flower import records
+from fl.flower import records, strategy_config, strategy_state
 from fl.flower.wire.messages import ensure_identity
+from fl.journal import checkpoint, events
+from fl.journal.event_log import Journal
+from fl.runfile import RunConfig
 from fl.strategies.averaging import example_shares
 from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock
 from fl.strategies.statistics import find_running_statistics, next_running_statistics
+from fl.tasks.training import TrainingConfig
 
 OPTIMISERS = (FedAdagrad, FedAdam, FedAvgM, FedYogi)
 """Strategies with a server optimiser. Batch normalisation statistics are averaged instead of optimised."""
+TRIAL_ROUNDS = 100
+"""Number of rounds whose configuration is checked before a run."""
+_CONFIG = "train_config:"
+"""Prefix of the saved keys of the ``train_config``, which a strategy may change from round to round."""
 
 
 class FlowerAggregator:
@@ -47,16 +56,60 @@ class FlowerAggregator:
     def __init__(self, strategy: FlowerStrategy) -> None:
         ensure_identity()
         self.strategy = strategy
+        self._layers = [layer for _, layer in strategy_state.nested(strategy)]
+        self._training = TrainingConfig()
+        self._config: ConfigRecord | None = None
+        self._initial_values = strategy_state.values(strategy)
+        self._configured_round = 0
+        self._overrides: dict[str, Any] = {}
+        self._journal: Journal | None = None
 
     def minimum_updates(self) -> int:
         """Return the number of nodes that the strategy requires; with fewer, it would wait forever."""
         names = ("min_train_nodes", "min_available_nodes")
-        return max([1, *(int(getattr(self.strategy, name, 1)) for name in names)])
+        return max([1, *(int(getattr(layer, name, 1)) for layer in self._layers for name in names), *self._sampled()])
 
     def site_options(self) -> Mapping[str, float]:
-        """Return the options for sites. Among Flower's strategies, only FedProx has one."""
-        mu = getattr(self.strategy, "proximal_mu", None)
-        return {} if mu is None else {"proximal_mu": float(mu)}
+        """Return the options of every round. Among Flower's strategies, only FedProx has one."""
+        mus = [mu for layer in self._layers if (mu := getattr(layer, "proximal_mu", None)) is not None]
+        return {"proximal_mu": float(mus[0])} if mus and "proximal_mu" not in self._overrides else {}
+
+    def configure(self, journal: Journal, config: RunConfig, number: int) -> Mapping[str, Any]:
+        """See ``fl.aggregation.overrides.ConfiguresRounds``."""
+        if self._configured_round == number:  # a further attempt of the round
+            return self._overrides
+        if config.privacy and any(isinstance(layer, QFedAvg) for layer in self._layers):
+            raise RunError("QFedAvg needs each site's loss, which [privacy] hides", hint="choose another strategy")
+        if self._journal is None:
+            self._journal, self._training = journal, config.training
+            self._restore_values(journal.state.round(number - 1).strategy_values if number > 1 else {})
+        with contextlib.ExitStack() as stack:
+            model = stack.enter_context(checkpoint.open_model(journal))
+            files = {name: stack.enter_context(file) for name, file in checkpoint.open_state(journal).items()}
+            state = {name: file.vector_P for name, file in files.items()}
+            strategy_state.restore_vectors(self.strategy, model.layout, state)
+            nodes = len(journal.state.round(number).opened[-1].cohort)
+            with self._failing_the_run(number):
+                self._configure(records.encode_arrays(model.arrays()), nodes, number)
+        return self._overrides
+
+    def try_rounds(self) -> None:
+        """Call ``configure_train`` for a placeholder model, after which this object cannot be used for a run.
+
+        Raises:
+            ConfigError: If the strategy sends something that no task would receive.
+        """
+        logger = logging.getLogger("flwr")
+        was_disabled, logger.disabled = logger.disabled, True
+        try:
+            for number in range(1, TRIAL_ROUNDS + 1):
+                self._configure(ArrayRecord([np.zeros(1, np.float32)]), 1, number)
+        except ConfigError as err:
+            raise ConfigError(f"strategy {type(self.strategy).__name__}: {err.message}", hint=err.hint) from err
+        except Exception:  # it needs the real model or aggregation; each round is checked again
+            return
+        finally:
+            logger.disabled = was_disabled
 
     def fold(
         self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
@@ -66,14 +119,13 @@ class FlowerAggregator:
         Raises:
             RunError: If the strategy returns no model, or one with a different layout.
         """
-        for key, vector in state.items():
-            _restore(self.strategy, key, layout, vector)
-        replies = [self._reply(i, layout, model_P, update) for i, update in enumerate(updates, start=1)]
-        try:
-            self._configure(layout, model_P, len(updates), round)
+        names = set.intersection(*(set(update.metrics) for update in updates))  # Flower requires the same keys
+        replies = [self._reply(i, layout, model_P, update, names) for i, update in enumerate(updates, start=1)]
+        with self._failing_the_run(round), self._secret_noise():
+            if self._configured_round != round:
+                strategy_state.restore_vectors(self.strategy, layout, state)
+                self._configure(records.encode_arrays(layout.split(model_P)), len(updates), round)
             arrays, _ = self.strategy.aggregate_train(round, replies)
-        except Exception as err:  # a strategy may raise anything
-            raise RunError(f"round {round}: {type(self.strategy).__name__}: {err}") from err
         if arrays is None:
             raise RunError(
                 f"round {round}: {type(self.strategy).__name__} returned no model for {len(replies)} replies"
@@ -81,7 +133,7 @@ class FlowerAggregator:
         model = {name: np.asarray(array.numpy(), np.float32) for name, array in arrays.items()}
         if difference := layout.difference(Layout.of(model)):
             raise RunError(f"round {round}: the model of {type(self.strategy).__name__}: {difference}")
-        next_P = _flat(model.values())
+        next_P = strategy_state.flatten(model.values())
         if isinstance(self.strategy, OPTIMISERS) and (found := find_running_statistics(layout)):
             mean_P = np.zeros_like(model_P)
             for update, share in zip(updates, example_shares(updates), strict=True):
@@ -89,27 +141,78 @@ class FlowerAggregator:
                     mean_P[statistic.where] += np.float32(share) * update.vector_P[statistic.where]
             for where, values in next_running_statistics(found, slice(0, len(model_P)), model_P, mean_P):
                 next_P[where] = values
-        yield AggregatedBlock(0, next_P, _capture_state(self.strategy, layout))
+        self._save_values(round)
+        yield AggregatedBlock(0, next_P, strategy_state.vectors(self.strategy, layout))
 
-    def _configure(self, layout: Layout, model_P: F32, nodes: int, round: int) -> None:
-        """Call ``configure_train`` with the round's model, as Flower's loop does, and discard the messages."""
-        record = records.encode_arrays(layout.split(model_P))
-        list(self.strategy.configure_train(round, record, ConfigRecord(), cast(Grid, _StubGrid(nodes))))
+    def _configure(self, model: ArrayRecord, nodes: int, number: int) -> None:
+        """Call ``configure_train`` as Flower's loop does, with the same ``train_config`` in every round."""
+        grid = cast(Grid, _StubGrid(max(nodes, self.minimum_updates())))
+        sent = ArrayRecord(dict(model))  # a strategy may empty its record
+        messages = list(self.strategy.configure_train(number, sent, self._train_config(), grid))
+        self._overrides = strategy_config.overrides_in(messages, model, self._training)
+        self._configured_round = number
+
+    def _train_config(self) -> ConfigRecord:
+        if self._config is None:
+            self._config = strategy_config.initial_config(self._training)
+        return self._config
+
+    def _save_values(self, number: int) -> None:
+        """Journal the numbers and texts that the strategy has changed since its construction."""
+        initial = {**self._initial_values, **_prefixed(strategy_config.initial_config(self._training))}
+        current = {**strategy_state.values(self.strategy), **_prefixed(self._train_config())}
+        changed = {key: value for key, value in current.items() if initial.get(key) != value}
+        changed.pop(_CONFIG + strategy_config.SERVER_ROUND, None)
+        if changed and self._journal is not None:
+            self._journal.append(events.StrategyStateSaved(round=number, values=changed))
+
+    def _restore_values(self, saved: Mapping[str, Any]) -> None:
+        for key, value in saved.items():
+            if key.startswith(_CONFIG):
+                self._train_config()[key.removeprefix(_CONFIG)] = value
+            else:
+                strategy_state.restore_values(self.strategy, {key: value})
+
+    def _sampled(self) -> list[int]:
+        """Return the cohort sizes for which the differential privacy wrappers calibrate their noise."""
+        return [int(layer.num_sampled_clients) for layer in self._layers if hasattr(layer, "num_sampled_clients")]
+
+    @contextlib.contextmanager
+    def _secret_noise(self) -> Iterator[None]:
+        """Reseed NumPy for a privacy wrapper, because a task may have seeded it from the run's public seed."""
+        if not self._sampled():
+            yield
+            return
+        state = np.random.get_state()
+        np.random.seed()
+        try:
+            yield
+        finally:
+            np.random.set_state(state)
+
+    @contextlib.contextmanager
+    def _failing_the_run(self, number: int) -> Iterator[None]:
+        where = f"round {number}: {type(self.strategy).__name__}"
+        try:
+            yield
+        except ConfigError as err:
+            raise RunError(f"{where}: {err.message}", hint=err.hint) from err
+        except Exception as err:  # a strategy may raise anything
+            raise RunError(f"{where}: {err}") from err
 
     @staticmethod
-    def _reply(number: int, layout: Layout, model_P: F32, update: Update) -> Message:
+    def _reply(number: int, layout: Layout, model_P: F32, update: Update, names: set[str]) -> Message:
+        metrics = MetricRecord({name: float(update.metrics[name]) for name in sorted(names)})
+        if "loss" in names:
+            metrics.setdefault("train_loss", metrics["loss"])  # its name in Flower's templates and in QFedAvg
+        metrics[records.NUM_EXAMPLES] = update.num_examples
         local = {
             name: part + change
             for (name, part), change in zip(
                 layout.split(model_P).items(), layout.split(update.vector_P).values(), strict=True
             )
         }
-        content = RecordDict(
-            {
-                "arrays": records.encode_arrays(local),
-                "metrics": MetricRecord({records.NUM_EXAMPLES: update.num_examples}),
-            }
-        )
+        content = RecordDict({"arrays": records.encode_arrays(local), "metrics": metrics})
         return Message(content, reply_to=Message(RecordDict(), number, "train"))
 
 
@@ -125,7 +228,7 @@ class _StubGrid:
 
 
 def create(module: ModuleType, class_name: str, arguments: Mapping[str, Any]) -> FlowerStrategy:
-    """Instantiate a Flower strategy from a module.
+    """Instantiate a Flower strategy from a module. An argument that is a table with a ``name`` is an inner strategy.
 
     Raises:
         ConfigError: If the class does not exist, or rejects the arguments.
@@ -137,34 +240,36 @@ def create(module: ModuleType, class_name: str, arguments: Mapping[str, Any]) ->
             hint = "derive a class from fl.strategies.Strategy"
             raise ConfigError(f"{module.__name__}:{class_name} is not a strategy, and the module has none", hint=hint)
         raise unknown(f"strategy in {module.__name__}:", class_name, known)
+    if issubclass(cls, FedXgbBagging | FedXgbCyclic):
+        raise ConfigError(f"strategy {class_name} aggregates XGBoost models, not a task's", hint="use a Flower app")
+    if "strategy" in inspect.signature(cls).parameters and not _is_inner(arguments.get("strategy")):
+        hint = 'add a table [strategy.strategy] with name = "flwr.serverapp.strategy:FedAvg"'
+        raise ConfigError(f"strategy {class_name} wraps another strategy", hint=hint)
+    created = {key: _create_inner(value) if _is_inner(value) else value for key, value in arguments.items()}
     try:
-        return cls(**arguments)
+        return cls(**created)
     except (TypeError, ValueError) as err:
         raise ConfigError(f"strategy {class_name}: {err}") from err
 
 
+def _is_inner(value: Any) -> bool:
+    return isinstance(value, Mapping) and isinstance(value.get("name"), str) and ":" in value["name"]
+
+
+def _create_inner(table: Mapping[str, Any]) -> FlowerStrategy:
+    """Create one of Flower's own strategies. No other module is imported, because only the outer name is authorised."""
+    module, _, class_name = table["name"].partition(":")
+    if module != flower_strategies.__name__:
+        raise ConfigError(
+            f"the inner strategy {table['name'][:200]!r} is not from {flower_strategies.__name__}",
+            hint="to wrap your own strategy, subclass the wrapper and create the inner strategy in its constructor",
+        )
+    return create(flower_strategies, class_name, {key: value for key, value in table.items() if key != "name"})
+
+
+def _prefixed(config: ConfigRecord) -> dict[str, Any]:
+    return {_CONFIG + key: value for key, value in config.items()}
+
+
 def _is_strategy(value: Any) -> bool:
     return isinstance(value, type) and issubclass(value, FlowerStrategy | Strategy) and not inspect.isabstract(value)
-
-
-def _capture_state(strategy: FlowerStrategy, layout: Layout) -> dict[str, F32]:
-    """Return the model-sized array state in a strategy's attributes, keyed by ``<attribute>.<dict or list>``."""
-    found: dict[str, F32] = {}
-    for name, value in vars(strategy).items():
-        parts = list(value.values()) if isinstance(value, dict) else value
-        if not (isinstance(parts, list) and parts and all(isinstance(part, np.ndarray) for part in parts)):
-            continue
-        vector = _flat(parts)
-        if name != "current_arrays" and vector.size == layout.size:
-            found[f"{name}.{type(value).__name__}"] = vector
-    return found
-
-
-def _restore(strategy: FlowerStrategy, key: str, layout: Layout, vector_P: F32) -> None:
-    name, _, kind = key.partition(".")
-    arrays = {part: array.copy() for part, array in layout.split(vector_P).items()}
-    setattr(strategy, name, arrays if kind == "dict" else list(arrays.values()))
-
-
-def _flat(parts: Any) -> F32:
-    return np.concatenate([np.asarray(part, np.float32).reshape(-1) for part in parts])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -10,10 +11,12 @@ from fl.arrays import F32, Layout
 from fl.config import plugins
 from fl.errors import ConfigError, FLError, RunError
 from fl.journal.checkpoint import BlockAggregator, StreamingAggregator
+from fl.protocol.operations import NOT_TRAINING
 from fl.runfile import options
 from fl.strategies import registry
 from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock
+from fl.tasks.training import TrainingConfig
 
 
 def create_aggregator(table: Mapping[str, Any], search_path: Path | None = None) -> BlockAggregator:
@@ -32,10 +35,23 @@ def create_aggregator(table: Mapping[str, Any], search_path: Path | None = None)
     module, class_name = plugins.import_module(name, "strategy", search_path, ConfigError), name.partition(":")[2]
     found = getattr(module, class_name, None)
     if isinstance(found, type) and issubclass(found, Strategy):
-        return CustomStrategyAggregator(registry.create(name, options(table)))
+        strategy = registry.create(name, options(table))
+        _check_site_options(strategy, name)
+        return CustomStrategyAggregator(strategy)
     from fl.flower.strategy import FlowerAggregator, create
 
+    FlowerAggregator(create(module, class_name, options(table))).try_rounds()
     return FlowerAggregator(create(module, class_name, options(table)))
+
+
+def _check_site_options(strategy: Strategy, name: str) -> None:
+    """Refuse options that every site would refuse."""
+    known = [field.name for field in dataclasses.fields(TrainingConfig)]
+    if extra := [key for key in strategy.site_options() if key not in known and key not in NOT_TRAINING]:
+        raise ConfigError(
+            f"strategy {name}: site_options returns {extra[0]!r}, which is not a key of [training]",
+            hint="make it an option of the task, and set it in [task]",
+        )
 
 
 class CustomStrategyAggregator(StreamingAggregator):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import math
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
@@ -170,14 +171,13 @@ def open_updates(
     """Open updates for aggregation: memory-mapped files, which ``stack`` closes, or arrays held in memory."""
     opened = []
     for update in updates:
+        create = functools.partial(Update, site=update.site, num_examples=update.num_examples, metrics=update.metrics)
         if (held := journal.held.get(update.site)) is not None:
-            opened.append(Update(site=update.site, num_examples=update.num_examples, vector_P=held))
+            opened.append(create(vector_P=held))
             continue
         file = ArrayFile(update_path(journal.directory, number, update.site))
         stack.callback(file.close)
-        opened.append(
-            Update(site=update.site, num_examples=update.num_examples, vector_P=file.vector_P, release=file.release)
-        )
+        opened.append(create(vector_P=file.vector_P, release=file.release))
     return opened
 
 

@@ -40,6 +40,9 @@ class Update:
     release: Callable[[], None] = keep_pages
     """Releases the mapped pages after they have been read; see ``ArrayFile.release``."""
 
+    metrics: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    """The training metrics, such as ``loss``."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Tiles:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fl.aggregation import cohort, data_checks, private
 from fl.aggregation.aggregator import OLD_SITE, Aggregator
 from fl.aggregation.exchange import Exchange
-from fl.aggregation.overrides import site_options
+from fl.aggregation.overrides import site_options, strategy_options
 from fl.aggregation.plain import Collector, PlainCollector
 from fl.errors import BudgetError, RunError
 from fl.journal import checkpoint, events
@@ -48,7 +47,11 @@ class Mode:
     def collector(self, strategy: BlockAggregator) -> Collector:
         """Create the collector of each round's updates."""
         privacy = private.run_option(self.terms, self.journal.state)
-        options = partial(site_options, self.config, self.journal.state)
+
+        def options(number: int) -> Mapping[str, Any]:
+            scheduled = site_options(self.config, self.journal.state, number)
+            return {**scheduled, **strategy_options(strategy, self.journal, self.config, number)}
+
         return PlainCollector(self.exchange, strategy, options, privacy)
 
     def split(self, wanted: str) -> str:

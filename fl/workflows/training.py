@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any
 from fl import seeding
 from fl.aggregation import cohort, data_checks
 from fl.aggregation.exchange import Exchange
+from fl.aggregation.overrides import strategy_options
 from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
 from fl.config import share_or_count
@@ -263,6 +264,7 @@ class Engine:
             return
         if not self.state.round(number).closed:
             self._collect_updates(number)
+        strategy_options(self.strategy, self.journal, self.config, number)  # if the run resumed after the round closed
         checkpoint.commit(self.journal, number, self.strategy, self.mode.close(number, self._record_evaluation))
         committed = self.state.round(number).committed
         assert committed
