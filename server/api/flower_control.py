@@ -86,8 +86,8 @@ Body = Annotated[bytes, Depends(_body)]
 
 
 def public_address(request: Request) -> str:
-    """Return the ``host:port`` at which users reach the control plane."""
-    return context_of(request).public_url.partition("://")[2] or request.url.netloc
+    """Return the ``host:port`` that this client used; ``control.public_url`` may resolve only inside a cluster."""
+    return request.url.netloc
 
 
 @router.post("/get-login-details")

@@ -72,6 +72,7 @@ READERS = {
     "fl-server.yaml": values_of("fl-server"),
     "fl-site.yaml": values_of("fl-site"),
     "pyproject.toml": lambda table: None,
+    "config.toml": lambda table: None,
     "prometheus.yml": lambda table: None,
 }
 """The loader for each file name. Files of other programs are only parsed."""

@@ -186,6 +186,7 @@ def test_axe_finds_nothing_serious_and_nothing_is_wider_than_the_page(page, runs
         f"/compare?run={runs[0]}&run={runs[1]}",
         "/models",
         "/audit",
+        "/flwr",
     ):
         assert page.goto(path).ok, path
         assert serious(page) == [], path

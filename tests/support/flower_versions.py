@@ -22,8 +22,15 @@ KNOWN = ("1.41.0", "1.42.0")
 ASKED = "FEDFLEET_FLOWER"
 """Version to try a round with, in the environment of the tests."""
 
-CONTRACT = ("tests/fl/flower", "tests/server/flower", "tests/simulations/engine/flower", "tests/edge/test_supernode.py")
-MIXED = "tests/e2e/test_flower_versions.py"
+CONTRACT = (
+    "tests/fl/flower",
+    "tests/server/flower",
+    "tests/server/api/test_flower_control.py",
+    "tests/server/api/test_flwr_cli.py",
+    "tests/simulations/engine/flower",
+    "tests/edge/test_supernode.py",
+)
+MIXED = ("tests/e2e/test_flower_versions.py", "tests/e2e/test_flwr_cli.py")
 
 
 def installed():
@@ -69,7 +76,7 @@ def main(wanted, *, quick=False):
         chosen = python(wanted)
     except OSError as err:
         sys.exit(f"flower: error: {err}")
-    tried = [(CONTRACT, chosen), ((MIXED, "-m", "federation"), sys.executable)]
+    tried = [(CONTRACT, chosen), ((*MIXED, "-m", "federation"), sys.executable)]
     for words, run_by in tried[:1] if quick else tried:
         print(f"==> {' '.join(words)}, with flwr {wanted}", flush=True)
         done = subprocess.run(

@@ -58,6 +58,7 @@ GUARANTEES = (
     # Authentication and authorisation
     "tests/server/actions/test_authorisation.py",
     "tests/server/api/test_access.py",
+    "tests/server/api/test_flower_control.py",
     "tests/server/api/test_isolation.py",
     "tests/server/commands/test_projects.py",
     "tests/fl/system/test_confinement.py",
@@ -94,6 +95,13 @@ COVERS: Mapping[str, tuple[str, ...]] = {
     "tests/e2e/test_federation.py": (*_TRAINING, *_CENTRE, "server/local/", "server/commands/", "fl/system/"),
     "tests/e2e/test_flower_runs.py": ("fl/flower/", "server/flower/", "server/scheduler/", "edge/runner/"),
     "tests/e2e/test_flower_versions.py": ("fl/flower/", "server/flower/", "edge/runner/"),
+    "tests/e2e/test_flwr_cli.py": (
+        "server/api/flower_control",
+        "server/views/flower_cli",
+        "fl/flower/wire/control",
+        "fl/flower/apps/",
+        "docs/how-to/use-the-flwr-cli.md",
+    ),
     "tests/e2e/test_installed.py": ("pyproject.toml", "setup.py", "MANIFEST.in", "fl/__init__", "fl/system/"),
     "tests/e2e/test_large_files.py": (*_LINK, "fl/flower/", "fl/arrays"),
     "tests/e2e/test_logs.py": ("fl/system/log_", "edge/site", "edge/runner/", "server/commands/up.py"),

@@ -163,8 +163,15 @@ PUBLIC = {
     "GET /sign-in",
     "POST /sign-in",
     "GET /static/{name}",
+    *(f"POST /v1/control/{call}" for call in ("get-login-details", "get-auth-tokens", "{call}")),
 }
 """Routes that need no sign-in and read nothing of any project."""
+
+ELSEWHERE = {
+    *(f"POST /v1/control/{call}" for call in ("start-run", "list-runs", "stop-run", "stream-logs")),
+    *("GET /flwr/login", "POST /flwr/login", "POST /flwr/revoke"),
+}
+"""Routes of Flower's CLI that need protobuf or a login code; ``test_flower_control.py`` checks their isolation."""
 
 ROUTES = {
     f"GET {API}/status": [READ],
@@ -228,6 +235,7 @@ ROUTES = {
     "POST /models/promote": [Rule("operator", body={"model": "<model>", "name": "<alias>"})],
     "POST /models/roll-back": [Rule("operator", body={"name": "<alias>"})],
     "GET /audit": [ADMIN],
+    "GET /flwr": [READ],
     "POST /sign-out": [READ],
 }
 
@@ -235,7 +243,7 @@ ROUTES = {
 def test_every_route_has_a_rule(centre):
     routes = iter_route_contexts(centre.app.routes)
     found = {f"{method} {route.path}" for route in routes for method in route.methods - {"HEAD"}}
-    assert found == {*ROUTES, *PUBLIC}
+    assert found == {*ROUTES, *PUBLIC, *ELSEWHERE}
 
 
 def request_of(route, rule, names):
