@@ -6,7 +6,8 @@ After a crash, a request has therefore either no effect, or a reply that can be 
 
 Secure aggregation is different. Its session stays in the SuperNode's memory, and its replies (masked vectors and
 shares) are never stored, because the server redoes an interrupted round with fresh keys. The app then trains again,
-from the state that it had before that round.
+from the state that it had before that round. So it does for a repeated request that it had answered with an error,
+because the cause may have been fixed before the run was resumed.
 """
 
 from __future__ import annotations
@@ -67,6 +68,9 @@ class AppState:
         self._step, self._attempt = "", 0
         if stage and stage.get("stage") == "mask" and isinstance(attempt := stage.get("attempt"), int):
             self._step, self._attempt = str(stage.get(node.STEP, ""))[:200], attempt
+        elif not self._is_secure:
+            self._step, self._attempt = self._request, self._head.attempt + 1
+        # A late message of an earlier attempt must not roll the state back.
         self._is_redo = bool(self._step) and self._step == self._head.step and self._attempt > self._head.attempt
 
     @property
@@ -124,15 +128,14 @@ class AppState:
         state = node_state.state_of(reply.context or b"", without=_is_transient)
         digest = hashlib.sha256(state).hexdigest() if state else ""
         files = {STATE + digest: [state]} if digest and not (self._directory / (STATE + digest)).exists() else {}
-        head = before
-        if self._is_redo:
-            head = dataclasses.replace(before, state=digest, attempt=self._attempt)
-        elif digest != before.state and self._is_secure and not self._step:  # another mod, in another stage
-            head = dataclasses.replace(before, state=digest)
-        elif digest != before.state:
-            previous = before.state if self._step else ""
-            head = dataclasses.replace(before, state=digest, step=self._step, attempt=self._attempt, previous=previous)
-        if not self._is_secure:
+        head, is_final = dataclasses.replace(before, state=digest), not (self._is_secure or reply.failure)
+        if self._step and (self._is_redo or digest != before.state):
+            if is_final:
+                head = dataclasses.replace(head, step="", attempt=0, previous="")
+            else:
+                previous = before.previous if self._is_redo else before.state
+                head = dataclasses.replace(head, step=self._step, attempt=self._attempt, previous=previous)
+        if is_final:
             pieces = [] if reply.file else _encode_reply(reply, release)  # the link takes over an attachment
             files[REPLY + self._request] = pieces
             limit_bytes = REPLY_SHARE * self._store.limit_bytes

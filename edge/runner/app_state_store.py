@@ -3,7 +3,7 @@
 ``app-state/`` has one directory per run, and everything in it is readable by the site's user only::
 
     head.json         names the files below; replacing it commits a state and a reply together
-    state-<sha256>    the current state and, after a secure round, the state before that round
+    state-<sha256>    the current state and, if the last request may be redone, the state before it
     reply-<request>   the replies to the last requests
 
 A file that the head does not name is ignored. The head outlives the other files, so that a run whose state has expired
@@ -49,11 +49,11 @@ class Head:
     state: str = ""
     """The SHA-256 of the state; empty if the state is empty."""
     step: str = ""
-    """The secure round that produced the state, if any."""
+    """The secure round or the failed request that produced the state, either of which may be redone."""
     attempt: int = 0
-    """The attempt at that round."""
+    """The attempt at that step."""
     previous: str = ""
-    """The SHA-256 of the state before that round."""
+    """The SHA-256 of the state before that step."""
     replies: tuple[tuple[str, float, int], ...] = ()
     """The request's digest, its creation time and the reply's size in bytes, oldest first."""
     forgotten_s: float = 0.0

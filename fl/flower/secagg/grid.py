@@ -258,7 +258,7 @@ def run_round(
     """Run or replay one secure round. The trusted process calls this on behalf of a confined app.
 
     Raises:
-        RunError: If every attempt fails. Nothing is recorded then, so that a resumed run tries the round again.
+        RunError: If every attempt fails. The next call with the same settings continues with later attempts.
         StorageError: If the round's counters cannot be stored.
     """
     progress = Progress(grid.secure_directory(), settings)

@@ -57,6 +57,5 @@ def request_of(task: Task) -> tuple[str, float]:
 
 
 def readdress(reply: Message, task: Task) -> Message:
-    """Return a reply to a task's message with the content or the error of an earlier reply."""
-    request = message_from_proto(MessageProto.FromString(task.message))
-    return Message(reply.error, reply_to=request) if reply.has_error() else Message(reply.content, reply_to=request)
+    """Return a reply to a task's message with the content of an earlier reply."""
+    return Message(reply.content, reply_to=message_from_proto(MessageProto.FromString(task.message)))

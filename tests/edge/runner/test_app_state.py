@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import re
 import signal
 import stat
 import time
@@ -10,7 +11,9 @@ import pytest
 from flwr.app import ConfigRecord, RecordDict
 
 from edge import studies
+from edge.approvals import decisions, store
 from edge.home import Home
+from edge.policy import Policy
 from edge.runner.app_state_store import KEPT_S, MAX_REPLIES
 from fl.protocol.study import Study
 from tests.support.egress import entries, findings
@@ -30,7 +33,7 @@ def train(message, context):
     count = context.state["kept"]["count"] + 1 if "kept" in context.state else 1
     if not asked.get("stateless"):
         context.state["kept"] = ConfigRecord({"count": count, "padding": bytes(asked.get("bytes", 0))})
-    if asked.get("raise"):
+    if "needs" in asked and not os.path.exists(asked["needs"]):
         raise ValueError("row 17")
     if "signal" in asked and not os.path.exists(asked["signal"]):
         pathlib.Path(asked["signal"]).touch()
@@ -86,12 +89,16 @@ def test_state_and_files_survive_a_resume_and_a_repeated_request_does_not_run_th
     assert {stat.S_IMODE(path.stat().st_mode) for path in (site.home / "app-state").rglob("*")} == {0o600, 0o700}
 
 
-def test_an_error_of_the_app_is_repeated_too(site):
-    run = Run(site)
-    reason = run.ask(**{"raise": True})
-    assert "ValueError" in reason
-    assert run.ask(run.created_at, **{"raise": True}) == reason
-    assert run.ask()["count"] == 2
+def test_a_request_that_failed_is_computed_again_from_the_state_before_it(site, tmp_path):
+    run, needs = Run(site), str(tmp_path / "data")
+    run.ask()
+    assert "ValueError" in run.ask(needs=needs)
+    assert "ValueError" in run.ask(run.created_at, needs=needs)
+    (tmp_path / "data").touch()
+    fixed = run.ask(run.created_at, needs=needs)
+    assert (fixed["count"], run.ask(run.created_at, needs=needs)) == (2, fixed)
+    assert "ValueError" in run.ask(needs=needs + "-2")
+    assert run.ask()["count"] == 4  # as in Flower, an exception does not undo changes to the state
 
 
 def test_a_run_without_a_state_id_keeps_its_state_in_the_supernode_only(site):
@@ -108,6 +115,19 @@ def test_a_state_id_does_not_reach_the_state_of_another_app_project_or_dataset(s
         found = Run(site, state_id=run.study.state_id, **other).ask(run.created_at)
         assert (found["count"], found["calls"]) == (1, 1)
         assert found["noise"] != first["noise"]
+
+
+def test_an_approval_applies_to_the_resumed_run(site):
+    run, home = Run(site, project="approved"), Home(site.home)
+    site.policy.write_text("version = 2\n[approvals]\nenabled = true\nevery_study = true\n")
+    try:
+        study_id = re.search(r"study ([0-9a-f]{12})", run.ask())[1]
+        decisions.approve(home, Policy.from_file(home.policy), store.find(home, study_id), "2999-01-01")
+        assert run.ask()["count"] == 1
+        run.resume()
+        assert run.ask()["count"] == 2
+    finally:
+        site.policy.unlink()
 
 
 def test_a_repeated_request_is_refused_if_the_owner_no_longer_admits_it(site):
