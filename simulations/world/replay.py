@@ -79,7 +79,7 @@ class Deployed:
         if AppRun.of(tables):
             raise JournalError(
                 f"{directory} is the journal of a Flower app, and only a run file's run can be verified",
-                hint="simulate the app with fl sim run, and compare the two runs with fl run compare",
+                hint="fl sim run simulates the app, given its directory",
             )
         if tables.get(SIMULATION) is not None:
             raise JournalError(

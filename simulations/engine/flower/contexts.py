@@ -9,6 +9,7 @@ from typing import Any
 from flwr.app import Context, RecordDict, UserConfig
 
 from fl.errors import ConfigError
+from simulations.engine.flower.keys import Keys
 from simulations.engine.flower.records import copy_context
 
 
@@ -35,15 +36,22 @@ class Contexts:
         node_ids: All nodes; the first has partition 0.
         run_config: The app's run config.
         node_config: Entries of every node's ``node_config`` besides its partition.
+        keys: The sites' keys, if the app uses secure aggregation.
     """
 
     def __init__(
-        self, run_id: int, node_ids: range, run_config: UserConfig, node_config: UserConfig | None = None
+        self,
+        run_id: int,
+        node_ids: range,
+        run_config: UserConfig,
+        node_config: UserConfig | None = None,
+        keys: Keys | None = None,
     ) -> None:
         self._run_id = run_id
         self._node_ids = node_ids
         self._run_config = run_config
         self._node_config = node_config or {}
+        self._keys = keys
         self._stored: dict[int, Context] = {}
 
     def __len__(self) -> int:
@@ -64,9 +72,11 @@ class Contexts:
             self._stored.pop(context.node_id, None)
 
     def _new(self, node_id: int) -> Context:
+        partition = node_id - self._node_ids.start
         node_config: UserConfig = {
             **self._node_config,
-            "partition-id": node_id - self._node_ids.start,
+            **(self._keys.node_config(partition) if self._keys else {}),
+            "partition-id": partition,
             "num-partitions": len(self._node_ids),
         }
         return Context(self._run_id, node_id, node_config, RecordDict(), dict(self._run_config))

@@ -72,13 +72,22 @@ class InProcessGrid(AppGrid):
         node_ids: All nodes, in the order of their partitions.
         dispatcher: Executes the messages.
         site_log: Receives the exceptions of ClientApps.
+        has_names: Whether ``get_nodes`` gives the sites' names, by which secure aggregation finds them in the roster.
 
     Guarantees:
         Apps share no mutable state through messages. ``send_and_receive`` returns replies in message order, for any
         number of workers. Any thread may call it.
     """
 
-    def __init__(self, run: Run, node_ids: range, dispatcher: Dispatcher, site_log: SiteLog | None = None) -> None:
+    def __init__(
+        self,
+        run: Run,
+        node_ids: range,
+        dispatcher: Dispatcher,
+        site_log: SiteLog | None = None,
+        *,
+        has_names: bool = False,
+    ) -> None:
         self._run = run
         self._node_ids = node_ids
         self._dispatcher = dispatcher
@@ -87,6 +96,7 @@ class InProcessGrid(AppGrid):
         self._answered = 0
         self._site_log = site_log or SiteLog()
         self._site_names = NumberedSiteNames(len(node_ids))
+        self._has_names = has_names
         self._lock = threading.Lock()
         self._main_thread = threading.get_ident()
         self._other_threads: set[int] = set()
@@ -126,8 +136,8 @@ class InProcessGrid(AppGrid):
         return list(self._node_ids)
 
     def get_nodes(self) -> Iterator[NodeInfo]:
-        """Return a ``NodeInfo`` for each node, with an empty name and location."""
-        return (NodeInfo(node_id=node_id) for node_id in self._node_ids)
+        """Return a ``NodeInfo`` for each node, with an empty location."""
+        return (NodeInfo(node_id=node, name=self.site_of(node) if self._has_names else "") for node in self._node_ids)
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         """Send copies of the messages.

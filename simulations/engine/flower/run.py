@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import logging
 import multiprocessing
@@ -12,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from flwr.app import Context, RecordDict
+from flwr.app import Context, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
@@ -21,10 +22,11 @@ from fl.flower.apps.seed import seeded
 from fl.flower.wire import legacy
 from fl.flower.wire.messages import identity
 from fl.flower.wire.simulation import SUPERLINK_NODE_ID, Run, run_with_ray
+from fl.protocol.site_names import NumberedSiteNames
 from fl.seeding import derive
 from fl.system import installing, random_state
 from simulations.engine import cuda
-from simulations.engine.flower import project, site_log
+from simulations.engine.flower import keys, project, site_log
 from simulations.engine.flower.client import Client
 from simulations.engine.flower.contexts import Contexts, check_node_config
 from simulations.engine.flower.forked import ForkedDispatcher
@@ -39,7 +41,7 @@ _app_lock = threading.Lock()  # Flower stores the sender's identity in a process
 log = logging.getLogger("flwr")
 
 
-class TooFewSitesError(ConfigError):
+class TooFewClientsError(ConfigError):
     """A strategy waits for more clients than the simulation has."""
 
 
@@ -72,37 +74,58 @@ def run_app(
             found = project.from_objects(app, run_config)
         if with_ray:
             return _run_with_ray(found, run_config, sites=sites, workers=workers, seed=seed)
+        site_keys = None
+        # An explicit override is kept, even an empty one.
+        if found.project and keys.RUN_CONFIG_KEY not in run_config and found.run_config.get(keys.RUN_CONFIG_KEY) == "":
+            site_keys = stack.enter_context(keys.temporary_keys(NumberedSiteNames(sites)))
+        client = Client(found.client, seed, threads)
         run = _flower_run(found, run_config, seed)
-        # IDs are large, so that they cannot be mistaken for partition IDs, and consecutive, so that no list is needed.
-        first = 2**62 + 2**40 * derive(seed, "nodes") % 2**61
-        node_ids = range(first, first + sites)
-        contexts = Contexts(run.run_id, node_ids, found.run_config, node_config)
-        dispatcher = _dispatcher(found, Client(found.client, seed, threads), contexts, workers, sites)
-        stack.callback(dispatcher.close)
-        grid = InProcessGrid(run, node_ids, dispatcher, site_log.SiteLog(journal and journal / site_log.NAME))
-        serve = functools.partial(_serve, found, run=run, seed=seed)
+        return _run(
+            found, run, client, site_keys, sites=sites, workers=workers, node_config=node_config, journal=journal
+        )
+
+
+def _run(
+    app: App,
+    run: Run,
+    client: Client,
+    site_keys: keys.Keys | None,
+    *,
+    sites: int,
+    workers: int,
+    node_config: UserConfig,
+    journal: Path | None,
+) -> AppResult:
+    # IDs are large, so that they cannot be mistaken for partition IDs, and consecutive, so that no list is needed.
+    first = 2**62 + 2**40 * derive(client.seed, "nodes") % 2**61
+    node_ids = range(first, first + sites)
+    run_config = app.run_config | ({keys.RUN_CONFIG_KEY: str(site_keys.directory)} if site_keys else {})
+    contexts = Contexts(run.run_id, node_ids, run_config, node_config, site_keys)
+    with contextlib.closing(_dispatcher(app, client, contexts, workers, sites)) as dispatcher:
+        errors = site_log.SiteLog(journal and journal / site_log.NAME)
+        grid = InProcessGrid(run, node_ids, dispatcher, errors, has_names=site_keys is not None)
+        serve = functools.partial(_serve, dataclasses.replace(app, run_config=run_config), run=run, seed=client.seed)
+        began = time.perf_counter()
         if journal is None:
-            began = time.perf_counter()
             context = serve(grid)
         else:
-            from simulations.engine.flower import recording
+            from simulations.engine.flower.recording import create_journal, record
 
             # Opened after the workers' fork server has started, so that no worker holds the journal's lock.
-            with recording.create_journal(journal, found, sites=sites, seed=seed, node_config=node_config) as opened:
-                began = time.perf_counter()
-                context = recording.record(opened, grid, serve)
-        return AppResult(context.state, time.perf_counter() - began, grid.answered, grid.errors, journal)
+            with create_journal(journal, app, sites=sites, seed=client.seed, node_config=node_config) as opened:
+                context = record(opened, grid, serve)
+    return AppResult(context.state, time.perf_counter() - began, grid.answered, grid.errors, journal)
 
 
 def _has_enough_nodes(count_nodes: Callable[[], int], required: int, timeout_s: float) -> bool:
     """Implement ``ClientManager.wait_for`` without waiting, because no node joins a simulation later.
 
     Raises:
-        TooFewSitesError: Instead of waiting for a day, as Flower does by default.
+        TooFewClientsError: Instead of waiting for a day, as Flower does by default.
     """
     available = count_nodes()
     if available < required and timeout_s >= legacy.DEFAULT_WAIT_S:
-        raise TooFewSitesError(
+        raise TooFewClientsError(
             f"the strategy waits for {required} clients, but the simulation has {available}",
             hint=f"pass --sites {required} (sites={required} in Python), or lower the strategy's min_available_clients",
         )
@@ -147,7 +170,7 @@ def _serve(app: App, grid: Grid, run: Run, seed: int) -> Context:
         seed_all(derive(seed, "server"))
         try:
             app.server(grid, context)
-        except (TooFewSitesError, StorageError):
+        except (TooFewClientsError, StorageError):
             raise
         except Exception as err:
             log.exception("the ServerApp raised:")

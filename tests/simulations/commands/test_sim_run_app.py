@@ -9,6 +9,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from safetensors.numpy import load_file
 
 from fl import cli
 from fl.flower.wire import bundles
@@ -39,7 +40,7 @@ def test_an_app_gets_a_journal_that_the_report_commands_read(capsys):
     assert first["figures"]["loss"] == pytest.approx(2 / 3)
     assert simulated(capsys, LEGACY, "--sites", "3", "-c", "rounds=2", "--seed", "1", "--out", "b")["journal"] == "b"
     simulated(capsys, LEGACY, "--sites", "5", "-c", "rounds=2", "--out", "c")
-    for command in (["report", "b"], ["sim", "report", "b"]):
+    for command in (["report", "b"], ["sim", "report", "b"], ["run", "show", "b"]):
         assert cli.run(command) == 0, command
         assert capsys.readouterr().out
     assert cli.run(["sim", "compare", first["journal"], "b", "c", "--csv"]) == 0
@@ -80,6 +81,21 @@ def test_an_error_code_leads_to_its_traceback_and_a_node_config_reaches_the_clie
     assert cli.run(["sim", "run", "app", "--sites", "2", "--node-config", "offset=10 name='a b'", "--out", "b"]) == 0
     assert not Path("b/sites.log").exists()
     assert load_config(Path("b"))["simulation"]["node_config"] == {"offset": 10, "name": "a b"}
+
+
+@pytest.mark.variant
+@pytest.mark.parametrize("workers", ["1", "2"])
+def test_an_app_with_secure_aggregation_gets_keys_and_its_journal_has_no_sites_metrics(workers, capsys):
+    facts = simulated(
+        capsys, str(ROOT / "examples" / "secagg_app"), "--sites", "4", "--workers", workers, "--out", "run"
+    )
+    assert (facts["status"], facts["figures"]["rounds"], facts["errors"]) == ("completed", 3, {})
+    model = load_file("run/rounds/0003/model.safetensors")
+    assert [float(model[name]) for name in "01"] == pytest.approx([3, -2], abs=0.2)
+    assert load_config(Path("run"))["flower_app"]["run_config"]["secagg"] == ""
+    events = [json.loads(line) for line in Path("run/events.jsonl").read_text().splitlines()]
+    assert [event for event in events if event.get("site") and (event.get("metrics") or event.get("examples"))] == []
+    assert any("loss" in event.get("metrics", {}) for event in events)
 
 
 def test_a_journal_in_the_apps_directory_is_not_part_of_its_bundle(monkeypatch, capsys):
