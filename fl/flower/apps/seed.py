@@ -24,7 +24,9 @@ import numpy as np
 from numpy.random import bit_generator
 
 from fl.errors import JournalError
+from fl.flower.wire.jitter import own_jitter
 from fl.journal.app_run import CALLS, REPLAY, SEED
+from fl.system import random_state
 from fl.system.files import storage_error, sync_directory, write_atomic
 
 SEED_BYTES = 32
@@ -66,10 +68,11 @@ class _Entropy:
     seed: bytes
     original: Callable[[int], int]
     draws: int = 0
+    is_paused: bool = False
     thread: threading.Thread = dataclasses.field(default_factory=threading.current_thread)
 
     def __call__(self, bits: int) -> int:
-        if threading.current_thread() is not self.thread:  # the order of threads is not reproducible anyway
+        if self.is_paused or threading.current_thread() is not self.thread:  # threads have no reproducible order
             return self.original(bits)
         self.draws += 1
         return int.from_bytes(_derive(self.seed, f"numpy generator {self.draws}", bits // 8 + 1)) % (1 << bits)
@@ -92,7 +95,8 @@ def seeded(seed: bytes) -> Iterator[None]:
     else:
         sys.meta_path.insert(0, finder)
     try:
-        yield
+        with own_jitter():
+            yield
     finally:
         with contextlib.suppress(ValueError):
             sys.meta_path.remove(finder)
@@ -100,29 +104,43 @@ def seeded(seed: bytes) -> Iterator[None]:
         restore_generators(previous)
 
 
+@contextlib.contextmanager
+def unaffected(*, restore: bool) -> Iterator[None]:
+    """Run code that is not part of the app without changing the random numbers that the app draws next.
+
+    Args:
+        restore: Whether to restore the global generators, which is wrong if other threads of the app may use them.
+    """
+    entropy = vars(bit_generator)["randbits"]
+    if not isinstance(entropy, _Entropy) or entropy.is_paused or threading.current_thread() is not entropy.thread:
+        yield
+        return
+    states, entropy.is_paused = random_state.capture(), True
+    try:
+        yield
+    finally:
+        entropy.is_paused = False
+        if restore:
+            random_state.reseed(keep=states)
+
+
 def generator_states() -> dict[str, Any]:
     """Return the states of all generators that ``seeded`` controls."""
-    states: dict[str, Any] = {"python": random.getstate(), "numpy": np.random.get_state()}
+    states = random_state.capture()
     if isinstance(entropy := vars(bit_generator)["randbits"], _Entropy):
         states["draws"] = entropy.draws
-    if torch := sys.modules.get("torch"):
-        states["torch"] = torch.get_rng_state().numpy()
-        if torch.cuda.is_initialized():
-            states["cuda"] = [state.numpy() for state in torch.cuda.get_rng_state_all()]
+    if (torch := sys.modules.get("torch")) and torch.cuda.is_initialized():
+        states["cuda"] = torch.cuda.get_rng_state_all()
     return states
 
 
 def restore_generators(states: dict[str, Any]) -> None:
     """Set the generators to the result of ``generator_states``."""
-    random.setstate(states["python"])
-    np.random.set_state(states["numpy"])
+    random_state.reseed(keep=states)
     if "draws" in states:
         vars(bit_generator)["randbits"].draws = states["draws"]
-    if "torch" in states:
-        torch = importlib.import_module("torch")  # the app had imported it when the states were saved
-        torch.set_rng_state(torch.tensor(states["torch"]))
-        if "cuda" in states:
-            torch.cuda.set_rng_state_all([torch.tensor(state) for state in states["cuda"]])
+    if "cuda" in states:
+        sys.modules["torch"].cuda.set_rng_state_all(states["cuda"])
 
 
 def _derive(seed: bytes, purpose: str, size_bytes: int) -> bytes:

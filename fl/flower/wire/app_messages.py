@@ -85,15 +85,29 @@ def record_digest(record: Record) -> str:
     return _digest([(key, *_describe(array), _data_digest(array)) for key, array in record.items()])
 
 
+def unsent_copy(message: Message, *, own_records: bool = False) -> Message:
+    """Return a copy of a message without its id.
+
+    Args:
+        message: The message.
+        own_records: Copy the records too, except for the arrays' data, so that the sender may change the originals.
+    """
+    metadata, content = copy.copy(message.metadata), message.content
+    vars(metadata)["_message_id"] = ""
+    if own_records:
+        content = RecordDict({name: _copy_record(record) for name, record in content.items()})
+    return make_message(metadata, content=content)
+
+
 def resend_copy(message: Message, created_at: float) -> Message:
     """Return an unsent copy of a message with an earlier creation time, by which a site recognises a repeated request.
 
     The copy shares the message's content. Its TTL is extended, so that the message's whole TTL remains from now.
     """
-    metadata = copy.copy(message.metadata)
-    vars(metadata)["_message_id"] = ""
-    metadata.created_at, metadata.ttl = created_at, metadata.ttl + max(0.0, time.time() - created_at)
-    return make_message(metadata, content=message.content)
+    resent = unsent_copy(message)
+    resent.metadata.created_at = created_at
+    resent.metadata.ttl += max(0.0, time.time() - created_at)
+    return resent
 
 
 def set_reply_to(reply: Message, message_id: str) -> None:
@@ -116,6 +130,10 @@ def node_to_bytes(node: NodeInfo) -> bytes:
 def node_from_bytes(data: bytes) -> NodeInfo:
     """Deserialise one node of ``Grid.get_nodes``."""
     return NodeInfo.FromString(data)
+
+
+def _copy_record(record: Any) -> Any:
+    return type(record)({key: copy.copy(value) for key, value in record.items()})
 
 
 def _digest(description: Iterable[Any]) -> str:

@@ -1,0 +1,31 @@
+"""Stops Flower's heartbeat and retries from drawing their jitter from Python's global random generator.
+
+The heartbeat's thread would otherwise change, at unpredictable times, which nodes a seeded strategy samples.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import random
+from collections.abc import Iterator
+
+MODULES = (
+    "flwr.supercore.heartbeat",
+    "flwr.supercore.inflatable.inflatable_utils",
+    "flwr.supercore.retry.retry_invoker",
+)
+
+
+@contextlib.contextmanager
+def own_jitter() -> Iterator[None]:
+    """Give those modules a generator of their own for the duration of the context."""
+    namespaces = [vars(importlib.import_module(name)) for name in MODULES]
+    previous = [namespace["random"] for namespace in namespaces]
+    for namespace in namespaces:
+        namespace["random"] = random.SystemRandom()
+    try:
+        yield
+    finally:
+        for namespace, original in zip(namespaces, previous, strict=True):
+            namespace["random"] = original
