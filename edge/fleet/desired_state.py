@@ -160,6 +160,11 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
         policy = _policy(site)
         if chart_defaults and "datasets" not in chart_defaults:
             _check_old_release(site, policy, manifest.version)
+        if chart_defaults and "wheelhouse" not in chart_defaults and (site.wheelhouse or site.app_images):
+            raise ConfigError(
+                f"site {site.id} has wheelhouse or app_images, which the chart in the bundle does not support",
+                hint="build the bundle with the chart and images of this release",
+            )
         files, images = _parts(manifest, site)
         images = task_images.select(site, images, cuda)
         parsed = chart_values(fleet, site, images)
@@ -211,6 +216,10 @@ def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[st
         ]
     if site.datasets is not None:
         values["datasets"] = [dataset.chart_entry() for dataset in site.datasets]
+    if site.wheelhouse:
+        values["wheelhouse"] = {"volume": site.wheelhouse}
+    if site.app_images:
+        values["tasks"] = {"appImages": dict(site.app_images)}
     for image in images:
         if image.value:
             repository, _, tag = image.reference.rpartition(":")

@@ -12,6 +12,7 @@ from typing import Any, Literal
 from edge.fleet import gpu
 from edge.fleet.dataset_config import DatasetConfig
 from edge.fleet.proxy_config import ProxyConfig
+from edge.runner.pods.config import check_app_images
 from fl.config import check_range, check_site_name, names, time_windows
 from fl.errors import ConfigError
 
@@ -313,6 +314,14 @@ class Site:
     """Named datasets within ``data``; a site's list replaces that of ``defaults``. A task pod mounts only its run's
     dataset. Unset: the first entry of ``data`` is the default dataset, and task pods mount all entries."""
 
+    wheelhouse: str = ""
+    """Name of the entry of ``data`` that is a directory of wheels, from which an admitted Flower app's missing
+    requirements are installed. Empty installs nothing."""
+
+    app_images: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """Task images for particular Flower apps: an app's ``publisher/name`` or SHA-256, mapped to a reference with a tag
+    or digest. For a site without access to the registry, add the image to the bundle."""
+
     needs: NeedsConfig = dataclasses.field(default_factory=NeedsConfig)
     """Host requirements."""
 
@@ -345,17 +354,25 @@ class Site:
         check_range("release_s", self.release_s, at_least=10, at_most=3600)
         check_name("namespace", self.namespace)
         check_name("release_name", self.release_name)
+        check_app_images("app_images", self.app_images)
         refuse_secrets(f"values of site {self.id}", self.values)
 
     def check_datasets(self) -> None:
-        """Check ``datasets`` against the other keys, once the defaults are filled in.
+        """Check ``datasets`` and ``wheelhouse`` against the other keys, once the defaults are filled in.
 
         Raises:
             ConfigError: If a name occurs twice, a volume is unknown, or the site's column mapping would be ignored.
         """
-        if not self.datasets:
+        if not self.datasets and not self.wheelhouse:
             return
         volumes = [entry.get("name") for entry in self.values.get("data") or ()] or [mount.name for mount in self.data]
+        if self.wheelhouse and self.wheelhouse not in volumes:
+            raise ConfigError(
+                f"wheelhouse of site {self.id} is {self.wheelhouse!r}, which is not the name of an entry of data",
+                hint="add the directory of wheels to data, and set wheelhouse to that entry's name",
+            )
+        if not self.datasets:
+            return
         seen: set[str] = set()
         for dataset in self.datasets:
             if dataset.name in seen:

@@ -194,6 +194,7 @@ class Status:
             policy_version=policy.version,
             datasets=self._datasets(),
             has_approvals=policy.approvals.enabled,
+            checks_requirements=True,
             pending=tuple(sorted({entry.study.run for entry in approvals.pending(self.home)}))[:PENDING_REPORTED],
             ledger_marks=ledger_guard.marks_for_centre(self.home),
         )

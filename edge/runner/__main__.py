@@ -25,6 +25,7 @@ from edge.runner.warm.channel import Channel  # noqa: E402
 from edge.runner.warm.executor import Executor  # noqa: E402
 from edge.runner.warm.zygote import fork_and_serve  # noqa: E402
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
+from edge.runner.wheelhouse.supply import Supply  # noqa: E402
 from fl import console  # noqa: E402
 from fl.errors import FLError  # noqa: E402
 
@@ -60,6 +61,8 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
         home=home,
         work=home / "pods",
         say=console.say,
+        wheelhouse=site.wheelhouse,
+        wheelhouse_mib=site.wheelhouse_mib,
     )
     # Treat SIGTERM like Ctrl-C, so that an idle pod is deleted immediately.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -80,6 +83,7 @@ def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
         base,
         Limits.of(site),
         threads.thread_count(original_threads, site.threads),
+        supply=Supply(site.wheelhouse, arguments.home.path / "runner" / "packages", site.wheelhouse_mib),
         folders=arguments.home.path / "runs",
     )
     try:

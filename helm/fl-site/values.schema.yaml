@@ -29,6 +29,7 @@ properties:
       taskMemoryMiB: {type: [integer, "null"], minimum: 64, default: null, description: "Memory limit of one task, in MiB; unset sets no limit beyond the pod's."}
       warmApps: {type: integer, minimum: 0, default: 3, description: "Mode `warm`: number of apps that stay imported for their next task."}
       outboxMiB: {type: integer, minimum: 1, default: 4096, description: "Disk space limit for replies that are waiting to be sent, in MiB."}
+      appStateMiB: {type: [integer, "null"], minimum: 1, default: null, description: "Disk space limit for the `context.state` and last replies of Flower apps, in MiB; unset: 4096."}
       longestBackoffSeconds: {type: number, minimum: 0.1, maximum: 600, default: 30, description: "Maximum backoff between attempts to connect to the gateway, in seconds."}
       listen: {type: string, default: "0.0.0.0", description: "Listen address for probes; use `[::]` in an IPv6-only cluster."}
   gateway:
@@ -84,6 +85,7 @@ properties:
         common: image
         description: Image of the task pods, with torch and everything else that apps import. `fl-site-torch` trains on CPUs; NVIDIA GPUs need `fl-site-cuda`, `fl-site-cuda12` (older drivers and GPUs) or `fl-site-jetson`.
         defaults: {repository: localhost/fl-site-torch}
+      appImages: {type: object, additionalProperties: {type: string}, default: {}, description: "Images for particular Flower apps, instead of `image`: an app's `publisher/name` or SHA-256, mapped to a reference with a tag or digest. They are not pulled in advance."}
       imagePullSecrets: {common: imagePullSecrets, description: "Names of image pull Secrets in the task namespace."}
       prePull: {type: boolean, default: false, description: "Pull the image in advance on every eligible node, with a DaemonSet. Its pods count towards `tasks.quota`: raise `pods` by the number of nodes."}
       idleSeconds: {type: [number, "null"], minimum: 0, default: null, description: "How long a pod waits for the next task of the same app and dataset; unset: 60 without a GPU, 0 with one."}
@@ -171,6 +173,13 @@ properties:
             volumeAttributes: {type: object, additionalProperties: {type: string}, description: "Attributes for the driver, such as `bucketName`."}
             nodePublishSecret: {type: string, description: "Secret in the same namespace with which the driver mounts it."}
             mountOptions: {type: array, items: {type: string}, description: "Options of the mount."}
+  wheelhouse:
+    type: object
+    description: A directory of wheels from which an admitted Flower app's missing requirements are installed.
+    properties:
+      volume: {type: string, default: "", description: "Name of the entry of `data` that contains the wheels; empty installs nothing."}
+      subPath: {type: string, default: "", description: "Directory of the wheels within that volume; empty: its root, and the volume is then not the default `site.dataDir`."}
+      limitMiB: {type: integer, minimum: 1, default: 1024, description: "Disk space limit for the installed packages, in MiB. They count towards `storage.size` in mode `warm`; a task pod also uses at most half of `tasks.scratchMiB`."}
   datasets:
     type: [array, "null"]
     default: null

@@ -55,6 +55,8 @@ site:
   warmApps: 3
   # Disk space limit for replies that are waiting to be sent, in MiB.
   outboxMiB: 4096
+  # Disk space limit for the `context.state` and last replies of Flower apps, in MiB; unset: 4096.
+  appStateMiB: null
   # Maximum backoff between attempts to connect to the gateway, in seconds.
   longestBackoffSeconds: 30
   # Listen address for probes; use `[::]` in an IPv6-only cluster.
@@ -131,6 +133,9 @@ tasks:
     digest: ""
     # Image pull policy. Use `Never` if images are imported into the node.
     pullPolicy: "IfNotPresent"
+  # Images for particular Flower apps, instead of `image`: an app's `publisher/name` or SHA-256, mapped to a reference
+  # with a tag or digest. They are not pulled in advance.
+  appImages: {}
   # Names of image pull Secrets in the task namespace.
   imagePullSecrets: []
   # Pull the image in advance on every eligible node, with a DaemonSet. Its pods count towards `tasks.quota`: raise
@@ -227,6 +232,17 @@ gpu:
 # The site's data, mounted read-only. Each entry has a name and one source; host directories and NFS exports become
 # PersistentVolumes, because the restricted Pod Security Standard allows neither in a pod.
 data: []
+
+# A directory of wheels from which an admitted Flower app's missing requirements are installed.
+wheelhouse:
+  # Name of the entry of `data` that contains the wheels; empty installs nothing.
+  volume: ""
+  # Directory of the wheels within that volume; empty: its root, and the volume is then not the default
+  # `site.dataDir`.
+  subPath: ""
+  # Disk space limit for the installed packages, in MiB. They count towards `storage.size` in mode `warm`; a task pod
+  # also uses at most half of `tasks.scratchMiB`.
+  limitMiB: 1024
 
 # Named datasets, which are written to `datasets.toml`. A task pod mounts only its run's dataset, and an empty list
 # offers no data. Unset: `site.dataDir` is the default dataset, and task pods mount all of `data`.

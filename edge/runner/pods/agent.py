@@ -33,6 +33,7 @@ from edge.runner.warm.channel import Channel  # noqa: E402
 from edge.runner.warm.executor import Executor  # noqa: E402
 from edge.runner.warm.zygote import fork_and_serve  # noqa: E402
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
+from edge.runner.wheelhouse.supply import Supply  # noqa: E402
 from fl import console  # noqa: E402
 from fl.privacy.ledger import ANSWERS  # noqa: E402
 
@@ -57,6 +58,7 @@ class Agent:
         self._work = work
         (work / "apps").mkdir(parents=True, exist_ok=True)
         self._beat_at = 0.0
+        self._supply: Supply | None = None
 
     def serve(self) -> None:
         """Execute tasks until the runner dismisses this pod or becomes unreachable."""
@@ -78,7 +80,10 @@ class Agent:
         bundle = self._work / "bundle.fab"
         secagg = Path(order["secagg"])
         limits_ = Limits(**order["limits"])
-        executor = Executor(self._zygotes, self._base, limits_, order["threads"] or threads.thread_count(given, None))
+        if self._supply is None and order.get("wheelhouse"):
+            self._supply = Supply(Path(order["wheelhouse"]), self._work / "packages", order["wheelhouse_mib"])
+        thread_count = order["threads"] or threads.thread_count(given, None)
+        executor = Executor(self._zygotes, self._base, limits_, thread_count, supply=self._supply)
         try:
             if order.get("model"):  # first, because fetching the message starts the task's clock
                 self._runner.fetch(number, "model", model)
@@ -92,9 +97,12 @@ class Agent:
                 outcome = Outcome(str(err), "", 0.0, 0, used_gpu=False)
             else:
                 self._log.say(f"task {number}: started")
-                outcome = executor.run(
-                    app, message_file, reply_file, beat=lambda: self._beat(number), gpu_left_s=order["gpu_left_s"]
-                )
+                beat = functools.partial(self._beat, number)
+                if order.get("check"):
+                    reply_file.write_text(executor.check_requirements(app, message_file, beat=beat).encode())
+                    outcome = Outcome("", "", 0.0, 0, used_gpu=False)
+                else:
+                    outcome = executor.run(app, message_file, reply_file, beat=beat, gpu_left_s=order["gpu_left_s"])
             cached = cached_answers.newest(secagg) if "paid" in order else None  # older runners do not accept it
             if not outcome.failure:
                 if cached:

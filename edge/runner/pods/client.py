@@ -21,6 +21,8 @@ SERVER_NAME = "localhost"
 CAPABILITIES_HEADER = "Fedfleet-Capabilities"
 OWNER_CONTROLS = "owner-controls"
 """The capability of an image that enforces a dataset's restrictions and a version 2 policy."""
+REQUIREMENTS = "requirements"
+"""The capability of an image that reports on an app's requirements, and installs them from a wheelhouse."""
 
 _Body = Path | dict[str, Any] | None
 
@@ -103,7 +105,7 @@ class RunnerClient:
 
     def _once(self, method: str, path: str, body: _Body) -> http.client.HTTPResponse:
         connection = self._connect()
-        headers = {"Authorization": f"Bearer {self._token}", CAPABILITIES_HEADER: OWNER_CONTROLS}
+        headers = {"Authorization": f"Bearer {self._token}", CAPABILITIES_HEADER: f"{OWNER_CONTROLS},{REQUIREMENTS}"}
         if isinstance(body, Path):
             with body.open("rb") as file:
                 headers["Content-Length"] = str(os.fstat(file.fileno()).st_size)

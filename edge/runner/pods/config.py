@@ -23,6 +23,10 @@ class PodConfig:
     image: str
     """Container image with fedfleet and the apps' dependencies; needs a digest or a tag other than `latest`."""
 
+    app_images: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """Images for particular Flower apps, instead of `image`: `"publisher/name"` or an app's SHA-256 = image. A SHA-256
+    takes precedence. An entry does not allow the app to run; the policy decides that."""
+
     namespace: str = "fl-tasks"
     """Namespace of the task pods; the runner needs permissions only there."""
 
@@ -125,6 +129,7 @@ class PodConfig:
 
     def __post_init__(self) -> None:
         check_image("image", self.image)
+        check_app_images("app_images", self.app_images)
         for key in ("namespace", "owner", "service_account"):
             value = getattr(self, key)
             if not _NAME.fullmatch(value) and (value or key == "namespace"):
@@ -159,6 +164,18 @@ class PodConfig:
             return self.idle_s
         return 0.0 if self.has_gpu else DEFAULT_IDLE_S
 
+    def for_app(self, digest: str, name: str) -> PodConfig:
+        """Return the configuration with the image that the owner has chosen for an app."""
+        return dataclasses.replace(self, image=self.app_images.get(digest) or self.app_images.get(name) or self.image)
+
+    def without_gpu(self) -> PodConfig:
+        """Return the configuration of a pod that requests no device."""
+        requests, limits = (
+            {name: amount for name, amount in resources.items() if not is_gpu(name)}
+            for resources in (self.requests, self.limits)
+        )
+        return dataclasses.replace(self, requests=requests, limits=limits, claims={})
+
     @classmethod
     def from_file(cls, path: Path) -> PodConfig:
         """Load and validate ``pods.toml``.
@@ -167,6 +184,18 @@ class PodConfig:
             ConfigError: If the file is invalid.
         """
         return load(cls, read_toml(path))
+
+
+def check_app_images(key: str, images: Mapping[str, str]) -> None:
+    """Validate a mapping from apps to their images.
+
+    Raises:
+        ConfigError: If a key identifies no app, or an image is not pinned.
+    """
+    for app, image in images.items():
+        if not re.fullmatch(r"[0-9a-f]{64}|[^/\s]+/[^/\s]+", app):
+            raise ConfigError(f"{key} has the key {app!r}, must be an app's publisher/name or its SHA-256")
+        check_image(f"{key}.{app}", image)
 
 
 def check_image(key: str, image: str) -> None:

@@ -34,7 +34,8 @@ def mounts_for(
     Args:
         mounts: The mount path of each volume, by name.
         dataset_path: The dataset's directory or file; ``None`` mounts all volumes.
-        model_dirs: The policy's directories of base models. Those on no volume are assumed to be in the image.
+        model_dirs: The policy's directories of base models, and the wheelhouse. Those on no volume are assumed to be
+            in the image.
 
     Raises:
         RefusedError: If the dataset is on none of the volumes.

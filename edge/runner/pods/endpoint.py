@@ -14,7 +14,8 @@
 
 Each pod has its own bearer token and can access only its own current task. The runner generates a new certificate at
 each start, and pods receive its CA with their token. A pod lists its capabilities in a header, and never receives a
-task with restrictions that its image would ignore.
+task with restrictions that its image would ignore. For a task with ``check``, the pod does not run the app: it uploads
+its report on the app's requirements as ``answered``.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from edge.runner import clientapp
-from edge.runner.pods.client import CAPABILITIES_HEADER, OWNER_CONTROLS
+from edge.runner.pods.client import CAPABILITIES_HEADER, OWNER_CONTROLS, REQUIREMENTS
 from fl.errors import BusyError
 from fl.link.certificates import for_loopback
 from fl.system.files import write_atomic
@@ -47,6 +48,7 @@ OUTDATED_IMAGE = (
     "the site's task image is too old to enforce named datasets or a version 2 policy; "
     "the site's owner must upgrade it (tasks.image in the Helm chart)"
 )
+IMAGE_CANNOT_CHECK = "the site's task image is too old for the check"
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -226,8 +228,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             return
         if self.path == "/v1/task":
             status, job = session.next_job()
-            if job and not self._can_enforce(job):
-                session.close_job(job, {"failure": OUTDATED_IMAGE})
+            if job and (failure := self._unsupported(job)):
+                session.close_job(job, {"failure": failure})
                 status, job = GONE, None
             self._json(status, {"number": job.number} | job.order if job else None)
             return
@@ -310,8 +312,12 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self._json(GONE)
         return None
 
-    def _can_enforce(self, job: Job) -> bool:
-        return not job.needs_owner_controls or OWNER_CONTROLS in self.headers.get(CAPABILITIES_HEADER, "").split(",")
+    def _unsupported(self, job: Job) -> str:
+        """Return why the pod's image must not receive the task, or an empty string."""
+        capabilities = self.headers.get(CAPABILITIES_HEADER, "").split(",")
+        if job.needs_owner_controls and OWNER_CONTROLS not in capabilities:
+            return OUTDATED_IMAGE
+        return IMAGE_CANNOT_CHECK if job.order.get("check") and REQUIREMENTS not in capabilities else ""
 
     def _length(self) -> int:
         length = self.headers.get("Content-Length", "0")

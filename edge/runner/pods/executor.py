@@ -32,6 +32,8 @@ from edge.runner.pods.spec import Owner, PodParameters
 from fl import disclosure
 from fl.data.access import DataAccess
 from fl.errors import BusyError, FLError, RefusedError, UnreachableError
+from fl.flower.apps.environment import Declaration
+from fl.protocol.requirements import MAX_REPORT_CHARS, Report
 
 TICK_S = 0.2
 POLL_STARTING_S, POLL_RUNNING_S = 1.0, 2.0
@@ -66,6 +68,8 @@ class _Workload:
     app: App
     dataset_path: Path | None
     access: DataAccess
+    is_check: bool = dataclasses.field(default=False, compare=False)
+    """Whether the task only checks the app's requirements."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -93,6 +97,8 @@ class PodExecutor:
         home: The state directory, whose path is also used inside pods.
         work: The runner's scratch directory.
         say: Callback for log messages.
+        wheelhouse: The owner's directory of wheels, as a path inside the pods.
+        wheelhouse_mib: Limit of the packages that a pod installs from it.
 
     Raises:
         FLError: If permissions are missing, or the configuration does not work with this cluster.
@@ -109,7 +115,14 @@ class PodExecutor:
         home: Path,
         work: Path,
         say: Callable[[str], None],
+        wheelhouse: Path | None = None,
+        wheelhouse_mib: int = 0,
     ) -> None:
+        self._wheelhouse = wheelhouse
+        # The kubelet evicts a pod that exceeds its scratch space, which also holds the model and the update.
+        self._wheelhouse_mib = min(wheelhouse_mib, config.scratch_mib // 2)
+        self._satisfied_apps: set[str] = set()
+        """The digests of the apps whose image is known to meet all their requirements."""
         self._cluster = cluster
         self._config = config
         self._limits = limits
@@ -145,6 +158,32 @@ class PodExecutor:
                 self._say(f"deleting the leftover pod {name}")
                 self._cluster.delete_pod(name, grace_s=0)
 
+    def check_requirements(
+        self, app: App, received: Path, *, beat: Callable[[], None], dataset_path: Path | None = None
+    ) -> Report:
+        """Compare the app's requirements with its task image, in a pod that stays warm for the first task.
+
+        The pod is always new, because one that has run the app could put data into the report. It requests no GPU.
+        """
+        if app.digest in self._satisfied_apps:
+            return Report()
+        report_file = self._work / "requirements.json"
+        self._delete_pod()
+        try:
+            outcome = self._execute(app, received, report_file, beat, None, dataset_path, is_check=True)
+            if outcome.failure:
+                self._say(f"the app's requirements were not checked: {outcome.failure}; {outcome.detail}")
+                return Report(unchecked=outcome.failure)
+            with report_file.open(errors="replace") as file:
+                report = Report.decode(file.read(MAX_REPORT_CHARS))
+        finally:
+            report_file.unlink(missing_ok=True)
+            if self._config.has_gpu:
+                self._delete_pod()
+        if report == Report() and self._wheelhouse is None:  # an image is pinned, but a wheelhouse may change
+            self._satisfied_apps.add(app.digest)
+        return report
+
     def run(
         self,
         app: App,
@@ -165,10 +204,23 @@ class PodExecutor:
             gpu_left_s: How long the task may hold a GPU.
             dataset_path: The only data that the pod mounts; ``None`` mounts all volumes.
         """
+        return self._execute(app, received, answered, beat, gpu_left_s, dataset_path, is_check=False)
+
+    def _execute(
+        self,
+        app: App,
+        received: Path,
+        answered: Path,
+        beat: Callable[[], None],
+        gpu_left_s: float | None,
+        dataset_path: Path | None,
+        *,
+        is_check: bool,
+    ) -> Outcome:
         began = time.monotonic()
         self._cluster.tick = beat
         try:
-            workload = _Workload(app, dataset_path, datasets.access_of(received))
+            workload = _Workload(app, dataset_path, datasets.access_of(received), is_check)
             for attempt in itertools.count():
                 try:
                     return self._attempt(workload, received, answered, beat, gpu_left_s, began)
@@ -218,6 +270,7 @@ class PodExecutor:
     ) -> Outcome:
         job = self._job(workload.app, message_file, reply_file, gpu_left_s, began)
         job.needs_owner_controls = workload.dataset_path is not None or workload.access != DataAccess()
+        job.order["check"] = workload.is_check
         pod = self._warm_pod(workload)
         is_warm = pod is not None
         if pod is None:
@@ -258,6 +311,7 @@ class PodExecutor:
         limits = dataclasses.replace(self._limits, time_s=left_s)
         order: dict[str, Any] = {"digest": app.digest, "limits": dataclasses.asdict(limits), "threads": self._threads}
         order |= {"gpu_left_s": gpu_left_s, "secagg": str(self._home / "secagg")}
+        order |= {"wheelhouse": str(self._wheelhouse or ""), "wheelhouse_mib": self._wheelhouse_mib}
         inputs = {"bundle": bundle, "received": message_file, "secagg": secagg_input}
         if (model := task_file.attachment_path(message_file)).exists():
             inputs["model"] = model
@@ -297,8 +351,12 @@ class PodExecutor:
             life_s=lifetime_s,
             dataset_path=workload.dataset_path,
             model_dirs=workload.access.model_dirs,
+            wheelhouse=self._wheelhouse,
         )
-        manifest = spec.pod(self._config, parameters, self._owner)
+        config = self._config.without_gpu() if workload.is_check else self._config
+        if config.app_images:
+            config = config.for_app(workload.app.digest, Declaration.of(workload.app.bundle).name)
+        manifest = spec.pod(config, parameters, self._owner)
         session = self._endpoint.seat()
         pod = self._pod = _Pod(parameters.name, workload, session, time.monotonic() + lifetime_s)
         created = self._wait_for_quota(lambda: self._cluster.create_pod(manifest), beat, began)

@@ -56,6 +56,8 @@ class PodParameters:
     """The only data that the pod mounts; ``None`` mounts all volumes."""
     model_dirs: tuple[str, ...] = ()
     """Directories of base models that the pod mounts as well."""
+    wheelhouse: Path | None = None
+    """The owner's directory of wheels, which the pod mounts as well if it is on a volume."""
 
 
 def selector(site: str) -> str:
@@ -73,7 +75,8 @@ def pod(config: PodConfig, wanted: PodParameters, owner: Owner) -> dict[str, Any
     Raises:
         RefusedError: If the dataset is on none of the volumes.
     """
-    mounts = mounts_for(config.mounts, wanted.dataset_path, wanted.model_dirs)
+    shared = (*wanted.model_dirs, *([str(wanted.wheelhouse)] if wanted.wheelhouse else []))
+    mounts = mounts_for(config.mounts, wanted.dataset_path, shared)
     spec: dict[str, Any] = {
         "restartPolicy": "Never",
         "activeDeadlineSeconds": math.ceil(wanted.life_s),

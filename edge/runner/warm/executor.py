@@ -16,6 +16,8 @@ from edge.runner.outcome import Outcome
 from edge.runner.warm.channel import Channel
 from edge.runner.warm.limits import Watch
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes, expect
+from edge.runner.wheelhouse.supply import Supply
+from fl.protocol.requirements import Report
 
 POLL_S = 0.1
 EXIT_GRACE_S = 5.0
@@ -44,12 +46,21 @@ class Executor:
         base: Channel to the base process.
         limits: Resource limits of each task.
         threads: Compute threads per task.
+        supply: Installs the apps' missing requirements.
         folders: Parent of the per-run working directories; if not given, apps use the site's working directory.
     """
 
     def __init__(
-        self, zygotes: Zygotes, base: Channel, limits: Limits, threads: int, *, folders: Path | None = None
+        self,
+        zygotes: Zygotes,
+        base: Channel,
+        limits: Limits,
+        threads: int,
+        *,
+        supply: Supply | None = None,
+        folders: Path | None = None,
     ) -> None:
+        self._supply = supply or Supply()
         self._folders = folders
         self._zygotes = zygotes
         self._base = base
@@ -69,6 +80,12 @@ class Executor:
         """Raise ``ZygoteGoneError`` if the base process has exited."""
         if select.select([self._base], [], [], 0)[0] and self._base.receive() is None:
             raise ZygoteGoneError("the fork server ended")
+
+    def check_requirements(
+        self, app: App, received: Path, *, beat: Callable[[], None], dataset_path: Path | None = None
+    ) -> Report:
+        """Compare the app's requirements with this process's environment, which tasks inherit."""
+        return self._supply.check(app, beat)
 
     def run(
         self,
@@ -94,6 +111,8 @@ class Executor:
         Raises:
             ZygoteGoneError: If the base process has exited.
         """
+        packages = str(self._supply.directory(app, beat) or "")
+        self._zygotes.use_packages(app, packages)
         began = time.monotonic()
         watch = Watch(self._limits, gpu_left_s)
 
@@ -104,7 +123,7 @@ class Executor:
 
         parent_end, child_end = Channel.pair()
         try:
-            failure, raised = self._run(app, received, answered, parent_end, child_end, tick, watch)
+            failure, raised = self._run(app, packages, received, answered, parent_end, child_end, tick, watch)
         finally:
             parent_end.close()
             child_end.close()
@@ -113,6 +132,7 @@ class Executor:
     def _run(
         self,
         app: App,
+        packages: str,
         message_file: Path,
         reply_file: Path,
         parent_end: Channel,
@@ -122,7 +142,7 @@ class Executor:
     ) -> tuple[str, str]:
         """Return why there is no reply, and what the app raised. Either may be empty."""
         order: dict[str, Any] = {"do": "task", "directory": str(app.directory), "reference": app.reference}
-        order |= {"received": str(message_file), "answered": str(reply_file)}
+        order |= {"received": str(message_file), "answered": str(reply_file), "packages": packages}
         order |= {"folders": str(self._folders.resolve()) if self._folders else ""}
         order |= {"limits": dataclasses.asdict(self._limits), "threads": self._threads}
         pid = 0

@@ -211,6 +211,7 @@ def _app_main(order: dict[str, Any], control: int, original_threads: Mapping[str
     channel = Channel.of(control)
     directory = Path(order["directory"])
     channel.send({"alive": os.getpid()})
+    _add_packages(order["packages"])
     try:
         seeded = seeds.import_app(functools.partial(clientapp.load, order["reference"], directory))
         if order["reference"] != clientapp.RUN_FILE_APP and _uses_torch(directory):
@@ -221,6 +222,12 @@ def _app_main(order: dict[str, Any], control: int, original_threads: Mapping[str
         channel.send({"ready": False, "reason": f"{type(err).__name__}: {err}"[:1000]})
         return
     Zygote(channel, original_threads, directory, seeded).serve()
+
+
+def _add_packages(directory: str) -> None:
+    """Make the app's packages from the wheelhouse importable, after everything that the environment provides."""
+    if directory and directory not in sys.path:
+        sys.path.append(directory)
 
 
 def _uses_torch(directory: Path) -> bool:
@@ -235,6 +242,7 @@ def _task_main(
     limits.apply(Limits(**order["limits"]))
     threads.restore(original_threads, order["threads"])
     random_state.reseed(keep=seeded)
+    _add_packages(order["packages"])
     known = set(sys.modules)
     failure = clientapp.answer(
         order["reference"],

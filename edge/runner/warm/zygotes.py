@@ -45,12 +45,22 @@ class Zygotes:
         self._cached: OrderedDict[str, _CachedZygote] = OrderedDict()
         self._lazy_imports: dict[str, list[str]] = {}
         self._cold: dict[str, str] = {}
+        self._packages: dict[str, str] = {}
 
     def preload(self) -> None:
         """Start importing the preloaded modules in the base process, without waiting."""
         if self._preload:
             self.base.send({"do": "import", "modules": self._preload})
             self._preload = []
+
+    def use_packages(self, app: App, directory: str) -> None:
+        """Set the directory with the app's packages from the wheelhouse. If it has changed, import the app again."""
+        if self._packages.get(app.digest, "") != directory:
+            self._packages[app.digest] = directory
+            self._cold.pop(app.digest, None)
+            self._lazy_imports.pop(app.digest, None)
+            if app.digest in self._cached:
+                self._discard(app.digest, "its packages have changed")
 
     def zygote(self, app: App, tick: Callable[[int], None]) -> Channel:
         """Return the process that forks the app's next task: its zygote, or the base if the app is unsafe to fork.
@@ -105,6 +115,7 @@ class Zygotes:
     def _start(self, app: App, tick: Callable[[int], None]) -> _CachedZygote | None:
         parent_end, child_end = Channel.pair()
         order = {"do": "app", "directory": str(app.directory), "reference": app.reference}
+        order["packages"] = self._packages.get(app.digest, "")
         try:
             self.base.send(order | {"modules": self._lazy_imports.get(app.digest, [])}, [child_end])
         except OSError as err:

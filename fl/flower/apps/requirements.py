@@ -39,19 +39,29 @@ WITHOUT_REPLY = {
 """Why a site is unchecked, by whether it supports the check."""
 
 
-def check(grid: AppGrid, journal: Journal, bundle: bytes) -> None:
+def check(grid: AppGrid, journal: Journal, bundle: bytes) -> frozenset[str]:
     """Compare the app's requirements with each environment that will run it, and journal the warnings.
 
     A run that resumes after its first round began is not checked again. A run that restarts earlier is not stopped
     because of its sites, which may still be reconnecting.
 
+    Returns:
+        The online sites whose release is too old for the check.
+
     Raises:
         RunError: If the ServerApp cannot be imported, or the ClientApp cannot be imported at any online site.
         StorageError: If the journal cannot be written.
     """
-    if journal.state.rounds:
-        return
-    declaration = Declaration.of(bundle)
+    sites = {node: grid.site_of(node) for node in grid.get_node_ids()}
+    is_capable = GatewayClient.from_environment(0).checks_requirements()
+    if not journal.state.rounds:
+        _check(grid, journal, Declaration.of(bundle), sites, is_capable)
+    return frozenset(site for site in sites.values() if is_capable.get(site) is False)
+
+
+def _check(
+    grid: AppGrid, journal: Journal, declaration: Declaration, online: Mapping[int, str], is_capable: Mapping[str, bool]
+) -> None:
     warnings = [f"requirements not checked: {problem}" for problem in declaration.problems]
     unmet = environment.compare(declaration)
     if lacking := _describe(declaration, Report(unmet)):
@@ -60,7 +70,7 @@ def check(grid: AppGrid, journal: Journal, bundle: bytes) -> None:
             raise RunError(f"the centre lacks {lacking}, and the ServerApp imports {_names(modules)}: {CENTRE_FIX}")
         warnings.append(f"the centre lacks {lacking}: if the ServerApp needs them, {CENTRE_FIX}")
     if declaration.requirements:
-        reports = _ask_sites(grid, GatewayClient.from_environment(0).checks_requirements())
+        reports = _ask_sites(grid, online, is_capable)
         groups: dict[tuple[str, bool, str], list[str]] = {}
         for site, report in sorted(reports.items()):
             groups.setdefault((_describe(declaration, report), report.cannot_start, report.unchecked), []).append(site)
@@ -94,9 +104,8 @@ def check_locally(bundle: bytes) -> list[str]:
     return warnings
 
 
-def _ask_sites(grid: AppGrid, is_capable: Mapping[str, bool]) -> dict[str, Report]:
+def _ask_sites(grid: AppGrid, sites: Mapping[int, str], is_capable: Mapping[str, bool]) -> dict[str, Report]:
     """Return the report of each online site, asking only those that are known to support the check."""
-    sites = {node: grid.site_of(node) for node in grid.get_node_ids()}
     asked = [node for node, site in sites.items() if is_capable.get(site)]
     reports = {site: Report(unchecked=WITHOUT_REPLY[is_capable.get(site)]) for site in sites.values()}
     messages = [Message(RecordDict(), node, REQUIREMENTS_MESSAGE_TYPE) for node in asked]

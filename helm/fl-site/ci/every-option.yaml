@@ -4,7 +4,7 @@ fullnameOverride: clinic
 labels: {team: radiology}
 image: {repository: registry.example.org/fl-site, tag: 0.2.0, digest: "sha256:aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", pullPolicy: Always}
 imagePullSecrets: [registry]
-site: {id: clinic-7, dataDir: /data/scans/train, partitionId: 1, numPartitions: 3, nodeConfig: {dataset-path: /data/scans, size: 32, rate: 0.5, is-large: true}, rename: {crp: c_reactive, glucose: {column: glu, factor: 18.02}, age: {factor: 12}}, valueMap: {sex: {male: M, female: [F, 2]}}, missingValues: {age: [-999]}, header: [age, sex, c_reactive, glu], threads: 4, taskSeconds: 3600, taskMemoryMiB: 2048, warmApps: 1, outboxMiB: 1024, longestBackoffSeconds: 60, listen: "[::]"}
+site: {id: clinic-7, dataDir: /data/scans/train, partitionId: 1, numPartitions: 3, nodeConfig: {dataset-path: /data/scans, size: 32, rate: 0.5, is-large: true}, rename: {crp: c_reactive, glucose: {column: glu, factor: 18.02}, age: {factor: 12}}, valueMap: {sex: {male: M, female: [F, 2]}}, missingValues: {age: [-999]}, header: [age, sex, c_reactive, glu], threads: 4, taskSeconds: 3600, taskMemoryMiB: 2048, warmApps: 1, outboxMiB: 1024, appStateMiB: 512, longestBackoffSeconds: 60, listen: "[::]"}
 gateway:
   addresses: ["fl.example.org:8443", "[2001:db8::7]", backup.example.org]
   proxy: http://proxy.clinic.example:3128
@@ -17,6 +17,7 @@ tasks:
   namespace: {name: clinic-tasks, create: true}
   image: {repository: registry.example.org/fl-site-cuda, tag: 0.2.0, digest: "", pullPolicy: Never}
   imagePullSecrets: [registry]
+  appImages: {acme/segmentation: "registry.example.org/segmentation:1.4"}
   prePull: true
   idleSeconds: 30
   startSeconds: 300
@@ -50,6 +51,7 @@ data:
   - {name: reports, claimName: reports}
   - name: bucket
     csi: {driver: s3.csi.aws.com, volumeHandle: clinic-bucket, volumeAttributes: {bucketName: clinic}, nodePublishSecret: bucket, mountOptions: [allow-other]}
+wheelhouse: {volume: reports, subPath: wheels, limitMiB: 512}
 storage: {persistent: true, size: 16Gi, storageClassName: fast}
 resources: {requests: {cpu: 100m, memory: 300Mi}, limits: {cpu: 1, memory: 2Gi}}
 nodeName: gpu-1

@@ -134,12 +134,23 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- if $config }}{{ $_ := set $toml "node_config" $config }}{{ end -}}
 {{- with include "site.columnMapping" $v.site | fromJson }}{{ $_ := set $toml "task" . }}{{ end -}}
 {{- if $v.site.threads }}{{ $_ := set $toml "threads" (int $v.site.threads) }}{{ end -}}
+{{- if $v.site.appStateMiB }}{{ $_ := set $toml "app_state_mib" (int $v.site.appStateMiB) }}{{ end -}}
 {{- if $v.site.taskSeconds }}{{ $_ := set $toml "time_s" (float64 $v.site.taskSeconds) }}{{ end -}}
 {{- if $v.site.taskMemoryMiB }}{{ $_ := set $toml "memory_mib" (int $v.site.taskMemoryMiB) }}{{ end -}}
+{{- $wheelhouse := default dict $v.wheelhouse -}}
+{{- $data := list -}}
+{{- range $v.data -}}
+{{- $hasWheels := eq .name (default "" $wheelhouse.volume) -}}
+{{- if $hasWheels -}}
+{{- $_ := set $toml "wheelhouse" (printf "%s/%s" (include "site.mountPath" .) $wheelhouse.subPath | clean) -}}
+{{- $_ := set $toml "wheelhouse_mib" (int $wheelhouse.limitMiB) -}}
+{{- end -}}
+{{- if or (not $hasWheels) $wheelhouse.subPath }}{{ $data = append $data . }}{{ end -}}
+{{- end -}}
 {{- if $v.site.dataDir -}}
 {{- $_ := set $toml "data_dir" $v.site.dataDir -}}
-{{- else if $v.data -}}
-{{- $_ := set $toml "data_dir" (include "site.mountPath" (first $v.data)) -}}
+{{- else if $data -}}
+{{- $_ := set $toml "data_dir" (include "site.mountPath" (first $data)) -}}
 {{- end -}}
 {{- if $v.gateway.proxySecret.existingSecret -}}
 {{- $_ := set $toml "proxy_credentials_file" (printf "%s/keys/proxy" (include "site.home" .)) -}}
@@ -153,6 +164,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- $v := .Values -}}
 {{- $t := $v.tasks -}}
 {{- $toml := dict "image" (include "fl.image" (dict "root" . "key" "tasks.image" "image" $t.image)) -}}
+{{- with $t.appImages }}{{ $_ := set $toml "app_images" . }}{{ end -}}
 {{- $_ := set $toml "image_pull_policy" $t.image.pullPolicy -}}
 {{- $_ := set $toml "namespace" $t.namespace.name -}}
 {{- $_ := set $toml "owner" (include "site.tasksAccount" .) -}}
@@ -238,6 +250,23 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- range .Values.data -}}
 {{- if has .name $names }}{{ fail (printf "data has two entries named %q" .name) }}{{ end -}}
 {{- $names = append $names .name -}}
+{{- end -}}
+{{- with .Values.wheelhouse -}}
+{{- if and .volume (not (has .volume $names)) -}}
+{{- fail (printf "wheelhouse.volume is %q, which is not an entry of data: use one of %v" .volume $names) -}}
+{{- end -}}
+{{- if regexMatch "^/|(^|/)[.][.](/|$)" .subPath -}}
+{{- fail (printf "wheelhouse.subPath is %q: it must be relative to the volume, without '..'" .subPath) -}}
+{{- end -}}
+{{- end -}}
+{{- range $app, $image := .Values.tasks.appImages -}}
+{{- if not (include "site.isPod" $) }}{{ fail "tasks.appImages needs runner.mode pod: use wheelhouse in mode warm" }}{{ end -}}
+{{- if not (regexMatch "^([0-9a-f]{64}|[^/ ]+/[^/ ]+)$" $app) -}}
+{{- fail (printf "tasks.appImages has the key %q: use an app's publisher/name or its SHA-256" $app) -}}
+{{- end -}}
+{{- if or (hasSuffix ":latest" $image) (not (regexMatch ".:[^/:]+$" $image)) -}}
+{{- fail (printf "tasks.appImages.%s is %q, which is not pinned: use a digest or an immutable tag" $app $image) -}}
+{{- end -}}
 {{- end -}}
 {{- $datasets := list -}}
 {{- range .Values.datasets -}}
