@@ -284,7 +284,7 @@ def test_an_invalid_submission_is_refused_with_its_reason(centre):
         (submission({"fedfleet.project": "radiology"}), "no project radiology"),
         (submission(federation="@ada/mri"), "use --federation @fedfleet/PROJECT"),
         (submission({"fedfleet.project": "xray"}, **mine), "set only one"),
-        (submission({"fedfleet.priorty": 1}, **mine), "fedfleet.priorty"),
+        (submission({"fedfleet.urgency": 1}, **mine), "fedfleet.urgency"),
         (submission({"fedfleet.priority": 5000}, **mine), "1000"),
         (submission({"fedfleet.sites": "region=moon"}, **mine), "no site has the labels region=moon"),
         (submission({"fedfleet.dataset": "lungs"}, **mine), "lungs"),

@@ -14,6 +14,7 @@ from sqlalchemy import select
 from server import web
 from server.store import audit
 from server.store.tables import Run
+from tests.support import browser as chromium
 from tests.support import rooms
 from tests.support.flwr_cli import Flwr
 from tests.support.uploads import needs_confinement
@@ -139,3 +140,28 @@ def test_after_a_denied_login_the_command_asks_for_a_login(centre):
     assert "the login was denied in the dashboard" in output
     (flwr.app / "weights.py").write_text(f"# {random.Random(0).randbytes(3_000_000).hex()}")
     assert "Please run `flwr login`" in flwr.run("run", status=1)
+
+
+@pytest.mark.browser
+@pytest.mark.skipif(not chromium.CHROMIUM, reason=chromium.MISSING)
+def test_a_user_signs_in_approves_and_revokes_a_login_in_a_browser(centre):
+    centre.users.add_user(rooms.OPERATOR, "eve", "operator", ["default"])
+    flwr = Flwr(centre.folder / "eve", centre.address, centre.ca)
+    with chromium.launched() as browser, flwr.start("login") as process:
+        try:
+            url = next(line.strip() for line in process.stdout if line.startswith("https://"))
+            page = browser.new_context(ignore_https_errors=True, viewport={"width": 390, "height": 800}).new_page()
+            page.goto(url)
+            page.get_by_label("Access token").fill(centre.users.add_token(rooms.OPERATOR, "eve").secret)
+            page.get_by_role("button", name="Sign in").click()
+            page.get_by_text(url.rpartition("=")[2]).wait_for()
+            assert chromium.serious(page) == []
+            page.get_by_role("button", name="Approve").click()
+            assert "Login successful" in process.stdout.read()
+        finally:
+            process.kill()
+        page.goto(f"https://{centre.address}/flwr")
+        assert chromium.serious(page) == []
+        page.get_by_role("button", name="Revoke").click()
+        page.get_by_text("The login is revoked.").wait_for()
+    assert "Please run `flwr login`" in flwr.run("list", status=1)
