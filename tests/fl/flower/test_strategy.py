@@ -81,7 +81,9 @@ def test_qfedavg_gets_each_sites_loss_and_gives_flowers_result(tmp_path):
 def test_a_wrapper_clips_the_updates_for_its_inner_strategy(tmp_path):
     table = {
         "name": FLOWER + "DifferentialPrivacyServerSideFixedClipping",
-        **{"noise_multiplier": 0.0, "clipping_norm": 0.001, "num_sampled_clients": 3},
+        "noise_multiplier": 0.0,
+        "clipping_norm": 0.001,
+        "num_sampled_clients": 3,
         "strategy": {"name": FLOWER + "FedProx", "proximal_mu": 0.25},
     }
     options = run(tmp_path / "run", run_config(1, strategy=table, journal={"keep_models": 5}))
@@ -93,11 +95,13 @@ def test_a_wrapper_clips_the_updates_for_its_inner_strategy(tmp_path):
 def test_a_wrappers_noise_does_not_depend_on_numpys_seed(tmp_path):
     table = {
         "name": FLOWER + "DifferentialPrivacyServerSideFixedClipping",
-        **{"noise_multiplier": 1.0, "clipping_norm": 1.0, "num_sampled_clients": 3},
+        "noise_multiplier": 1.0,
+        "clipping_norm": 1.0,
+        "num_sampled_clients": 3,
         "strategy": {"name": FLOWER + "FedAvg"},
     }
     for name in "ab":
-        np.random.seed(1)  # noqa: NPY002
+        np.random.seed(1)
         run(tmp_path / name, run_config(1, strategy=table))
     assert not np.allclose(vector(model_path(tmp_path / "a", 1)), vector(model_path(tmp_path / "b", 1)))
 
@@ -107,7 +111,9 @@ def test_a_wrappers_noise_does_not_depend_on_numpys_seed(tmp_path):
 def test_an_adaptive_wrapper_and_its_inner_optimiser_resume_with_their_state(tmp_path, kind):
     table = {
         "name": FLOWER + "DifferentialPrivacyServerSideAdaptiveClipping",
-        **{"noise_multiplier": 0.0, "clipped_count_stddev": 0.0, "num_sampled_clients": 3},
+        "noise_multiplier": 0.0,
+        "clipped_count_stddev": 0.0,
+        "num_sampled_clients": 3,
         "strategy": {"name": FLOWER + "FedAdam"},
     }
     config = run_config(4, strategy=table)

@@ -1,0 +1,26 @@
+"""Prepares the process in which a Flower app's ServerApp runs, whether it is confined or not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from flwr.app import Context
+from flwr.serverapp import Grid
+
+from fl.flower.apps import hooks, snapshots
+from fl.flower.apps.grid import AppGrid
+from fl.flower.apps.seed import seeded
+from fl.flower.wire.legacy import without_threads
+
+
+def run_app(grid: AppGrid, context: Context, seed: bytes, call: Callable[[Grid, Context], Context]) -> Context:
+    """Run an app with seeded generators, and with the hooks that report its strategy's results.
+
+    Args:
+        grid: The top of the app's Grid stack.
+        context: The app's context.
+        seed: The run's secret seed.
+        call: Imports and runs the ServerApp.
+    """
+    with without_threads(), seeded(seed), snapshots.enabled(grid), hooks.observing(grid):
+        return call(grid, context)

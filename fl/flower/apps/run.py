@@ -1,0 +1,107 @@
+"""Runs or resumes a Flower app in the ServerApp process, with its journal open."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from flwr.app import Context
+from flwr.serverapp import Grid
+
+from fl.errors import FLError, ProcessError, RunError, StorageError
+from fl.flower.approvals import await_approvals
+from fl.flower.apps import process, requirements, seed
+from fl.flower.apps.delivery import Delivery
+from fl.flower.apps.recorder import Recorder
+from fl.flower.apps.replay import Replay
+from fl.flower.wire import moved
+from fl.journal import app_run, app_sites, events
+from fl.journal.event_log import Journal
+
+MAX_REASON_CHARS = 2000
+
+
+def run_with_journal(
+    directory: Path, grid: Grid, context: Context, call: Callable[[Grid, Context], Context]
+) -> Context:
+    """Run an app, replaying the calls that an earlier process recorded.
+
+    Args:
+        directory: The run's journal.
+        grid: Flower's Grid.
+        context: The app's context.
+        call: Imports and runs the ServerApp in this process. Not used for an uploaded app.
+
+    Raises:
+        RunError: If the app failed or diverged. The journal records the reason.
+        ProcessError, StorageError: If the run was interrupted, and the scheduler should restart it.
+    """
+    settings = app_run.AppRun.load(directory)
+    if settings is None:
+        raise RunError(f"{directory} is the journal of a run file, not of a Flower app")
+    with Journal(directory) as journal:
+        if journal.state.status == "completed":
+            return context
+        delivery = Delivery(grid, lambda: settings.sites if (sites := app_sites.load(directory)) is None else sites)
+        replay = Replay(delivery, journal, limit_bytes=settings.replay_limit_bytes)
+        recorder = Recorder(replay, journal)
+        journal.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
+        with _record_end(journal):
+            await_approvals(delivery)
+            _check_sites(delivery, journal)
+            secret = seed.load_or_create(directory)
+            try:
+                if settings.is_confined:
+                    from fl.flower.apps.confined import run_confined
+
+                    context = run_confined(recorder, context, directory, secret)
+                else:
+                    os.chdir(directory / app_run.FILES)
+                    context = process.run_app(recorder, context, secret, call)
+            except (ProcessError, StorageError):
+                raise
+            except Exception:
+                _check_layers(delivery, replay, recorder)  # their errors are the real cause of the app's exception
+                raise
+            _check_layers(delivery, replay)
+            replay.finish()
+            recorder.finish(context)
+    return context
+
+
+def _check_layers(*layers: Delivery | Replay | Recorder) -> None:
+    """Raise the first error of a layer, because the app may have caught it."""
+    for layer in layers:
+        layer.check()
+
+
+def _check_sites(grid: Delivery, journal: Journal) -> None:
+    """Check the app's requirements, and that every site would keep its state if the run had to resume."""
+    outdated = requirements.check(grid, journal, (journal.directory / app_run.BUNDLE).read_bytes())
+    if outdated and not journal.state.resume_disabled:
+        reason = f"{min(outdated)} runs an older release, which loses context.state when a run resumes"
+        journal.append(events.ResumeDisabled(reason=reason))
+        if journal.state.rounds:
+            raise RunError(f"the run cannot resume: {reason}", hint="upgrade the site, and start a new run")
+
+
+@contextlib.contextmanager
+def _record_end(journal: Journal) -> Iterator[None]:
+    """End the run in its journal, unless it was interrupted: the scheduler restarts a run that has no end."""
+    try:
+        yield
+    except (ProcessError, StorageError):
+        raise
+    except Exception as err:
+        journal.append(events.RunEnded(status="failed", reason=_reason(err)[:MAX_REASON_CHARS]))
+        raise
+    journal.append(events.RunEnded(status="completed", reason=""))
+
+
+def _reason(err: Exception) -> str:
+    if isinstance(err, FLError):
+        return f"{err.message}; {err.hint}" if err.hint else err.message
+    return moved.explain(err) or f"the ServerApp raised {type(err).__name__}: {err}"

@@ -1,0 +1,209 @@
+"""Unmodified Flower apps on a real federation, while its processes are killed at each step of a round.
+
+The app's model depends on each site's ``context.state`` and on the server's random numbers, so a lost or repeated step
+changes it. ``expected`` computes the model of an uninterrupted run from the run's seed, which the first test confirms.
+"""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from fl.flower.apps import seed
+from fl.journal import events
+from fl.journal.checkpoint import model_path
+from fl.journal.event_log import load_state, read
+from tests.support.up import Up, fl, processes_of
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(900)]
+
+APP = Path(__file__).parent / "apps" / "durable"
+SITES = ("site-1", "site-2", "site-3")
+STEPS = ("sending", "training", "aggregating")
+COMPONENTS = {
+    "secure": {"client:app": "client:secure_app"},
+    "legacy": {"client:app": "legacy:client_app", "server:app": "legacy:server_app"},
+}
+VICTIMS = {
+    "serverapp": ("flwr-serverapp",),
+    "superlink": ("fl.flower.wire.superlink",),
+    "gateway": ("server.gateway",),
+    "site": ("sites/site-2",),
+}
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory):
+    running = Up(tmp_path_factory.mktemp("recovery") / "home", "--sites", "3")
+    yield running
+    running.end()
+
+
+class Run:
+    """A run of the app, which waits at the gate of one step in each round."""
+
+    def __init__(self, federation, directory, loop, steps, rounds=None):
+        self.home, self.gates, self.rounds = federation.home, directory / "gates", rounds or len(steps)
+        self.gates.mkdir()
+        self.held = [
+            self.gates / (f"training-{number}-site-2" if step == "training" else f"{step}-{number}")
+            for number, step in enumerate(steps, start=1)
+        ]
+        for gate in self.held:
+            gate.touch()
+        app = shutil.copytree(APP, directory / "app")
+        for old, new in COMPONENTS.get(loop, {}).items():
+            (app / "pyproject.toml").write_text((app / "pyproject.toml").read_text().replace(old, new))
+        options = f"rounds={self.rounds} loop='{loop}' gates='{self.gates}'"
+        self.name = self.command("start", app, "-c", options, "--detach")["run"]
+        self.journal = self.home / "server" / "runs" / self.name
+        self.seed = None
+
+    def command(self, *arguments):
+        done = fl("run", *arguments, "--json", home=self.home)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    @contextlib.contextmanager
+    def at_gate(self, number):
+        gate = self.held[number - 1]
+        wait_until(lambda: gate.with_suffix(".reached").exists() or self.has_failed(), timeout_s=180)
+        assert not self.has_failed(), load_state(self.journal).ended
+        self.seed = seed.load_or_create(self.journal)
+        yield
+        gate.unlink()
+
+    def has_failed(self):
+        return load_state(self.journal).status == "failed"
+
+    def kill(self, victim):
+        pids = [
+            pid
+            for pid, argv in processes_of(self.home).items()
+            if any(marker in argv for marker in VICTIMS[victim]) and " site run " not in argv
+        ]
+        assert pids, f"no {victim} is running"
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def end(self):
+        wait_until(lambda: load_state(self.journal).status in ("completed", "failed"), timeout_s=240, tick_s=0.2)
+        return load_state(self.journal).ended
+
+    def check_model(self, tolerance=1e-5):
+        assert self.end().status == "completed", self.end().reason
+        (model,) = load_file(model_path(self.journal, self.rounds)).values()
+        np.testing.assert_allclose(model, expected(self.seed, self.rounds), atol=tolerance)
+
+    def trained(self, site):
+        return [int(line) for line in (self.gates / f"{site}.log").read_text().split()]
+
+
+def expected(secret, rounds):
+    model = np.zeros(3)
+    with seed.seeded(secret):
+        for number in range(1, rounds + 1):
+            model = model / 2 + number * 2 / 10 + np.random.normal(size=3) / 10
+    return model
+
+
+def test_an_uninterrupted_run_is_recorded_and_registered(federation, tmp_path):
+    run = Run(federation, tmp_path, "strategy", ["sending"], rounds=3)
+    with run.at_gate(1):
+        assert (run.journal / "replay" / "seed").stat().st_mode & 0o777 == 0o600
+    run.check_model()
+    state = load_state(run.journal)
+    assert [sorted(state.round(number).landed) for number in (1, 2, 3)] == [list(SITES)] * 3
+    wait_until(lambda: run.name in fl("model", "list", "--json", home=run.home).stdout, timeout_s=30)
+    report = fl("report", run.name, "--out", tmp_path / "report.html", home=run.home)
+    assert report.returncode == 0, report.stderr
+    wait_until(lambda: not (run.journal / "replay").exists(), timeout_s=30)
+
+
+@pytest.mark.parametrize("victim", VICTIMS)
+def test_a_kill_at_each_step_does_not_change_the_model(federation, tmp_path, victim):
+    run = Run(federation, tmp_path, "strategy", STEPS, rounds=4)
+    for number in (1, 2, 3):
+        with run.at_gate(number):
+            run.kill(victim)
+    run.check_model()
+    assert [run.trained(site) for site in SITES] == [[1, 2, 3, 4]] * 3
+    commits = [record.event.round for record in read(run.journal) if isinstance(record.event, events.RoundCommitted)]
+    assert commits == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("loop", ["own", "legacy"])
+def test_other_kinds_of_app_resume(federation, tmp_path, loop):
+    run = Run(federation, tmp_path, loop, ["aggregating", "training"], rounds=3)
+    for number in (1, 2):
+        with run.at_gate(number):
+            run.kill("serverapp")
+    run.check_model()
+    assert [run.trained(site) for site in SITES] == [[1, 2, 3]] * 3
+
+
+def test_an_app_with_secure_aggregation_resumes_and_records_no_sites_result(federation, tmp_path):
+    run = Run(federation, tmp_path, "secure", ["aggregating", "training"], rounds=3)
+    for number in (1, 2):
+        with run.at_gate(number):
+            run.kill("serverapp")
+    run.check_model(tolerance=1e-3)  # the masked sum is quantised
+    assert run.trained("site-1").count(1) == 1
+    kinds = {type(record.event) for record in read(run.journal)}
+    assert events.SumLanded in kinds
+    assert events.UpdateLanded not in kinds
+
+
+def test_an_app_that_depends_on_the_clock_stops_where_it_diverges(federation, tmp_path):
+    run = Run(federation, tmp_path, "clock", ["aggregating"], rounds=2)
+    with run.at_gate(1):
+        run.kill("serverapp")
+    ended = run.end()
+    assert ended.status == "failed"
+    assert "diverged" in ended.reason
+    assert "config" in ended.reason
+    assert run.trained("site-1") == [1]
+
+
+def test_a_paused_app_continues_where_it_was(federation, tmp_path):
+    run = Run(federation, tmp_path, "strategy", ["sending", "training"], rounds=3)
+    with run.at_gate(1):
+        pass
+    with run.at_gate(2):
+        assert fl("run", "pause", run.name, home=run.home).returncode == 0
+        wait_until(lambda: run.command("show", run.name)["status"] == "paused", timeout_s=120, tick_s=1.0)
+    run.command("resume", run.name, "--detach")
+    run.check_model()
+
+
+def test_a_full_disk_interrupts_a_run_without_changing_its_model(federation, tmp_path):
+    run = Run(federation, tmp_path, "strategy", ["aggregating", "sending"], rounds=3)
+    replay, small = run.journal / "replay", ["mount", "-t", "tmpfs", "-o", "size=1m,mode=700", "none"]
+    try:
+        with run.at_gate(1):
+            saved = shutil.copytree(replay, tmp_path / "saved")
+            if os.geteuid() != 0 or subprocess.run([*small, replay], capture_output=True).returncode:
+                pytest.skip("only root mounts a small file system")
+            shutil.copytree(saved, replay, dirs_exist_ok=True)
+            run.kill("serverapp")  # so that it opens its files on the small file system
+        with run.at_gate(2), contextlib.suppress(OSError), (replay / "ballast").open("wb", buffering=0) as file:
+            sessions = load_state(run.journal).sessions
+            while file.write(b"\0" * 4096):
+                pass
+        wait_until(lambda: load_state(run.journal).sessions > sessions, timeout_s=120)
+        (replay / "ballast").unlink()
+        run.check_model()
+        assert [run.trained(site) for site in SITES] == [[1, 2, 3]] * 3
+    finally:
+        subprocess.run(["umount", "--lazy", replay], capture_output=True)
+        for gate in run.held:
+            gate.unlink(missing_ok=True)

@@ -1,0 +1,90 @@
+"""The layer that limits a Flower app to its sites and resends lost messages, over a Grid whose faults a test sets."""
+
+import types
+
+import httpx
+import pytest
+from flwr.app import ConfigRecord, Error, Message, RecordDict
+
+from fl.errors import ProcessError
+from fl.flower.apps import delivery
+from fl.flower.apps.delivery import Delivery
+from fl.flower.wire import messages as wire
+from server.gateway.uploads import RESTARTED as GATEWAY_RESTARTED
+
+
+class FaultyGrid:
+    def __init__(self):
+        wire.ensure_identity()
+        self.online, self.errors, self.received = {7: "lyon", 9: "berlin"}, [], {}
+
+    def get_nodes(self):
+        return [types.SimpleNamespace(node_id=node, name=name) for node, name in self.online.items()]
+
+    def push_messages(self, messages):
+        for message in messages:
+            wire.set_id(message, message.object_id)
+            self.received[message.object_id] = message
+        return [message.metadata.message_id for message in messages]
+
+    def pull_messages(self, ids):
+        asked = [self.received[key] for key in ids]
+        return [Message(self.errors.pop() if self.errors else it.content, reply_to=it) for it in asked]
+
+
+def message(node, value=1):
+    return Message(RecordDict({"config": ConfigRecord({"value": value})}), node, "train")
+
+
+def test_an_app_neither_sees_nor_reaches_another_site():
+    flower, permitted = FaultyGrid(), {"lyon", "berlin"}
+    grid = Delivery(flower, lambda: permitted)
+    assert grid.get_node_ids() == [9, 7]
+    permitted.remove("berlin")
+    assert grid.get_node_ids() == [7]
+    assert grid.site_of(9) == "node-9"
+    assert [bool(key) for key in grid.push_messages([message(9), message(7)])] == [False, True]
+    assert [sent.metadata.dst_node_id for sent in flower.received.values()] == [7]
+
+
+def test_a_message_for_an_offline_node_is_sent_only_once_its_site_is_known(monkeypatch):
+    flower = FaultyGrid()
+    grid = Delivery(flower, lambda: {"paris"})
+    ids = grid.push_messages([message(1), message(2), message(3)])
+    assert not grid.pull_messages(ids)
+    flower.online |= {1: "paris", 2: "rome"}
+    assert sorted(reply.has_error() for reply in grid.pull_messages(ids)) == [False, True]
+    monkeypatch.setattr(delivery, "UNKNOWN_NODE_TIMEOUT_S", 0.0)
+    assert [reply.metadata.reply_to_message_id for reply in grid.pull_messages(ids)] == [ids[2]]
+    assert [sent.metadata.dst_node_id for sent in flower.received.values()] == [1]
+
+
+@pytest.mark.parametrize("error", [Error(wire.REPLY_UNAVAILABLE, "lost"), Error(wire.CRASHED, GATEWAY_RESTARTED)])
+def test_a_lost_message_is_resent_as_it_was(error):
+    flower = FaultyGrid()
+    flower.errors, grid, sent = [error], Delivery(flower), message(7)
+    ids = grid.push_messages([sent])
+    sent.content["config"]["value"] = 2
+    (reply,) = grid.wait(ids, None)
+    assert (reply.metadata.reply_to_message_id, reply.content["config"]["value"]) == (ids[0], 1)
+    assert [it.metadata.created_at for it in flower.received.values()] == [sent.metadata.created_at] * 2
+
+
+@pytest.mark.parametrize(("error", "sends"), [(Error(wire.RAISED, "a bug"), 1), (Error(wire.UNAVAILABLE, "lost"), 3)])
+def test_the_app_receives_other_errors_and_a_repeated_loss(error, sends):
+    flower = FaultyGrid()
+    flower.errors = [error] * 5
+    (reply,) = Delivery(flower).send_and_receive([message(7)])
+    assert (reply.error.reason, len(flower.received)) == (error.reason, sends)
+
+
+def test_a_failure_of_superlink_interrupts_the_run_even_if_the_app_catches_it():
+    def fail():
+        raise httpx.ConnectError("refused")
+
+    flower = FaultyGrid()
+    grid, flower.get_nodes = Delivery(flower), fail
+    with pytest.raises(ProcessError):
+        grid.get_node_ids()
+    with pytest.raises(ProcessError, match="ConnectError"):
+        grid.check()
