@@ -34,12 +34,14 @@ GUARANTEES = (
     "tests/fl/workflows/test_private*.py",
     "tests/e2e/test_private_run.py",
     # Kill and resume
+    "tests/edge/runner/test_app_state*.py",
     "tests/fl/journal/test_event_log.py",
     "tests/fl/workflows/test_kill.py",
     "tests/fl/workflows/test_standardisation.py::test_killed_*",
     "tests/e2e/test_crash.py",
     # No second unmasking
     "tests/fl/aggregation/test_secure_kill.py",
+    "tests/fl/flower/test_secagg_resume.py",
     "tests/fl/journal/test_snapshot.py",
     "tests/fl/secagg/test_secagg_attacks.py",
     "tests/fl/secagg/test_secagg_fuzz.py::test_mutated_messages_*",

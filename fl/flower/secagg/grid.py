@@ -28,7 +28,7 @@ from fl.arrays import F32, Layout, vector_of
 from fl.config import check_range
 from fl.errors import BudgetError, ConfigError, TooFewSitesError
 from fl.flower import records
-from fl.flower.apps.grid import AppGrid, SecureSum
+from fl.flower.apps.grid import AppGrid, Observation, SecureSum
 from fl.flower.grid import POLL_MAX_S, site_id
 from fl.flower.node import STEP
 from fl.flower.secagg.resumable import RUN_PREFIX, SUM, Counters, Progress, RoundSettings, decode_sum, encode_sum
@@ -87,6 +87,8 @@ class SecAggWorkflow:
         self._round, self._attempt, self._stage, self._step = 0, 0, "", ""
         self._messages: dict[str, Message] = {}
         self._timeout_s = 0.0
+        if isinstance(grid, AppGrid):
+            grid.observe(Observation(kind="masked"))
 
     @property
     def credentials(self) -> Credentials:
