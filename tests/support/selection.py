@@ -78,6 +78,7 @@ _TASKS = ("fl/tasks/", "fl/data/")
 COVERS: Mapping[str, tuple[str, ...]] = {
     "tests/docs/test_sessions.py": ("docs/", "examples/", "README.md", "fl/cli.py", "*/commands"),
     "tests/e2e/test_apis.py": ("server/api/", "server/events/", "server/store/", "server/control_plane/"),
+    "tests/e2e/test_app_requirements.py": ("fl/flower/apps/", "fl/protocol/requirements", "edge/runner/"),
     "tests/e2e/test_control_room.py": (*_CENTRE, "fl/journal/", "fl/flower/"),
     "tests/e2e/test_dashboard.py": ("server/web/", "server/views/", "server/api/", "server/events/"),
     "tests/e2e/test_database_failure.py": (

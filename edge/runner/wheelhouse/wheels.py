@@ -26,6 +26,8 @@ MAX_METADATA_BYTES = 4 << 20
 BLOCK_BYTES = 4096
 """The disk space that each file takes at least."""
 MODULE_SUFFIXES = (".py", ".pyc", ".so")
+STRAY_DIRECTORIES = ("benchmarks", "docs", "examples", "test", "tests")
+"""Many wheels include these at their top level by mistake. They are left out, so that they cause no conflicts."""
 
 
 class SupplyError(Exception):
@@ -139,6 +141,6 @@ def _destination(name: str) -> str:
         raise ValueError("it has a path outside its directory")
     if parts[0].endswith(".data"):
         parts = parts[2:] if parts[1:2] in (["purelib"], ["platlib"]) else []
-    if name.endswith("/") or "__pycache__" in parts or (len(parts) == 1 and name.endswith(".pth")):
+    if not parts or name.endswith("/") or "__pycache__" in parts:
         return ""
-    return "/".join(parts)
+    return "" if parts[0] in STRAY_DIRECTORIES or parts[0].endswith(".pth") else "/".join(parts)

@@ -121,7 +121,7 @@ def test_a_wheel_may_add_to_a_namespace_package_and_its_pth_files_and_scripts_ar
     (owned / "space").mkdir()
     (owned / "space/theirs.py").touch()
     files = {"space/ours.py": "", "first.pth": "import sys", "tool-1.0.data/purelib/second.pth": "import sys"}
-    build_wheel(wheels, "tool", files=files | {"tool-1.0.data/scripts/python": ""})
+    build_wheel(wheels, "tool", files=files | {"tool-1.0.data/scripts/python": "", "test/__init__.py": ""})
     directory = supply.directory(app("tool"), beat)
     assert sorted(path.name for path in directory.iterdir()) == ["space", "tool-1.0.dist-info"]
     code = f"import sys; sys.path += {[str(owned), str(directory)]}; import space.theirs, space.ours"
