@@ -86,7 +86,8 @@ class Lineage:
                 journal = model.parent.parent.parent
                 if model.parent.parent.name != "rounds" or not (journal / EVENTS).is_file():
                     break
-                state = load_state(journal)
+                if (state := load_state(journal)).is_app:  # an app's sites report no fingerprints
+                    break
                 lineage._add({site: state.fingerprints.get(site, []) for site in state.trained})
                 if state.initialised is None or state.initialised.source.startswith("site "):
                     return lineage

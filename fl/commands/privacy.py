@@ -254,7 +254,19 @@ def spent(
     from fl.journal.event_log import load_config, load_state
     from fl.runfile import RunConfig
 
-    config, state = RunConfig.from_dict(load_config(directory)), load_state(directory)
+    state = load_state(directory)
+    if state.is_app:
+        if state.epsilon is None:
+            raise ConfigError(
+                f"the Flower app in {directory} has no private round of SecureGrid, so its privacy loss is unknown",
+                hint="the privacy ledgers of the sites are authoritative",
+            )
+        if as_json:
+            console.print_json({"epsilon": state.epsilon, "committed_rounds": state.committed_rounds})
+        else:
+            console.print_table(("", ""), [("spent", f"ε = {state.epsilon:.2f}"), ("rounds", state.committed_rounds)])
+        return
+    config = RunConfig.from_dict(load_config(directory))
     terms = terms_of(config)
     if terms is None:
         raise ConfigError(f"the run in {directory} has no [privacy] table, so its privacy loss is unbounded")

@@ -125,6 +125,7 @@ class RunState:
         planned_rounds: The total number of rounds; 0 for a query run, or while a Flower app's is unknown.
         resume_disabled: Why a Flower app's run cannot be resumed; empty if it can.
         final_model: Set when a Flower app's final model is on disk.
+        epsilon: The server's latest account of the privacy loss, if the run is private.
     """
 
     created: events.RunCreated | None = None
@@ -150,6 +151,7 @@ class RunState:
     planned_rounds: int = 0
     resume_disabled: str = ""
     final_model: events.ModelCompleted | None = None
+    epsilon: float | None = None
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> RunState:
@@ -167,6 +169,8 @@ class RunState:
                 self.created, self.created_at, self.planned_rounds = event, record.time, event.rounds
             case events.RoundsPlanned() as event:
                 self.planned_rounds = event.rounds
+            case events.PrivacyPaid() as event:
+                self.epsilon = event.epsilon
             case events.RoundsDiscarded() as event:
                 self._discard(event)
             case events.StrategyStateSaved() as event:

@@ -7,7 +7,9 @@ is the weighted mean over the sites. ``pooled`` handles metrics that are not mea
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Mapping
+from typing import Literal
 
 Metrics = Mapping[str, float]
 
@@ -40,6 +42,18 @@ def is_better_higher(metric: str) -> bool:
     """Whether a higher value of a metric is better, judged by its name."""
     is_cost = any(word in metric for word in ("loss", "error", "perplexity", "mse", "mae"))
     return metric.endswith("accuracy") or not is_cost
+
+
+def main_metric(kind: Literal["loss", "accuracy"], names: Iterable[str]) -> str | None:
+    """Return the name under which a Flower app reports its loss or accuracy, if it does.
+
+    Example:
+        >>> main_metric("loss", ["eval_loss", "eval_acc"]), main_metric("accuracy", ["eval_loss", "eval_acc"])
+        ('eval_loss', 'eval_acc')
+    """
+    ending = r"loss" if kind == "loss" else r"acc(uracy)?"
+    matching = (name for name in names if re.fullmatch(rf"(.*[\W_])?{ending}", name))
+    return min(matching, key=lambda name: (name != kind, len(name), name), default=None)
 
 
 def undefined_in(metrics: Mapping[str, float | None], names: Iterable[str]) -> dict[str, str]:

@@ -9,8 +9,19 @@ from collections.abc import Iterator
 from typing import Literal
 
 from fl.report.facts import Facts
-from fl.report.formatting import PLACES, is_better_higher, labelled, metric, names, plural, size, undefined_phrases
-from fl.report.summary import KEEP_BEST, MAX_MESSAGES, RunSummary, undefined_hint
+from fl.report.formatting import (
+    PLACES,
+    is_better_higher,
+    labelled,
+    metric,
+    names,
+    plural,
+    progress,
+    size,
+    undefined_phrases,
+)
+from fl.report.summary import MAX_MESSAGES, RunSummary, undefined_hint
+from fl.report.view import headline_metric
 
 DEGRADATION_THRESHOLD = 0.05
 """A note is shown if the last evaluation is worse than the best round's by more than this fraction."""
@@ -41,6 +52,16 @@ ADVICE = {
 }
 """The suggested fix for each failure code."""
 
+APP_ADVICE = {
+    "app_not_loaded": "install the app's dependencies at the site; the site's log names the missing module",
+    "silent": "check that the site is online and how long it needs; then raise the app's timeout",
+    "status": "fix the client: the reason shown is the status of its result",
+    "task_crashed": "check the site's log: the ClientApp exited, often because the machine ran out of memory",
+    "task_failed": "fix the ClientApp or the data at the site; the reason shown is the site's error message",
+    "timeout": "check that the site is online and how long it needs; then raise the app's timeout",
+}
+"""The fixes that differ for a Flower app, which has no run file."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Concern:
@@ -61,9 +82,9 @@ class Concern:
     command: str | None = None
 
 
-def advice(code: str) -> str:
+def advice(code: str, *, is_app: bool = False) -> str:
     """Return the suggested fix for a failure code. Sites also send codes, so a code may be unknown."""
-    return ADVICE.get(code, "check the site's log")
+    return (ADVICE | APP_ADVICE if is_app else ADVICE).get(code, "check the site's log")
 
 
 def concerns(facts: Facts) -> list[Concern]:
@@ -121,11 +142,18 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
     run = facts.run
     resume = f"fl run resume {shlex.quote(run.directory)}"
     done = (
-        f"{run.rounds_committed} of {plural(run.rounds_planned, 'round')} completed"
+        f"{progress(run.rounds_committed, run.rounds_planned)} completed"
         if run.rounds_committed
         else "No round completed"
     )
-    if run.status == "failed":
+    if run.resume_disabled and run.status in ("failed", "interrupted", "stopped"):
+        yield Concern(
+            level="note" if run.status == "stopped" else "error",
+            what="The run failed" if run.status == "failed" else f"The run was {run.status}",
+            why=run.reason or "the journal records no end and no process is writing to it",
+            do=f"{done}. It cannot be resumed: {run.resume_disabled}",
+        )
+    elif run.status == "failed":
         yield Concern(
             level="error",
             what="The run failed",
@@ -172,8 +200,8 @@ def _site_concerns(facts: Facts) -> Iterator[Concern]:
             what=f"No initial parameters from {names(sorted({answer.site for answer in failed}))}",
             why=failed[-1].reason or "",
             do="The parameters were requested from the next site"
-            if facts.run.model_source
-            else advice(failed[-1].code or ""),
+            if facts.run.model_source and not facts.run.app
+            else advice(failed[-1].code or "", is_app=bool(facts.run.app)),
         )
 
 
@@ -201,21 +229,23 @@ def _round_concerns(facts: Facts) -> Iterator[Concern]:
 
 def _model_concerns(facts: Facts) -> Iterator[Concern]:
     run = facts.run
-    if run.rounds_committed and run.model_path is None:
+    if run.rounds_committed and run.model_digest and run.model_path is None:
         yield Concern(
             level="warning",
             what="The latest model is not in the journal's directory",
             why=f"the model file of round {run.rounds_committed} was moved or removed",
             do=f"Its SHA-256 is {run.model_digest}; use this digest to identify a copy",
         )
-    newest = ((entry.number, place, entry.metric(place, "loss")) for entry in facts.rounds[::-1] for place in _PLACES)
+    name = {place: headline_metric(facts, "loss", place) for place in _PLACES}
+    newest = ((entry.number, at, entry.metric(at, name[at])) for entry in facts.rounds[::-1] for at in _PLACES)
     number, place, loss = next((found for found in newest if found[2] is not None), (0, "training", None))
     if loss is not None and not math.isfinite(loss):
+        rate = "the learning rate" if run.app else "training.learning_rate"
         yield Concern(
             level="error",
             what=f"The {labelled('loss', is_training=place == 'training')} of round {number} is not finite",
             why="training diverged",
-            do="Lower training.learning_rate in the next run, and check the sites' data",
+            do=f"Lower {rate} in the next run, and check the sites' data",
         )
     else:
         yield from _best_round_concerns(facts)
@@ -238,12 +268,13 @@ def _best_round_concerns(facts: Facts) -> Iterator[Concern]:
     last, (choose, word) = max(curve), (max, "highest") if is_better_higher(name) else (min, "lowest")
     number = choose(reversed(curve), key=curve.__getitem__)
     if abs(curve[last] - curve[number]) > DEGRADATION_THRESHOLD * abs(curve[number]):
-        do = "Later rounds made the model worse. Try fewer rounds or a lower training.learning_rate"
+        rate = "learning rate" if facts.run.app else "training.learning_rate"
+        do = f"Later rounds made the model worse. Try fewer rounds or a lower {rate}"
         if best and best.round == number:
             do += (
                 f". That round's model is {best.model} in the journal"
                 if best.kept
-                else f". That model was not kept; {KEEP_BEST}"
+                else f". That model was not kept; {best.how_to_keep}"
             )
         yield Concern(
             level="note",

@@ -74,7 +74,8 @@ def rounds_csv(facts: Facts) -> str:
     """Return CSV with one row per round. Metric columns are named ``<place>_<metric>``, e.g. ``centre_loss``."""
     metrics = [(place, name) for place in formatting.PLACES for name in view.metric_names(facts.rounds)]
     metrics = [key for key in metrics if any(entry.metric(*key) is not None for entry in facts.rounds)]
-    plain = [field.name for field in dataclasses.fields(Round) if field.name not in ("attempts", "measured", "answers")]
+    omitted = ("attempts", "measured", "answers", *(() if facts.run.app else ("phase",)))
+    plain = [field.name for field in dataclasses.fields(Round) if field.name not in omitted]
     last = ("online", "wanted", "quorum", "deadline_s", "because")
     header = [*plain, "attempts", *last, *(f"{place}_{name}" for place, name in metrics)]
     rows = (
@@ -94,7 +95,11 @@ def sites_csv(facts: Facts) -> str:
 
     Metric columns are named ``metric_<metric>``, and properties of simulated sites ``simulated_<key>``.
     """
-    answers = [*facts.initialisation, *(answer for entry in facts.rounds for answer in entry.answers)]
+    answers = [
+        *facts.initialisation,
+        *facts.preliminary,
+        *(answer for entry in facts.rounds for answer in entry.answers),
+    ]
     plain = [field.name for field in dataclasses.fields(Answer) if field.name not in ("metrics", "simulated")]
     names = sorted({name for answer in answers for name in answer.metrics})
     simulated_keys = [name for name in SIMULATED if any(name in answer.simulated for answer in answers)]

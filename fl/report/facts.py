@@ -75,21 +75,26 @@ class Run:
         directory: The journal's directory.
         task: Name of the task.
         strategy: Name of the strategy.
-        seed: The seed from which all random choices are derived.
-        rounds_planned: Number of rounds configured.
+        seed: The seed from which all random choices are derived; ``None`` for a Flower app, whose seed is secret.
+        rounds_planned: Number of rounds configured; 0 while a Flower app's is unknown.
         rounds_committed: Number of rounds completed.
         sessions: The server processes, in order.
         started: Time of the first event, UTC.
         updated: Time of the last event, UTC.
         active_s: Total running time of the server processes.
         parameters: Number of model parameters.
-        model_bytes: Size of the float32 parameters that are sent with each request.
+        model_bytes: Size of the float32 parameters that are sent with each request; for a Flower app, of its latest
+            train message.
         model_source: Where the initial parameters came from.
         base: SHA-256 of the frozen base model, if the sites hold one.
         model_path: File of the latest committed model, if it still exists.
         model_digest: SHA-256 of that model, as recorded in the journal.
         torn_bytes: Total size of the incomplete journal lines that were truncated after crashes.
         fedfleet: The version that started the run.
+        app: The publisher and name of a Flower app, which has no ``task`` or ``strategy``.
+        is_masked: Whether the run uses secure aggregation.
+        epsilon: The server's account of the privacy loss so far.
+        resume_disabled: Why a Flower app's run cannot be resumed.
     """
 
     name: str
@@ -98,7 +103,7 @@ class Run:
     directory: str
     task: str
     strategy: str
-    seed: int
+    seed: int | None
     rounds_planned: int
     rounds_committed: int
     sessions: tuple[Session, ...]
@@ -113,6 +118,10 @@ class Run:
     torn_bytes: int
     fedfleet: str
     base: str | None = None
+    app: str | None = None
+    is_masked: bool = False
+    epsilon: float | None = None
+    resume_disabled: str | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,7 +130,8 @@ class Answer:
 
     Attributes:
         round: From 1; 0 is model initialisation.
-        phase: ``initialise``, ``train`` or ``evaluate``.
+        phase: ``initialise``, ``train`` or ``evaluate``; ``other`` for a Flower app's message outside a round's
+            training and evaluation. The messages of a round of queries count as ``train``.
         attempt: From 1; a round that misses its quorum is retried.
         site: Site ID.
         outcome: See ``Outcome``.
@@ -242,6 +252,7 @@ class Round:
         sent_bytes: Bytes sent to all sites, for training and evaluation.
         received_bytes: Bytes received from all sites.
         answers: All requests, sorted by site and then by time.
+        phase: ``train``; for a Flower app also ``secagg``, ``query``, or ``evaluate`` without training.
     """
 
     number: int
@@ -265,6 +276,7 @@ class Round:
     sent_bytes: int
     received_bytes: int
     answers: tuple[Answer, ...]
+    phase: str = "train"
 
     def metric(self, place: Place, name: str) -> float | None:
         """Return a metric's mean from one source, or ``None`` if it was not computed there."""
@@ -356,6 +368,8 @@ class Facts:
         prices: The prices used to compute ``cost``.
         cost: Cost of the run in ``prices.currency``; ``None`` without prices.
         summary: The best round, sites that never trained, undefined metrics and data warnings.
+        preliminary: A Flower app's other requests before its first round.
+        initial_metrics: A Flower app's evaluation of its initial model at the centre.
     """
 
     run: Run
@@ -368,3 +382,5 @@ class Facts:
     prices: Prices = NO_PRICES
     cost: float | None = None
     summary: RunSummary = dataclasses.field(default_factory=RunSummary)
+    preliminary: tuple[Answer, ...] = ()
+    initial_metrics: dict[str, float] = dataclasses.field(default_factory=dict)

@@ -90,7 +90,8 @@ def metric(name: str, value: float | None) -> str:
         return NOTHING
     if not math.isfinite(value):
         return NOT_FINITE
-    return f"{100 * value:.1f} %" if is_share(name) else f"{value:.4g}"
+    is_fraction = is_share(name) and abs(value) < 1.001  # a Flower app may report a percentage
+    return f"{100 * value:.1f} %" if is_fraction else f"{value:.4g}"
 
 
 def decimals(value: float | None) -> str:
@@ -140,6 +141,16 @@ def plural(number: float, one: str, many: str | None = None) -> str:
         ('1 site', '2 replies')
     """
     return f"{count(number)} {one if number == 1 else many or one + 's'}"
+
+
+def progress(done: int, planned: int) -> str:
+    """Format the completed rounds. A Flower app with its own loop plans none.
+
+    Example:
+        >>> progress(3, 5), progress(3, 0)
+        ('3 of 5 rounds', '3 rounds')
+    """
+    return f"{count(done)} of {plural(planned, 'round')}" if planned else plural(done, "round")
 
 
 def names(values: Sequence[str], at_most: int = 6) -> str:

@@ -15,6 +15,7 @@ from typing import Any
 
 from fl.errors import JournalError
 from fl.journal import events
+from fl.journal.app_run import AppRun
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import read
 from fl.journal.state import Record, RunState
@@ -51,12 +52,15 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
     )
     answers = [answer for entry in rounds for answer in entry.answers]
     sites = _sites(rounds)
+    initial = state.rounds[0].evaluated.get("centre") if 0 in state.rounds else None
     return Facts(
         run=_run(directory, created, config, state, history, timed),
         rounds=rounds,
         sites=sites,
-        reasons=_reasons([*history.initialisation, *answers]),
+        reasons=_reasons([*history.initialisation, *history.preliminary, *answers]),
         initialisation=tuple(history.initialisation),
+        preliminary=tuple(history.preliminary),
+        initial_metrics=dict(initial.metrics) if initial else {},
         config=config,
         environment=_environment(directory),
         summary=summarise(state, config, directory),
@@ -80,6 +84,8 @@ def _run(
 ) -> Run:
     sessions = _sessions(timed)
     model = model_path(directory, state.committed_rounds)
+    app, final = AppRun.of(config), state.final_model
+    initial_parameters = state.initialised.parameters if state.initialised else None
     status = state.status
     if status == "running" and not _has_live_writer(directory, sessions[-1]):
         status = "interrupted"
@@ -90,21 +96,25 @@ def _run(
         directory=str(directory.absolute()),
         task=_name(config, "task"),
         strategy=_name(config, "strategy"),
-        seed=created.seed,
-        rounds_planned=created.rounds,
+        seed=None if app else created.seed,
+        rounds_planned=state.planned_rounds,
         rounds_committed=state.committed_rounds,
         sessions=sessions,
         started=timed[0][1].time,
         updated=timed[-1][1].time,
         active_s=timed[-1][0],
-        parameters=state.initialised.parameters if state.initialised else None,
+        parameters=final.num_parameters if final else initial_parameters,
         model_bytes=history.model_bytes,
         model_source=state.initialised.source if state.initialised else None,
         base=state.initialised.base or None if state.initialised else None,
-        model_path=str(model.absolute()) if model.is_file() else None,
+        model_path=str(model.absolute()) if model.is_file() and (final or not app) else None,
         model_digest=state.model_digest,
         torn_bytes=sum(record.event.size_bytes for _, record in timed if isinstance(record.event, events.TailDropped)),
         fedfleet=created.fedfleet,
+        app=app.app if app else None,
+        is_masked="secagg" in config or any(entry.phase == "secagg" for entry in state.rounds.values()),
+        epsilon=state.epsilon,
+        resume_disabled=state.resume_disabled or None,
     )
 
 

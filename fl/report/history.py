@@ -42,6 +42,8 @@ class _Request:
     attempt: int
     asked_s: float
     times: int = 1
+    size_bytes: int | None = None
+    """The size of a Flower app's message; ``None`` for the size of the model."""
     outcome: Outcome = "waiting"
     facts: dict[str, Any] = dataclasses.field(default_factory=dict)
 
@@ -89,12 +91,15 @@ class History:
 
     Attributes:
         initialisation: Failed requests for the initial parameters.
+        preliminary: A Flower app's other requests before its first round.
         model_bytes: Size of the model that is sent with each request.
     """
 
     def __init__(self) -> None:
         self.initialisation: list[Answer] = []
+        self.preliminary: list[Answer] = []
         self.model_bytes = 0
+        self._is_app = False
         self._rounds: dict[int, _Round] = {}
         self._at_s = 0.0
 
@@ -102,7 +107,20 @@ class History:
         """Process the next record, which was written ``at_s`` seconds after the first."""
         before_s, self._at_s = self._at_s, at_s
         match record.event:
-            case events.ModelInitialised() as event:
+            case events.RunCreated() as event:
+                self._is_app = event.format > events.RUN_FILE_FORMAT
+            case events.CohortExtended() as event:
+                self._extend(event)
+            case events.RoundsDiscarded() as event:
+                self._discard(event)
+            case events.ReplyLanded() as event:
+                facts = {**self._result(event), "received_bytes": event.size_bytes}
+                self._outside_round(event, event.sent_bytes, "answered", facts)
+            case events.ReplyFailed(phase="other") as event:
+                self._outside_round(event, 0, "failed", self._failure(event))
+            case events.UpdateLanded() as event if self._is_app and event.late_from:
+                self._answered_later(event)
+            case events.ModelInitialised() as event if not self._is_app:
                 self.model_bytes = BYTES_PER_PARAMETER * event.parameters
             case events.RunStarted():
                 self._resend_pending()
@@ -133,9 +151,9 @@ class History:
             case events.EvaluationOpened() as event:
                 entry = self._round(event.round)
                 entry.evaluation_opened, entry.evaluation_opened_s = event, at_s
-                self._ask(entry, event.cohort, "evaluate", 1)
+                self._ask(entry, event.cohort, "evaluate", 1, event.sent_bytes)
             case events.EvaluationLanded() as event:
-                self._answered(event, "evaluate", 1, {})
+                self._answered(event, "evaluate", 1, {"received_bytes": event.received_bytes})
             case events.Evaluated(at="sites") as event if self._round(event.round).evaluation_opened is None:
                 pass  # with secure aggregation the evaluation is part of the next round
             case events.Evaluated() as event:
@@ -178,6 +196,7 @@ class History:
             sent_bytes=sum(answer.sent_bytes for answer in answers),
             received_bytes=sum(answer.received_bytes for answer in answers),
             answers=tuple(answers),
+            phase=state.phase or "train",
         )
 
     def _round(self, number: int) -> _Round:
@@ -187,12 +206,64 @@ class History:
         entry = self._round(event.round)
         entry.attempts.append(_Attempt(event, self._at_s))
         landed = {asked.site for asked in entry.asked if asked.phase == "train" and asked.outcome == "answered"}
-        self._ask(entry, [site for site in event.cohort if site not in landed], "train", event.attempt)
+        self._ask(
+            entry, [site for site in event.cohort if site not in landed], "train", event.attempt, event.sent_bytes
+        )
+        if event.phase in ("train", "secagg"):
+            self.model_bytes = event.sent_bytes
 
-    def _ask(self, entry: _Round, sites: Iterable[str], phase: str, attempt: int) -> None:
+    def _ask(self, entry: _Round, sites: Iterable[str], phase: str, attempt: int, size_bytes: int) -> None:
         for site in sites:
-            entry.ask(_Request(site, phase, attempt, self._at_s))
+            entry.ask(_Request(site, phase, attempt, self._at_s, size_bytes=size_bytes if self._is_app else None))
         entry.ended_s = self._at_s
+
+    def _extend(self, event: events.CohortExtended) -> None:
+        entry = self._round(event.round)
+        self._ask(entry, event.sites, _phase(event.phase), 1, event.sent_bytes)
+        if event.phase != "evaluate":
+            attempt = entry.attempts[-1]
+            cohort = attempt.opened.cohort + event.sites
+            attempt.opened = dataclasses.replace(attempt.opened, cohort=cohort, wanted=len(cohort))
+
+    def _discard(self, event: events.RoundsDiscarded) -> None:
+        self._rounds = {number: entry for number, entry in self._rounds.items() if number <= event.last_round}
+        if event.with_evaluation:
+            entry = self._round(event.last_round)
+            entry.give_up("evaluate", "silent", "")
+            entry.asked = [asked for asked in entry.asked if asked.phase != "evaluate"]
+
+    def _outside_round(
+        self, event: events.ReplyLanded | events.ReplyFailed, size_bytes: int, outcome: Outcome, facts: dict[str, Any]
+    ) -> None:
+        """Handle a reply to a Flower app's message that is neither a round's training nor its evaluation."""
+        asked_s = max(0.0, round(self._at_s - event.waited_s, 3))
+        asked = _Request(event.site, "other", 1, asked_s, size_bytes=size_bytes, outcome=outcome, facts=facts)
+        if event.round:
+            self._round(event.round).asked.append(asked)
+        else:
+            self.preliminary.append(self._answer(_Round(0, 0.0, 0.0), asked))
+
+    def _answered_later(self, event: events.UpdateLanded) -> None:
+        """Handle an update that a Flower app received after it had continued with another round."""
+        asked = self._round(event.late_from).missing.pop(("train", event.site), None)
+        if asked and event.late_from != event.round:
+            asked.facts["reason"] = f"not waited for: it replied during round {event.round}"
+        if asked is None or event.late_from != event.round:
+            asked = _Request(event.site, "train", 1, round(self._at_s - event.waited_s, 3), size_bytes=0)
+            self._round(event.round).asked.append(asked)
+        asked.outcome, asked.facts = "answered", {**self._result(event), "received_bytes": event.size_bytes}
+
+    def _result(self, event: events.UpdateLanded | events.EvaluationLanded | events.ReplyLanded) -> dict[str, Any]:
+        return {
+            "came_s": self._at_s,
+            "waited_s": event.waited_s,
+            # A Flower app's site need not report a count, and a masked run withholds it.
+            "num_examples": event.num_examples or (None if self._is_app else 0),
+            "metrics": dict(event.metrics),
+        }
+
+    def _failure(self, event: events.ReplyFailed) -> dict[str, Any]:
+        return {"code": event.code, "reason": event.reason, "came_s": self._at_s, "waited_s": event.waited_s}
 
     def _resend_pending(self) -> None:
         """Record that a restarted server sends the unanswered requests again."""
@@ -206,16 +277,11 @@ class History:
         entry = self._round(event.round)
         asked = entry.waiting.pop((phase, event.site), None)
         if asked is None:  # the journal records no request, but the reply is still shown
-            asked = _Request(event.site, phase, attempt, self._at_s - event.waited_s)
+            size_bytes = 0 if self._is_app else None
+            asked = _Request(event.site, phase, attempt, self._at_s - event.waited_s, size_bytes=size_bytes)
             entry.asked.append(asked)
         asked.outcome = "answered"
-        asked.facts = {
-            **facts,
-            "came_s": self._at_s,
-            "waited_s": event.waited_s,
-            "num_examples": event.num_examples,
-            "metrics": dict(event.metrics),
-        }
+        asked.facts = {**facts, **self._result(event)}
         entry.ended_s = self._at_s
 
     def _drop(self, event: events.UpdateDropped) -> None:
@@ -249,15 +315,12 @@ class History:
                 )
             )
             return
-        entry = self._round(event.round)
-        if asked := entry.waiting.pop((_phase(event.phase), event.site), None):
-            asked.outcome = "failed"
-            asked.facts = {
-                "code": event.code,
-                "reason": event.reason,
-                "came_s": self._at_s,
-                "waited_s": event.waited_s,
-            }
+        entry, key = self._round(event.round), (_phase(event.phase), event.site)
+        if self._is_app and (asked := entry.missing.pop(key, None)):  # the app had already continued
+            asked.outcome, asked.facts = "failed", self._failure(event)
+            return
+        if asked := entry.waiting.pop(key, None):
+            asked.outcome, asked.facts = "failed", self._failure(event)
         entry.ended_s = self._at_s
 
     def _deferred(self, event: events.SiteWaits) -> None:
@@ -307,7 +370,7 @@ class History:
             site=asked.site,
             outcome=asked.outcome,
             asked_s=asked.asked_s,
-            sent_bytes=self.model_bytes * asked.times,
+            sent_bytes=(self.model_bytes if asked.size_bytes is None else asked.size_bytes) * asked.times,
             **asked.facts,
         )
 
@@ -349,8 +412,8 @@ def _state(state: RoundState) -> str:
 
 
 def _phase(phase: str) -> str:
-    """Count every stage of secure aggregation as training."""
-    return "train" if phase == "secagg" else phase
+    """Count every stage of secure aggregation, and a Flower app's round of queries, as training."""
+    return "train" if phase in ("secagg", "query") else phase
 
 
 def _timeout_reason(opened: events.RoundOpened | events.EvaluationOpened | None) -> str:

@@ -32,6 +32,7 @@ def render(facts: Facts) -> str:
     html = _template().render(
         facts=facts,
         run=facts.run,
+        progress=formatting.progress(facts.run.rounds_committed, facts.run.rounds_planned),
         script=Markup(script),  # noqa: S704  # packaged files, not run data
         style=Markup(style),  # noqa: S704
         policy=policy(script, style),
@@ -49,7 +50,7 @@ def render(facts: Facts) -> str:
         reasons=facts.reasons[:MAX_REASONS],
         timelines=timelines,
         round_table=view.round_table(facts),
-        config_tables=view.config_tables(facts),
+        config_tables=view.app_config_tables(facts) if facts.run.app else view.config_tables(facts),
         left_out=truncation_notes(facts, len(timelines)),
     )
     return html.lstrip()  # the macro definitions leave blank lines

@@ -67,14 +67,14 @@ def draw(facts: Facts) -> bytes:
     settings: Any = {"text.parse_math": False, "axes.spines.top": False, "axes.spines.right": False, "font.size": 9}
     with matplotlib.rc_context(settings):
         figure = Figure(figsize=(12, 3.4 * num_rows), dpi=150, layout="constrained")
-        done = f"{formatting.count(run.rounds_committed)} of {formatting.plural(run.rounds_planned, 'round')}"
+        done = formatting.progress(run.rounds_committed, run.rounds_planned)
         figure.suptitle(f"{run.name}: {run.status}, {done}", fontweight="bold")
         grid = figure.add_gridspec(num_rows, 6)
         for i, name in enumerate(names):
             width = 6 // len(names)
             axes = figure.add_subplot(grid[0, i * width : (i + 1) * width])
             _lines(axes, rounds, name)
-            if formatting.is_share(name):
+            if formatting.is_share(name) and not run.app:  # an app may report a fraction or a percentage
                 axes.yaxis.set_major_formatter(PercentFormatter(1.0))
         below = [figure.add_subplot(grid[-1, i : i + 2]) for i in (0, 2, 4)]
         for axes, (title, parts) in zip(below, _parts().items(), strict=True):

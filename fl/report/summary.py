@@ -37,7 +37,12 @@ class BestRound:
     kept: bool
     """Whether its model is still on disk."""
     model: str
-    """The model's file, relative to the journal."""
+    """The model's file, relative to the journal; empty for a Flower app's round other than the last."""
+
+    @property
+    def how_to_keep(self) -> str:
+        """The advice for a model that was not kept."""
+        return KEEP_BEST if self.model else "only a Flower app's final model is stored"
 
     def __str__(self) -> str:
         return f"{self.metric} {formatting.metric(self.metric, self.value)} at the {self.where}"
@@ -89,7 +94,7 @@ class RunSummary:
         if best := self.best:
             kept = str(journal / best.model) if journal else f"kept at the centre, as {best.model} of the journal"
             rows += [("best round", f"{best.round}: {best}")]
-            rows += [("best model", kept if best.kept else f"not kept; {KEEP_BEST}")]
+            rows += [("best model", kept if best.kept else f"not kept; {best.how_to_keep}")]
         if self.never_trained:
             rows.append(("never trained", formatting.names(self.never_trained, 20)))
         if sites := sorted({site for group in self.data_warnings for site in group.sites}):
@@ -156,15 +161,16 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
     from fl.report.scaling import scaling_warning
 
     best = None
-    if found := best_round(state, config.get("evaluation", {}).get("best_by")):
+    if found := best_round(state, None if state.is_app else config.get("evaluation", {}).get("best_by")):
         model = model_path(journal, found.round)
+        has_file = not state.is_app or found.round in state.completed_models
         best = BestRound(
             round=found.round,
             metric=found.metric,
             value=found.value,
             where=found.at,
-            kept=model.is_file(),
-            model=str(model.relative_to(journal)),
+            kept=has_file and model.is_file(),
+            model=str(model.relative_to(journal)) if has_file else "",
         )
     evaluations = (event for entry in state.rounds.values() for event in entry.evaluated.values())
     return RunSummary(
@@ -175,7 +181,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         undefined_in_any_round=tuple(sorted({name for event in evaluations for name in event.undefined})),
         run_warnings=tuple(state.warnings),
         data_warnings=group_by_message(state.data_warnings),
-        scaling_warning=scaling_warning(config) if len(state.trained) > 1 else None,
+        scaling_warning=scaling_warning(config) if len(state.trained) > 1 and not state.is_app else None,
         split_method=state.split or None,
     )
 

@@ -104,9 +104,11 @@ def timeline(entry: Round) -> Timeline:
     missing = [f"{getattr(entry, key)} {key}" for key in ("failed", "silent", "late") if getattr(entry, key)]
     if len(entry.attempts) > 1:
         missing.append(f"{len(entry.attempts)} attempts")
+    replied = f"{formatting.count(entry.survivors)} of {formatting.plural(entry.cohort, 'site')}"
+    replied += " answered a query" if entry.phase == "query" else ""
     return Timeline(
         number=entry.number,
-        headline=f"{formatting.count(entry.survivors)} of {formatting.plural(entry.cohort, 'site')} in {duration}",
+        headline=f"no training, {duration}" if entry.phase == "evaluate" else f"{replied} in {duration}",
         problems=", ".join(missing),
         ticks=tuple(formatting.seconds(share * axis.span_s) if share else "0 s" for share in (0, 0.5, 1)),
         server=tuple(_server(entry, axis)),
@@ -143,10 +145,10 @@ def _server(entry: Round, axis: _Axis) -> Iterator[Bar]:
 
 def _attempts(entry: Round) -> Iterator[str]:
     for attempt in entry.attempts:
+        wanted = f"{formatting.count(attempt.wanted)} replies wanted, quorum {formatting.count(attempt.quorum)}, "
         asked = (
             f"{formatting.count(attempt.online)} sites were online, {formatting.count(attempt.cohort)} in the cohort, "
-            f"{formatting.count(attempt.wanted)} replies wanted, quorum {formatting.count(attempt.quorum)}, "
-            f"deadline {formatting.seconds(attempt.deadline_s)}"
+            f"{wanted if attempt.quorum else ''}deadline {formatting.seconds(attempt.deadline_s)}"
         )
         number = f"attempt {attempt.number}: " if len(entry.attempts) > 1 else ""
         if attempt.abandoned:
@@ -193,9 +195,9 @@ def _describe_outcomes(entry: Round, answers: Sequence[Answer]) -> str:
         for text, numbers in attempts.items()
     ]
     found += [
-        f"evaluation: {_outcome(answer)}"
+        f"{'evaluation' if answer.phase == 'evaluate' else 'other request'}: {_outcome(answer)}"
         for answer in answers
-        if answer.phase == "evaluate" and answer.outcome != "answered"
+        if answer.phase != "train" and answer.outcome != "answered"
     ]
     return "; ".join(found)
 

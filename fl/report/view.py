@@ -11,10 +11,12 @@ import json
 import statistics
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Any, get_args, get_type_hints
+from typing import Any, Literal, get_args, get_type_hints
 
 from fl.aggregation.private import describe_guarantee
 from fl.config import field_docs
+from fl.journal.event_log import APP_TABLE
+from fl.metrics import main_metric
 from fl.report import charts, formatting
 from fl.report.charts import Band, Chart, Series
 from fl.report.facts import SEVERITY, Facts, Outcome, Place, Round, SiteSummary
@@ -105,10 +107,11 @@ def tiles(facts: Facts) -> list[Tile]:
     """Return the headline figures at the top of the page."""
     run = facts.run
     durations_s = [entry.ended_s - entry.opened_s for entry in facts.rounds if entry.folded_s is not None]
+    planned = f" of {formatting.count(run.rounds_planned)}" if run.rounds_planned or not run.app else ""
     found = [
         Tile(
             "rounds",
-            f"{formatting.count(run.rounds_committed)} of {formatting.count(run.rounds_planned)}",
+            formatting.count(run.rounds_committed) + planned,
             f"median {formatting.seconds(statistics.median(durations_s))} per round" if durations_s else "",
         ),
         *headlines(facts),
@@ -138,7 +141,8 @@ def tiles(facts: Facts) -> list[Tile]:
         Tile(
             "sent to sites",
             formatting.size(sent),
-            f"received {formatting.size(received)}, model size {formatting.size(run.model_bytes)}",
+            f"received {formatting.size(received)}"
+            + ("" if run.app else f", model size {formatting.size(run.model_bytes)}"),
         )
     )
     cores = [site.cpu_s for site in facts.sites if site.cpu_s is not None]
@@ -162,6 +166,8 @@ def _best(facts: Facts) -> list[Tile]:
 
 
 def _privacy(facts: Facts) -> list[Tile]:
+    if facts.run.app:  # a metric named epsilon may come from a site
+        return [] if facts.run.epsilon is None else [Tile("privacy", f"ε = {facts.run.epsilon:.2f}", "so far")]
     epsilon = max((entry.metric("training", "epsilon") or 0.0 for entry in facts.rounds), default=0.0)
     return (
         [Tile("privacy", f"ε = {epsilon:.2f}", f"of {budget}")] if (budget := describe_guarantee(facts.config)) else []
@@ -176,8 +182,10 @@ def _prices(prices: Prices) -> str:
 def headlines(facts: Facts) -> list[Tile]:
     """Return the latest accuracy and loss, preferring the centre's evaluation, then the sites', then training."""
     found = []
-    for name in ("accuracy", "loss"):
+    kinds: tuple[Literal["loss", "accuracy"], ...] = ("accuracy", "loss")
+    for kind in kinds:
         for place in reversed(formatting.PLACES):
+            name = headline_metric(facts, kind, place)
             values = [(entry.number, v) for entry in facts.rounds if (v := entry.metric(place, name)) is not None]
             if values:
                 number, value = values[-1]
@@ -186,6 +194,14 @@ def headlines(facts: Facts) -> list[Tile]:
                 found.append(Tile(label, formatting.metric(name, value), f"{at}, after round {number}"))
                 break
     return found
+
+
+def headline_metric(facts: Facts, kind: Literal["loss", "accuracy"], place: Place) -> str:
+    """Return the name of the loss or accuracy from one source; a Flower app chooses its own names."""
+    if not facts.run.app:
+        return kind
+    measured = (entry.measured[place] for entry in facts.rounds if place in entry.measured)
+    return main_metric(kind, {name for values in measured for name in values.metrics}) or kind
 
 
 def metric_names(rounds: Sequence[Round]) -> list[str]:
@@ -207,7 +223,7 @@ def curves(facts: Facts) -> list[Chart]:
                 band = Band([low for low, _ in ends], [high for _, high in ends])
                 series.append(Series(place, title, values, [band] if band.lowest != band.highest else []))
         series += moving_average(series) if facts.config.get("privacy") else []
-        unit = " (per cent of examples)" if formatting.is_share(name) else ""
+        unit = " (per cent of examples)" if formatting.is_share(name) and not facts.run.app else ""
         found.append(charts.lines(name + unit, numbers, series, partial(facts.summary.format_metric, name)))
     return found
 
@@ -298,7 +314,7 @@ def round_table(facts: Facts) -> Table:
             entry.state,
             f"{formatting.count(entry.survivors)} of {formatting.count(entry.cohort)}",
             _missing(entry),
-            str(entry.attempts[-1].quorum),
+            formatting.NOTHING if facts.run.app else str(entry.attempts[-1].quorum),
             *(facts.summary.format_metric(name, entry.metric(place, name)) for place, name in measured),
             formatting.count(entry.num_examples),
             formatting.seconds(entry.training_s),
@@ -357,6 +373,14 @@ def config_tables(facts: Facts, schema: type = RunConfig) -> list[tuple[str, str
         ]
         found.append((name, about.get(name, ""), rows))
     return found
+
+
+def app_config_tables(facts: Facts) -> list[tuple[str, str, list[ConfigRow]]]:
+    """Return the run config and the settings of a Flower app's run, in the form of ``config_tables``."""
+    settings = dict(facts.config[APP_TABLE])
+    tables = {"run config": settings.pop("run_config"), "app": settings}
+    tables |= {name: table for name, table in facts.config.items() if name not in ("run", APP_TABLE)}
+    return config_tables(dataclasses.replace(facts, config=tables))
 
 
 def _most_severe(outcomes: Iterable[Outcome]) -> Outcome:

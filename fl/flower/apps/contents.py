@@ -11,6 +11,7 @@ import math
 import numbers
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
 
 from flwr.app import ArrayRecord, Message, RecordDict
 
@@ -23,6 +24,7 @@ MAX_LIST_LENGTH = 16
 MAX_REASON_LENGTH = 500
 MAX_EXAMPLES = 2**31 - 1
 """The largest count that the centre's store holds. A reply with another count has no weight."""
+MIN_VALUE, MAX_VALUE = 1e-45, 3.5e38
 METRIC_NAME = re.compile(r"\w[\w .:/@%+()\[\]-]{0,63}")
 EXAMPLE_COUNTS = ("num-examples", "num_examples")
 LEGACY_METRICS = ("fitres.metrics", "evaluateres.metrics")
@@ -132,10 +134,14 @@ def _flatten(items: Iterable[tuple[str, object]]) -> Iterator[tuple[str, float |
         elif isinstance(value, list):
             yield from _flatten((f"{name}[{index}]", item) for index, item in enumerate(value))
         elif isinstance(value, numbers.Real) and not isinstance(value, bool):
-            try:
-                yield name, float(value)
-            except OverflowError:
-                yield name, math.inf
+            yield name, _in_range(value)
+
+
+def _in_range(value: Any) -> float:
+    """Limit a number to the range of float32, so that sums, differences and chart axes cannot overflow."""
+    if abs(value) > MAX_VALUE:
+        return math.inf if value > 0 else -math.inf
+    return 0.0 if abs(value) < MIN_VALUE else float(value)
 
 
 def _content(message: Message) -> RecordDict:

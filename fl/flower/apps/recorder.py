@@ -26,6 +26,8 @@ from fl.journal.event_log import Journal
 
 STATE_NAMES = ("model", "arrays")
 """The names that identify the final model if ``context.state`` has several candidates."""
+MAX_FAILED_SITES = 10
+"""How many sites that sent only errors are named in the log."""
 NO_MODEL = "the run has no final model"
 
 
@@ -70,8 +72,9 @@ class Recorder(GridLayer):
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """See ``Grid``."""
+        self._check_storage()
+        replies = list(self.inner.pull_messages(message_ids))
         with self._recording() as rounds:
-            replies = list(self.inner.pull_messages(message_ids))
             for reply in replies:
                 rounds.receive(reply)
         return replies
@@ -93,8 +96,8 @@ class Recorder(GridLayer):
 
     def secure_round(self, messages: Sequence[Message], run: SecureRound) -> SecureSum:
         """See ``AppGrid``."""
+        requests = [self._request(message, None) for message in messages]
         with self._recording() as rounds:
-            requests = [self._request(message, None) for message in messages]
             rounds.open_secure_round(requests, self._note_model(messages))
         result = self.inner.secure_round(messages, run)
         with self._recording() as rounds:
@@ -103,8 +106,9 @@ class Recorder(GridLayer):
 
     def observe(self, observation: Observation) -> None:
         """See ``AppGrid``."""
+        self._check_storage()
+        self.inner.observe(observation)
         with self._recording() as rounds:
-            self.inner.observe(observation)
             position = rounds.position
             if observation.kind == "masked":
                 position.is_masked = True
@@ -123,14 +127,15 @@ class Recorder(GridLayer):
     def save_snapshot(self, state: bytes) -> None:
         """See ``AppGrid``. The snapshot's first line is the position of the recording."""
         with self._recording() as rounds:
-            self.inner.save_snapshot(rounds.save() + b"\n" + state)
+            position = rounds.save()
+        self.inner.save_snapshot(position + b"\n" + state)
 
     def load_snapshot(self) -> bytes | None:
         """See ``AppGrid``."""
+        if (snapshot := self.inner.load_snapshot()) is None:
+            return None
+        position, _, state = snapshot.partition(b"\n")
         with self._recording() as rounds:
-            if (snapshot := self.inner.load_snapshot()) is None:
-                return None
-            position, _, state = snapshot.partition(b"\n")
             rounds.load(position)
         return state
 
@@ -161,18 +166,24 @@ class Recorder(GridLayer):
             rounds.end_strategy()
             self.check()
             rounds.finish()
-            for site, reason in rounds.position.errors.items():
-                if reason:  # Flower's log shows only node ids
-                    console.say(f"{site} failed on every request: {reason}")
+            failed = [(site, reason) for site, reason in rounds.position.errors.items() if reason]
+            for site, reason in failed[:MAX_FAILED_SITES]:  # Flower's log shows only node ids
+                console.say(f"{site} failed on every request: {reason}")
+            if len(failed) > MAX_FAILED_SITES:
+                console.say(f"{len(failed) - MAX_FAILED_SITES} more sites failed on every request")
             if rounds.position.updates:
                 self._store_final_model(context)
 
+    def _check_storage(self) -> None:
+        """Fail every call after a failed write, so that an app that catches the error never continues unrecorded."""
+        if self._storage_error:
+            raise self._storage_error
+
     @contextlib.contextmanager
     def _recording(self) -> Iterator[Rounds]:
-        """Lock the recording. After a failed write every call fails, so that the app never continues unrecorded."""
+        """Lock the recording. The next layer must not be called meanwhile, because replay may wait for a thread."""
         with self._lock:
-            if self._storage_error:
-                raise self._storage_error
+            self._check_storage()
             try:
                 yield self._rounds
             except StorageError as err:
@@ -180,11 +191,15 @@ class Recorder(GridLayer):
                 raise
 
     def _push(self, messages: Sequence[Message], timeout: float | None) -> list[str]:
-        with self._recording() as rounds:
-            requests = [self._request(message, timeout) for message in messages]
+        requests = [self._request(message, timeout) for message in messages]
+        with self._recording():
             model_digest = self._note_model(messages)
-            ids = list(self.inner.push_messages(messages))
-            rounds.send({key: request for key, request in zip(ids, requests, strict=False) if key}, model_digest)
+        ids = list(self.inner.push_messages(messages))
+        # Flower's in-memory Grid omits the id of a rejected message.
+        keys = ids if len(ids) == len(messages) else [message.metadata.message_id for message in messages]
+        accepted = set(filter(None, ids))
+        with self._recording() as rounds:
+            rounds.send({key: req for key, req in zip(keys, requests, strict=True) if key in accepted}, model_digest)
         return ids
 
     def _request(self, message: Message, timeout: float | None) -> Request:
