@@ -191,7 +191,7 @@ def _written(tables: dict[str, Any], defaults: dict[str, Any]) -> dict[str, Any]
         for key, value in tables[name].items():
             if value != defaults[name].get(key) or key in ("approval", "certificate_days", "listen"):
                 shown[name][key] = value
-    for name in ("control", "store", "access", "oidc", "prices", "projects"):
+    for name in ("control", "store", "apps", "access", "oidc", "prices", "projects"):
         if tables.get(name) and tables[name] != defaults.get(name):
             shown[name] = {key: value for key, value in tables[name].items() if value is not None}
     if tables["notify"]:

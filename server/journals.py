@@ -31,7 +31,7 @@ class Listed:
     status: str
     """``created``, ``running``, ``completed``, ``failed``, ``stopped``, or ``interrupted``, which can be resumed."""
     rounds: str
-    """Completed and planned rounds, such as ``3/10``, or ``3`` if a Flower app states no total; empty without a journal."""
+    """Completed and planned rounds, such as ``3/10``, or ``3`` if the total is unknown; empty without a journal."""
     started: str
     """When it was submitted, ISO 8601."""
     flower_run: int | None

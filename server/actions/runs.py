@@ -20,6 +20,7 @@ from typing import Any, cast
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
+from fl.arrays import ArrayFile
 from fl.config import plugins, uploads
 from fl.config.toml import parse_toml
 from fl.errors import BusyError, ConfigError, JournalError
@@ -95,6 +96,7 @@ class RunActions:
             self._check_upload(actor, config, upload)
         config = self._authorised(actor, project, config)
         config = journals.validate_config(config, beside or self._context.home.path.resolve())
+        self._check_app_models(config)
         if sites:
             chosen = dataclasses.replace(config.round, sites=self._sites_with_labels(sites, config.round.sites))
             config = dataclasses.replace(config, round=chosen)
@@ -363,6 +365,22 @@ class RunActions:
             return None, upload
         saved_modules = journal / plugins.MODULES_DIRECTORY
         return saved_modules if saved_modules.is_dir() else None, {}
+
+    def _check_app_models(self, config: RunConfig) -> None:
+        """Refuse a Flower app's model that a task cannot load. Unlike a run file's, it may have any data types."""
+        for path in filter(None, (config.run.initial_model, *(config.measure.models if config.measure else ()))):
+            with self._context.store.read() as session:
+                run = run_of_model(session, self._context.home, Path(path))
+            if run is None or run.kind != "app":
+                continue
+            try:
+                with ArrayFile(Path(path)):
+                    pass
+            except JournalError:
+                raise ConfigError(
+                    f"a run file cannot use {Path(path).name} of {run.name}: it is not a safetensors file of float32",
+                    hint="download the model, and convert its arrays to the task's parameters",
+                ) from None
 
     def _check_may_upload(self, actor: Actor, kind: str) -> None:
         with self._context.store.read() as session:

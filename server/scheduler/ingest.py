@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from sqlalchemy import Table, bindparam, func, insert, select, update
+from sqlalchemy import Table, bindparam, delete, func, insert, select, update
 from sqlalchemy.orm import Session
 
 from fl.config.names import printable
@@ -96,6 +96,10 @@ class JournalSummary:
             case events.ModelCompleted() as event:
                 self.completed_models[event.round] = event.model_digest
                 self.final_model = event if event.origin else None
+            case events.RoundsDiscarded() as event:
+                self.opened_s = {number: at_s for number, at_s in self.opened_s.items() if number <= event.last_round}
+                if self.committed and self.committed.round > event.last_round:
+                    self.committed = dataclasses.replace(self.committed, round=event.last_round)
             case events.ResumeDisabled() as event:
                 self.resume_disabled = printable(event.reason)
             case events.RunRestored() as event:
@@ -240,6 +244,9 @@ class Ingest:
                         self._set(
                             (event.round, event.attempt, self._phase_of(event.round), site), at_s, outcome="asked"
                         )
+            case events.RoundsDiscarded() as event:
+                self._discard(session, replies, event)
+                run.rounds_done = min(run.rounds_done, event.last_round)
             case events.CohortExtended() as event:
                 if event.phase != "evaluate":
                     entry = self._round(session, event.round)
@@ -355,9 +362,28 @@ class Ingest:
         entry.state, entry.closed_s = "open", None
         self._set(key, at_s, outcome="asked", waited_s=None, size_bytes=0, num_examples=None, report="")
 
+    def _discard(self, session: Session, replies: dict[Key, dict[str, Any]], event: events.RoundsDiscarded) -> None:
+        """Delete the rounds that a resumed Flower app repeats, from the store and from the pending changes."""
+        last, evaluation = event.last_round, event.last_round if event.with_evaluation else -1
+        for key in [key for key in replies if key[0] > last or (key[0], key[2]) == (evaluation, "evaluate")]:
+            del replies[key]
+            self._changed.discard(key)
+        self._metrics = {
+            (place, name, number): value
+            for (place, name, number), value in self._metrics.items()
+            if number <= last and (number, place) != (evaluation, "sites")
+        }
+        self._rounds.clear()
+        session.flush()
+        repeated = (RoundReply.round > last) | (RoundReply.round == evaluation) & (RoundReply.phase == "evaluate")
+        session.execute(delete(RoundReply).where(RoundReply.run == self.run, repeated))
+        repeated = (Metric.round > last) | (Metric.round == evaluation) & (Metric.place == "sites")
+        session.execute(delete(Metric).where(Metric.run == self.run, repeated))
+        session.execute(delete(Round).where(Round.run == self.run, Round.number > last))
+
     def _record_metrics(self, place: str, number: int, metrics: Mapping[str, float]) -> None:
         for name, value in metrics.items():
-            if not name.startswith(EVALUATION):
+            if self._state.is_app or not name.startswith(EVALUATION):
                 self._metrics[place[:16], name[:64], number] = float(value)
 
     # ---- rows ----

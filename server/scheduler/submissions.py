@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sqlalchemy import select
@@ -94,7 +94,7 @@ class Submissions:
         found = [flower_run for flower_run in self.superlink().runs() if not flower_run.is_finished]
         if run.kind == "app":
             return [flower_run.run_id for flower_run in found if self.apps.is_linked(run, flower_run.run_id)]
-        journal = str(Path(self._runs, run.name).resolve())
+        journal = str((self._runs / run.name).resolve())
         return [
             flower_run.run_id
             for flower_run in found
@@ -104,6 +104,7 @@ class Submissions:
         ]
 
 
+@functools.lru_cache(maxsize=2048)  # checked every second, while a report changes once a minute
 def _offers(report_json: str, dataset: str, project: str) -> bool:
     try:
         report = from_json(report_json) if report_json else SiteReport()

@@ -37,7 +37,7 @@ def test_a_remote_user_cannot_run_a_directory_of_the_centre(same_room):
     [
         ({"app": str(APP), "file": "x"}, "one of file, config and app"),
         ({}, "one of file, config and app"),
-        ({"app": str(APP), "sites": {"region": "north"}}, "samples its sites itself"),
+        ({"app": str(APP), "sites": {"region": "north"}}, "no site has the labels region=north"),
         ({"app": str(APP), "app_config": {"round": 2}}, "unknown run config key round"),
         ({"app": "/nowhere"}, "no such directory"),
     ],

@@ -2,180 +2,387 @@
 
 import dataclasses
 import json
-from pathlib import Path
+import os
+import time
+import types
 
 import pytest
 
 from fl.errors import BusyError, ConfigError, UnreachableError
+from fl.journal import app_sites, events
+from fl.journal.app_run import BUNDLE, FILES, REPLAY, AppRun
+from fl.journal.event_log import load_state
 from fl.protocol.study import Study
-from server.scheduler.flower_apps import BUNDLE
+from server.api import run_output
+from server.scheduler import recover
+from server.scheduler.loop import MAX_CRASHES
 from server.scheduler.studies import study_of
+from server.settings.server import AppsConfig
 from server.store import audit
-from tests.support.play import ADA, Play, PlayedSuperLink
-
-APP = Path(__file__).parents[2] / "e2e" / "apps" / "mean"
-
-
-class SuperLink(PlayedSuperLink):
-    """Also sets an app's name, which Flower reads from the bundle."""
-
-    def start_run(self, bundle, config):
-        number = super().start_run(bundle, config)
-        self.become(number, app="tests/mean-app", status="pending")
-        return number
-
-    def become(self, number, **changes):
-        self.known[number] = dataclasses.replace(self.known[number], **changes)
+from server.store.tables import Run, Site
+from server.views.runs import run_row
+from tests.support import rooms
+from tests.support.app_runs import open_play, submit
+from tests.support.play import ADA
 
 
 @pytest.fixture
 def play(tmp_path):
-    made = Play(tmp_path)
-    made.superlink = SuperLink()
+    made = open_play(tmp_path)
     yield made
     made.centre.close()
 
 
-def submit(play, **changes):
-    return play.actions.runs.submit_app(ADA, APP, changes, project="xray")
+def running(play, **options):
+    name = submit(play, **options)
+    play.tick()
+    app = play.app(name)
+    play.tick()
+    return name, app
 
 
-def test_an_app_waits_starts_runs_and_completes(play):
-    name = submit(play, rounds=2)
+def without_journal(play):
+    """Store a run as an earlier release did."""
+    name = submit(play)
+    for file in ("events.jsonl", "config.json"):
+        (play.centre.home.runs / name / file).unlink()
+    with play.store.write() as session:
+        session.get_one(Run, play.run(name).number).lines = 0
+    return name
+
+
+def interrupt_submission(play, error, *, is_accepted=True):
+    """Run one tick in which the response to the submission does not arrive."""
+    start_run = play.superlink.start_run
+
+    def interrupted(*given):
+        if is_accepted:
+            start_run(*given)
+        raise error
+
+    play.superlink.start_run = interrupted
+    try:
+        play.tick()
+    except KeyboardInterrupt:
+        play.new_controller()
+    play.superlink.start_run = start_run
+
+
+def test_an_app_runs_from_its_journal_and_its_replay_is_discarded_at_the_end(play):
+    name = submit(play, {"rounds": 2})
+    directory = play.centre.home.runs / name
     assert (play.run(name).state, play.run(name).kind, play.run(name).title) == ("queued", "app", "tests/mean-app")
+    assert AppRun.load(directory) == AppRun(app="tests/mean-app", run_config={"rounds": 2, "pause-s": 0.0})
     play.tick()
-    assert (play.run(name).state, play.run(name).flower_run) == ("starting", "1")
-    assert play.superlink.known[1].config == {"rounds": 2}
-    play.superlink.become(1, status="running")
+    assert (play.run(name).state, play.superlink.known[1].config) == ("starting", {"rounds": 2})
+    assert (play.centre.home.run_folders / "1").resolve() == (directory / FILES).resolve()
+    app = play.app(name)
+    (directory / REPLAY).mkdir()
+    app.journal.append(events.RoundsPlanned(rounds=2))
+    app.round(1)
     play.tick()
-    assert play.run(name).state == "running"
-    play.superlink.finish(1, "completed")
+    assert run_row(play.run(name), play.at_s).words == "round 2 of 2"
+    app.end()
     play.tick()
-    assert play.run(name).state == "completed"
+    assert (play.run(name).state, (directory / REPLAY).exists()) == ("completed", False)
     with play.store.read() as session:
         assert [row.action for row in audit.rows(session)] == ["run.start", "run.start", "run.complete"]
 
 
-def test_a_run_has_no_description_until_its_submission_is_confirmed(play, monkeypatch):
+@pytest.mark.variant
+def test_a_crashed_app_restarts_with_the_same_state_id_until_it_crashes_too_often(play):
+    name, app = running(play)
+    other = submit(play)
+    play.tick()
+    state_id = study_of(play.store, 1).state_id
+    assert len({"", state_id, study_of(play.store, 2).state_id}) == 3
+    for _ in range(MAX_CRASHES - 1):
+        app.die()
+        play.tick(2, every_s=60)
+        assert study_of(play.store, int(play.run(name).flower_run)).state_id == state_id
+        assert play.superlink.alive() == [2, int(play.run(name).flower_run)]
+        app = play.app(name)
+    app.die()
+    play.tick()
+    assert (play.run(name).state, play.run(other).state) == ("failed", "starting")
+    assert play.run(name).reason.startswith(f"crashed {MAX_CRASHES} times in round 1")
+
+
+def test_an_app_is_paused_and_resumed(play):
+    name, app = running(play)
+    play.actions.runs.pause(ADA, name)
+    play.tick()
+    assert (play.run(name).state, play.superlink.alive()) == ("pausing", [])
+    app.die()
+    play.tick()
+    assert play.run(name).state == "paused"
+    play.actions.runs.resume(ADA, name)
+    play.tick()
+    assert (play.run(name).state, play.superlink.alive()) == ("starting", [2])
+
+
+def test_an_app_that_cannot_be_replayed_refuses_pause_and_resume_and_fails_on_a_crash(play):
+    name, app = running(play)
+    app.journal.append(events.ResumeDisabled(reason="its replies exceed the limit"))
+    play.tick()
+    assert run_row(play.run(name), play.at_s).can == ("stop",)
+    with pytest.raises(BusyError, match="cannot be paused: its replies exceed the limit"):
+        play.actions.runs.pause(ADA, name)
+    app.die()
+    play.tick()
+    row = run_row(play.run(name), play.at_s)
+    assert (row.state, row.can, row.advice) == ("failed", (), f"fl run log {name}")
+    assert "exited unexpectedly, and the run cannot be resumed: its replies exceed" in row.words
+    with pytest.raises(BusyError, match="cannot be resumed: its replies exceed the limit"):
+        play.actions.runs.resume(ADA, name)
+
+
+@pytest.mark.parametrize(
+    ("how", "details", "state"),
+    [
+        ("failed", "ServerApp failed with exception: No module named 'x'", "failed"),
+        ("completed", "", "failed"),
+        ("failed", "ServerApp failed with exception: cannot write /apps: No space left on device", "starting"),
+        ("failed", "No heartbeat received from the task", "starting"),
+    ],
+)
+def test_an_error_before_the_journal_is_opened_fails_the_run_at_once_but_a_crash_does_not(play, how, details, state):
+    name = submit(play)
+    play.tick()
+    play.superlink.finish(1, how, details)
+    play.tick()
+    assert (play.run(name).state, play.run(name).lives) == (state, 1 if state == "failed" else 2)
+    assert state != "failed" or (details or "without its journal") in play.run(name).reason
+
+
+def test_an_apps_exception_is_stored_as_one_line_of_text(play):
+    name, app = running(play)
+    app.end("failed", "the ServerApp raised ValueError: a\x00b\n\x1b[2Jc")
+    play.tick()
+    assert (play.run(name).state, play.run(name).reason) == ("failed", "the ServerApp raised ValueError: a b  [2Jc")
+
+
+def test_an_app_stopped_directly_in_superlink_is_not_restarted(play):
+    name, app = running(play)
+    play.superlink.finish(1, "stopped")
+    app.die()
+    play.tick(2)
+    assert (play.run(name).state, load_state(play.centre.home.runs / name).status) == ("stopped", "stopped")
+
+
+def test_a_run_has_no_description_until_its_submission_is_confirmed(play):
     """An empty description would make the sites use their default dataset."""
-    name, start_run = (
-        play.actions.runs.submit_app(ADA, APP, {}, project="xray", purpose="audit"),
-        play.superlink.start_run,
-    )
-
-    def lose_the_response(*given):
-        start_run(*given)
-        raise UnreachableError("no response")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(play.superlink, "start_run", lose_the_response)
-        play.tick()
+    name = submit(play, purpose="audit")
+    interrupt_submission(play, UnreachableError("no response"))
     assert study_of(play.store, 1) is None
-    play.tick(60)
-    assert study_of(play.store, 2) == Study(run=name, project="xray", submitter=ADA.who, purpose="audit")
+    play.tick()
+    study = dataclasses.replace(study_of(play.store, 2), state_id="")
+    assert study == Study(run=name, project="xray", submitter=ADA.who, purpose="audit")
     assert study_of(play.store, 99) == Study()
 
 
-def test_a_failed_app_shows_the_cause_and_restarts_from_the_beginning(play):
-    name = submit(play)
+@pytest.mark.parametrize("create", [submit, without_journal])
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), UnreachableError("no response")], ids=["crash", "timeout"])
+@pytest.mark.parametrize("is_accepted", [False, True])
+def test_an_interrupted_submission_leaves_one_flower_run_and_spares_an_identical_one(play, create, error, is_accepted):
+    other = create(play)
     play.tick()
-    play.superlink.finish(1, "failed", "no heartbeat from its ServerApp")
-    play.tick()
-    assert (play.run(name).state, play.run(name).reason) == ("failed", "no heartbeat from its ServerApp")
-    play.actions.runs.resume(ADA, name)
-    play.tick()
-    assert (play.run(name).state, play.run(name).flower_run, play.run(name).lives) == ("starting", "2", 2)
-
-
-def test_an_app_is_stopped_and_cannot_be_paused(play):
-    name = submit(play)
-    play.tick()
-    with pytest.raises(BusyError, match="is a Flower app, and cannot be paused"):
-        play.actions.runs.pause(ADA, name)
-    play.actions.runs.stop(ADA, name)
-    play.tick(2)
-    assert (play.run(name).state, play.superlink.alive()) == ("stopped", [])
-
-
-def test_an_app_stopped_directly_in_superlink_is_marked_as_stopped(play):
-    name = submit(play)
-    play.tick()
-    play.superlink.finish(1, "stopped")
-    play.tick()
-    assert play.run(name).state == "stopped"
-
-
-@pytest.mark.parametrize("was_submitted", [False, True])
-def test_a_controller_crash_during_submission_starts_no_second_app(play, was_submitted):
-    other = submit(play)
-    play.tick()
-    name = submit(play)
-    start_run = play.superlink.start_run
-
-    def die(*given):
-        if was_submitted:
-            start_run(*given)
-        raise KeyboardInterrupt
-
-    play.superlink.start_run = die
-    with pytest.raises(KeyboardInterrupt):
-        play.tick()
-    play.superlink.start_run = start_run
-    play.new_controller()
+    name = create(play)
+    interrupt_submission(play, error, is_accepted=is_accepted)
     play.tick(3)
     assert (play.run(name).state, play.run(other).flower_run) == ("starting", "1")
-    assert play.superlink.alive() == [1, 2]
-    assert play.run(name).flower_run == "2"
+    assert play.superlink.alive() == [1, int(play.run(name).flower_run)]
+    assert (play.centre.home.run_folders / play.run(name).flower_run).resolve().parent.name == name
 
 
-def test_an_app_survives_a_superlink_outage_but_fails_if_superlink_loses_its_database(play):
+def test_a_lost_submission_is_stopped_even_if_its_run_was_stopped_meanwhile(play):
+    play.superlink.become(play.superlink.start_run(b"", {}), pending_at="2020-01-01T00:00:00+00:00")  # somebody else's
     name = submit(play)
+    interrupt_submission(play, UnreachableError("no response"))
+    play.actions.runs.stop(ADA, name)
     play.tick()
-    play.superlink.is_up = False
-    later = submit(play, rounds=1)
-    play.tick(3)
-    assert (play.run(name).state, play.run(later).state) == ("starting", "queued")
-    play.superlink.is_up = True
-    play.superlink.known.clear()
+    assert (play.run(name).state, play.superlink.alive()) == ("stopped", [1])
+
+
+@pytest.mark.parametrize("create", [submit, without_journal])
+def test_a_linked_submission_is_adopted_after_a_controller_crash(play, create):
+    names = [create(play), create(play)]
     play.tick()
-    assert (play.run(name).state, play.run(name).reason) == ("failed", "SuperLink no longer has this run")
-    assert play.run(later).state == "starting"
-
-
-def test_a_lost_response_starts_no_second_app(play):
-    name, start_run = submit(play), play.superlink.start_run
-
-    def lose(*given):
-        start_run(*given)
-        raise UnreachableError("no SuperLink answers")
-
-    play.superlink.start_run = lose
+    for name in names:
+        play.controller.transitions.set(play.run(name), flower_run=None)
+    play.new_controller()
     play.tick()
-    assert play.run(name).state == "interrupted"
-    play.superlink.start_run = start_run
+    assert [(play.run(name).flower_run, play.run(name).lives) for name in names] == [("1", 1), ("2", 1)]
+
+
+def test_an_app_is_not_submitted_while_its_link_cannot_be_written(play):
+    name, folders = submit(play), play.centre.home.run_folders
+    folders.mkdir(parents=True)
+    (folders / "pending").touch()
     play.tick()
-    assert (play.run(name).state, play.run(name).flower_run, play.superlink.alive()) == ("starting", "2", [2])
+    assert (play.run(name).state, play.superlink.known) == ("interrupted", {})
+    assert "cannot write" in play.run(name).reason
+    (folders / "pending").unlink()
+    play.tick()
+    assert (play.run(name).state, play.superlink.alive()) == ("starting", [1])
 
 
-def test_the_same_app_that_somebody_else_runs_is_left_alone(play):
-    play.superlink.start_run(b"", {})
+def test_an_app_whose_run_config_names_another_journal_is_not_taken_for_that_run(play):
+    victim = play.submit(start_s=play.at_s + 3)
     submit(play)
-    play.tick(3)
+    play.tick()
+    play.superlink.become(1, config={"journal": str((play.centre.home.runs / victim).resolve())})
+    play.tick()
     assert play.superlink.alive() == [1, 2]
+
+
+@pytest.mark.parametrize(("content", "reason"), [(None, "cannot read its app.fab"), (b"x", "app.fab was changed")])
+def test_a_bundle_that_is_gone_or_changed_fails_its_run(play, content, reason):
+    name = submit(play)
+    bundle = play.centre.home.runs / name / BUNDLE
+    bundle.write_bytes(content) if content else bundle.unlink()
+    play.tick()
+    assert (play.run(name).state, play.superlink.known) == ("failed", {})
+    assert reason in play.run(name).reason
 
 
 def test_an_invalid_app_or_override_leaves_nothing_behind(play, tmp_path):
     with pytest.raises(ConfigError, match="unknown run config key round"):
-        submit(play, round=2)
+        submit(play, {"round": 2})
     with pytest.raises(ConfigError, match=r"it has no pyproject\.toml"):
         play.actions.runs.submit_app(ADA, tmp_path, {})
     assert not list((play.centre.home.path / "runs").glob("*"))
 
 
-def test_a_bundle_that_is_gone_fails_its_run(play):
-    name = submit(play)
-    (play.centre.home.runs / name / BUNDLE).unlink()
+def test_the_replay_limit_comes_from_the_server_settings(play):
+    home = play.centre.home
+    home.write_config(dataclasses.replace(home.config(), apps=AppsConfig(replay_limit_gib=0.5)))
+    assert AppRun.load(home.runs / submit(play)).replay_limit_bytes == 512 * 1024 * 1024
+
+
+def test_the_log_covers_every_attempt_and_continues_after_a_timestamp(play):
+    name, app = running(play)
+    play.superlink.logs[1] = [("first\n", first_s := time.time() - 20), ("traceback\n", first_s + 1)]
+    app.die()
     play.tick()
-    assert play.run(name).state == "failed"
-    assert "cannot read its app.fab" in play.run(name).reason
-    assert json.loads(play.run(name).config) == {}
+    home = types.SimpleNamespace(run_folders=play.centre.home.run_folders, connect=lambda: play.superlink)
+    play.superlink.logs[2] = [("second\n", time.time() + 1)]
+    text, after, _ = run_output.read(home, name, "2")
+    assert text == f"first\ntraceback\n--- restart 1 of run {name} ---\nsecond\n"
+    assert run_output.read(home, name, "2", after=first_s)[0].startswith("traceback\n")
+    assert run_output.read(home, name, "2", after=after) == ("", after, False)
+
+
+def test_an_apps_journal_without_a_row_is_adopted_as_an_app_that_cannot_resume(play):
+    AppRun(app="tests/found", run_config={"task": 1}).create_journal(play.centre.home.runs / "found").close()
+    assert recover.adopt(play.store, play.centre.home.runs) == ["found"]
+    assert (play.run("found").kind, play.run("found").title) == ("app", "tests/found")
+    with pytest.raises(BusyError, match="imported"):
+        play.actions.runs.resume(ADA, "found")
+
+
+# ---- sites ----
+
+
+def add_site(play, name, labels=None, **datasets):
+    """Add a site whose datasets are given with their projects; without any, it runs an earlier release."""
+    offers = [{"name": dataset, "projects": projects} for dataset, projects in datasets.items()]
+    report = json.dumps({"datasets": offers} if offers else {})
+    with play.store.write() as session:
+        session.add(rooms.a_site(name, labels=json.dumps(labels or {}), report=report))
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, {"north", "old"}),
+        ({"project": "sepsis"}, {"north", "south", "old"}),
+        ({"sites": {"region": "eu"}}, {"north"}),
+        ({"dataset": "wards"}, {"south", "west"}),
+        ({"dataset": "wards", "sites": {"region": "eu"}}, {"south"}),
+    ],
+)
+def test_labels_project_and_dataset_restrict_an_apps_sites(play, options, expected):
+    add_site(play, "north", {"region": "eu"}, default=None, wards=["sepsis"])
+    add_site(play, "south", {"region": "eu"}, default=["sepsis"], wards=None)
+    add_site(play, "west", wards=["xray"])
+    add_site(play, "old")
+    name = submit(play, **options)
+    play.tick()
+    assert app_sites.load(play.centre.home.runs / name) == expected
+
+
+def test_sites_that_enrol_or_change_their_datasets_during_a_run_are_seen_only_if_they_admit_its_project(play):
+    add_site(play, "north", default=None)
+    name, app = running(play)
+    add_site(play, "south", default=["xray"])
+    add_site(play, "west", default=["sepsis"])
+    with play.store.write() as session:
+        session.get_one(Site, 1).report = json.dumps({"datasets": [{"name": "default", "projects": []}]})
+    play.tick()
+    assert app_sites.load(play.centre.home.runs / name) == {"south"}
+    app.die()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [({"sites": {"a": "b"}}, "no site has the labels a=b"), ({}, "no site offers the dataset default to the project")],
+)
+def test_an_app_that_would_see_no_site_is_refused(play, options, message):
+    add_site(play, "north", default=["sepsis"])
+    with pytest.raises(ConfigError, match=message):
+        submit(play, **options)
+    assert not list(play.centre.home.runs.glob("*"))
+
+
+def test_on_a_noexec_file_system_an_app_has_no_journal_and_cannot_select_sites(play, monkeypatch):
+    add_site(play, "north", {"region": "eu"})
+    monkeypatch.setattr(os, "statvfs", lambda path: types.SimpleNamespace(f_flag=os.ST_NOEXEC))
+    assert not play.run(submit(play)).has_journal
+    with pytest.raises(ConfigError, match="mounted noexec"):
+        submit(play, sites={"region": "eu"})
+
+
+# ---- runs of earlier releases ----
+
+
+def test_an_app_without_a_journal_follows_superlink_and_restarts_from_the_beginning(play):
+    name = without_journal(play)
+    play.tick()
+    play.superlink.become(1, status="running")
+    play.tick()
+    assert (play.run(name).state, study_of(play.store, 1).state_id) == ("running", "")
+    with pytest.raises(BusyError, match="cannot be paused: it has no journal"):
+        play.actions.runs.pause(ADA, name)
+    play.superlink.finish(1, "failed", "no heartbeat from its ServerApp")
+    play.tick()
+    row = run_row(play.run(name), play.at_s)
+    assert (row.words, row.can) == ("failed after no rounds: no heartbeat from its ServerApp", ("resume",))
+    play.actions.runs.resume(ADA, name)
+    play.tick()
+    play.superlink.finish(2, "completed")
+    play.tick()
+    assert (play.run(name).state, play.run(name).lives) == ("completed", 2)
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+def test_an_app_without_a_journal_is_stopped(play, is_direct):
+    name = without_journal(play)
+    play.tick()
+    play.superlink.stop(1) if is_direct else play.actions.runs.stop(ADA, name)
+    play.tick(2)
+    assert (play.run(name).state, play.superlink.alive()) == ("stopped", [])
+
+
+@pytest.mark.parametrize(("create", "state"), [(without_journal, "failed"), (submit, "starting")])
+def test_an_app_survives_a_superlink_outage_and_with_a_journal_also_the_loss_of_its_database(play, create, state):
+    name = create(play)
+    play.tick()
+    play.superlink.is_up = False
+    later = create(play)
+    play.tick(3)
+    assert (play.run(name).state, play.run(later).state) == ("starting", "queued")
+    play.superlink.is_up = True
+    play.superlink.known = dict.fromkeys([5], dataclasses.replace(play.superlink.known[1], run_id=5))
+    play.tick()
+    assert (play.run(name).state, play.run(later).state) == (state, "starting")
