@@ -80,7 +80,7 @@ class TailDropped(Event):
 class ModelInitialised(Event):
     """The initial model (round 0) is on disk; ``base`` is the SHA-256 of its frozen part, if that stays at sites.
 
-    Of a Flower app's initial model, only the digest is kept.
+    For a Flower app, only its digest is kept.
     """
 
     source: str
@@ -289,7 +289,10 @@ class RoundAbandoned(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RoundCommitted(Event):
-    """The new model and the strategy's state are on disk. This event commits the round atomically."""
+    """The new model and the strategy's state are on disk. This event commits the round atomically.
+
+    A Flower app's round has neither file, so its digests are empty.
+    """
 
     round: int
     model_digest: str
