@@ -41,13 +41,13 @@ def observing(grid: AppGrid) -> Iterator[None]:
             "start": hooks.start,
             "configure_train": hooks.step(),
             "configure_evaluate": hooks.step(),
-            "aggregate_train": hooks.step("trained", _second),
+            "aggregate_train": hooks.step("trained", _second, _record),
             "aggregate_evaluate": hooks.step("evaluated"),
         },
         LegacyStrategy: {
             "configure_fit": hooks.step(),
             "configure_evaluate": hooks.step(),
-            "aggregate_fit": hooks.step("trained", _second),
+            "aggregate_fit": hooks.step("trained", _second, _legacy_arrays),
             "aggregate_evaluate": hooks.step("evaluated", _with_loss),
             "evaluate": hooks.step("evaluated_centrally", _with_loss),
         },
@@ -68,9 +68,21 @@ class _Hooks:
         self._thread = threading.local()
 
     def step(
-        self, kind: Kind | None = None, metrics_of: Method = lambda result: result, *, is_method: bool = True
+        self,
+        kind: Kind | None = None,
+        metrics_of: Method = lambda result: result,
+        model_of: Method | None = None,
+        *,
+        is_method: bool = True,
     ) -> Callable[[Method], Method]:
-        """Wrap a function of the round number. Without ``kind``, it only hides the calls that it makes."""
+        """Wrap a function of the round number. Without ``kind``, it only hides the calls that it makes.
+
+        Args:
+            kind: The kind of the observation.
+            metrics_of: Returns the metrics in the function's result.
+            model_of: Converts the first element of the result to the model.
+            is_method: Whether the round number follows ``self``.
+        """
 
         def wrap(method: Method) -> Method:
             def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -83,9 +95,9 @@ class _Hooks:
                     self._thread.is_nested = False
                 if kind:
                     number = next(iter(args[is_method:]), kwargs.get("server_round"))
-                    self._grid.observe(
-                        Observation(kind=kind, round=_count(number), metrics=_numeric(metrics_of(result)))
-                    )
+                    metrics = _numeric(metrics_of(result))
+                    model = model_of(result[0]) if model_of and isinstance(result, tuple | list) and result else None
+                    self._grid.observe(Observation(kind=kind, round=_count(number), metrics=metrics, arrays=model))
                 return result
 
             return wrapper
