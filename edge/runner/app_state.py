@@ -18,8 +18,6 @@ import json
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-from flwr.app import Message
-
 from edge.request import SiteRequest
 from edge.runner import clientapp, task_file
 from edge.runner.app_state_store import KEPT_S, REPLY, REPLY_SHARE, STATE, Head, Store
@@ -54,7 +52,7 @@ class AppState:
         self, store: Store, request: SiteRequest, dataset: str, task: Task, configs: Mapping[str, bytes]
     ) -> None:
         study = request.study
-        self._store, self._task = store, task
+        self._store = store
         # The centre chooses the state id, so the id alone must not reach another app's, project's or dataset's state.
         self._key = _digest([study.state_id, request.app_digest, study.project, study.dataset])
         binding = _digest([dataset or DEFAULT_DATASET, dict(request.run_config)])
@@ -78,8 +76,8 @@ class AppState:
         """The name of the app's working directory, which stays the same when the run is resumed."""
         return self._head.folder
 
-    def stored_reply(self) -> tuple[Message, Release | None] | None:
-        """Return the reply with its description if the request was answered before; ``None`` if the app must run.
+    def stored_reply(self) -> clientapp.StoredReply | None:
+        """Return the reply if the request was answered before; ``None`` if the app must run.
 
         Raises:
             RefusedError: If the reply is gone, and running the app again would apply the request to its state twice.
@@ -88,7 +86,7 @@ class AppState:
             return None
         is_listed = any(request == self._request for request, _, _ in self._head.replies)
         if is_listed and (stored := _read_reply(self._directory / (REPLY + self._request))):
-            return node_state.readdress(stored[0], self._task), stored[1]
+            return stored
         if self._head.state and (is_listed or self._created_s <= self._head.forgotten_s):
             raise RefusedError(
                 "the site no longer has its reply to this request, and context.state has changed since", hint=NEW_RUN
@@ -160,7 +158,7 @@ def _encode_reply(reply: clientapp.SerialisedReply, release: Release | None) -> 
     return [piece for name, data in (("about", about), *reply.pieces) for piece in task_file.encode(name, data)]
 
 
-def _read_reply(path: Path) -> tuple[Message, Release | None] | None:
+def _read_reply(path: Path) -> clientapp.StoredReply | None:
     """Read what ``_encode_reply`` returned; ``None`` if the file is missing or damaged."""
     try:
         objects = dict(task_file.read(path))
@@ -168,7 +166,7 @@ def _read_reply(path: Path) -> tuple[Message, Release | None] | None:
         if any(hashlib.sha256(data).hexdigest() != object_id for object_id, data in objects.items()):
             return None
         release = load(Release, about["release"]) if about["release"] else None
-        return messages.assemble_message(about["id"], objects), release
+        return clientapp.StoredReply(messages.assemble_message(about["id"], objects).content, release)
     except Exception:  # the task wrote these objects, and Flower's parsers raise various errors
         return None
 

@@ -72,6 +72,14 @@ class SerialisedReply:
     """The reply's objects by id, read lazily."""
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class StoredReply:
+    """An app's earlier reply to a request, with its description for the egress log."""
+
+    content: RecordDict
+    release: Release | None
+
+
 class AppError(Exception):
     """An app cannot be unpacked. The message is safe for the centre, because it describes the bundle or the disk."""
 
@@ -244,8 +252,10 @@ def write_requirements(path: Path, task: Task, report: Report) -> None:
     _write_reply(path, reply, None)
 
 
-def write_repeated(path: Path, reply: Message) -> None:
+def write_repeated(path: Path, task: Task, stored: StoredReply) -> None:
     """Write a stored reply again, leaving the context unchanged."""
+    reply = messages.empty_reply(task.message)
+    reply.content = stored.content
     _write_reply(path, reply, None)
 
 

@@ -296,8 +296,8 @@ class Runner:
                 is_for_app = task.kind not in (PROBE_MESSAGE_TYPE, REQUIREMENTS_MESSAGE_TYPE)
                 state = oversight.app_state(self._states, configs) if is_for_app else None
                 if state and (stored := state.stored_reply()):
-                    clientapp.write_repeated(self._answered, stored[0])
-                    oversight.is_from_app, oversight.release = True, stored[1]
+                    clientapp.write_repeated(self._answered, task, stored)
+                    oversight.is_from_app, oversight.release = True, stored.release
                     return "answered a repeated request with the stored reply"
                 if state:
                     context = state.restore(context)

@@ -6,8 +6,6 @@ import hashlib
 import json
 from collections.abc import Callable, Collection
 
-from flwr.app import Message
-from flwr.common.serde import message_from_proto
 from flwr.proto.message_pb2 import Context as ContextProto
 from flwr.proto.message_pb2 import Message as MessageProto
 from flwr.proto.message_pb2 import ObjectTree
@@ -54,8 +52,3 @@ def request_of(task: Task) -> tuple[str, float]:
     content_ids = [child.object_id for child in ObjectTree.FromString(task.tree).children]
     identity = json.dumps([metadata.created_at, metadata.message_type, content_ids])
     return hashlib.sha256(identity.encode()).hexdigest()[:32], float(metadata.created_at)
-
-
-def readdress(reply: Message, task: Task) -> Message:
-    """Return a reply to a task's message with the content of an earlier reply."""
-    return Message(reply.content, reply_to=message_from_proto(MessageProto.FromString(task.message)))
