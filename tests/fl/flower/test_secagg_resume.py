@@ -14,6 +14,7 @@ from flwr.serverapp.strategy import FedAvg
 from edge import studies
 from edge.home import Home
 from fl.errors import ConfigError, RunError
+from fl.flower.apps import snapshots
 from fl.flower.apps.grid import AppGrid
 from fl.flower.apps.replay import Replay
 from fl.flower.apps.seed import load_or_create, seeded
@@ -71,6 +72,7 @@ class Run:
         ensure_identity()
         self.sites, self.options, self.run_id = Sites(app, directory / "sites"), options, 0
         self.journal = AppRun(app="tests/secure").create_journal(directory / "run", durable=False)
+        self.limit_bytes = 1 << 30
         self.section = dataclasses.replace(SECTION, stage_deadline_s=0.1)
 
     def start(self, crash_at=None, rounds=ROUNDS):
@@ -79,9 +81,10 @@ class Run:
             context.state = RecordDict()
         self.centre = Centre(self.sites, self.run_id, crash_at)
         with seeded(load_or_create(self.journal.directory)):
-            replay = Replay(self.centre, self.journal, limit_bytes=1 << 30)
+            replay = Replay(self.centre, self.journal, limit_bytes=self.limit_bytes)
             self.grid = SecureGrid(replay, self.sites.credentials, self.section, **self.options)
-            result = start(FedAvg(fraction_evaluate=0.0), self.grid, [np.zeros(3, np.float32)], rounds)
+            with snapshots.enabled(replay):
+                result = start(FedAvg(fraction_evaluate=0.0), self.grid, [np.zeros(3, np.float32)], rounds)
             replay.finish()
         return result
 
@@ -176,6 +179,21 @@ def test_a_spent_budget_is_replayed_without_asking_the_sites(tmp_path):
     assert list(first.train_metrics_clientapp) == [1]
     assert np.array_equal(model(run.start(rounds=2)), model(first))
     assert run.centre.stages == []
+
+
+@pytest.mark.variant
+def test_no_snapshot_skips_the_rounds_from_which_the_workflow_restores_its_counters(tmp_path, caplog):
+    app = ClientApp(mods=[privacy_mod])
+    app.train()(train)
+    run = Run(tmp_path, app, privacy=PrivacySection(epsilon=8, protects="site", spare_rounds=0), rounds=12)
+    run.limit_bytes = 150_000
+    with pytest.raises(Crash):
+        run.start(("share", 11), rounds=12)
+    result = run.start(rounds=12)
+    assert "because it uses a SecureGrid" in caplog.text
+    assert result.train_metrics_clientapp[12]["epsilon"] == pytest.approx(8, abs=0.01)
+    for path in (tmp_path / "sites").rglob(FILE):
+        assert [spent.answers for spent in Ledger(path).read().runs.values()] == [12]
 
 
 @pytest.mark.parametrize("change", [{"attempts": "many"}, {"counters": {"run": "a run file's id"}}, {"key": 1}])
