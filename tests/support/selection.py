@@ -64,6 +64,8 @@ GUARANTEES = (
     "tests/server/api/test_isolation.py",
     "tests/server/commands/test_projects.py",
     "tests/fl/system/test_confinement.py",
+    "tests/fl/flower/apps/test_confined.py",
+    "tests/server/flower/test_uploaded_fab.py",
     "tests/server/api/test_oidc.py",
     "tests/server/gateway/test_attacks.py",
     "tests/server/registry/test_enrolment.py",
@@ -119,6 +121,7 @@ COVERS: Mapping[str, tuple[str, ...]] = {
     "tests/e2e/test_rotation.py": (*_LINK, "server/registry/", "edge/identity"),
     "tests/e2e/test_study_approval.py": ("edge/approvals/", "edge/admission.py", "fl/aggregation/", "fl/flower/"),
     "tests/e2e/test_unpatched_superlink.py": ("fl/flower/", "server/flower/", "server/processes/", "server/settings"),
+    "tests/e2e/test_uploaded_app.py": ("fl/flower/", "fl/system/", *_CENTRE),
     "tests/e2e/test_uploaded_task.py": ("fl/flower/", "fl/config/", "fl/system/", "fl/workflows/", *_CENTRE),
     "tests/helm/test_centre_runs.py": ("helm/", "server/settings", "server/control_plane/"),
 }

@@ -26,13 +26,13 @@ from fl.errors import JournalError, RunError
 from fl.flower.apps import confined_child, confined_wire
 from fl.flower.apps.confined_calls import GridService
 from fl.flower.apps.grid import AppGrid
-from fl.journal.app_run import BUNDLE, FILES
+from fl.journal.app_run import BUNDLE, FILES, REPLAY
 from fl.system import confinement, quotas
 from fl.system.files import storage_error
 from fl.workflows.confined import load_grants
 
-SCRATCH = "scratch"
-"""Subdirectory of the run's directory with the child's temporary files and unpacked app, while it runs."""
+SCRATCH = Path(REPLAY, "scratch")
+"""The child's temporary files and unpacked app while it runs. They are below ``REPLAY``, which backups leave out."""
 CHANNELS = 32
 """How many of the app's threads can be in a Grid call at once."""
 CHECK_INTERVAL_S = 0.5
@@ -114,6 +114,7 @@ def _directories(run: Path) -> Iterator[tuple[Path, Path]]:
     files, scratch = run / FILES, run / SCRATCH
     try:
         files.mkdir(exist_ok=True)
+        scratch.parent.mkdir(mode=0o700, exist_ok=True)
         scratch.mkdir(mode=0o700, exist_ok=True)
         quotas.clear(scratch)
     except OSError as err:

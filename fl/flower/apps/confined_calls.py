@@ -46,9 +46,10 @@ class GridService:
         secure = SecureRounds(grid, journal_directory)
         self._handlers: dict[str, Callable[[Call], object]] = {
             "get_nodes": lambda _: list(grid.get_nodes()),
-            "push_messages": lambda call: list(grid.push_messages(call.messages())),
+            "push_messages": self._push_messages,
+            "send_and_receive": self._send_and_receive,
             "pull_messages": lambda call: list(grid.pull_messages(call.list_of("ids", str))),
-            "wait": self._wait,
+            "wait": lambda call: self._open(grid.wait(call.list_of("ids", str), _timeout(call))),
             "next_reply": lambda call: next(self._waits.get(call.get("handle", int), iter(())), None),
             "site_of": lambda call: grid.site_of(call.get("node_id", int)),
             "observe": lambda call: grid.observe(_observation(call)),
@@ -89,14 +90,23 @@ class GridService:
             with contextlib.suppress(ValueError):  # another thread is waiting in it
                 replies.close()
 
-    def _wait(self, call: Call) -> int:
-        timeout = call.get("timeout", float, type(None))
-        if timeout is not None and math.isnan(timeout):
-            raise InvalidCallError("its timeout is not a number")
+    def _push_messages(self, call: Call) -> tuple[list[str], list[str]]:
+        messages = call.messages()
+        accepted = list(self._grid.push_messages(messages))
+        return [message.metadata.message_id for message in messages], accepted
+
+    def _send_and_receive(self, call: Call) -> tuple[list[str], int]:
+        """Hand the replies over one by one, so that the two processes do not both hold all of them."""
+        messages = call.messages()
+        replies = collections.deque(self._grid.send_and_receive(messages, timeout=_timeout(call)))
+        handle = self._open(replies.popleft() for _ in range(len(replies)))
+        return [message.metadata.message_id for message in messages], handle
+
+    def _open(self, replies: Iterator[Message]) -> int:
+        """Return a handle for ``next_reply``."""
         if len(self._waits) >= MAX_OPEN_WAITS:
             raise InvalidCallError(f"more than {MAX_OPEN_WAITS:,} calls are waiting for replies")
-        handle = next(self._numbers)
-        self._waits[handle] = iter(self._grid.wait(call.list_of("ids", str), timeout))
+        self._waits[handle := next(self._numbers)] = replies
         return handle
 
     def _returned(self, call: Call) -> None:
@@ -105,6 +115,13 @@ class GridService:
     def _failed(self, call: Call) -> None:
         original = dict(self._errors).get(call.get("error_number", int, type(None)))
         self.outcome = original or RunError(printable(call.get("reason", str)[:MAX_REASON_CHARS]))
+
+
+def _timeout(call: Call) -> float | None:
+    timeout: float | None = call.get("timeout", float, type(None))
+    if timeout is not None and math.isnan(timeout):
+        raise InvalidCallError("its timeout is not a number")
+    return timeout
 
 
 def _observation(call: Call) -> Observation:

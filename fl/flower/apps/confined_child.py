@@ -61,7 +61,8 @@ class ProxyGrid(AppGrid):
     def __init__(self, run: Any, channels: Sequence[tuple[int, int]]) -> None:
         self._run = run
         self._main, *others = [(open(answers, "rb"), open(calls, "wb")) for answers, calls in channels]  # noqa: SIM115
-        self._free: queue.SimpleQueue[tuple[IO[bytes], IO[bytes]]] = queue.SimpleQueue()
+        # Last in, first out, so that calls from one thread also reach the Grid from one thread.
+        self._free: queue.LifoQueue[tuple[IO[bytes], IO[bytes]]] = queue.LifoQueue()
         for channel in others:
             self._free.put(channel)
         self._abandoned: collections.deque[int] = collections.deque()
@@ -104,12 +105,19 @@ class ProxyGrid(AppGrid):
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """See ``Grid``."""
-        messages = list(messages)
-        fields, blobs = confined_wire.encode_messages(messages)
-        ids: list[str] = self.call("push_messages", blobs, messages=fields)
-        for message, message_id in zip(messages, ids, strict=False):
-            set_id(message, message_id or "")
-        return ids
+        return list(self._send("push_messages", list(messages)))
+
+    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
+        """See ``AppGrid``."""
+        return list(self._replies(self._send("send_and_receive", list(messages), timeout=_seconds(timeout))))
+
+    def _send(self, name: str, messages: Sequence[Message], **fields: Any) -> Any:
+        """Make a call with messages, and give them the ids of the parent's copies."""
+        encoded, blobs = confined_wire.encode_messages(messages)
+        ids, result = self.call(name, blobs, messages=encoded, **fields)
+        for message, message_id in zip(messages, ids, strict=True):
+            set_id(message, message_id)
+        return result
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """See ``Grid``."""
@@ -117,7 +125,9 @@ class ProxyGrid(AppGrid):
 
     def wait(self, message_ids: Collection[str], timeout: float | None) -> Iterator[Message]:
         """See ``AppGrid``."""
-        handle = self.call("wait", ids=list(message_ids), timeout=None if timeout is None else float(timeout))
+        yield from self._replies(self.call("wait", ids=list(message_ids), timeout=_seconds(timeout)))
+
+    def _replies(self, handle: int) -> Iterator[Message]:
         try:
             while (reply := self.call("next_reply", handle=handle)) is not None:
                 yield reply
@@ -181,6 +191,10 @@ def main(request: Request) -> NoReturn:
     else:
         grid.call("returned", [state])
     sys.exit()
+
+
+def _seconds(timeout: float | None) -> float | None:
+    return None if timeout is None else float(timeout)
 
 
 def _reason(err: BaseException) -> str:

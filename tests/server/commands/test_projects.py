@@ -5,7 +5,10 @@ import dataclasses
 import hashlib
 import io
 import json
+import random
+import shutil
 import zipfile
+from pathlib import Path
 
 import pytest
 import tomli_w
@@ -14,17 +17,20 @@ from typer.testing import CliRunner
 
 from fl.config import uploads
 from fl.errors import ConfigError, InputError, RefusedError, RunError
+from fl.flower.apps.uploaded import is_uploaded
+from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config
 from fl.link.report import OfferedDataset
 from fl.runfile import RunConfig
 from fl.system import confinement
-from fl.workflows.confined import GRANTS_FILE
+from fl.workflows.confined import GRANTS_FILE, load_grants, load_secagg_directory
 from server import web
 from server.client import Client, RunState
 from server.commands import connect, data, data_client, model, run, user, user_admin
+from server.flower import fab
 from server.flower.runs import build_app
 from server.scheduler import uploaded_tasks
-from server.store.tables import Model, Run
+from server.store.tables import Model, Run, Site
 from tests.support import rooms
 from tests.support.uploads import needs_confinement
 
@@ -330,3 +336,64 @@ def test_an_upload_may_read_its_projects_grants_but_none_that_contains_the_state
         file.write(f'\n[projects.xray]\npaths = {json.dumps(paths)}\n[projects.sepsis]\npaths = ["/srv/sepsis"]\n')
     uploaded_tasks.prepare(centre.home, journal, "xray")
     assert json.loads((journal / GRANTS_FILE).read_text()) == [str((tmp_path / "xray").resolve())]
+
+
+# ---- uploaded apps ----
+
+APP = Path(__file__).parents[3] / "examples" / "secagg_app"
+
+
+def upload_app(centre, options=""):
+    centre.fl("local", "user grant bob submit-code")
+    centre.fl("bob", f"run start {APP} --detach --dataset wards {options}")
+    return centre.newest()
+
+
+def test_an_app_needs_the_permission_to_submit_code_except_from_the_local_operator(centre):
+    with pytest.raises(RefusedError, match="bob does not have the permission"):
+        centre.fl("bob", f"run start {APP} --detach")
+    assert not list(centre.home.runs.glob("*"))
+    assert not AppRun.load(centre.home.runs / centre.client("local").start_app(APP, dataset="wards")).is_confined
+
+
+@needs_confinement
+def test_an_uploaded_app_is_confined_audited_and_limited_to_its_sites(centre):
+    with centre.room.store.write() as session:
+        session.scalar(select(Site).where(Site.id == "north")).labels = '{"region": "n"}'
+    row = upload_app(centre, "-c rounds=2 --sites region=n --purpose trial").row
+    assert (row.kind, row.project, row.dataset, row.purpose) == ("app", "xray", "wards", "trial")
+    journal = centre.home.runs / row.name
+    settings, digest = AppRun.load(journal), hashlib.sha256((journal / BUNDLE).read_bytes()).hexdigest()
+    assert (settings.is_confined, settings.sites, settings.run_config["rounds"]) == (True, ("north",), 2)
+    assert centre.audit("run.start")[0].after["upload"]["sha256"] == digest
+    assert not is_uploaded(centre.home.run_folders, digest)
+    uploaded_tasks.prepare(centre.home, journal, "xray")
+    assert is_uploaded(centre.home.run_folders, digest)
+    assert (load_grants(journal), load_secagg_directory(journal)) == ([], centre.home.secagg.resolve())
+    assert not list(centre.home.path.rglob("*.py"))
+
+
+@needs_confinement
+def test_an_uploaded_app_needs_the_permission_to_resume_and_confinement_at_each_start(centre, monkeypatch):
+    name = upload_app(centre).row.name
+    centre.client("bob").change_run(name, "stop")
+    centre.fl("local", "user revoke bob submit-code")
+    with pytest.raises(RefusedError, match="bob does not have the permission"):
+        centre.fl("bob", f"run resume {name} --detach")
+    monkeypatch.setattr(confinement, "landlock_abi", lambda: 5)
+    with pytest.raises(ConfigError, match="refuses uploaded apps"):
+        upload_app(centre)
+    with pytest.raises(ConfigError, match="refuses uploaded apps"):
+        uploaded_tasks.prepare(centre.home, centre.home.runs / name, "xray")
+
+
+@needs_confinement
+def test_the_route_accepts_a_bundle_near_the_limit_and_validates_it_itself(centre, tmp_path):
+    centre.fl("local", "user grant bob submit-code")
+    shutil.copytree(APP, tmp_path / "large")
+    (tmp_path / "large" / "table.json").write_bytes(random.Random(0).randbytes(fab.MAX_BYTES - 50_000))
+    journal = centre.home.runs / centre.client("bob").start_app(tmp_path / "large", dataset="wards")
+    assert (journal / BUNDLE).stat().st_size > fab.MAX_BYTES - 50_000
+    for bundle, message in (("?", "not valid Base64"), ("AAAA", "bundle is damaged")):
+        answer = centre.room.client(centre.tokens["bob"]).post("/api/v1/apps", json={"bundle": bundle})
+        assert (answer.status_code, message in answer.json()["detail"]) == (422, True)
