@@ -59,6 +59,9 @@ DATABASE, LEDGER = "state.db", "ledger.db"
 # Flower ends a run whose ServerApp could not report for 60 s, so SuperLink must restart well within that time.
 RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s=5)
 
+FIXED_HASHES = {"PYTHONHASHSEED": "0"}
+"""Gives sets of strings the same order in every ServerApp process, which the replay of a Flower app relies on."""
+
 
 def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str, str]) -> None:
     """Start SuperLink in a process group, which restarts it if it exits. Each start requeues lost messages.
@@ -97,7 +100,7 @@ def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mappin
     path = home.resolve() / "forks.sock"
     path.unlink(missing_ok=True)
     group.erase(path)
-    env = {**env, fork_server.SOCKET_ENV_VAR: str(path)}
+    env = {**env, **FIXED_HASHES, fork_server.SOCKET_ENV_VAR: str(path)}
     group.start(FORKS, fork_server.server(modules), env=env, log=home / "forks.log", restart=RESTART)
     return path
 
@@ -108,7 +111,7 @@ def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Ma
     Flower backs off after each failed call, so an executor that starts too early is late to start its first task.
     Arguments and errors are those of ``start``.
     """
-    env = {**env, **_serverapp_launcher_env(home, env)}
+    env = {**env, **FIXED_HASHES, **_serverapp_launcher_env(home, env)}
     argv = [
         processes.program("flower-superexec"),
         *("--runtime-api-address", f"{HOST}:{port}"),

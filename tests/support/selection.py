@@ -35,6 +35,9 @@ GUARANTEES = (
     "tests/e2e/test_private_run.py",
     # Kill and resume
     "tests/edge/runner/test_app_state*.py",
+    "tests/fl/flower/apps/test_replay.py::test_a_crash_*",
+    "tests/fl/flower/apps/test_replay.py::test_a_full_disk_*",
+    "tests/fl/flower/apps/test_seed.py",
     "tests/fl/journal/test_event_log.py",
     "tests/fl/workflows/test_kill.py",
     "tests/fl/workflows/test_standardisation.py::test_killed_*",
