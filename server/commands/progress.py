@@ -9,6 +9,7 @@ from rich.table import Table
 from fl import console
 from fl.journal import events
 from fl.journal.state import Record, RoundState, RunState
+from fl.metrics import main_metric
 from fl.protocol.approval import DECIDED, is_pending
 from fl.report import formatting
 from fl.report.summary import RunSummary
@@ -94,19 +95,26 @@ def round_facts(entry: RoundState) -> dict[str, Any]:
     shown = metrics.get("centre") or metrics.get("sites") or {}
     trained = dict(entry.committed.metrics) if entry.committed else {}
     survivors = entry.closed.survivors if entry.closed else tuple(entry.landed)
-    from_training = [name for name in ("loss", "accuracy") if name in trained and name not in shown]
+    scores, training_scores = (_app_scores(shown), _app_scores(trained)) if entry.phase else (shown, trained)
+    from_training = [name for name in ("loss", "accuracy") if name in training_scores and name not in scores]
     return {
         "round": entry.number,
         "state": _state(entry),
         "cohort": len(entry.opened[-1].cohort) if entry.opened else 0,
         "survivors": len(survivors),
         "received_bytes": entry.received_bytes,
-        "loss": shown.get("loss", trained.get("loss")),
-        "accuracy": shown.get("accuracy", trained.get("accuracy")),
+        "loss": scores.get("loss", training_scores.get("loss")),
+        "accuracy": scores.get("accuracy", training_scores.get("accuracy")),
         "training": trained,
         "evaluation": metrics,
         **({"from_training": from_training} if from_training else {}),
     }
+
+
+def _app_scores(metrics: dict[str, float]) -> dict[str, float]:
+    """Return a Flower app's loss and accuracy, whatever it calls them."""
+    names = {"loss": main_metric("loss", metrics), "accuracy": main_metric("accuracy", metrics)}
+    return {kind: metrics[name] for kind, name in names.items() if name}
 
 
 def _state(entry: RoundState) -> str:

@@ -11,7 +11,7 @@ from sqlalchemy import select
 from fl.errors import JournalError
 from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config, load_state
-from server.scheduler.ingest import ingest_all
+from server.scheduler.ingest import MAX_INTEGER, ingest_all
 from server.scheduler.models import register
 from server.scheduler.states import ACTIVE
 from server.scheduler.transitions import CONTROLLER_ACTOR
@@ -56,7 +56,7 @@ def adopt(store: Store, folder: Path) -> list[str]:
                 start_s=0.0,
                 changed_s=ended_s or state.created_at.timestamp(),
                 finished_s=ended_s,
-                rounds_wanted=state.created.rounds,
+                rounds_wanted=min(state.planned_rounds, MAX_INTEGER),
                 rounds_done=state.committed_rounds,
             )
             if app := AppRun.of(config):

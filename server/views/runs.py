@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, cast
 
 from pydantic import TypeAdapter
@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from fl.aggregation.data_checks import POSITION
 from fl.errors import InputError
+from fl.metrics import main_metric
 from fl.report.formatting import plural
 from fl.report.prices import NO_PRICES, Prices
 from fl.report.settings import features, with_defaults
@@ -287,10 +288,11 @@ def _summary(run: Run) -> RunSummary | None:
     return _SUMMARY.validate_json(run.summary) if run.summary else None
 
 
-def headline_metrics(places: Mapping[str, Iterable[str]]) -> list[str]:
+def headline_metrics(places: Mapping[str, Collection[str]]) -> list[str]:
     """Choose a few of a Flower app's metrics, whose names are its own, such as ``train_loss`` and ``eval_acc``."""
-    names = sorted({name for names in places.values() for name in names})
-    return ([name for name in names if "loss" in name or "acc" in name] or names)[:MAX_HEADLINE_METRICS]
+    main = {main_metric(kind, names) for names in places.values() for kind in ("loss", "accuracy")}
+    chosen = {name for name in main if name} or {name for names in places.values() for name in names}
+    return sorted(chosen)[:MAX_HEADLINE_METRICS]
 
 
 def projects(session: Session, *, visible: Visible = None) -> tuple[str, ...]:

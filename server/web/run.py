@@ -16,7 +16,7 @@ from fl.errors import FLError, InputError
 from fl.report import charts, formatting
 from fl.report.advice import summary_concerns
 from fl.report.noise import moving_average
-from fl.report.summary import KEEP_BEST, RunSummary
+from fl.report.summary import RunSummary
 from server.api.context import context_of
 from server.views import runs as views
 from server.views.page import find_run
@@ -84,7 +84,6 @@ def show_run(request: Request, name: str, before: str = "", round: str = "") -> 
         cards=_cards(found.newest, is_app=found.row.kind == "app"),
         summary=summary,
         concerns=list(summary_concerns(summary)),
-        keep_best=KEEP_BEST,
         metric=summary.format_metric,
         charts=curve_charts(curves, summary.format_metric),
         rounds=table,

@@ -22,7 +22,7 @@ def test_the_local_operator_can_submit_a_flower_app(room):
     answer = room.client().post("/api/v1/runs", json=wanted)
     assert answer.status_code == 201, answer.text
     row = room.client().get(f"/api/v1/runs/{answer.json()['name']}").json()["row"]
-    assert (row["state"], row["project"], row["priority"], row["can"]) == ("queued", "xray", 3, ["stop"])
+    assert (row["state"], row["project"], row["priority"], row["can"]) == ("queued", "xray", 3, ["pause", "stop"])
     assert last(room)[0] == "run.start"
 
 

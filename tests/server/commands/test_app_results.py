@@ -112,7 +112,7 @@ def test_a_strategys_rounds_are_shown_compared_and_traced(play, capsys, monkeypa
     assert play.client.compare([name, play.submit()]).settings["task.name"] == ("", '"digits"')
     assert "evaluate_loss" in play.http.get(f"/runs/{name}").text
     offline.show(play.home.path, name, as_json=True)
-    assert [entry["survivors"] for entry in json.loads(capsys.readouterr().out)["rounds"]][-2:] == [2, 2]
+    assert json.loads(capsys.readouterr().out)["rounds"][-1]["accuracy"] == 0.5
     names = [span.name for span in spans(name, "xray", read(play.home.runs / name), JournalSummary())]
     assert (names.count("train"), names.count("evaluate"), names.count("round 2")) == (4, 4, 1)
 
