@@ -264,7 +264,8 @@ def spent(
         if as_json:
             console.print_json({"epsilon": state.epsilon, "committed_rounds": state.committed_rounds})
         else:
-            console.print_table(("", ""), [("spent", f"ε = {state.epsilon:.2f}"), ("rounds", state.committed_rounds)])
+            rows = [("spent", f"ε = {state.epsilon:.2f}"), ("rounds", str(state.committed_rounds))]
+            console.print_table(("", ""), rows)
         return
     config = RunConfig.from_dict(load_config(directory))
     terms = terms_of(config)

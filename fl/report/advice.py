@@ -54,6 +54,7 @@ ADVICE = {
 
 APP_ADVICE = {
     "app_not_loaded": "install the app's dependencies at the site; the site's log names the missing module",
+    "dropped_out": "check the run's log, which has the reason, and that the site is online",
     "silent": "check that the site is online and how long it needs; then raise the app's timeout",
     "status": "fix the client: the reason shown is the status of its result",
     "task_crashed": "check the site's log: the ClientApp exited, often because the machine ran out of memory",

@@ -241,14 +241,12 @@ class Recorder(GridLayer):
         if journal.state.final_model:
             return
         if self._result and self._result.updates == position.updates and self._result.model.names:
-            candidates = {"the strategy's result": self._result.model}
-        else:
-            candidates = self._models_in_state(context)
-        if len(candidates) != 1:
-            cause = "several ArrayRecords in context.state could be it" if candidates else "the app returned none"
-            self._rounds.warn(f'{NO_MODEL}: {cause}; set context.state["model"] to it before the ServerApp returns')
+            origin, model = "the strategy's result", self._result.model
+        elif isinstance(found := self._model_in_state(context), str):
+            self._rounds.warn(f'{NO_MODEL}: {found}; set context.state["model"] to it before the ServerApp returns')
             return
-        ((origin, model),) = candidates.items()
+        else:
+            origin, model = found
         model.write(journal.round_directory(position.round) / MODEL, durable=journal.durable)
         journal.append(
             events.ModelCompleted(
@@ -256,14 +254,18 @@ class Recorder(GridLayer):
             )
         )
 
-    def _models_in_state(self, context: Context) -> dict[str, AppModel]:
-        """Return the ArrayRecords that can be the final model. One that sites have trained further is not."""
+    def _model_in_state(self, context: Context) -> tuple[str, AppModel] | str:
+        """Return the origin of the final model in ``context.state`` and the model, or else why there is none."""
         updates, initial = self._rounds.position.updates, self._journal.state.initialised
         outdated = {digest for digest, then in self._sent_models.items() if then < updates}
         outdated |= {initial.digest} if initial else set()
         outdated |= {self._result.model.digest()} if self._result else set()
         models = {name: AppModel(record) for name, record in context.state.array_records.items()}
-        models = {name: model for name, model in models.items() if model.names and model.digest() not in outdated}
-        names = [name for name in STATE_NAMES if name in models][:1]
-        names = names or [name for name, model in models.items() if model.names in self._sent_names]
-        return {f"context.state[{json.dumps(name[:64])}]": models[name] for name in names}
+        current = {name: model for name, model in models.items() if model.names and model.digest() not in outdated}
+        names = [name for name in STATE_NAMES if name in current][:1]
+        names = names or [name for name, model in current.items() if model.names in self._sent_names]
+        if len(names) == 1:
+            return f"context.state[{json.dumps(names[0][:64])}]", current[names[0]]
+        if current:
+            return "it is unclear which ArrayRecord in context.state it is"
+        return "sites trained after the app's last stored model" if models or self._result else "the app returned none"

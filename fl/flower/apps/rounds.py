@@ -505,6 +505,13 @@ class Rounds:
         ((_, num_examples, metrics),) = batch.results
         self.position.updates += len(batch.survivors)
         self.position.errors |= dict.fromkeys(batch.survivors)
+        dropped = tuple(sorted(set(batch.asked).difference(batch.survivors)))
+        for site in dropped:
+            if site not in self.journal.state.round(batch.round).failed:
+                failure = {"code": "dropped_out", "reason": "it dropped out of secure aggregation"}
+                self.emit(
+                    events.ReplyFailed(round=batch.round, attempt=1, phase="secagg", site=site, waited_s=0.0, **failure)
+                )
         if receipt and self.journal.state.round(batch.round).sum is None:
             path = self.journal.round_directory(batch.round) / "receipt.json"
             write_atomic(path, receipt, sync=self.journal.durable)
@@ -513,7 +520,7 @@ class Rounds:
                 round=batch.round,
                 attempt=1,
                 survivors=tuple(sorted(batch.survivors)),
-                dropped=tuple(sorted(set(batch.asked).difference(batch.survivors))),
+                dropped=dropped,
                 digest="",
                 receipt_digest=hashlib.sha256(receipt).hexdigest() if receipt else "",
                 num_examples=num_examples,

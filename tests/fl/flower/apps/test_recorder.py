@@ -24,6 +24,7 @@ from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, 
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
+from fl import cli
 from fl.errors import JournalError, RunError, StorageError
 from fl.flower.apps import contents, hooks
 from fl.flower.apps.final_model import SERIALISED
@@ -240,6 +241,7 @@ def test_threads_that_send_one_message_each_form_a_round_by_their_group(tmp_path
 
     state = run(tmp_path, main)
     assert [entry.closed.survivors for entry in state.rounds.values()] == [("berlin", "lyon", "porto")] * 2
+    assert state.warnings[0].startswith("the run has no final model: the app returned none")
 
 
 def test_an_asynchronous_app_has_each_update_in_the_round_in_which_it_arrived(tmp_path):
@@ -293,8 +295,9 @@ def test_a_secure_round_records_its_sum_receipt_and_epsilon_and_no_value_of_a_si
     assert (entry.sum.survivors, entry.sum.dropped, entry.received_bytes) == (("berlin", "lyon"), ("porto",), 128)
     assert (entry.committed.metrics, entry.committed.num_examples, state.epsilon) == ({"loss": 0.5}, 30, 1.5)
     assert entry.sum.receipt_digest == hashlib.sha256((tmp_path / "rounds/0002/receipt.json").read_bytes()).hexdigest()
+    assert [(reason.code, reason.sites) for reason in gather(tmp_path).reasons] == [("dropped_out", ("porto",))]
     assert state.rounds[1].evaluated["sites"].metrics == {"eval_loss": 14.0}
-    of_sites = [event for event in recorded(tmp_path) if hasattr(event, "site")]
+    of_sites = [event for event in recorded(tmp_path) if hasattr(event, "site") and hasattr(event, "metrics")]
     assert [(event.metrics, event.num_examples, event.received_bytes) for event in of_sites] == [({}, 0, 0)] * 3
 
 
@@ -371,10 +374,10 @@ def test_every_dtype_of_the_final_model_survives_exactly(tmp_path):
 @pytest.mark.parametrize(
     ("left", "cause"),
     [
-        ({}, "the app returned none"),
-        ({"model": 0.0}, "the app returned none"),  # the initial model
-        ({"model": 50.0}, "the app returned none"),  # sites trained it further
-        ({"best": 1.0, "last": 2.0}, "several ArrayRecords"),
+        ({}, "sites trained after"),
+        ({"model": 0.0}, "sites trained after"),  # the initial model
+        ({"model": 50.0}, "sites trained after"),
+        ({"best": 1.0, "last": 2.0}, "it is unclear which"),
     ],
 )
 def test_a_model_that_may_not_be_the_final_one_is_not_stored(tmp_path, left, cause):
@@ -437,6 +440,7 @@ def test_a_restart_from_a_snapshot_gives_the_same_journal(tmp_path):
     assert recorded(tmp_path / "killed") == expected
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize("first_error", [3, 6], ids=["evaluation", "training"])
 def test_resuming_a_failed_run_replaces_the_rounds_that_had_only_errors(tmp_path, first_error):
     def main(grid, context):
@@ -499,3 +503,12 @@ def test_the_report_counts_the_bytes_of_the_messages_and_finds_the_apps_loss(tmp
     best = facts.summary.best
     assert (best.round, best.metric, best.kept) == (1, "eval_loss", False)
     assert ("best model", "not kept; only a Flower app's final model is stored") in facts.summary.rows(tmp_path)
+
+
+def test_fl_privacy_spent_shows_the_epsilon_of_an_app_or_says_that_it_is_unknown(tmp_path, capsys):
+    run(tmp_path / "private", secure)
+    run(tmp_path / "plain", queries)
+    assert cli.run(["privacy", "spent", str(tmp_path / "private")]) == 0
+    assert "ε = 1.50" in capsys.readouterr().out
+    assert cli.run(["privacy", "spent", str(tmp_path / "plain")]) == 2
+    assert "its privacy loss is unknown" in capsys.readouterr().err
