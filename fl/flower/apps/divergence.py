@@ -12,11 +12,11 @@ from fl.errors import RunError
 from fl.flower.wire.app_messages import Record, record_digest
 
 Description = dict[str, Any]
-"""A message's ``node``, ``type``, ``group`` and ``records``: the digest of each array record and of each other value."""
+"""A message's ``node``, ``type``, ``group`` and ``records``: a digest for each array record or other value."""
 
 CAUSES = (
-    "the app depends on something that is not replayed, such as the clock, context.run_id, files that it wrote earlier, "
-    "unseeded randomness, the order of threads, or a package that has changed; remove the cause and start a new run"
+    "the app depends on something that is not replayed, such as the clock, context.run_id, files that it wrote, "
+    "unseeded randomness, the order of threads, or a changed package; remove the cause and start a new run"
 )
 _DIGEST_CHARS = 32
 _MAX_NAME_CHARS = 80

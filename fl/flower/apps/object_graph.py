@@ -4,8 +4,8 @@ The graph follows containers, attributes, closures, default arguments, and the g
 name. A resumed app builds the same graph, so an object is identified by its position, and is restored in place: other
 references to it, such as a list that ``main`` gave to a strategy, stay valid.
 
-An object of a library, such as a ``DataLoader``, is not taken apart. Its pickle must not change; otherwise, or if it has
-none, there is no snapshot. Only the global variables of libraries are outside the graph.
+An object of a library, such as a ``DataLoader``, is not taken apart. If its pickle changes, or it has none,
+there is no snapshot. Only the global variables of libraries are outside the graph.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class ObjectGraph:
         UncapturableError: If there are too many, or one cannot be inspected.
     """
 
-    def __init__(self, root: object) -> None:
+    def __init__(self, root: Any) -> None:
         self._objects: list[Any] = []
         self._positions: dict[int, int] = {}
         self._contents: dict[int, list[Any]] = {}
@@ -309,9 +309,9 @@ class _SnapshotPickler(_Pickler):
 
     def persistent_id(self, value: Any) -> int | None:
         position = self._positions.get(id(value))
-        if position is None and type(value) is np.ndarray and type(value.base) is np.ndarray:
-            if id(value.base) in self._positions:
-                raise UncapturableError("it keeps a view of an array")
+        is_new_view = position is None and type(value) is np.ndarray and type(value.base) is np.ndarray
+        if is_new_view and id(value.base) in self._positions:
+            raise UncapturableError("it keeps a view of an array")
         return position
 
 

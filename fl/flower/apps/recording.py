@@ -42,7 +42,6 @@ class Recording:
     Attributes:
         remaining: The entries that have not been replayed yet.
         is_threaded: Whether the app has called its Grid from another thread, in this process or an earlier one.
-        is_enabled: False once the limit was exceeded.
         settled: The ids of the messages whose recorded outcome is a reply, a timeout or a refusal.
         refused: The ids of the recorded messages that were not accepted.
         sites: The recorded site names by node id.
@@ -58,12 +57,17 @@ class Recording:
         self._start: int | None = None
         self._compacted_size = 0
         self.remaining: collections.deque[Entry] = collections.deque()
-        self.is_threaded, self.is_enabled = False, True
+        self.is_threaded = False
         self.settled: set[str] = set()
         self.refused: set[str] = set()
         self.sites: dict[int, str] = {}
         self.calls = 0
         self.round: int | None = None
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether calls are recorded, which is pointless once the run cannot be resumed."""
+        return not self._journal.state.resume_disabled
 
     def load(self) -> None:
         """Read what earlier processes recorded.
@@ -134,7 +138,6 @@ class Recording:
             reason = f"its recorded replies exceeded the limit of {self._limit_bytes:,} bytes"
             self._journal.append(events.ResumeDisabled(reason=reason))
             log.warning("the run continues, but cannot be resumed any more: %s", reason)
-            self.is_enabled = False
             self._log.truncate(0)
             return
         self._log.append(pieces)

@@ -191,7 +191,7 @@ class Replay(GridLayer):
 
             with self._turn():
                 if not self._await(_with(**fields), f"computes its {name} model", explain):
-                    self._append("model", **fields)
+                    self._append("model", (), **fields)
         self.inner.observe(observation)
 
     def secure_directory(self) -> Path | None:
@@ -297,7 +297,7 @@ class Replay(GridLayer):
         return None
 
     def _poll(self, action: str) -> None:
-        """Accept a poll that does not advance the replay. Its deadline may have been set at any time since the start."""
+        """Accept a poll that does not advance the replay. The app may have set its deadline at any earlier time."""
         if self._patience_left_s(self._recording.remaining[0].header["elapsed_s"]) <= 0:
             self._diverge(action)
 
@@ -464,5 +464,6 @@ def _replay_sum(entry: Entry, payload: bytes) -> SecureSum:
     if entry.kind == "raised":
         error = entry.header["error"]
         raise getattr(errors, error["class"], RunError)(error["error"], hint=error["hint"])
-    fields = {name: tuple(value) if isinstance(value, list) else value for name, value in entry.header["sum"].items()}
+    fields = entry.header["sum"]
+    fields |= {name: tuple(value) for name, value in fields.items() if isinstance(value, list)}
     return SecureSum(content=app_messages.content_from_bytes(payload) if payload else None, **fields)

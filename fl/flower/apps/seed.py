@@ -11,6 +11,7 @@ import dataclasses
 import hashlib
 import importlib.abc
 import importlib.machinery
+import os
 import random
 import secrets
 import sys
@@ -70,9 +71,15 @@ class _Entropy:
     draws: int = 0
     is_paused: bool = False
     thread: threading.Thread = dataclasses.field(default_factory=threading.current_thread)
+    pid: int = dataclasses.field(default_factory=os.getpid)
+
+    @property
+    def is_active(self) -> bool:
+        """False in other threads, which have no reproducible order, and in forks, which would draw equal numbers."""
+        return not self.is_paused and threading.current_thread() is self.thread and os.getpid() == self.pid
 
     def __call__(self, bits: int) -> int:
-        if self.is_paused or threading.current_thread() is not self.thread:  # threads have no reproducible order
+        if not self.is_active:
             return self.original(bits)
         self.draws += 1
         return int.from_bytes(_derive(self.seed, f"numpy generator {self.draws}", bits // 8 + 1)) % (1 << bits)
@@ -112,7 +119,7 @@ def unaffected(*, restore: bool) -> Iterator[None]:
         restore: Whether to restore the global generators, which is wrong if other threads of the app may use them.
     """
     entropy = vars(bit_generator)["randbits"]
-    if not isinstance(entropy, _Entropy) or entropy.is_paused or threading.current_thread() is not entropy.thread:
+    if not isinstance(entropy, _Entropy) or not entropy.is_active:
         yield
         return
     states, entropy.is_paused = random_state.capture(), True
@@ -122,6 +129,8 @@ def unaffected(*, restore: bool) -> Iterator[None]:
         entropy.is_paused = False
         if restore:
             random_state.reseed(keep=states)
+            if "torch" not in states and (torch := sys.modules.get("torch")):  # a simulated site has imported it
+                _seed_torch(torch, entropy.seed)
 
 
 def generator_states() -> dict[str, Any]:

@@ -23,6 +23,7 @@ from flwr.proto.node_pb2 import NodeInfo
 Record = ArrayRecord | ConfigRecord | MetricRecord
 
 _LENGTH = struct.Struct("<Q")
+_RECORD_TYPES: dict[str, type[ConfigRecord | MetricRecord]] = {"config": ConfigRecord, "metrics": MetricRecord}
 _DIGEST = "_fedfleet_digest"
 """The attribute of an ``Array`` that caches the digest of its data, so that one model for many sites is hashed once."""
 
@@ -187,5 +188,5 @@ def _parse(data: bytes | memoryview) -> tuple[bytes, RecordDict]:
                 record[key] = Array(dtype, tuple(shape), stype, next(blobs))
             content[name] = record
         else:
-            content[name] = {"config": ConfigRecord, "metrics": MetricRecord}[kind].inflate(next(blobs))
+            content[name] = _RECORD_TYPES[kind].inflate(next(blobs))
     return head, content
