@@ -148,8 +148,7 @@ def test_a_full_disk_at_the_centre_is_reported_and_leaves_no_partial_app(running
     assert "the mean is [1.5" in fl("run", "start", app, home=running.home).stdout
 
 
-def test_an_app_with_flowers_deprecated_api_runs_at_sites_and_the_simulator_rejects_it(running):
+def test_an_app_with_flowers_legacy_api_runs_at_sites_and_in_the_simulator(running, tmp_path):
     assert "the mean is [1.5, 1.5, 1.5]" in fl("run", "start", LEGACY_APP, home=running.home).stdout
-    done = subprocess.run([FL, "sim", "run", LEGACY_APP, "--sites", "2"], capture_output=True, text=True)
-    assert done.returncode == 2
-    assert "legacy_app/client.py:4 uses flwr.client, of Flower's deprecated API" in done.stderr
+    argv = [FL, "sim", "run", LEGACY_APP, "--sites", "2", "--out", tmp_path / "run"]
+    assert "the mean is [1.5, 1.5, 1.5]" in subprocess.run(argv, capture_output=True, text=True, check=True).stdout
