@@ -97,7 +97,7 @@ def test_a_run_in_which_every_site_fails_has_failed(running, tmp_path):
     app = changed(tmp_path, "client.py", "    own = ", "    raise ValueError('no such column')\n    own = ")
     done = fl("run", "start", "--app", app, "-c", "rounds=1", "--json", home=running.home)
     assert done.returncode == 1
-    result = json.loads(done.stdout.partition("}\n")[0] + "}")
+    result = json.JSONDecoder().raw_decode(done.stdout)[0]
     assert result["status"] == "failed"
     assert "every site failed; site-" in result["reason"]
     assert "ValueError" in result["reason"]
