@@ -54,7 +54,7 @@ def check(room, laptop):
     with room.client() as client:
         client.add_user("bob", "operator", ["xray"])
         client.set_permission("bob", "submit-code", is_granted=True)
-        (laptop / "token").write_text(client.add_token("bob").secret)
+        (laptop / "token").write_text(client.add_token("bob", "laptop", 1).secret)
     (laptop / "token").chmod(0o600)
     control = json.loads((home.path / "control.json").read_text())
     remote = {"FEDFLEET_SERVER": control["url"], "FEDFLEET_TOKEN_FILE": "token", "FEDFLEET_CA_FILE": control["ca"]}
