@@ -133,9 +133,7 @@ def _line(variant: Variant, places: Mapping[str, Place], metric: str | None, tar
     trials = variant.trials
     started = [trial for trial in trials if trial.points]
     finals = {name: Stat.of(trial.final(place, name) for trial in trials) for name, place in places.items()}
-    fairness = {
-        trial.facts.run.seed: fair for trial in trials if metric and (fair := trial.fairness(metric)) is not None
-    }
+    fairness = {trial.seed: fair for trial in trials if metric and (fair := trial.fairness(metric)) is not None}
     place = places.get(metric) if metric else None
     return VariantSummary(
         variant=variant,

@@ -143,7 +143,7 @@ def to_tensorboard(directories: Path | Sequence[Path], path: Path) -> Path:
     all_variants = variants(find(directories).trials)
     for name, variant in zip(directory_names([entry.label for entry in all_variants]), all_variants, strict=True):
         for trial in variant.trials:
-            trackers.to_tensorboard(_tracker_run(variant, trial), path / name / f"seed-{trial.facts.run.seed}")
+            trackers.to_tensorboard(_tracker_run(variant, trial), path / name / f"seed-{trial.seed}")
     return path
 
 
@@ -228,7 +228,7 @@ def _rows(all_variants: Sequence[Variant], *, sites: bool) -> Iterator[tuple[Any
     """By run, round, place and metric, in the order of ``COLUMNS``."""
     for variant in all_variants:
         for trial in variant.trials:
-            head = (str(trial.directory), variant.label, trial.facts.run.seed)
+            head = (str(trial.directory), variant.label, trial.seed)
             for point in trial.points:
                 cost = (point.at_s if trial.is_timed else None, point.size_bytes, point.energy_j)
                 for place in PLACES:

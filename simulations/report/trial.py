@@ -92,6 +92,11 @@ class Trial:
     wall_s: float
 
     @property
+    def seed(self) -> int:
+        """The run's seed; 0 for a deployed Flower app, whose seed is secret."""
+        return _seed(self.facts)
+
+    @property
     def is_finished(self) -> bool:
         """Whether the run completed."""
         return self.facts.run.status == "completed"
@@ -177,11 +182,15 @@ def read_trial(directory: Path) -> Trial:
         facts=dataclasses.replace(facts, rounds=(), sites=(), initialisation=()),
         points=tuple(_points(facts.rounds)),
         at_sites={entry.number: found for entry in facts.rounds if (found := _at_sites(entry.answers))},
-        hostile=_hostile(tables, answers, facts.run.seed),
+        hostile=_hostile(tables, answers, _seed(facts)),
         expected=tuple(Expected(name, bound, figures.get(name)) for name, bound in _expect(tables).items()),
         is_timed=_is_timed(tables),
         wall_s=sum((session.updated - session.started).total_seconds() for session in sessions),
     )
+
+
+def _seed(facts: Facts) -> int:
+    return int(facts.config["run"]["seed"]) if facts.run.seed is None else facts.run.seed
 
 
 def _points(rounds: Iterable[Round]) -> Iterable[Point]:

@@ -85,7 +85,7 @@ class Variant:
     @property
     def seeds(self) -> tuple[int, ...]:
         """The seeds of its runs."""
-        return tuple(trial.facts.run.seed for trial in self.trials)
+        return tuple(trial.seed for trial in self.trials)
 
 
 def variants(trials: Sequence[Trial]) -> tuple[Variant, ...]:
@@ -162,7 +162,7 @@ def _one_per_seed(trials: Iterable[Trial]) -> list[Trial]:
     """
     by_seed: dict[int, Trial] = {}
     for trial in sorted(trials, key=lambda trial: (len(trial.points), trial.facts.run.started)):
-        by_seed[trial.facts.run.seed] = trial
+        by_seed[trial.seed] = trial
     return [by_seed[seed] for seed in sorted(by_seed)]
 
 

@@ -27,11 +27,8 @@ from simulations.engine.flower.site_log import SiteLog
 PULL_TIMEOUT_S = 1.0
 """Maximum time that ``pull_messages`` blocks without a reply, so that an app can enforce its own deadline."""
 
-INTERRUPTED_S = 0.5
-"""Longest uninterrupted wait for workers. In a notebook, Ctrl-C is delivered only between waits."""
-
-WAIT_SLICE_S = 0.02
-"""Interval at which ``wait`` yields the replies that have arrived, and releases the Grid to other threads."""
+INTERRUPTED_S = 0.02
+"""Longest uninterrupted wait. Between waits, replies are yielded, other threads run, and a notebook delivers Ctrl-C."""
 
 log = logging.getLogger("flwr")
 
@@ -160,8 +157,9 @@ class InProcessGrid(AppGrid):
 
         In-process nodes run only during a pull, so this call processes the requested messages for up to a second.
         """
-        wanted = list(dict.fromkeys(message_ids))
-        return self._collect(wanted, time.time() + PULL_TIMEOUT_S)
+        position = {message_id: number for number, message_id in enumerate(dict.fromkeys(message_ids))}
+        replies = self._replies(position, time.time() + PULL_TIMEOUT_S, math.inf)
+        return sorted(replies, key=lambda reply: position[reply.metadata.reply_to_message_id])
 
     def wait(self, message_ids: Collection[str], timeout: float | None) -> Iterator[Message]:
         """Yield replies as they arrive.
@@ -171,17 +169,34 @@ class InProcessGrid(AppGrid):
             timeout: Seconds after which missing replies are omitted; they can be pulled later. A client that is
                 running in this process finishes first.
         """
-        waiting = dict.fromkeys(message_ids)
         deadline = math.inf if timeout is None else time.time() + timeout
-        while True:
-            # Each slice looks at every waiting message, so a large cohort gets longer slices.
-            slice_s = WAIT_SLICE_S * max(1, len(waiting) / 200)
-            replies = self._collect(list(waiting), min(deadline, time.time() + slice_s), deadline)
-            is_last = time.time() >= deadline
-            for reply in replies:
-                del waiting[reply.metadata.reply_to_message_id]
-                yield reply
-            if is_last or not waiting:
+        return self._replies(message_ids, deadline, deadline)
+
+    def _replies(self, message_ids: Iterable[str], deadline: float, cutoff: float) -> Iterator[Message]:
+        """Run nodes until the deadline, and yield the replies that arrive before the cutoff.
+
+        All waiting messages are checked only at the start, when one expires, and when another call has run nodes, so
+        the cost of a reply does not depend on the size of the cohort.
+        """
+        waiting = dict.fromkeys(message_ids)
+        first_expiry, answered = 0.0, -1
+        while waiting:
+            with self._lock:
+                is_checking_all = answered != self._answered or time.time() >= first_expiry
+                if is_checking_all:
+                    candidates = list(waiting)
+                elif time.time() >= deadline:
+                    return
+                else:
+                    candidates = self._run_nodes(waiting, min(deadline, first_expiry, time.time() + INTERRUPTED_S))
+                replies = [reply for key in candidates if (reply := self._reply(key, cutoff)) is not None]
+                for reply in replies:
+                    del waiting[reply.metadata.reply_to_message_id]
+                if is_checking_all:
+                    first_expiry = min((_expires_at(self._sent[key].metadata) for key in waiting), default=0.0)
+                answered = self._answered
+            yield from replies
+            if is_checking_all and time.time() >= deadline:
                 return
 
     def _push(self, message: Message) -> str | None:
@@ -220,12 +235,6 @@ class InProcessGrid(AppGrid):
         self._pushed_by_other_threads[node_id] += 1
         return (node_id - self._node_ids.start, self._pushed_by_other_threads[node_id])
 
-    def _collect(self, message_ids: list[str], until: float, deadline: float = math.inf) -> list[Message]:
-        """Run nodes until a time at the latest, and return the replies that arrived before the deadline."""
-        with self._lock:
-            self._run_nodes(message_ids, until)
-            return [reply for message_id in message_ids if (reply := self._reply(message_id, deadline)) is not None]
-
     def _problem(self, metadata: Metadata) -> str | None:
         """Return the reason why Flower would reject the message, if any."""
         if metadata.dst_node_id not in self._node_ids:
@@ -236,19 +245,18 @@ class InProcessGrid(AppGrid):
             return f"Invalid run ID for Message: {metadata.run_id}"
         return "Message TTL has expired" if _expires_at(metadata) <= time.time() else None
 
-    def _run_nodes(self, message_ids: Iterable[str], until: float) -> None:
-        """Run nodes until these messages are answered or expired, or until the deadline."""
-        waiting = {key for key in message_ids if (sent := self._sent.get(key)) and sent.reply is None}
-        first_expiry = 0.0
+    def _run_nodes(self, waiting: Collection[str], until: float) -> list[str]:
+        """Run nodes until all these messages are answered or the time is up; return those that were answered."""
+        answered: list[str] = []
         with preserve_global_state():
-            while waiting and (now := time.time()) < until:
-                if now >= first_expiry:
-                    waiting = {key for key in waiting if not self._sent[key].has_expired(now)}
-                    first_expiry = min((_expires_at(self._sent[key].metadata) for key in waiting), default=0.0)
-                    continue
-                for answer in self._dispatcher.advance(min(first_expiry - now, until - now, INTERRUPTED_S)):
+            while len(answered) < len(waiting):
+                for answer in self._dispatcher.advance(max(0.0, until - time.time())):
                     self._store_answer(answer)
-                    waiting.discard(_message_id(answer.serial))
+                    if (message_id := _message_id(answer.serial)) in waiting:
+                        answered.append(message_id)
+                if time.time() >= until:
+                    break
+        return answered
 
     def _store_answer(self, answer: Answer) -> None:
         """Store a reply until it is pulled, and log its exception, if any."""

@@ -44,8 +44,8 @@ def test_an_app_gets_a_journal_that_the_report_commands_read(capsys):
         assert cli.run(command) == 0, command
         assert capsys.readouterr().out
     assert cli.run(["sim", "compare", first["journal"], "b", "c", "--csv"]) == 0
-    rows = list(csv.reader(capsys.readouterr().out.splitlines()))[1:]
-    assert [row[0] for row in rows] == ["sites 3", "sites 5"]
+    rows = list(csv.DictReader(capsys.readouterr().out.splitlines()))
+    assert [(row["variant"], row["seeds"]) for row in rows] == [("sites 3", "2"), ("sites 5", "1")]
 
 
 @pytest.mark.variant
