@@ -34,8 +34,8 @@ COMPONENTS = {
 }
 VICTIMS = {
     "serverapp": ("flwr-serverapp",),
-    "superlink": ("fl.flower.wire.superlink",),
-    "gateway": ("server.gateway",),
+    "superlink": ("bin/flower-superlink",),
+    "gateway": (" server gateway ",),
     "site": ("sites/site-2",),
 }
 

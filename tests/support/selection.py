@@ -101,6 +101,7 @@ COVERS: Mapping[str, tuple[str, ...]] = {
     ),
     "tests/e2e/test_evaluation_split.py": (*_TASKS, "fl/workflows/", "server/commands/"),
     "tests/e2e/test_federation.py": (*_TRAINING, *_CENTRE, "server/local/", "server/commands/", "fl/system/"),
+    "tests/e2e/test_flower_app_recovery.py": ("fl/flower/apps/", "fl/flower/secagg/", "edge/runner/app_state"),
     "tests/e2e/test_flower_runs.py": ("fl/flower/", "server/flower/", "server/scheduler/", "edge/runner/"),
     "tests/e2e/test_flower_versions.py": ("fl/flower/", "server/flower/", "edge/runner/"),
     "tests/e2e/test_flwr_cli.py": (
