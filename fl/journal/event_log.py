@@ -355,7 +355,7 @@ def _encode(record: Record, previous: str) -> tuple[bytes, str]:
     event = record.event
     fields = {name: getattr(event, name) for name in event.__dataclass_fields__}
     for name in OPTIONAL_FIELDS:
-        if not fields.get(name, True) and name not in _required_fields(type(event)):
+        if not fields.get(name, True) and name not in _required_fields(event.kind):
             del fields[name]
     return encode_line({
         "seq": record.seq,
@@ -367,9 +367,9 @@ def _encode(record: Record, previous: str) -> tuple[bytes, str]:
 
 
 @functools.cache
-def _required_fields(cls: type[Event]) -> frozenset[str]:
-    missing = dataclasses.MISSING
-    return frozenset(f.name for f in dataclasses.fields(cls) if f.default is missing and f.default_factory is missing)
+def _required_fields(kind: str) -> frozenset[str]:
+    missing, fields = dataclasses.MISSING, dataclasses.fields(events.KINDS[kind])
+    return frozenset(f.name for f in fields if f.default is missing and f.default_factory is missing)
 
 
 def _record(fields: dict[str, Any]) -> Record:

@@ -85,9 +85,10 @@ class RoundState:
 
     @property
     def received_bytes(self) -> int:
-        """Total size of the received updates, or of the masked vectors in the sum."""
+        """Total size of the received updates, or of the masked vectors in the sum; for an app, also of evaluations."""
         masked = self.sum.size_bytes * len(self.sum.survivors) if self.sum else 0
-        return masked + sum(update.size_bytes for update in self.landed.values())
+        evaluations = sum(reply.received_bytes for reply in self.evaluation.landed.values()) if self.evaluation else 0
+        return masked + evaluations + sum(update.size_bytes for update in self.landed.values())
 
     @property
     def current(self) -> events.RoundOpened | None:

@@ -6,7 +6,6 @@ Metric names, values and error reasons come from sites and are untrusted, so eac
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import math
 import numbers
 import re
@@ -76,7 +75,7 @@ def model_of(message: Message) -> ArrayRecord | None:
 def size_bytes(message: Message) -> int:
     """Return the size of a message's arrays and values, without Flower's framing."""
     content = _content(message)
-    values = itertools.chain(content.metric_records.values(), content.config_records.values())
+    values: list[Mapping[str, object]] = [*content.metric_records.values(), *content.config_records.values()]
     return sum(map(_array_bytes, content.array_records.values())) + sum(
         len(name) + _value_bytes(value) for record in values for name, value in record.items()
     )
@@ -99,8 +98,9 @@ def measure_reply(reply: Message) -> Measurements:
     """Return the metrics of all MetricRecords of a reply. A name that is already taken gets its record's as prefix."""
     content = _content(reply)
     legacy = {name: content.config_records[name] for name in LEGACY_METRICS if name in content.config_records}
+    records: dict[str, Mapping[str, object]] = {**content.metric_records, **legacy}
     values: dict[str, object] = {}
-    for record_name, record in {**content.metric_records, **legacy}.items():
+    for record_name, record in records.items():
         for name, value in record.items():
             is_taken = name in values and values[name] != value
             values[f"{record_name}.{name}" if is_taken else name] = value
@@ -133,7 +133,7 @@ def _flatten(items: Iterable[tuple[str, object]]) -> Iterator[tuple[str, float |
             yield name, None
         elif isinstance(value, list):
             yield from _flatten((f"{name}[{index}]", item) for index, item in enumerate(value))
-        elif isinstance(value, numbers.Real) and not isinstance(value, bool):
+        elif not isinstance(value, bool) and isinstance(value, numbers.Real):
             yield name, _in_range(value)
 
 

@@ -170,7 +170,8 @@ def _wrap_hierarchy(stack: contextlib.ExitStack, base: type, methods: Mapping[st
             if inspect.isfunction(method) and method not in installed and not hasattr(method, "__isabstractmethod__"):
                 installed.add(wrapper := functools.wraps(method)(wrap(method)))
                 replace(cls, name, wrapper)
-        for subclass in cls.__subclasses__():
+        subclasses: list[type] = cls.__subclasses__()
+        for subclass in subclasses:
             wrap_class(subclass)
 
     def init_subclass(cls: type, /, **kwargs: Any) -> None:
