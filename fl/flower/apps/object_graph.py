@@ -76,7 +76,9 @@ class ObjectGraph:
         self._contents: dict[int, list[Any]] = {}
         self._digests: dict[int, bytes] = {}
         self._globals: dict[tuple[int, str], _Global] = {}
-        self._modules, hasher, pending = set(sys.modules), _Hasher(), [root]
+        self._modules, hasher = set(sys.modules), _Hasher()
+        # With the global generators in the graph, a later reference to one is not restored as a copy.
+        pending = [root, random.random, np.random.rand]
         while pending:
             if type(value := pending.pop()) in _IMMUTABLE or id(value) in self._positions:
                 continue
@@ -141,7 +143,7 @@ class ObjectGraph:
         """Return what an object refers to, if it has no state of its own."""
         if isinstance(value, AppGrid | type | types.ModuleType):
             return []
-        if isinstance(value, Grid) and not _is_app(type(value).__module__):
+        if isinstance(value, Grid) and not _is_app_class(type(value)):
             raise UncapturableError(f"it uses a {type(value).__name__}")
         if isinstance(value, types.FunctionType):
             return list(self._function_references(value))
@@ -155,17 +157,16 @@ class ObjectGraph:
             return [value.func, value.args, value.keywords]
         if isinstance(value, tuple):
             return [*value, getattr(value, "__dict__", None)]
-        if hasattr(type(value), "cache_info") and _is_app(value.__module__):
+        if hasattr(type(value), "cache_info") and _is_app_namespace(getattr(value.__wrapped__, "__globals__", {})):
             raise UncapturableError(f"it uses the cache of {value.__qualname__}")
         return [vars(value), type(value)] if _is_plain(value) else None
 
     def _function_references(self, function: types.FunctionType) -> Iterator[Any]:
-        module = function.__globals__.get("__name__", "")
-        if module.startswith("fl."):  # a hook, whose closure leads to the Grid and not to the app's state
+        if function.__globals__.get("__name__", "").startswith("fl."):  # a hook; its closure has only the Grid
             yield vars(function).get("__wrapped__")
             return
         yield from function.__closure__ or ()
-        if _is_app(module):
+        if _is_app_namespace(function.__globals__):
             yield from (vars(function), function.__defaults__, function.__kwdefaults__)
             for name in _names(function.__code__):
                 key = (id(function.__globals__), name)
@@ -183,20 +184,29 @@ def _names(code: types.CodeType) -> Iterator[str]:
 
 
 def _is_app(module_name: str) -> bool:
-    """Return whether a module is loaded, and is neither an installed library nor fedfleet."""
-    if (module := sys.modules.get(module_name)) is None or module_name.partition(".")[0] in ("fl", "simulations"):
+    """Return whether a module is loaded and is the app's."""
+    return _is_app_namespace(getattr(sys.modules.get(module_name), "__dict__", {}))
+
+
+def _is_app_namespace(namespace: dict[str, Any]) -> bool:
+    """Return whether a module's globals are neither those of an installed library nor fedfleet's."""
+    name, path = str(namespace.get("__name__")), str(namespace.get("__file__"))
+    if name.partition(".")[0] in ("fl", "simulations") or path.startswith(_LIBRARY_PATHS) or "-packages/" in path:
         return False
-    path = getattr(module, "__dict__", {}).get("__file__")
-    if not isinstance(path, str):
-        return module_name == "__main__"
-    return path.startswith("/") and not path.startswith(_LIBRARY_PATHS) and "-packages/" not in path
+    return path.startswith("/") or name == "__main__"
+
+
+def _is_app_class(cls: type) -> bool:
+    """Its module may have been unloaded, so the methods count too."""
+    methods = (value for value in vars(cls).values() if isinstance(value, types.FunctionType))
+    return _is_app(cls.__module__) or any(_is_app_namespace(method.__globals__) for method in methods)
 
 
 def _is_plain(value: object) -> bool:
     if isinstance(value, Array | Message) or not hasattr(value, "__dict__"):  # Flower caches digests in those
         return False
     return type(value) is types.SimpleNamespace or all(
-        not vars(cls).get("__slots__") and (f"{cls.__module__}.".startswith(_PLAIN_MODULES) or _is_app(cls.__module__))
+        not vars(cls).get("__slots__") and (f"{cls.__module__}.".startswith(_PLAIN_MODULES) or _is_app_class(cls))
         for cls in type(value).__mro__[:-1]
     )
 
@@ -221,7 +231,7 @@ def _contents(value: Any) -> list[Any] | None:
     if isinstance(value, types.CellType):
         return [] if value == types.CellType() else [value.cell_contents]
     if isinstance(value, type | types.ModuleType):
-        is_app = _is_app(value.__module__ if isinstance(value, type) else value.__name__)
+        is_app = _is_app_class(value) if isinstance(value, type) else _is_app_namespace(vars(value))
         return _contents(_attributes(value)) if is_app else None
     return None
 

@@ -1,4 +1,5 @@
 import functools
+import importlib.util
 import itertools
 import logging
 import threading
@@ -132,6 +133,35 @@ def test_a_torch_model_in_a_closure_is_restored_in_place_and_unchanged_data_is_n
     assert torch.equal(weight, net.weight)
     assert not resumed.training
     assert len(snapshot) < 10_000
+
+
+APP_MODULE = """
+import dataclasses, enum, logging, random
+from flwr.app import ArrayRecord, Context, RecordDict
+Kind = enum.Enum("Kind", "A")
+context, log, calls = Context(1, 1, {}, RecordDict(), {}), logging.getLogger("app"), 0
+
+class Tracker:
+    def note(self):
+        global calls
+        calls += 1
+        context.state["model"] = ArrayRecord()
+        self.last = (Kind.A.name, log, random.random)
+"""
+
+
+def test_the_globals_and_the_context_of_an_app_are_restored_even_if_its_module_was_unloaded(tmp_path):
+    def load():
+        spec = importlib.util.spec_from_file_location("unloaded_app", tmp_path / "app.py")
+        spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+        return module, module.Tracker()
+
+    (tmp_path / "app.py").write_text(APP_MODULE)
+    (_, tracker), (resumed, other) = load(), load()
+    graph = ObjectGraph(tracker)
+    tracker.note()
+    ObjectGraph(other).restore(graph.capture(None))
+    assert (resumed.calls, list(resumed.context.state), other.last) == (1, ["model"], tracker.last)
 
 
 @pytest.mark.parametrize(
