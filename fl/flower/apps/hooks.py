@@ -17,13 +17,11 @@ from typing import Any, Literal
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, MetricRecord
-from flwr.server import Server
-from flwr.server.strategy import Strategy as LegacyStrategy
-from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp.strategy import Strategy
 
 from fl.flower.apps.contents import MAX_LIST_LENGTH
 from fl.flower.apps.grid import AppGrid, Observation
+from fl.flower.wire import legacy
 
 Method = Callable[..., Any]
 Kind = Literal["trained", "evaluated", "evaluated_centrally"]
@@ -44,15 +42,15 @@ def observing(grid: AppGrid) -> Iterator[None]:
             "aggregate_train": hooks.step("trained", _second, _record),
             "aggregate_evaluate": hooks.step("evaluated"),
         },
-        LegacyStrategy: {
+        legacy.Strategy: {
             "configure_fit": hooks.step(),
             "configure_evaluate": hooks.step(),
             "aggregate_fit": hooks.step("trained", _second, _legacy_arrays),
             "aggregate_evaluate": hooks.step("evaluated", _with_loss),
             "evaluate": hooks.step("evaluated_centrally", _with_loss),
         },
-        Server: {"fit": hooks.fit},
-        DefaultWorkflow: {"__call__": hooks.workflow},
+        legacy.Server: {"fit": hooks.fit},
+        legacy.DefaultWorkflow: {"__call__": hooks.workflow},
     }
     with contextlib.ExitStack() as stack:
         for base, methods in wrappers.items():

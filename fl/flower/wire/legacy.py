@@ -25,8 +25,11 @@ from flwr.compat.common.recorddict_compat import (
     recorddict_to_evaluateres,
     recorddict_to_fitres,
 )
+from flwr.server import Server as Server
 from flwr.server.compat.app_utils import _update_client_manager
 from flwr.server.compat.grid_client_proxy import GridClientProxy
+from flwr.server.strategy import Strategy as Strategy
+from flwr.server.workflow import DefaultWorkflow as DefaultWorkflow
 from flwr.serverapp import Grid
 
 POLL_S = 1.0

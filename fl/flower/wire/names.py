@@ -107,7 +107,10 @@ PRIVATE: Mapping[str, str] = {
     "flwr.server.compat.grid_client_proxy:GridClientProxy": "",
     "flwr.server.server:evaluate_clients": "(client_instructions, max_workers, timeout, group_id)",
     "flwr.server.server:fit_clients": "(client_instructions, max_workers, timeout, group_id)",
+    "flwr.server.strategy:Strategy": "configure_fit configure_evaluate aggregate_fit aggregate_evaluate evaluate",
     "flwr.server.workflow.default_workflows:start_update_client_manager_thread": "(grid, client_manager)",
+    "flwr.server.workflow:DefaultWorkflow": "",
+    "flwr.server:Server": "fit",
     "flwr.simulation.run_simulation:_run_simulation": (
         "(num_supernodes, exit_event, client_app, server_app, backend_config, client_app_attr, server_app_context, "
         "app_dir, run, is_app)"
