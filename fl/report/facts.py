@@ -75,7 +75,7 @@ class Run:
         directory: The journal's directory.
         task: Name of the task.
         strategy: Name of the strategy.
-        seed: The seed from which all random choices are derived; ``None`` for a Flower app, whose seed is secret.
+        seed: The seed from which all random choices are derived; ``None`` for a deployed app, whose seed is secret.
         rounds_planned: Number of rounds configured; 0 while a Flower app's is unknown.
         rounds_committed: Number of rounds completed.
         sessions: The server processes, in order.

@@ -96,7 +96,7 @@ def _run(
         directory=str(directory.absolute()),
         task=_name(config, "task"),
         strategy=_name(config, "strategy"),
-        seed=None if app else created.seed,
+        seed=None if app and "simulation" not in config else created.seed,
         rounds_planned=state.planned_rounds,
         rounds_committed=state.committed_rounds,
         sessions=sessions,
