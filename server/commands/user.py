@@ -145,7 +145,7 @@ def grant(
     token_file: TokenFile = None,
     ca: CaFile = None,
 ) -> None:
-    """Grant a user the permission to upload custom tasks and Flower apps.
+    """Allow a user to upload custom tasks and Flower apps.
 
     No role includes it. The user must also be an operator or an admin.
     """

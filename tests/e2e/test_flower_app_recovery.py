@@ -20,7 +20,7 @@ from fl.flower.apps import seed
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state, read
-from tests.support.up import Up, fl, processes_of
+from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.federation, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -124,7 +124,8 @@ def test_an_uninterrupted_run_is_recorded_and_registered(federation, tmp_path):
     state = load_state(run.journal)
     assert [sorted(state.round(number).landed) for number in (1, 2, 3)] == [list(SITES)] * 3
     wait_until(lambda: run.name in fl("model", "list", "--json", home=run.home).stdout, timeout_s=30)
-    report = fl("report", run.name, "--out", tmp_path / "report.html", home=run.home)
+    argv = [FL, "report", run.journal, "--out", tmp_path / "report.html"]
+    report = subprocess.run(argv, capture_output=True, text=True)
     assert report.returncode == 0, report.stderr
     wait_until(lambda: not (run.journal / "replay").exists(), timeout_s=30)
 

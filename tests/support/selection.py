@@ -156,6 +156,7 @@ ESTIMATES_S = {
     "tests/docs/test_sessions.py": 1000,
     "tests/e2e/test_control_room.py": 450,
     "tests/e2e/test_federation.py": 400,
+    "tests/e2e/test_flower_app_recovery.py": 300,
     "tests/e2e/*": 120,
     "tests/edge/fleet/test_ssh.py": 150,
     "tests/edge/link/*": 100,

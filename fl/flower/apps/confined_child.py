@@ -22,11 +22,11 @@ from typing import IO, Any, NoReturn
 from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import Grid, ServerApp
 
-from fl.errors import FLError, RunError
+from fl.errors import RunError
 from fl.flower.apps import confined_secagg, confined_wire
 from fl.flower.apps.grid import AppGrid, Observation, SecureRound, SecureSum
-from fl.flower.apps.process import run_app
-from fl.flower.wire import apps, moved
+from fl.flower.apps.process import failure_reason, run_app
+from fl.flower.wire import apps
 from fl.flower.wire.app_messages import content_to_bytes
 from fl.flower.wire.messages import identify, set_id
 
@@ -187,7 +187,7 @@ def main(request: Request) -> NoReturn:
         state = content_to_bytes(run_app(grid, request.context, request.seed, call).state)
     except BaseException as err:  # including sys.exit(), which a restart would only repeat
         traceback.print_exc()
-        grid.call("failed", reason=_reason(err), error_number=getattr(err, _ERROR_NUMBER, None))
+        grid.call("failed", reason=failure_reason(err), error_number=getattr(err, _ERROR_NUMBER, None))
     else:
         grid.call("returned", [state])
     sys.exit()
@@ -195,9 +195,3 @@ def main(request: Request) -> NoReturn:
 
 def _seconds(timeout: float | None) -> float | None:
     return None if timeout is None else float(timeout)
-
-
-def _reason(err: BaseException) -> str:
-    if isinstance(err, FLError):
-        return f"{err.message}; {err.hint}" if err.hint else err.message
-    return moved.explain(err) or f"the ServerApp raised {type(err).__name__}: {err}"

@@ -7,9 +7,11 @@ from collections.abc import Callable
 from flwr.app import Context
 from flwr.serverapp import Grid
 
+from fl.errors import FLError
 from fl.flower.apps import hooks, snapshots
 from fl.flower.apps.grid import AppGrid
 from fl.flower.apps.seed import seeded
+from fl.flower.wire import moved
 from fl.flower.wire.legacy import without_threads
 
 
@@ -24,3 +26,10 @@ def run_app(grid: AppGrid, context: Context, seed: bytes, call: Callable[[Grid, 
     """
     with without_threads(), seeded(seed), snapshots.enabled(grid), hooks.observing(grid):
         return call(grid, context)
+
+
+def failure_reason(err: BaseException) -> str:
+    """Describe an app's exception as the reason for its run's failure."""
+    if isinstance(err, FLError):
+        return f"{err.message}; {err.hint}" if err.hint else err.message
+    return moved.explain(err) or f"the ServerApp raised {type(err).__name__}: {err}"

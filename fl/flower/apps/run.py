@@ -11,13 +11,12 @@ from pathlib import Path
 from flwr.app import Context
 from flwr.serverapp import Grid
 
-from fl.errors import FLError, ProcessError, RunError, StorageError
+from fl.errors import ProcessError, RunError, StorageError
 from fl.flower.approvals import await_approvals
 from fl.flower.apps import process, requirements, seed
 from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.recorder import Recorder
 from fl.flower.apps.replay import Replay
-from fl.flower.wire import moved
 from fl.journal import app_run, app_sites, events
 from fl.journal.event_log import Journal
 
@@ -96,12 +95,6 @@ def _record_end(journal: Journal) -> Iterator[None]:
     except (ProcessError, StorageError):
         raise
     except Exception as err:
-        journal.append(events.RunEnded(status="failed", reason=_reason(err)[:MAX_REASON_CHARS]))
+        journal.append(events.RunEnded(status="failed", reason=process.failure_reason(err)[:MAX_REASON_CHARS]))
         raise
     journal.append(events.RunEnded(status="completed", reason=""))
-
-
-def _reason(err: Exception) -> str:
-    if isinstance(err, FLError):
-        return f"{err.message}; {err.hint}" if err.hint else err.message
-    return moved.explain(err) or f"the ServerApp raised {type(err).__name__}: {err}"
