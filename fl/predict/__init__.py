@@ -1,0 +1,1 @@
+"""Prediction with an exported model, without torch or Flower."""

@@ -1,0 +1,80 @@
+"""The manifest of an exported model: a JSON document in the metadata of its ONNX file."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from typing import Any, Literal
+
+from fl.config import load
+from fl.errors import ConfigError
+
+FORMAT = 1
+KEY = "fedfleet.manifest"
+"""The manifest's key in the ONNX file's ``metadata_props``."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Input:
+    """One input of a model, as users provide it: a table's column, an image, a text or a tensor.
+
+    Attributes:
+        name: Its name in tables and requests, and in the graph unless it is a text.
+        kind: How a value is parsed.
+        values: The values of a category, in the order of their indices.
+        origin: Day 0 of a date, in ISO format.
+        shape: The shape of one image or tensor in the graph.
+        dtype: NumPy's name of the graph input's type.
+        is_optional: Whether the graph imputes a missing value.
+    """
+
+    name: str
+    kind: Literal["number", "category", "yes_no", "date", "image", "text", "tensor"]
+    values: tuple[str | int | float | bool, ...] = ()
+    origin: str = ""
+    shape: tuple[int, ...] = ()
+    dtype: str = "float64"
+    is_optional: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Manifest:
+    """Everything that prediction needs besides the graph.
+
+    Attributes:
+        format: The manifest's version.
+        task: The name of the task that trained the model.
+        inputs: The input schema.
+        target: The name of what is predicted.
+        classes: The classes, in the order of the output ``probabilities``; empty if the output is ``value``.
+        parser: The task's options for reading files, without paths.
+        lineage: The run, round, digest of the parameters, release and ``epsilon``.
+    """
+
+    format: int = FORMAT
+    task: str
+    inputs: tuple[Input, ...]
+    target: str = ""
+    classes: tuple[str | int | float | bool, ...] = ()
+    parser: dict[str, Any] = dataclasses.field(default_factory=dict)
+    lineage: dict[str, Any] = dataclasses.field(default_factory=dict)
+
+    def to_json(self) -> str:
+        """Serialise the manifest."""
+        return json.dumps(dataclasses.asdict(self), sort_keys=True, allow_nan=False)
+
+    @classmethod
+    def from_json(cls, text: str) -> Manifest:
+        """Parse a manifest.
+
+        Raises:
+            ConfigError: If it is invalid, or from a newer release.
+        """
+        try:
+            found = json.loads(text)
+            is_newer = found["format"] > FORMAT
+        except (ValueError, LookupError, TypeError):
+            raise ConfigError("the model's manifest is damaged", hint="export the model again") from None
+        if is_newer:
+            raise ConfigError(f"the model's manifest has format {found['format']}", hint="upgrade fedfleet")
+        return load(cls, found, table="manifest")

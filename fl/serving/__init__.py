@@ -1,0 +1,1 @@
+"""The model server, and the formats of releases. Imports neither torch nor Flower."""
