@@ -4,7 +4,7 @@
 #
 # See docs/how-to/build-images.md. images/build.sh uses this file too, with wheels that it has collected beforehand.
 
-# server, site, site-torch, site-cuda, site-cuda12 or site-jetson. images/wheels.py lists the packages of each.
+# server, site, site-torch, site-cuda, site-cuda12, site-jetson or serving. images/wheels.py lists the packages of each.
 ARG IMAGE=site
 # A Debian or Ubuntu image with Python 3.11 or later and pip. For site-jetson, NVIDIA's PyTorch image for Jetson.
 ARG BASE=docker.io/library/python:3.11-slim-bookworm
@@ -62,6 +62,14 @@ ENV NVIDIA_VISIBLE_DEVICES=all NVIDIA_DRIVER_CAPABILITIES=compute,utility
 FROM metadata-site AS metadata-site-jetson
 LABEL dev.fedfleet.torch=jetson
 ENV NVIDIA_VISIBLE_DEVICES=all NVIDIA_DRIVER_CAPABILITIES=all
+
+# Only the model server: this image has no `fl` command.
+FROM ${BASE} AS metadata-serving
+# inference, status
+EXPOSE 8080 8081
+ENV ORT_DISABLE_TELEMETRY=1
+ENTRYPOINT ["python", "-m", "fl.serving"]
+CMD ["--help"]
 
 FROM metadata-${IMAGE}
 ARG IMAGE

@@ -3,7 +3,7 @@
 #
 # Unlike a plain build of the Containerfile, it collects the wheels on the host, so the build itself needs no network.
 #
-# usage: build.sh NAME       server, site, site-torch, site-cuda, site-cuda12 or site-jetson
+# usage: build.sh NAME       server, site, site-torch, site-cuda, site-cuda12, site-jetson or serving
 #
 # EXTRAS                 additional extras of pyproject.toml, separated by commas
 # REQUIREMENTS           path of an app's requirements file
@@ -24,7 +24,8 @@ image=${1:-}
 case $image in
 server | site | site-torch | site-cuda | site-cuda12) ;;
 site-jetson) BASE=${BASE:-nvcr.io/nvidia/pytorch:25.06-py3-igpu} ;;
-*) say "NAME must be server, site, site-torch, site-cuda, site-cuda12 or site-jetson, not '$image'"; exit 2 ;;
+serving) ;;
+*) say "NAME must be server, site, site-torch, site-cuda, site-cuda12, site-jetson or serving, not '$image'"; exit 2 ;;
 esac
 requirements=${REQUIREMENTS:-$here/requirements.txt}
 [ -f "$requirements" ] || { say "REQUIREMENTS must be the path of a file, not '$requirements'"; exit 2; }

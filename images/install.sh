@@ -58,8 +58,15 @@ package)
     touch /context/before
     pip install --no-index --no-deps --no-compile --no-cache-dir /context/dist/*.whl
     site=$("$home/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-    compile "$site/fl" "$site/server" "$site/edge" "$site/simulations"
-    pip check >&2
+    if [ "$IMAGE" = serving ]; then
+        # The image omits most of fedfleet's dependencies, so remove the programs that need them.
+        rm -r "$site/server" "$site/edge" "$site/simulations" $home/bin/fl
+        compile "$site/fl"
+        if pip check | grep -v '^fedfleet .* which is not installed' >&2; then exit 1; fi
+    else
+        compile "$site/fl" "$site/server" "$site/edge" "$site/simulations"
+        pip check >&2
+    fi
     # For the SBOM, which build.sh generates.
     "$home/bin/python" - >$home/packages.json <<'PYTHON'
 import importlib.metadata, json

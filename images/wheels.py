@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 TORCH_INDEX = "https://download.pytorch.org/whl"
+INCLUDED_EXTRAS = re.compile(r"^fedfleet\[(.+)\]$", re.MULTILINE)
 
 
 class Image(NamedTuple):
@@ -26,6 +27,8 @@ class Image(NamedTuple):
     """Extras of pyproject.toml, separated by commas."""
     torch_build: str = "cpu"
     """The local version of PyTorch's wheel, if an extra needs it. Empty for the default build, which uses CUDA 13.0."""
+    only: tuple[str, ...] = ()
+    """If not empty, the image has these packages instead of all of fedfleet's dependencies."""
 
 
 IMAGES = {
@@ -35,6 +38,9 @@ IMAGES = {
     "site-cuda": Image("k8s,torch,dicom,readstat,text", torch_build=""),
     "site-cuda12": Image("k8s,torch,dicom,readstat,text", torch_build="cu126"),
     "site-jetson": Image("k8s,dicom"),  # PyTorch comes from the base image
+    "serving": Image(
+        "", only=("numpy", "onnxruntime", "pillow", "prometheus-client", "starlette", "tokenizers", "uvicorn")
+    ),
 }
 
 
@@ -47,9 +53,22 @@ def select_extras(project: dict[str, Any], image: str, additional: str) -> list[
     for extra in extras:
         if extra not in known:
             sys.exit(f"images: error: EXTRAS contains the unknown extra {extra!r}; choose from {', '.join(known)}")
+        # An extra can include others. The loop visits the appended ones too.
+        for included in INCLUDED_EXTRAS.findall("\n".join(project["optional-dependencies"][extra])):
+            extras += [name for name in included.split(",") if name not in extras]
     if image == "site-jetson" and needs_torch(extras):
         sys.exit("images: error: the extras torch and text would replace Jetson's PyTorch; remove them from EXTRAS")
     return extras
+
+
+def select_requirements(project: dict[str, Any], image: str, extras: list[str]) -> list[str]:
+    """Return the image's requirements, with the version bounds of pyproject.toml."""
+    optional = project["optional-dependencies"]
+    required: list[str] = project["dependencies"]
+    if only := IMAGES[image].only:
+        required = [one for one in (*required, *optional["serving"]) if re.split(r"[^\w.-]", one)[0] in only]
+    # pip would look for `fedfleet[...]` in the package index. select_extras has already expanded it.
+    return [*required, *(one for name in extras for one in optional[name] if not INCLUDED_EXTRAS.match(one))]
 
 
 def needs_torch(extras: list[str]) -> bool:
@@ -87,7 +106,7 @@ def collect(image: str, context: Path, additional: str, machine: str) -> None:
         # Unlike ==, the operator === distinguishes builds, so no image gets a PyTorch that contradicts its labels.
         torch_constraint = Path(scratch, "torch.txt")
         torch_constraint.write_text(f"torch==={torch}\n", encoding="utf-8")
-        wanted = [*project["dependencies"], *(one for name in extras for one in project["optional-dependencies"][name])]
+        wanted: list[str | Path] = [*select_requirements(project, image, extras)]
         wanted += ["-r", context / "requirements.txt", "-c", context / "constraints.txt", "-c", torch_constraint]
         if build and needs_torch(extras) and (machine or not is_torch_available(torch)):
             wanted += ["--extra-index-url", f"{TORCH_INDEX}/{build}"]

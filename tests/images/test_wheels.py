@@ -8,6 +8,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from images import wheels
 
@@ -22,8 +23,24 @@ def test_the_extras_of_every_image_exist(image):
 
 def test_the_server_can_export_traces_and_every_task_image_can_read_dicom():
     assert "otel" in wheels.select_extras(PROJECT, "server", "")
-    for image in wheels.IMAGES.keys() - {"server", "site"}:
+    for image in wheels.IMAGES.keys() - {"server", "site", "serving"}:
         assert "dicom" in wheels.select_extras(PROJECT, image, "")
+
+
+def requirements(image, extras=""):
+    found = wheels.select_requirements(PROJECT, image, wheels.select_extras(PROJECT, image, extras))
+    return {Requirement(one).name for one in found}
+
+
+def test_the_serving_image_has_only_the_model_servers_packages():
+    assert requirements("serving") == set(wheels.IMAGES["serving"].only)
+    assert requirements("serving").isdisjoint({"flwr", "torch", "grpcio", "cryptography", "pyarrow"})
+
+
+def test_an_extra_that_includes_others_does_not_fetch_fedfleet_from_the_package_index():
+    found = requirements("site", "export")
+    assert {"onnxscript", "onnxruntime", "torch"} <= found
+    assert "fedfleet" not in found
 
 
 @pytest.mark.parametrize(
