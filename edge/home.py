@@ -9,7 +9,7 @@
     approvals/           studies that wait for the owner, and the owner's decisions (edge.approvals)
     egress/              the log of everything that left the site (edge.egress)
     studies/             what the centre stated about each Flower run (edge.studies)
-    keys/                transport.key, node.key, executor.secret: generated here, mode 0600, never sent
+    keys/                transport.key, node.key, executor.secret, serving.token: generated here, mode 0600
     certificates/        chain.pem and authorities.pem from the centre; local.{pem,key} for the link's endpoint;
                          used-tokens, the ids of the join tokens that enrolled this site
     secagg/              identity.key, authority.pub, roster, ledger: secure aggregation state
@@ -17,6 +17,8 @@
     files/               downloaded models, and updates waiting to be uploaded
     runs/                output of Flower apps, one directory per run, named after its first Flower run id
     app-state/           context.state and the last replies of Flower apps (edge.runner.app_state_store)
+    serving/             rollout state, counters and drift baselines of the served models (edge.serving)
+    models/              the model directory, unless serving.models_dir names another
     status.json          written by the link, read by fl site status
     usage.json           today's traffic and GPU time
     devices.json         in a cluster: requested and available GPUs
@@ -42,6 +44,45 @@ DEFAULT_PORT = 443
 
 RESERVED = ("site", "data-dir", "secagg-dir", "task-rename", "data-access")
 """Keys of ``node_config`` that the site sets itself."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ServingSettings:
+    """How the site runs its model server. Nothing is served unless the owner's policy opts in."""
+
+    address: str = "127.0.0.1:8500"
+    """Address, `host:port`, of the model server. With `servers`, it is only shown to the owner."""
+
+    token_file: Path | None = None
+    """File with the bearer token that clients must send, readable by its owner only. Unset generates
+    `keys/serving.token`."""
+
+    tls_cert: Path | None = None
+    """The model server's certificate chain, as PEM; unset serves plain HTTP."""
+
+    tls_key: Path | None = None
+    """The private key of `tls_cert`."""
+
+    idle_unload_s: float | None = None
+    """Time without requests after which a model is unloaded; 0 never unloads, and unset uses the server's default."""
+
+    models_dir: Path | None = None
+    """The model directory, which the link writes and the model servers read; unset uses `models/`."""
+
+    servers: str = ""
+    """Status endpoint, `host:port`, of model servers that run elsewhere, such as a headless Service. Every address of
+    the host is polled. Empty lets `fl site run` supervise one model server."""
+
+    def __post_init__(self) -> None:
+        for address in (self.address, *([self.servers] if self.servers else [])):
+            if not re.search(r":\d+$", address):
+                raise ConfigError(
+                    f"the serving address {address!r} has no port", hint="host:port, as in 127.0.0.1:8500"
+                )
+            _ = split_address(address)
+        if (self.tls_cert is None) != (self.tls_key is None):
+            raise ConfigError("only one of serving.tls_cert and serving.tls_key is set", hint="set both, or neither")
+        check_range("idle_unload_s", self.idle_unload_s, at_least=0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,6 +159,9 @@ class SiteFile:
 
     preload_at: Literal["start", "first-task"] = "start"
     """When to import torch: at start-up, or for the first task, which saves memory at an idle site."""
+
+    serving: ServingSettings = dataclasses.field(default_factory=ServingSettings)
+    """The model server."""
 
     def __post_init__(self) -> None:
         check_site_name(self.id)
@@ -282,6 +326,19 @@ class Home:
     def files(self) -> Path:
         """Directory of downloaded models and of files attached to replies."""
         return self.path / "files"
+
+    @property
+    def serving(self) -> Path:
+        """Directory of the rollout state, counters and drift baselines of the served models."""
+        return self.path / "serving"
+
+    def models(self, site: SiteFile) -> Path:
+        """Return the model directory."""
+        return self.path / (site.serving.models_dir or "models")
+
+    def serving_token(self, site: SiteFile) -> Path:
+        """Return the file with the model server's bearer token."""
+        return self.path / (site.serving.token_file or "keys/serving.token")
 
     @property
     def status(self) -> Path:
