@@ -20,15 +20,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from fl.config import check_range, load, read_toml, time_windows
+from fl.config import check_range, load, names, read_toml, time_windows
 from fl.config.site_policy import TRUNCATED_HINT, is_blank, version_of
 from fl.config.toml import MAX_BYTES, read_text
 from fl.errors import ConfigError, NotNowError, RefusedError
+from fl.link.serving_report import MAX_MODELS
 from fl.metrics.thresholds import bounds_of
 from fl.privacy.policy import PrivacyPolicy
 from fl.queries.policy import DataPolicy
 from fl.secagg.policy import SitePolicy
 from fl.secagg.storage import read_public_key
+from fl.serving.release import DEFAULT_PROJECT
 
 if TYPE_CHECKING:
     from edge.request import SiteRequest
@@ -238,8 +240,54 @@ class LimitsPolicy:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ServingPolicy:
+    """The ``[serving]`` table: which released models this site serves. Without it, the site serves none."""
+
+    models: tuple[str, ...] = ()
+    """The models that may be served, at most 16: `alias` for the default project, or `project/alias`. An alias may
+    appear only once, because it is the model's name in requests."""
+
+    keys: tuple[str, ...] = ()
+    """Ed25519 public keys, 64 hexadecimal digits each. A release is served only while its signer is listed."""
+
+    share_metrics: bool = False
+    """Whether the centre receives request and error counts, latency, and the names of drifted inputs. Otherwise it
+    receives only versions and rollout states."""
+
+    def __post_init__(self) -> None:
+        if len(self.models) > MAX_MODELS:
+            raise ConfigError(f"serving.models has {len(self.models)} entries, must have at most {MAX_MODELS}")
+        seen = set()
+        for number, (project, alias) in enumerate(self.allowed):
+            names.PROJECT.check(project, key=f"the project of serving.models[{number}]")
+            names.MODEL.check(alias, key=f"the alias of serving.models[{number}]")
+            if alias in seen:
+                raise ConfigError(
+                    f"serving.models[{number}] repeats the alias {alias}",
+                    hint="requests name a model by its alias, so each project needs a different one",
+                )
+            seen.add(alias)
+        for number, key in enumerate(self.keys):
+            if not _DIGEST.fullmatch(key):
+                raise ConfigError(
+                    f"serving.keys[{number}] is not a public key of 64 lower-case hexadecimal digits",
+                    hint="copy the content of the signer's .pub file, which fl secagg key writes",
+                )
+
+    @property
+    def allowed(self) -> tuple[tuple[str, str], ...]:
+        """The project and alias of each model."""
+        parts = (name.rpartition("/") for name in self.models)
+        return tuple((project if slash else DEFAULT_PROJECT, alias) for project, slash, alias in parts)
+
+    def allows(self, project: str, alias: str) -> bool:
+        """Return whether a model may be served."""
+        return (project, alias) in self.allowed
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """A policy file. Without a version, anything that it does not restrict is allowed."""
+    """A policy file. Without a version, anything that it does not restrict is allowed, except serving."""
 
     version: int = 1
     """`2` applies the policy to every request, and confines tasks to the data that the owner has declared. Write it
@@ -265,6 +313,9 @@ class Policy:
 
     secagg: SitePolicy = field(default_factory=SitePolicy)
     """Minimum thresholds for secure aggregation, and whether unmasked results may leave the site."""
+
+    serving: ServingPolicy = field(default_factory=ServingPolicy)
+    """Which released models this site serves, and whose signatures it accepts."""
 
     vote: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """Metric bounds that a model must meet here for this site to vote yes: ``accuracy = { at_least = 0.85 }``."""

@@ -79,6 +79,8 @@ def gaps(policy: Policy, offered: Mapping[str, Dataset]) -> list[Gap]:
         found.append(Gap(key, f"{text}; change {key}"))
     if policy.requires_noise and policy.privacy.epsilon is None:
         found.append(Gap("privacy.epsilon", "runs can spend any ε in total; set privacy.epsilon"))
+    if policy.serving.models and not policy.serving.keys:
+        found.append(Gap("serving.keys", "every release is refused, because no signer is trusted; set serving.keys"))
     if policy.version < VERSION:
         return found
     if policy.data.min_rows <= 1 and not policy.data.min_people:
@@ -130,6 +132,7 @@ def protection_rows(policy: Policy, offered: Mapping[str, Dataset] | None, spend
         ("differential privacy", _privacy(policy)),
         *(("", line) for line in spending),
         ("secure aggregation", _secagg(policy)),
+        *_serving_rows(policy),
     ]
 
 
@@ -211,6 +214,18 @@ def _secagg(policy: Policy) -> str:
     secagg = policy.secagg
     text = f"required = {str(secagg.required).lower()}, min_sites = {secagg.min_sites}"
     return f"{text}, min_aggregate = {secagg.min_aggregate}" + ("" if secagg.required else "; updates may be unmasked")
+
+
+def _serving_rows(policy: Policy) -> list[Row]:
+    serving = policy.serving
+    if not serving.models:
+        return []
+    shared = "request counts, latency and drifted inputs" if serving.share_metrics else "only versions and states"
+    return [
+        ("served models", ", ".join(serving.models)),
+        *(("release key", key) for key in serving.keys),
+        ("serving metrics", f"the centre receives {shared}"),
+    ]
 
 
 def resource_rows(policy: Policy, usage: Usage, now: datetime.datetime) -> list[Row]:

@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fl.config.names import printable
+from fl.link import serving_report
+from fl.link.serving_report import ServedModel
 
 VERSION = 1
 MAX_REPORT_BYTES = 64 * 1024
@@ -105,6 +107,8 @@ class SiteReport:
     """The names of the runs that wait for the owner's approval."""
     ledger_marks: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """The counters of ``fl.link.marks``. The centre keeps the highest, to reveal a rollback."""
+    serving: tuple[ServedModel, ...] | None = None
+    """The models that the owner's policy allows; ``None`` from a site whose version cannot serve models."""
 
     def to_json(self) -> str:
         """Serialise the report."""
@@ -136,6 +140,8 @@ def from_json(text: str) -> SiteReport:
             values[key] = tuple(map(str, values.get(key, ())))
         if values.get("datasets") is not None:
             values["datasets"] = tuple(map(_dataset, values["datasets"]))
+        if values.get("serving") is not None:
+            values["serving"] = serving_report.parse(values["serving"])
         values["ledger_marks"] = {str(budget): str(mark) for budget, mark in values.get("ledger_marks", {}).items()}
         values["has_approvals"] = bool(values.get("has_approvals"))
         values["checks_requirements"] = bool(values.get("checks_requirements"))
