@@ -31,6 +31,9 @@ class Image(NamedTuple):
     """If not empty, the image has these packages instead of all of fedfleet's dependencies."""
 
 
+# httptools and uvloop are optional for uvicorn, which needs less CPU with them.
+MODEL_SERVER = "httptools numpy onnxruntime pillow prometheus-client starlette tokenizers uvicorn uvloop"
+
 IMAGES = {
     "server": Image("postgres,otel"),
     "site": Image("k8s"),
@@ -38,9 +41,7 @@ IMAGES = {
     "site-cuda": Image("k8s,torch,dicom,readstat,text", torch_build=""),
     "site-cuda12": Image("k8s,torch,dicom,readstat,text", torch_build="cu126"),
     "site-jetson": Image("k8s,dicom"),  # PyTorch comes from the base image
-    "serving": Image(
-        "", only=("numpy", "onnxruntime", "pillow", "prometheus-client", "starlette", "tokenizers", "uvicorn")
-    ),
+    "serving": Image("", only=tuple(MODEL_SERVER.split())),
 }
 
 
@@ -66,7 +67,8 @@ def select_requirements(project: dict[str, Any], image: str, extras: list[str]) 
     optional = project["optional-dependencies"]
     required: list[str] = project["dependencies"]
     if only := IMAGES[image].only:
-        required = [one for one in (*required, *optional["serving"]) if re.split(r"[^\w.-]", one)[0] in only]
+        bounded = {re.split(r"[^\w.-]", one)[0]: one for one in (*required, *optional["serving"])}
+        required = [bounded.get(name, name) for name in only]
     # pip would look for `fedfleet[...]` in the package index. select_extras has already expanded it.
     return [*required, *(one for name in extras for one in optional[name] if not INCLUDED_EXTRAS.match(one))]
 
