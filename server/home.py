@@ -10,7 +10,7 @@
     superlink/       Flower's database and logs, and ``reach.json`` with SuperLink's address while it runs
     control/         the control plane's certificate and log
     control.json     the control plane's address while it runs
-    runs/, models/   one journal per run; the models that have an alias
+    runs/, models/   one journal per run; the models that have an alias, and the released artifacts
     gateway.sock     the gateway's socket for local processes
 """
 
@@ -97,6 +97,15 @@ class Home:
     def models(self) -> Path:
         """Directory of the models that have an alias."""
         return self.path / "models"
+
+    @property
+    def artifacts(self) -> Path:
+        """Directory of the released ONNX files, with one subdirectory per project."""
+        return self.models / "releases"
+
+    def artifact(self, project: str, digest: str) -> Path:
+        """Return the path of a released ONNX file."""
+        return self.artifacts / project / f"{digest}.onnx"
 
     @property
     def socket(self) -> Path:

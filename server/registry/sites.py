@@ -25,12 +25,14 @@ from fl.config import check_site_name
 from fl.errors import ConfigError, RefusedError
 from fl.link.identity import RENEW_AT
 from fl.link.report import from_json
+from fl.link.serving_report import ServedModel
 from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
+from server.registry import releases
 from server.registry.marks import KeptMarks
 from server.store import Store
 from server.store.rows import bump_revision, find, live_key, record_site_event
-from server.store.tables import Certificate, Counter, Event, Key, Request, Site, Tally, Token
+from server.store.tables import Certificate, Counter, Event, Key, Request, Served, Site, Tally, Token
 
 CERTIFICATE_RETENTION_S = 90 * 86_400.0
 """How long a certificate stays in the store after it expires."""
@@ -186,6 +188,7 @@ class Registry:
             with self.store.write() as session:
                 site_ids = seen.keys() | {site for site, _ in counts}
                 rows = {site.id: site for site in session.scalars(select(Site).where(Site.id.in_(site_ids)))}
+                serving = set(session.scalars(select(Served.site).distinct()))
                 for site, (at_s, report) in seen.items():
                     if row := rows.get(site):
                         # The cached standing changes only if the site was offline, or its report differs.
@@ -193,6 +196,8 @@ class Registry:
                             report and _condition_fields(report) != _condition_fields(row.report)
                         ):
                             row.holds_until_s = 0.0
+                        if report and ((served := _serving(report)) or row.number in serving):
+                            releases.record_report(session, site, served, now_s=at_s)
                         row.seen_s, row.report = at_s, report or row.report
                 for (site, run_id), (up, down, calls) in counts.items():
                     if site in rows:
@@ -219,7 +224,7 @@ class Registry:
     def forget_sites(self) -> None:
         """Delete all sites with their keys and history, but keep runs, models and the audit log. For ``fl up`` only."""
         with self.store.write() as session:
-            for table in (Request, Certificate, Token, Key, Counter, Event, Site, Tally):
+            for table in (Request, Certificate, Token, Key, Counter, Event, Served, Site, Tally):
                 session.execute(delete(table))
             bump_revision(session)
 
@@ -380,6 +385,11 @@ def _condition_fields(report: str) -> tuple[object, ...]:
     except (ValueError, RecursionError):
         return ()
     return parsed.waits_for, parsed.refused, parsed.given_up, bool(parsed.run_id)
+
+
+def _serving(report: str) -> tuple[ServedModel, ...]:
+    """Return the served models of a valid status report."""
+    return from_json(report).serving or ()
 
 
 def _add(session: Session, number: int, run_id: str, up: int, down: int, calls: int) -> None:

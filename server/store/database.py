@@ -23,7 +23,7 @@ from server.store.tables import Base
 
 log = logging.getLogger(__name__)
 
-REVISION = "0008"
+REVISION = "0009"
 """The latest schema revision in ``migrations/versions``."""
 
 MIGRATIONS = Path(__file__).parent / "migrations"

@@ -5,6 +5,7 @@ from server.store.tables.base import Base
 from server.store.tables.device_logins import DeviceLogin
 from server.store.tables.models import Alias, Model
 from server.store.tables.notifications import Notification, Recipient
+from server.store.tables.releases import ReleaseFloor, Rollout, Served
 from server.store.tables.runs import Failure, Metric, Round, RoundReply, Run, Use
 from server.store.tables.sites import Certificate, Counter, Event, Key, Request, Revision, Site, Tally, Token
 from server.store.tables.users import AccessToken, User, WebSession
@@ -24,11 +25,14 @@ __all__ = [
     "Model",
     "Notification",
     "Recipient",
+    "ReleaseFloor",
     "Request",
     "Revision",
+    "Rollout",
     "Round",
     "RoundReply",
     "Run",
+    "Served",
     "Site",
     "Tally",
     "Token",
