@@ -23,6 +23,7 @@ COPY ${REQUIREMENTS} /context/requirements.txt
 RUN --mount=type=secret,id=pip.conf --mount=type=secret,id=ca.crt sh /context/images/install.sh dependencies
 
 FROM dependencies AS package
+ARG IMAGE
 ARG SOURCE_DATE_EPOCH=1767225600
 COPY README.md LICENSE /context/
 COPY fl /context/fl
