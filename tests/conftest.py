@@ -9,6 +9,8 @@ from hypothesis import settings
 
 from tests.support import selection
 
+os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # onnxruntime reads it on import; child processes inherit it
+
 # No deadlines, because a loaded machine is slow. A failing example prints how to reproduce it.
 settings.register_profile("fedfleet", deadline=None, max_examples=40, derandomize=True, print_blob=True)
 settings.register_profile("random", settings.get_profile("fedfleet"), max_examples=100, derandomize=False)

@@ -1,1 +1,20 @@
-"""Prediction with an exported model, without torch or Flower."""
+"""Prediction with an exported model, without torch or Flower.
+
+``load`` returns a ``Predictor``. Both are imported on first use, because the centre and a site's link import only
+``fl.predict.manifest``.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from fl.predict.predictor import Predictor, load
+
+__all__ = ["Predictor", "load"]
+
+
+def __getattr__(name: str) -> object:
+    if name not in __all__:
+        raise AttributeError(f"module 'fl.predict' has no attribute {name!r}")
+    return getattr(__import__("fl.predict.predictor", fromlist=[name]), name)

@@ -13,6 +13,9 @@ FORMAT = 1
 KEY = "fedfleet.manifest"
 """The manifest's key in the ONNX file's ``metadata_props``."""
 
+TOKENIZER_KEY = "fedfleet.tokenizer"
+"""The key of a text model's ``tokenizer.json`` in ``metadata_props``."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Input:
@@ -73,7 +76,7 @@ class Manifest:
         try:
             found = json.loads(text)
             is_newer = found["format"] > FORMAT
-        except (ValueError, LookupError, TypeError):
+        except (ValueError, LookupError, TypeError, RecursionError):
             raise ConfigError("the model's manifest is damaged", hint="export the model again") from None
         if is_newer:
             raise ConfigError(f"the model's manifest has format {found['format']}", hint="upgrade fedfleet")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
@@ -16,7 +15,7 @@ import numpy.typing as npt
 
 from fl.arrays import F32
 from fl.data.images import dicom, high_bit_depth
-from fl.data.images.pixels import MAX_PIXELS, Raster, Window, too_large_error
+from fl.data.images.pixels import MAX_PIXELS, Raster, Source, Window, readable, too_large_error
 from fl.errors import TaskError
 
 if TYPE_CHECKING:
@@ -42,7 +41,7 @@ _LUMA = np.array([0.299, 0.587, 0.114], np.float32)
 
 
 def decode(
-    path: Path, size: int, channels: Literal[1, 3], *, window: Window | None = None, ground: Background = "black"
+    path: Source, size: int, channels: Literal[1, 3], *, window: Window | None = None, ground: Background = "black"
 ) -> U8:
     """Call ``load`` and round the result to 8 bits."""
     values = load(path, size, channels, window=window, ground=ground)
@@ -50,14 +49,14 @@ def decode(
 
 
 def load(
-    path: Path,
+    path: Source,
     size: int,
     channels: Literal[1, 3],
     *,
     window: Window | None = None,
     ground: Background = "black",
     frame: int | None = None,
-    on_unread_frames: Callable[[Path], None] | None = None,
+    on_unread_frames: Callable[[Any], None] | None = None,
 ) -> U8 | F32:
     """Load an image as values from 0 to 255, shape ``(channels, size, size)``: float32 for more than 8 bits.
 
@@ -94,7 +93,7 @@ def load(
 
 @contextlib.contextmanager
 def open_frame(
-    path: Path, frame: int | None, *, use_own_window: bool, on_unread_frames: Callable[[Path], None] | None = None
+    path: Source, frame: int | None, *, use_own_window: bool, on_unread_frames: Callable[[Any], None] | None = None
 ) -> Iterator[Raster | Image]:
     """Open one frame at full size: a Pillow image if it has 8 bits and no window applies, otherwise a raster.
 
@@ -108,7 +107,7 @@ def open_frame(
             scan = dicom.read(path, frame, use_own_window=use_own_window)
             yield scan if isinstance(scan, Raster) else Image.fromarray(scan)
             return
-        with Image.open(path) as image:
+        with Image.open(readable(path)) as image:
             if frame:
                 image.seek(frame)
             may_have_more = frame is None and getattr(image, "is_animated", False)
@@ -119,7 +118,7 @@ def open_frame(
             yield high_bit_depth.read(image, path) or high_bit_depth.upright(image)
 
 
-def list_frames(path: Path) -> Sequence[int]:
+def list_frames(path: Source) -> Sequence[int]:
     """Return the indices of a file's pages or frames, without previews and reduced copies. No pixels are decoded.
 
     Raises:
@@ -132,15 +131,23 @@ def list_frames(path: Path) -> Sequence[int]:
             return range(dicom.count_frames(dicom.read_header(path)))
         if path.suffix.lower() not in MULTI_FRAME_SUFFIXES:
             return (0,)
-        with Image.open(path) as image:
+        with Image.open(readable(path)) as image:
             frames = range(1 if image.format == "MPO" else getattr(image, "n_frames", 1))
             if image.format != "TIFF":
                 return frames
             return [frame for frame in frames if _is_full_page(image, frame)] or (0,)
 
 
+def choose_frame(path: Source, frames: str | None) -> int | None:
+    """Return the ``frame`` argument of ``load`` for ``task.frames``: ``middle``, ``first`` or unset."""
+    if frames is None:
+        return None
+    numbers = list_frames(path)
+    return numbers[len(numbers) // 2 if frames == "middle" else 0]
+
+
 @contextlib.contextmanager
-def reading(path: Path) -> Iterator[None]:
+def reading(path: Source) -> Iterator[None]:
     """Turn the errors of Pillow and pydicom into a ``TaskError`` with the path."""
     from PIL import Image, UnidentifiedImageError
 

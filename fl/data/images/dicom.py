@@ -6,13 +6,12 @@ import contextlib
 import importlib.util
 import warnings
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from fl.data.images.pixels import MAX_PIXELS, Raster, too_large_error
+from fl.data.images.pixels import MAX_PIXELS, Raster, Source, readable, too_large_error
 from fl.errors import TaskError
 
 SUFFIXES = (".dcm", ".dic", ".dicom", ".ima")
@@ -28,7 +27,7 @@ _FRAME_ATTRIBUTES = {
 """Enhanced CT and MR files store these attributes in functional groups (DICOM PS3.3, C.7.6.16)."""
 
 
-def check_installed(files: Iterable[Path]) -> None:
+def check_installed(files: Iterable[Source]) -> None:
     """Fail early if there are DICOM files but pydicom is not installed.
 
     Raises:
@@ -44,7 +43,7 @@ def check_installed(files: Iterable[Path]) -> None:
                 )
 
 
-def is_dicom(path: Path) -> bool:
+def is_dicom(path: Source) -> bool:
     """Whether a file is DICOM, by its suffix or, if the suffix is missing or numeric, by its magic number.
 
     Raises:
@@ -59,7 +58,7 @@ def is_dicom(path: Path) -> bool:
     return False
 
 
-def read_header(path: Path) -> Any:
+def read_header(path: Source) -> Any:
     """Read the attributes of a file that has an image. Large values, such as the pixels, are read on first access.
 
     Raises:
@@ -71,9 +70,9 @@ def read_header(path: Path) -> Any:
 
     with _quiet():
         try:
-            data = pydicom.dcmread(path, force=True, defer_size=1 << 16)
+            data = pydicom.dcmread(readable(path), force=True, defer_size=1 << 16)
             if data.file_meta.get("TransferSyntaxUID") == DeflatedExplicitVRLittleEndian:
-                data = pydicom.dcmread(path, force=True)  # offsets into a deflated file are meaningless
+                data = pydicom.dcmread(readable(path), force=True)  # offsets into a deflated file are meaningless
         except Exception as err:
             raise _refused(path, "is damaged", "a DICOM file is damaged") from err
         has_pixels = any(name in data for name in ("PixelData", "FloatPixelData", "DoubleFloatPixelData"))
@@ -92,7 +91,7 @@ def count_frames(data: Any) -> int:
         return max(1, int(data.get("NumberOfFrames") or 1))
 
 
-def read(path: Path, frame: int | None, *, use_own_window: bool) -> Raster | npt.NDArray[np.uint8]:
+def read(path: Source, frame: int | None, *, use_own_window: bool) -> Raster | npt.NDArray[np.uint8]:
     """Read one frame of a DICOM file: a raster, or an ``(H, W, 3)`` array if it is 8-bit colour.
 
     Args:
@@ -132,17 +131,17 @@ def _quiet() -> Iterator[None]:
         yield
 
 
-def _refused(path: Path, what: str, public: str) -> TaskError:
+def _refused(path: Source, what: str, public: str) -> TaskError:
     return TaskError(f"{path} {what}", hint="remove it, replace it, or name it in task.exclude", public=public)
 
 
-def _pixels(data: Any, path: Path, frame: int) -> npt.NDArray[Any]:
+def _pixels(data: Any, path: Source, frame: int) -> npt.NDArray[Any]:
     from pydicom.pixels import pixel_array
     from pydicom.uid import DeflatedExplicitVRLittleEndian
 
     syntax = data.file_meta.get("TransferSyntaxUID")
     # Given the path, pydicom reads only the bytes of this frame.
-    source = path if count_frames(data) > 1 and syntax != DeflatedExplicitVRLittleEndian else data
+    source = readable(path) if count_frames(data) > 1 and syntax != DeflatedExplicitVRLittleEndian else data
     try:
         return np.asarray(pixel_array(source, index=frame))
     except Exception as err:  # pydicom raises whatever its decoders do

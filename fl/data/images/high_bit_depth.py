@@ -8,13 +8,12 @@ of the opposite byte order, which yields the low bytes.
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
-from fl.data.images.pixels import Raster
+from fl.data.images.pixels import Raster, Source, readable
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -36,7 +35,7 @@ def upright(image: Image) -> Image:
     return ImageOps.exif_transpose(image) if image.getexif().get(ORIENTATION, 1) != 1 else image
 
 
-def read(image: Any, path: Path) -> Raster | None:
+def read(image: Any, path: Source) -> Raster | None:
     """Read the current frame of an opened, not yet loaded image; return ``None`` if only 8 bits can be read."""
     if image.mode[0] in "IF":
         return _grey(image)
@@ -49,7 +48,7 @@ def read(image: Any, path: Path) -> Raster | None:
     return Raster(values_HWC=colours, default_window=(0, highest), opacity_HWC=opacity)
 
 
-def is_high_depth(image: Any, path: Path) -> bool:
+def is_high_depth(image: Any, path: Source) -> bool:
     """Whether an opened, not yet loaded image has more than 8 bits per channel."""
     if image.mode[0] in "IF":
         return True
@@ -64,7 +63,7 @@ def is_high_depth(image: Any, path: Path) -> bool:
     return image.format == "PNG" and any(";16" in _raw_mode(tile) for tile in image.tile)
 
 
-def is_truncated(image: Any, path: Path) -> bool:
+def is_truncated(image: Any, path: Source) -> bool:
     """Whether an opened, not yet loaded image is in a colour layout of which only the high 8 bits can be read."""
     if image.mode[0] in "IF" or not is_high_depth(image, path):
         return False
@@ -91,16 +90,17 @@ def _grey(image: Any) -> Raster:
     return Raster(values_HWC=values[..., None], default_window=window, is_inverted=tags.get(_PHOTOMETRIC) == 0)
 
 
-def _colour(image: Any, path: Path) -> npt.NDArray[np.uint16]:
+def _colour(image: Any, path: Source) -> npt.NDArray[np.uint16]:
     """Return all channels with 16 bits, opacity last. ``image`` itself is not loaded."""
     from PIL import Image
 
     if image.format == "PPM":
-        samples = np.fromfile(path, ">u2", count=3 * image.width * image.height, offset=image.tile[0][2])
+        with path.open("rb") as file:
+            samples = np.frombuffer(file.read(), ">u2", count=3 * image.width * image.height, offset=image.tile[0][2])
         return samples.astype(np.uint16).reshape(image.height, image.width, 3)
 
     def decoded(change: Callable[[str], str]) -> npt.NDArray[np.uint8]:
-        with Image.open(path) as reopened:
+        with Image.open(readable(path)) as reopened:
             reopened.seek(image.tell())
             _change_raw_mode(reopened, change)
             return np.asarray(upright(reopened))

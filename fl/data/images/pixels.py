@@ -8,8 +8,9 @@ Shape letters: H height, W width, C channels (1 or 3).
 from __future__ import annotations
 
 import dataclasses
+import io
 from pathlib import Path
-from typing import Any, Literal
+from typing import IO, Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -22,6 +23,29 @@ Window = tuple[float, ...] | Literal["auto"]
 
 MAX_PIXELS = 178_956_970
 """Maximum pixels per image. It is Pillow's default hard limit, twice the size at which Pillow warns."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class MemoryFile:
+    """The content of an image file that was never on this disk, with the parts of ``Path`` that the decoders use."""
+
+    content: bytes = dataclasses.field(repr=False)
+    suffix: str
+
+    def open(self, mode: str = "rb") -> IO[bytes]:
+        """Return a stream of the content."""
+        return io.BytesIO(self.content)
+
+    def __str__(self) -> str:
+        return "in memory"
+
+
+Source = Path | MemoryFile
+
+
+def readable(source: Source) -> Path | IO[bytes]:
+    """Return the argument with which Pillow and pydicom open a source."""
+    return source.open() if isinstance(source, MemoryFile) else source
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +78,7 @@ class Raster:
         values = self.values_HWC.ravel() if self.padding_HWC is None else self.values_HWC[~self.padding_HWC]
         return values[np.isfinite(values)] if values.dtype.kind == "f" else values
 
-    def bounds(self, window: Window | None, path: Path) -> tuple[float, float]:
+    def bounds(self, window: Window | None, path: Source) -> tuple[float, float]:
         """Return the values that become black and white.
 
         Raises:
@@ -75,7 +99,7 @@ class Raster:
             public=f"an image has {kind}, and task.window does not define black and white",
         )
 
-    def levels(self, window: Window | None, path: Path, *, background: float = 0) -> F32:
+    def levels(self, window: Window | None, path: Source, *, background: float = 0) -> F32:
         """Scale the values to [0, 255], shape ``(H, W, C)``; not rounded, so that a wide window loses no detail.
 
         Raises:
@@ -95,7 +119,7 @@ class Raster:
         return levels_HWC
 
 
-def too_large_error(path: Path) -> TaskError:
+def too_large_error(path: Source) -> TaskError:
     """Return the error for an image that exceeds ``MAX_PIXELS``."""
     return TaskError(
         f"the image {path} has more than {MAX_PIXELS // 1_000_000} million pixels",

@@ -154,7 +154,7 @@ class Reader:
                 decimal=self.decimal,
                 words=[str(words.as_text(value)) for values in self.listed.values() for value in values],
                 header=site.header or (None if ignores_header else self.header),
-                rules={name: self._rules(name, site) for name in columns if name not in self.verbatim},
+                rules={name: self.rules(name, site) for name in columns if name not in self.verbatim},
                 is_lenient=self.access.is_lenient,
             )
         except TaskError as err:
@@ -164,8 +164,8 @@ class Reader:
             hint, public = ((text or "").replace(HEADER_HINT, fix) for text in (err.hint, err.public))
             raise TaskError(err.message, hint=hint, public=public) from err
 
-    def _rules(self, column: str, site: SiteTask) -> ColumnRules:
-        """The site's settings apply first, then those of the run file apply to the result."""
+    def rules(self, column: str, site: SiteTask) -> ColumnRules:
+        """Return a column's rules. The site's settings apply first, then those of the run file apply to the result."""
         shared = ColumnRules(recodings=self._recodings(column, self.missing_values, self.value_map))
         own = self._recodings(column, site.missing_values, site.value_map)
         settings = (self.missing_values, self.value_map, site.missing_values, site.value_map)

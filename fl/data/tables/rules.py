@@ -84,6 +84,17 @@ class ColumnRules:
         )
 
     @property
+    def number_codes(self) -> dict[float | str, float]:
+        """The replacements of ``recode_numbers``, by number or lower-case word, for reading a single value."""
+        codes: dict[float | str, float] = {}
+        for source, replacement in reversed(self._numeric_recodings):
+            if (number := words.number(source)) is None:
+                codes[source.lower()] = replacement
+            else:
+                codes[number] = codes[float(np.float32(number)) if number % 1 else number] = replacement
+        return codes
+
+    @property
     def needs_text(self) -> bool:
         """Whether a word that parsers take for a missing value, such as ``ND``, is recoded to a number."""
         return any(words.is_missing(source) and not np.isnan(number) for source, number in self._numeric_recodings)

@@ -172,16 +172,8 @@ class Table:
         Raises:
             TaskError: If a value is neither; the message names the row.
         """
-
-        def number(text: str) -> float:
-            if (is_true := words.parse_boolean(text)) is not None:
-                return float(is_true)
-            if words.normalise(text) in words.NONE and text != words.PYTHON_NONE:
-                return 0.0
-            return np.nan if words.is_missing(text) else -1
-
         texts, index = self._distinct(column)
-        truths = _map_distinct(number, texts, index)
+        truths = _map_distinct(words.yes_no_value, texts, index)
         if (truths == -1).any():
             row, what = int(np.argmax(truths == -1)), "neither yes nor no"
             error = self.refused(
@@ -415,13 +407,7 @@ class Table:
 
     def _indices(self, column: str, listed: Sequence[words.Value], *, warns: bool = False) -> F64:
         is_number = self._is_stored_as_number(column)
-        find = words.value_matcher(listed, is_number=is_number)
-
-        @functools.cache
-        def choice(text: str) -> float:
-            place = find(text)
-            return (np.nan if words.is_missing(text) else len(listed)) if place is None else place
-
+        choice = functools.cache(words.category_indexer(listed, is_number=is_number))
         texts, index = self._distinct(column)
         if warns:
             counts = Counter[str]()

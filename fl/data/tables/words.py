@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import unicodedata
 from collections.abc import Callable, Iterable, Sequence
@@ -71,6 +72,15 @@ def parse_boolean(text: str) -> bool | None:
     return True if word in TRUE or value == 1 else False if word in FALSE or value == 0 else None
 
 
+def yes_no_value(text: str) -> float:
+    """Read a cell of a yes/no column: 1 or 0, NaN if it is missing, and -1 if it is invalid."""
+    if (is_true := parse_boolean(text)) is not None:
+        return float(is_true)
+    if normalise(text) in NONE and text != PYTHON_NONE:
+        return 0.0
+    return math.nan if is_missing(text) else -1
+
+
 def number(text: str, *, any_zeros: bool = False) -> float | None:
     """Parse a number. With a leading zero the string is a code, not a number, unless ``any_zeros`` is set."""
     match = _NUMBER.fullmatch(text.lower())
@@ -113,6 +123,17 @@ def value_matcher(values: Sequence[Value], *, is_number: bool = False) -> Callab
         return numbers.get(number(word))
 
     return find_index
+
+
+def category_indexer(values: Sequence[Value], *, is_number: bool = False) -> Callable[[str], float]:
+    """Like ``value_matcher``, but the function returns NaN for a missing value and ``len(values)`` for any other."""
+    find_index = value_matcher(values, is_number=is_number)
+
+    def category_index(text: str) -> float:
+        index = find_index(text)
+        return (math.nan if is_missing(text) else len(values)) if index is None else index
+
+    return category_index
 
 
 def _unambiguous(pairs: Iterable[tuple[Any, int]]) -> dict[Any, int]:

@@ -1,0 +1,40 @@
+"""Decides whether the clients of one model can use another without changes."""
+
+from __future__ import annotations
+
+from fl.data.tables.words import as_text
+from fl.predict.manifest import Input, Manifest
+
+
+def difference(old: Manifest, new: Manifest) -> str:
+    """Return why the clients of ``old`` would break or misread the outputs of ``new``; empty if they would not."""
+    before, after = ({spec.name: spec for spec in manifest.inputs} for manifest in (old, new))
+    if added := [name for name in after if name not in before]:
+        return f"the new model has the additional input {', '.join(added)}"
+    if removed := [name for name in before if name not in after]:
+        return f"the new model lacks the input {', '.join(removed)}"
+    for name, spec in before.items():
+        if problem := _input_difference(spec, after[name]):
+            return f"input {name} {problem}"
+    # By repr, because 1 and true are equal in Python but not in a response.
+    if repr(tuple(old.classes)) != repr(tuple(new.classes)):
+        return f"the output changes from {_output(old)} to {_output(new)}"
+    return ""
+
+
+def _input_difference(old: Input, new: Input) -> str:
+    """The origin of a date and the size of an image may change, because requests contain neither."""
+    if old.kind != new.kind:
+        return f"changes from {old.kind} to {new.kind}"
+    if old.is_optional and not new.is_optional:
+        return "no longer accepts missing values"
+    if old.kind == "tensor" and (tuple(old.shape), old.dtype) != (tuple(new.shape), new.dtype):
+        return f"changes from {old.dtype} {list(old.shape)} to {new.dtype} {list(new.shape)}"
+    known = {as_text(value) for value in new.values}
+    if lost := [str(as_text(value)) for value in old.values if as_text(value) not in known]:
+        return f"loses the category {', '.join(lost)}"
+    return ""
+
+
+def _output(manifest: Manifest) -> str:
+    return f"the classes {list(manifest.classes)}" if manifest.classes else "a number"

@@ -1,0 +1,125 @@
+"""Loads an exported model, and predicts with it."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fl.data.tables.words import as_text
+from fl.errors import FLError, InputError
+from fl.predict import onnx_file, selftest
+from fl.predict.encoding import Encoder
+from fl.predict.manifest import KEY, TOKENIZER_KEY, Manifest
+from fl.predict.runtime import Arrays, Session
+from fl.predict.schema import TOKEN_INPUTS, Schema
+
+MAX_MODEL_BYTES = 2**31 - 1
+"""The limit of a protobuf message."""
+
+
+def load(path: str | os.PathLike[str], *, threads: int = 1) -> Predictor:
+    """Load a file of ``fl model export``, and run its self-test. It needs the extra ``serving``, but not torch.
+
+    Args:
+        path: The ONNX file. It need not be trusted: it cannot read other files or run custom operators.
+        threads: The threads of one inference; 0 for one per core.
+
+    Raises:
+        InputError: If the file is unreadable, damaged or not from ``fl model export``, or fails its self-test.
+    """
+    try:
+        found = Path(path).stat()
+        if not stat.S_ISREG(found.st_mode) or found.st_size > MAX_MODEL_BYTES:
+            raise InputError(f"{path} is not an ONNX file of at most 2 GB", hint=onnx_file.EXPORT_HINT)
+        content = Path(path).read_bytes()
+    except OSError as err:
+        raise InputError(f"cannot read the model {path}: {err.strerror}") from err
+    try:
+        return Predictor(content, threads=threads)
+    except InputError as err:
+        raise type(err)(f"{path}: {err.message}", hint=err.hint) from None
+
+
+class Predictor:
+    """An exported model with its preprocessing; see ``load``. Several threads may use it at once.
+
+    Attributes:
+        manifest: The input schema, classes and lineage.
+        digest: The SHA-256 of the file, in hexadecimal.
+    """
+
+    def __init__(self, content: bytes, *, threads: int = 1) -> None:
+        metadata = onnx_file.read_metadata(content)
+        if KEY not in metadata:
+            raise InputError("the ONNX model has no fedfleet manifest", hint=onnx_file.EXPORT_HINT)
+        self.manifest = Manifest.from_json(metadata[KEY])
+        self.digest = hashlib.sha256(content).hexdigest()
+        self._schema = Schema(self.manifest)
+        self._encoder = Encoder(self._schema, metadata.get(TOKENIZER_KEY))
+        self._session = Session(content, threads)
+        classes = self.manifest.classes
+        self._row_shape = (len(classes),) if classes else ()
+        self._labels = _labels(classes)
+        self._has_text = any(spec.kind == "text" for spec in self.manifest.inputs)
+        if {*self._session.inputs} != {*self._schema.graph_inputs} or len(self._session.outputs) != 1:
+            raise InputError("the model's graph does not match its manifest", hint="export the model again")
+        selftest.check(metadata, self._run_graph)
+
+    def encode(self, columns: Mapping[str, Any]) -> Arrays:
+        """Convert the values of a request to the graph's inputs.
+
+        Args:
+            columns: A list or array with one value per row for each input of the manifest, and for nothing else.
+                ``None``, NaN and ``""`` are missing values, dates are ISO 8601, and an image is the bytes of its file.
+
+        Raises:
+            InputError: Naming the input and the row, but never the value.
+        """
+        return self._encoder.encode(columns)
+
+    def run(self, encoded: Mapping[str, npt.NDArray[Any]]) -> Arrays:
+        """Run the graph on the result of ``encode``. The caller must check that the outputs are finite.
+
+        Returns:
+            ``label`` of shape ``(N,)`` and ``probabilities`` of shape ``(N, classes)``, or ``value`` of shape ``(N,)``.
+
+        Raises:
+            FLError: If the graph fails.
+        """
+        output = self._run_graph(encoded)
+        if self._row_shape:
+            return {"label": self._labels[output.argmax(axis=1)], "probabilities": output}
+        return {"value": output}
+
+    def _run_graph(self, encoded: Mapping[str, npt.NDArray[Any]]) -> npt.NDArray[Any]:
+        if not self._has_text:
+            return self._run_batch(encoded)
+        # Each text runs alone and unpadded, because padding to the longest text of a batch changes the rounding.
+        outputs = []
+        for row, length in enumerate(encoded["attention_mask"].sum(axis=1)):
+            inputs = {name: values[row : row + 1] for name, values in encoded.items()}
+            outputs.append(self._run_batch(inputs | {name: inputs[name][:, :length] for name in TOKEN_INPUTS}))
+        return np.concatenate(outputs)
+
+    def _run_batch(self, encoded: Mapping[str, npt.NDArray[Any]]) -> npt.NDArray[Any]:
+        output = self._session.run(encoded)
+        shape = (len(encoded[self._schema.graph_inputs[0]]), *self._row_shape)
+        if not isinstance(output, np.ndarray) or output.dtype.kind != "f" or output.shape != shape:
+            raise FLError(f"the model's output is not a float tensor of the shape {list(shape)}")
+        return output
+
+
+def _labels(classes: tuple[Any, ...]) -> npt.NDArray[Any]:
+    """Return the classes as booleans, integers or floats if all have that type, otherwise as strings."""
+    if {type(name) for name in classes} in ({bool}, {int}, {float}, {int, float}):
+        labels = np.array(classes)
+        if labels.dtype.kind in "bif":
+            return labels
+    return np.array([name if isinstance(name, str) else as_text(name) for name in classes], object)
