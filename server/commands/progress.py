@@ -67,15 +67,17 @@ def table(state: RunState, *, title: str | None = None) -> Table:
     for number in sorted(state.rounds):
         facts = round_facts(state.rounds[number])
         notes = dict.fromkeys(facts.get("from_training", ()), " (training)")
+        notes |= dict.fromkeys(facts.get("from_sites", ()), " (sites)")
+        has_sites = bool(facts["cohort"])  # round 0 only evaluates the initial model
         rounds.add_row(
             str(number),
-            f"{facts['survivors']}/{facts['cohort']}",
+            f"{facts['survivors']}/{facts['cohort']}" if has_sites else "",
             _STATE_LABELS.get(facts["state"], facts["state"]),
             "" if facts["loss"] is None else formatting.decimals(facts["loss"]) + notes.get("loss", ""),
             ""
             if facts["accuracy"] is None
             else formatting.metric("accuracy", facts["accuracy"]) + notes.get("accuracy", ""),
-            console.human_bytes(facts["received_bytes"]),
+            console.human_bytes(facts["received_bytes"]) if has_sites or facts["received_bytes"] else "",
         )
     return rounds
 
@@ -89,13 +91,17 @@ def print_warnings(summary: RunSummary) -> None:
 def round_facts(entry: RoundState) -> dict[str, Any]:
     """Return a round as JSON data: round, state, cohort, survivors, received_bytes, loss, accuracy and all metrics.
 
-    If no evaluation has the loss or the accuracy, the training value is used, and ``from_training`` lists its name.
+    The loss and the accuracy are the centre's if it evaluated the round, and otherwise the sites'. ``from_sites`` lists
+    those that the centre's evaluation lacks, and ``from_training`` those that only training measured.
     """
     metrics = {place: dict(evaluated.metrics) for place, evaluated in entry.evaluated.items()}
     shown = metrics.get("centre") or metrics.get("sites") or {}
     trained = dict(entry.committed.metrics) if entry.committed else {}
     survivors = entry.closed.survivors if entry.closed else tuple(entry.landed)
     scores, training_scores = (_app_scores(shown), _app_scores(trained)) if entry.phase else (shown, trained)
+    site_scores = _app_scores(metrics.get("sites", {})) if entry.phase else metrics.get("sites", {})
+    from_sites = [name for name in ("loss", "accuracy") if name in site_scores and name not in scores]
+    scores = site_scores | scores
     from_training = [name for name in ("loss", "accuracy") if name in training_scores and name not in scores]
     return {
         "round": entry.number,
@@ -107,6 +113,7 @@ def round_facts(entry: RoundState) -> dict[str, Any]:
         "accuracy": scores.get("accuracy", training_scores.get("accuracy")),
         "training": trained,
         "evaluation": metrics,
+        **({"from_sites": from_sites} if from_sites else {}),
         **({"from_training": from_training} if from_training else {}),
     }
 

@@ -1,5 +1,6 @@
 """A Flower app's recorded rounds in the commands, the API, the dashboard, the registry and backups."""
 
+import contextlib
 import hashlib
 import json
 import os
@@ -11,8 +12,10 @@ import numpy as np
 import pytest
 from flwr.app import MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
-from safetensors.numpy import save_file
+from safetensors.numpy import load_file, save_file
 
+from fl import cli
+from fl.config import load
 from fl.errors import BusyError, ConfigError
 from fl.flower.apps import hooks
 from fl.flower.apps.grid import SecureSum
@@ -25,12 +28,16 @@ from server.actions.users import digest
 from server.api.app import create_app
 from server.client import Client
 from server.commands import gate, model_client, offline, run_client
+from server.commands import model as model_command
+from server.commands import run as run_command
 from server.home import Home
+from server.notifications.notifier import Notifier
 from server.registry.registrar import Registrar
 from server.scheduler.ingest import JournalSummary
 from server.scheduler.studies import study_of
 from server.scheduler.traces import spans
 from server.settings.access import AccessConfig
+from server.settings.notify import NotifyConfig
 from server.store.audit import Actor
 from server.store.tables import Run
 from server.views import runs as views
@@ -38,6 +45,8 @@ from server.views.health import list_problems
 from tests.support import app_runs, rooms
 from tests.support.app_runs import messages, model, start_server_app, submit
 from tests.support.play import ADA
+from tests.support.post import SECRET as WEBHOOK_SECRET
+from tests.support.post import Webhook, secret_file
 
 SECRET = b"the secret seed of this very run"
 
@@ -115,6 +124,53 @@ def test_a_strategys_rounds_are_shown_compared_and_traced(play, capsys, monkeypa
     assert json.loads(capsys.readouterr().out)["rounds"][-1]["accuracy"] == 0.5
     names = [span.name for span in spans(name, "xray", read(play.home.runs / name), JournalSummary())]
     assert (names.count("train"), names.count("evaluate"), names.count("round 2")) == (4, 4, 1)
+
+
+@pytest.mark.variant
+def test_the_offline_table_prefers_the_sites_evaluation_loss_and_has_no_site_count_for_round_0(play, capsys):
+    name = train(play)
+    capsys.readouterr()
+    offline.show(play.home.path, name, as_json=False)
+    initial, first = (line.split() for line in capsys.readouterr().out.splitlines()[2:4])
+    assert initial == ["0", "done", "0.0", "%"]
+    assert first[:6] == ["1", "2/2", "done", "1.5000", "(sites)", "25.0"]
+    offline.show(play.home.path, name, as_json=True)
+    last = json.loads(capsys.readouterr().out)["rounds"][-1]
+    assert (last["from_sites"], "from_training" in last) == (["loss"], False)
+
+
+@pytest.mark.variant
+def test_the_commands_compare_apps_and_download_their_model(play, capsys, monkeypatch, tmp_path):
+    for command in (run_command, model_command):
+        monkeypatch.setattr(command, "required_client", lambda *_: contextlib.nullcontext(play.client))
+    name, longer = train(play), train(play, 3)
+    capsys.readouterr()
+    assert cli.run(["run", "compare", name, longer]) == 0
+    assert "rounds 2 3" in (text := shown(capsys))
+    assert "accuracy, centre 50.0 % 75.0 %" in text
+    assert cli.run(["model", "download", "2", str(tmp_path / "model.safetensors")]) == 0
+    assert f"model 2 of run {longer}, round 3" in shown(capsys)
+    assert load_file(tmp_path / "model.safetensors")["mean"].tolist() == [1.5] * 3  # the mean of the sites' 1 and 2
+
+
+@pytest.mark.variant
+def test_the_end_of_an_apps_run_is_notified(play, tmp_path):
+    with Webhook() as receiver:
+        webhook = {"url": receiver.url, "secret_file": secret_file(tmp_path, WEBHOOK_SECRET)}
+        recipient = load(NotifyConfig, {"webhook": webhook})
+        notifier = Notifier(play.store, [recipient], "fl.example.org", now=lambda: play.at_s)
+        completed = train(play)
+        failed, process, _, _ = start(play)
+        process.end("failed", "every site failed")
+        play.tick(2)
+        for _ in range(2):
+            notifier.collect()
+            notifier.deliver(recipient)
+    bodies = [json.loads(body) for _, body in receiver.heard]
+    assert [(body["type"], body["data"]["summary"]) for body in bodies] == [
+        ("run.ended", f"run {completed} is complete"),
+        ("run.failed", f"run {failed} failed: every site failed"),
+    ]
 
 
 @pytest.mark.variant
