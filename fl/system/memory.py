@@ -27,3 +27,12 @@ def reuse_buffers() -> None:
         mallopt(M_MMAP_THRESHOLD, 4 << 20)
         mallopt(M_TRIM_THRESHOLD, 32 << 20)
         mallopt(M_ARENA_MAX, 1)
+
+
+def release_free_memory() -> None:
+    """Collect garbage and return freed heap pages to the kernel, which glibc otherwise keeps."""
+    import ctypes
+
+    gc.collect()
+    if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        malloc_trim(0)

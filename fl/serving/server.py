@@ -1,0 +1,226 @@
+"""The model server's process: its sockets, TLS, tokens, threads and shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import ipaddress
+import logging
+import signal
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+
+import uvicorn
+
+from fl.errors import BusyError, ConfigError
+from fl.serving.app import Api, Message, Receive, Send
+from fl.serving.connections import BoundedProtocol
+from fl.serving.inference import Engine
+from fl.serving.repository import Repository
+from fl.serving.settings import Settings
+from fl.system import log_records
+from fl.system.files import check_exists
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.5
+"""Interval between two reads of the model directory."""
+SHUTDOWN_TIMEOUT_S = 20
+"""How long requests in progress may take after the server has stopped listening."""
+
+
+class ModelServer:
+    """A server whose ports are open, and whose model file, if it has one, is loaded.
+
+    Raises:
+        FLError: If a file is invalid, a port is in use, or a network address has no token.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        check_exists(settings.file, settings.tls_cert, settings.tls_key)
+        self.settings = settings
+        self.repository = Repository(settings.models, threads=settings.threads, idle_unload_s=settings.idle_unload_s)
+        self._engine = Engine(self.repository, max_queue=settings.max_queue, max_rows=settings.max_rows)
+        self._api = Api(
+            self.repository,
+            self._engine,
+            max_body_bytes=settings.max_body_bytes,
+            token=_read_token(settings.token_file),
+            status_token=_read_token(settings.status_token_file),
+        )
+        self._stop_at_s = float("inf")
+        self._has_stopped = threading.Event()
+        tls = _tls_context(settings.tls_cert, settings.tls_key) if settings.tls_cert else None
+        _check_exposure(settings)
+        if settings.file:
+            self.repository.add_file(settings.file_model_name, settings.file)
+        self._listeners = [_Listener(self._api.inference, settings.host, settings.port, settings, tls)]
+        if settings.status_port is not None:
+            host = settings.status_host or settings.host
+            try:
+                self._listeners.append(_Listener(self._api.monitoring, host, settings.status_port, settings, None))
+            except BaseException:
+                self._listeners[0].socket.close()
+                raise
+        self.url = self._listeners[0].url
+        self.status_url = self._listeners[1].url if settings.status_port is not None else None
+
+    def run(self) -> None:
+        """Serve until ``stop`` is called and the requests in progress have been answered."""
+        self._engine.start()
+        if self.settings.models:
+            threading.Thread(target=self._poll, name="repository", daemon=True).start()
+        try:
+            with asyncio.Runner(loop_factory=self._listeners[0].config.get_loop_factory()) as runner:
+                runner.run(self._serve())
+        finally:
+            self._has_stopped.set()
+            self._engine.stop()
+
+    def stop(self) -> None:
+        """Report "not ready" and stop after the drain time; a second call ends that time. Safe in a signal handler."""
+        self._stop_at_s = time.monotonic() + (0 if self._api.is_draining else self.settings.drain_s)
+        self._api.is_draining = True
+
+    async def _serve(self) -> None:
+        tasks = [asyncio.create_task(listener.serve([listener.socket])) for listener in self._listeners]
+        while not all(task.done() for task in tasks):
+            await asyncio.wait(tasks, timeout=0.1)
+            now_s = time.monotonic()
+            for listener in self._listeners:
+                listener.should_exit = now_s >= self._stop_at_s or any(task.done() for task in tasks)
+                for connection in list(listener.server_state.connections):
+                    assert isinstance(connection, BoundedProtocol)
+                    connection.enforce_deadline(now_s)
+        await asyncio.gather(*tasks)
+
+    def _poll(self) -> None:
+        while not self._has_stopped.is_set():
+            try:
+                self.repository.refresh()
+            except Exception:  # the thread must survive, because a rollback depends on it
+                log.exception("cannot apply the model directory")
+            self._has_stopped.wait(POLL_S)
+
+
+class _Listener(uvicorn.Server):
+    """One port."""
+
+    def __init__(
+        self,
+        app: Callable[[Message, Receive, Send], Awaitable[None]],
+        host: str,
+        port: int,
+        settings: Settings,
+        tls: ssl.SSLContext | None,
+    ) -> None:
+        class Protocol(BoundedProtocol):
+            max_connections, timeout_s = settings.max_connections, settings.read_timeout_s
+
+        config = uvicorn.Config(
+            app,
+            http=Protocol,
+            ws="none",
+            lifespan="off",
+            interface="asgi3",
+            log_config=None,
+            log_level=logging.ERROR,  # a client can trigger any number of its warnings
+            access_log=False,
+            proxy_headers=False,
+            server_header=False,
+            timeout_keep_alive=int(settings.read_timeout_s) + 1,
+            timeout_graceful_shutdown=SHUTDOWN_TIMEOUT_S,
+        )
+        config.load()
+        config.ssl = tls
+        super().__init__(config)
+        self.socket = _listen(host, port)
+        self.url = f"http{'s' if tls else ''}://{f'[{host}]' if ':' in host else host}:{self.socket.getsockname()[1]}"
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Leave the signals to ``serve``, which stops both ports together."""
+        yield
+
+
+def serve(settings: Settings) -> None:
+    """Run a server in the main thread until SIGTERM or SIGINT, logging to stderr.
+
+    Raises:
+        FLError: If it cannot start.
+    """
+    log_records.configure()
+    server = ModelServer(settings)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: server.stop())
+    if settings.file:
+        log.info("serving %s at %s/v2/models/%s", settings.file.name, server.url, settings.file_model_name)
+    else:
+        log.info("serving the models of %s at %s", settings.models, server.url)
+    server.run()
+
+
+def _resolve(host: str) -> tuple[socket.AddressFamily, str]:
+    """Return the address to bind; IPv4 if the name has both kinds."""
+    try:
+        family, *_, address = min(socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM), key=lambda found: found[0])
+    except (OSError, UnicodeError):
+        raise ConfigError(f"cannot resolve the host {host[:80]!r}", hint="give an address of this computer") from None
+    return family, str(address[0])
+
+
+def _check_exposure(settings: Settings) -> None:
+    if ipaddress.ip_address(_resolve(settings.host)[1]).is_loopback:
+        return
+    if settings.token_file is None and not settings.allow_unauthenticated:
+        raise ConfigError(
+            f"--host {settings.host} would let anyone on the network query the model",
+            hint="add --token-file FILE, or --allow-unauthenticated if a firewall or proxy restricts access",
+        )
+    if settings.token_file is None:
+        log.warning("no token: anyone who can reach %s can query the models; add --token-file", settings.host)
+    if settings.tls_cert is None:
+        log.warning("no TLS: requests cross the network unencrypted; add --tls-cert and --tls-key")
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    family, address = _resolve(host)
+    try:
+        return socket.create_server((address, port), family=family, dualstack_ipv6=address == "::")
+    except OSError as err:
+        if err.errno == errno.EADDRINUSE:
+            raise BusyError(f"port {port} is in use", hint="choose another port") from None
+        raise ConfigError(f"cannot listen on {host}, port {port}: {str(err.strerror).split(' (')[0]}") from None
+
+
+def _read_token(path: Path | None) -> str:
+    """Read a token. Unlike ``read_secret`` this accepts a file that others can read, as in a Kubernetes Secret."""
+    if path is None:
+        return ""
+    try:
+        mode, token = path.stat().st_mode, path.read_text(encoding="utf-8-sig", errors="replace").strip()
+    except OSError as err:
+        raise ConfigError(f"cannot read the token in {path}: {err.strerror}") from None
+    if not (token and token.isascii() and token.isprintable()):
+        raise ConfigError(f"{path} must contain one line of ASCII text", hint=f"openssl rand -hex 32 > {path}")
+    if mode & 0o004:
+        log.warning("every user can read the token in %s; restrict it with chmod 600", path)
+    return token
+
+
+def _tls_context(certificate: Path, key: Path | None) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    try:
+        context.load_cert_chain(certificate, key, password=lambda: b"")
+    except OSError as err:
+        cause = "they are not a matching certificate and key" if isinstance(err, ssl.SSLError) else err.strerror
+        raise ConfigError(
+            f"cannot use {certificate} and {key} for TLS: {cause}", hint="give PEM files, with an unencrypted key"
+        ) from None
+    return context
