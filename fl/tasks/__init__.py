@@ -6,7 +6,8 @@
 
 from fl.tasks.base import Site, Task
 from fl.tasks.registry import available, create
+from fl.tasks.serving import Input, ServingModule
 from fl.tasks.trainer.parameters import load_model
 from fl.tasks.training import TrainingConfig
 
-__all__ = ["Site", "Task", "TrainingConfig", "available", "create", "load_model"]
+__all__ = ["Input", "ServingModule", "Site", "Task", "TrainingConfig", "available", "create", "load_model"]

@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.utils.data import Dataset
 
+    from fl.tasks.serving import ServingModule
     from fl.tasks.summary import DataSummary
     from fl.tasks.survey import Survey
     from fl.tasks.trainer.optimisers import Optimiser
@@ -291,6 +292,26 @@ class Task(abc.ABC):
             targets: The targets of the same batch.
         """
         return {}
+
+    def serving_module(self, model: nn.Module) -> ServingModule:
+        """Return the trained model with its preprocessing and input schema, for ``fl model export``.
+
+        Args:
+            model: The trained model in evaluation mode, on the CPU. The method may modify it.
+        """
+        raise NotImplementedError
+
+    def check_export(self) -> None:
+        """Reject options with which the model cannot be exported; by default only a task without ``serving_module``.
+
+        Raises:
+            TaskError: Naming the option and an alternative.
+        """
+        if not overrides(self, "serving_module"):
+            raise TaskError(
+                f"the task {type(self).__name__} does not describe its inputs, so its model cannot be exported",
+                hint="implement its serving_module method; see docs/how-to/write-a-task.md",
+            )
 
     def labels(self, source: Path | None) -> npt.NDArray[Any]:
         """Return the label of each example of a shared dataset, shape ``(N,)``, for partitioning it among sites.

@@ -9,6 +9,7 @@ import typer
 
 from fl import console
 from fl.errors import ConfigError, StorageError
+from server.commands import model_export
 from server.commands.connect import AsJson, CaFile, Dataset, Home, Purpose, Server, Sites, TokenFile, required_client
 
 app = typer.Typer(help="Evaluate, promote and download registered models.", no_args_is_help=True)
@@ -142,6 +143,9 @@ def download(
         finally:
             part.unlink(missing_ok=True)
     console.say(f"wrote {out}: model {model.number} of run {model.run}, round {model.round}")
+
+
+app.command()(model_export.export)
 
 
 @app.command()

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.utils.data import Dataset
 
+    from fl.tasks.serving import ServingModule
+
 
 SHARD = "digits.npz"
 """Name of a site's file: ``images`` (n, 8, 8) from 0 to 16, and ``labels`` (n,) from 0 to 9."""
@@ -95,6 +97,12 @@ class Digits(Task):
         held_out, _ = _division()
         images, labels = _all()
         return _dataset(images[held_out], labels[held_out], self.centred)
+
+    def serving_module(self, model: nn.Module) -> ServingModule:
+        """Take ``images`` of shape ``(N, 8, 8)`` with values from 0 to 16, as in a site's file."""
+        from fl.tasks.builtin import image_serving
+
+        return image_serving.for_digits(self, model, SHARD, centred=self.centred)
 
     def labels(self, source: Path | None) -> I64:
         """Return the labels of the pool; ``source`` must be ``None``."""

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F32, I64
-from fl.config import check_range
+from fl.config import check_range, to_dict
 from fl.data import data_warnings, identities
 from fl.data.access import check_links
 from fl.data.images import checks, decoding, dicom, folders, label_table
@@ -32,6 +32,8 @@ from fl.tasks.summary import DataSummary, summarise
 if TYPE_CHECKING:
     from torch import nn
     from torch.utils.data import Dataset
+
+    from fl.tasks.serving import ServingModule
 
 __all__ = ["KEPT_BYTES", "SUFFIXES", "Images", "decode"]
 
@@ -168,6 +170,26 @@ class Images(Task):
                 hint='set task.group, or task.frames = "middle"',
                 public=True,
             )
+
+    def check_export(self) -> None:
+        """Refuse a model whose class names are only known from a folder that is not on this computer."""
+        if not self.classes and not (self.path and self.path.is_dir()):
+            raise TaskError(
+                f"cannot export this model: task.classes is not set, and its folder {self.path} is not here",
+                hint="export it on the computer that has this folder",
+            )
+
+    def serving_module(self, model: nn.Module) -> ServingModule:
+        """Take a decoded and resized ``image``, and map its values to the range from -1 to 1."""
+        from fl.tasks.builtin import image_serving
+
+        # The synthetic images are in class folders, whatever the layout at the sites.
+        layout: dict[str, Any] = dict.fromkeys(("group", "exclude", "label_file", "file_column", "label_column"))
+        reading = dataclasses.replace(self, classes=self._classes(), **layout)
+        options = to_dict(self)
+        parser = {key: options[key] for key in ("window", "ground", "frames", "exclude") if key in options}
+        shape = (self.channels, self.size, self.size)
+        return image_serving.for_images(reading, model, reading.classes, shape, parser)
 
     def patients(self, site: Site, part: shards.Part) -> npt.NDArray[np.str_] | None:
         """Return the patient of each example, if ``task.group`` is set."""
@@ -423,12 +445,7 @@ def _lazy_dataset(
             return torch.from_numpy(values / np.float32(127.5) - 1), int(labels[index])
 
         def _frame(self, index: int) -> int | None:
-            if frames is not None:
-                return frames[index]
-            if task.frames is None:
-                return None
-            numbers = decoding.list_frames(files[index])
-            return numbers[len(numbers) // 2 if task.frames == "middle" else 0]
+            return decoding.choose_frame(files[index], task.frames) if frames is None else frames[index]
 
         def _warn_once(self, path: Path) -> None:
             self._warns_of_frames = False

@@ -72,6 +72,24 @@ class Adapted(nn.Module):
         return {"input_ids": padded_NT, "attention_mask": is_token_NT.long()}
 
 
+class Merged(nn.Module):
+    """A classifier with its adapters merged into the base, for export. ``Adapted`` cannot be traced.
+
+    Args:
+        adapted: The trained model, which is modified.
+    """
+
+    def __init__(self, adapted: Adapted) -> None:
+        super().__init__()
+        self.model = adapted.peft.float().merge_and_unload()
+
+    def forward(self, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
+        """Map tokens ``(N, T)``, padded on the right with any token, to logits ``(N, C)``."""
+        padded_NT = input_ids.where(attention_mask != 0, self.model.config.pad_token_id)
+        logits_NC: Tensor = self.model(input_ids=padded_NT, attention_mask=attention_mask).logits
+        return logits_NC
+
+
 class Options(Protocol):
     """The options of the task ``text`` that determine its model."""
 
@@ -141,6 +159,20 @@ def tokenizer(folder: Path) -> Any:
     if len(found) <= len(found.all_special_ids):  # transformers' stub for missing files
         raise TaskError(f"task.base: {folder} has no tokenizer", hint="put its tokenizer.json there", public=True)
     return found
+
+
+def tokenizer_json(words: Any) -> str:
+    """Serialise a tokenizer for the ``tokenizers`` library.
+
+    Raises:
+        TaskError: If the tokenizer is implemented in Python.
+    """
+    if not hasattr(words, "backend_tokenizer"):
+        raise TaskError(
+            f"cannot export this model: its {type(words).__name__} has no implementation in the tokenizers library",
+            hint="use a base model with a tokenizer.json",
+        )
+    return str(words.backend_tokenizer.to_str())
 
 
 def tokens(folder: Path, texts: Sequence[str], max_tokens: int) -> Tensor:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.utils.data import Dataset
 
+    from fl.tasks.serving import ServingModule
     from fl.tasks.summary import DataSummary
     from fl.tasks.survey import Survey
 
@@ -112,19 +113,39 @@ class Tabular(TabularData):
             TaskError: Naming the columns.
         """
         self._reader().check_private()
-        own = [name for name in self.columns if name not in (*self.scale, *self.categories, *self.yes_no)]
-        if own:
+        if own := self._scaled_per_site():
             raise TaskError(
                 f"the task tabular standardises {', '.join(own)} by each site's mean, which depends on every record",
                 hint=f"set task.scale from public statistics, such as {own[0]} = [54.2, 19.2]",
                 public=True,
             )
-        if self.missing == "mean" and {*self.categories, *self.yes_no} - self.shares.keys():
+        if self._imputed_per_site():
             raise TaskError(
                 'task.missing is "mean", and the mean of a column depends on every record',
                 hint="leave it out, and fill the empty cells; or set task.shares from public statistics",
                 public=True,
             )
+
+    def check_export(self) -> None:
+        """Reject columns that each site standardised or imputed from its own rows.
+
+        Raises:
+            TaskError: Naming the columns.
+        """
+        for verb, columns in (("standardised", self._scaled_per_site()), ("imputed", self._imputed_per_site())):
+            if columns:
+                more = f" and {len(columns) - 3} more columns" if len(columns) > 3 else ""
+                raise TaskError(
+                    f"cannot export this model: each site {verb} {', '.join(columns[:3])}{more} with its own "
+                    "statistics, which the model does not contain",
+                    hint='train again with data.scale = "all" in the run file',
+                )
+
+    def serving_module(self, model: nn.Module) -> ServingModule:
+        """Put imputation, scaling and one-hot encoding in front of the model."""
+        from fl.tasks.builtin import tabular_serving
+
+        return tabular_serving.serving_module(self, model)
 
     def patients(self, site: Site, part: shards.Part) -> I64 | None:
         """Return the ``task.group`` key of each row in ``part``."""
@@ -184,6 +205,13 @@ class Tabular(TabularData):
         columns |= {name: pa.array(table.timestamps(name), from_pandas=True) for name in self.dates}
         parquet.write_table(pa.table(columns).take(indices), directory / SHARD)
 
+    def _scaled_per_site(self) -> list[str]:
+        return [name for name in self.columns if not self.indicators(name) and name not in self.scale]
+
+    def _imputed_per_site(self) -> list[str]:
+        without_shares = [name for name in self.columns if self.indicators(name) and name not in self.shares]
+        return without_shares if self.missing == "mean" else []
+
     def _source(self, source: Path | None) -> Path:
         path = source or self.path
         if path is None:
@@ -220,8 +248,7 @@ class Tabular(TabularData):
         for column in self.columns:
             values = self.read_column(table, column)
             self.check_missing(table, column, values)
-            if column in self.categories or column in self.yes_no:
-                choices = range(len(self.categories[column]) + 1) if column in self.categories else [1]
+            if choices := self.indicators(column):
                 for choice, share in itertools.zip_longest(choices, self.shares.get(column, ())):
                     is_chosen = np.where(np.isnan(values), np.nan if share is None else share, values == choice)
                     inputs[:, place] = scaling.filled(is_chosen, rows, by=by)

@@ -15,6 +15,7 @@ import numpy.typing as npt
 from fl.arrays import F64, I64
 from fl.config import check_range, unknown
 from fl.data import tables
+from fl.data.tables.features import read_feature
 from fl.errors import ConfigError, TaskError
 from fl.tasks import shards
 from fl.tasks.base import Site, Task
@@ -195,11 +196,21 @@ class TabularData(Task):
 
     def read_column(self, table: tables.Table, column: str) -> F64:
         """Return a feature column as numbers, with NaN for missing values and categories as indices."""
+        return read_feature(table, column, *self.feature(column))
+
+    def feature(self, column: str) -> tuple[Literal["number", "category", "yes_no", "date"], tuple[Any, ...], str]:
+        """Return a feature column's kind, the values of a category, and day 0 of a date in ISO format."""
         if column in self.categories:
-            return table.choices(column, self.categories[column])
+            return "category", tuple(self.categories[column]), ""
         if column in self.dates:
-            return table.days(column, datetime.date.fromisoformat(str(self.dates[column])), with_time=True)
-        return table.booleans(column) if column in self.yes_no else table.numbers(column)
+            return "date", (), datetime.date.fromisoformat(str(self.dates[column])).isoformat()
+        return "yes_no" if column in self.yes_no else "number", (), ""
+
+    def indicators(self, column: str) -> range:
+        """Return the values of ``read_column`` that each get a 0/1 input; none for a column that is standardised."""
+        if column in self.categories:
+            return range(len(self.categories[column]) + 1)
+        return range(1, 2) if column in self.yes_no else range(0)
 
     def find_blank_rows(self, table: tables.Table, site: Site) -> npt.NDArray[np.bool_]:
         """Return a mask of the rows for which a table that is not lenient would have been refused."""

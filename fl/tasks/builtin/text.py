@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -16,6 +15,7 @@ from fl.arrays import I64
 from fl.config import check_range
 from fl.data import identities, tables
 from fl.data.access import is_inside
+from fl.data.texts import read_texts
 from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
 from fl.tasks import shards
@@ -26,6 +26,8 @@ from fl.tasks.summary import DataSummary, format_error
 if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.utils.data import Dataset
+
+    from fl.tasks.serving import Examples, ServingModule
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -159,6 +161,33 @@ class Text(Task):
         """Refuse settings that would select records by value."""
         self._reader().check_private()
 
+    def check_export(self) -> None:
+        """Refuse text generation, and a base model that is not on this computer."""
+        if not self.classes:
+            raise TaskError(
+                "cannot export this model: text generation is not supported, only classification",
+                hint="use fl model download, and load the file with fl.load_model",
+            )
+        if not self.base.is_dir():
+            raise TaskError(f"task.base: no folder {self.base}", hint="name a copy of the base model with --base DIR")
+
+    def serving_module(self, model: nn.Module) -> ServingModule:
+        """Merge the adapters into the base model, in float32."""
+        from fl.tasks.builtin import lora
+        from fl.tasks.serving import Input, ServingModule
+
+        assert isinstance(model, lora.Adapted)
+        return ServingModule(
+            module=lora.Merged(model),
+            inputs=(Input(name=self.text, kind="text", dtype="int64"),),
+            target=self.target,
+            classes=self.classes,
+            examples=self._synthetic_examples,
+            parser={"max_tokens": self.max_tokens, "truncation_side": model.tokenizer.truncation_side}
+            | ({"header": self.header} if self.header else {}),
+            tokenizer=lora.tokenizer_json(model.tokenizer),
+        )
+
     def patients(self, site: Site, part: shards.Part) -> I64 | None:
         """Return the ``task.group`` key of each row in ``part``."""
         if self.group is None:
@@ -231,6 +260,22 @@ class Text(Task):
         groups = len(np.unique(table.keys(key))) if (key := site.id_column(self.group)) else None
         return dataclasses.replace(summary, notes=notes, groups=groups)
 
+    def _synthetic_examples(self, directory: Path) -> Examples:
+        """Write a table of synthetic texts, and read it as a site does for evaluation."""
+        import pyarrow as pa
+        from pyarrow import parquet
+
+        # Different lengths, one of them truncated, with a decomposed accent and a Windows line ending.
+        words = ("The", "cafe\u0301", "is", "open", "today,\r\n", "but", "not", "after", "10:30.")
+        lengths = (1, 4, 9, 17, self.max_tokens + 1)
+        texts = [f"{row} " + " ".join(words[(row + n) % 9] for n in range(lengths[row % 5])) for row in range(60)]
+        labels = [self._classes()[row % len(self.classes)] for row in range(len(texts))]
+        parquet.write_table(pa.table({self.text: texts, self.target: labels}), directory / "synthetic.parquet")
+        reading = dataclasses.replace(self, group=None, header=None, missing_values=None, value_map=None)
+        site = Site("export", directory)
+        rows = reading.source_rows(site, "evaluation")
+        return {self.text: [texts[row] for row in rows]}, reading.evaluation_data(site)
+
     def _classes(self) -> list[str]:
         return [str(tables.as_text(value)) for value in self.classes]
 
@@ -284,14 +329,14 @@ class Text(Task):
         """Identify rows for the split by their group, or by their prompt and text, ignoring whitespace."""
         if key := site.split_column(self.group):
             return of_group(table, key, rows)
-        columns = [_texts(table, column, rows) for column in (self.prompt, self.text) if column]
+        columns = [read_texts(table, column, rows) for column in (self.prompt, self.text) if column]
         hashes_N = identities.hash_texts(" ".join(" ".join(parts).split()) for parts in zip(*columns, strict=True))
         labels_N = table.codes(self.target, self.classes)[rows] if self.classes else np.zeros(len(rows), np.int64)
         return identities.of_content(hashes_N, labels_N, private=self if site.secret else None)
 
     def _are_blank(self, table: tables.Table, rows: I64) -> npt.NDArray[np.bool_]:
         """Return a mask of the rows without a text or a valid class, which only a lenient table has."""
-        is_blank = np.array([not text.strip() for text in _texts(table, self.text, rows)], np.bool_)
+        is_blank = np.array([not text.strip() for text in read_texts(table, self.text, rows)], np.bool_)
         return is_blank | (table.codes(self.target, self.classes)[rows] == tables.BLANK) if self.classes else is_blank
 
     def _dataset(self, table: tables.Table, rows: I64) -> Dataset[Any]:
@@ -301,7 +346,7 @@ class Text(Task):
 
         from fl.tasks.builtin import lora
 
-        texts = _texts(table, self.text, rows)
+        texts = read_texts(table, self.text, rows)
         for row, text in zip(rows, texts, strict=True):
             if not text.strip():
                 table.reject(table.empty(self.text, int(row), hint="fill it, or delete the row"))
@@ -310,23 +355,11 @@ class Text(Task):
             targets = torch.from_numpy(table.codes(self.target, self.classes)[rows])
             inputs = lora.tokens(self.base, texts, self.max_tokens)
         else:
-            prompts = _texts(table, self.prompt, rows) if self.prompt else [""] * len(rows)
+            prompts = read_texts(table, self.prompt, rows) if self.prompt else [""] * len(rows)
             inputs, targets = lora.continuations(self.base, prompts, texts, self.max_tokens)
         if table.is_lenient:
             targets[torch.from_numpy(self._are_blank(table, rows))] = lora.IGNORE_INDEX
         return TensorDataset(inputs, targets)
-
-
-def _texts(table: tables.Table, column: str, rows: I64) -> list[str]:
-    """Return a column's texts with line endings and Unicode form normalised."""
-    values = table.texts(column).take(rows).to_pylist()
-    for row, value in zip(rows, values, strict=True):
-        if isinstance(value, list | dict | bytes):
-            what = f"holds a {type(value).__name__}"
-            table.reject(table.refused(column, int(row), what, "which is not text", "holds a value that is not text"))
-    values = [None if isinstance(value, list | dict | bytes) else value for value in values]
-    texts = (value if isinstance(value, str) else tables.as_text(value) or "" for value in values)
-    return [unicodedata.normalize("NFC", text).replace("\r\n", "\n") for text in texts]
 
 
 def _require() -> None:

@@ -1,0 +1,140 @@
+"""Exports a run's model: finds its parameters and lineage, and rebuilds the task that trained it."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fl.arrays import ArrayFile, Arrays
+from fl.config.toml import read_toml
+from fl.errors import ConfigError, JournalError, TaskError
+from fl.journal import checkpoint
+from fl.journal.event_log import load_config, load_state
+from fl.runfile import options as task_options
+from fl.system.digests import is_intact
+from fl.system.extras import require
+from fl.system.files import check_exists
+from fl.tasks import Task, registry
+from fl.workflows import standardisation
+
+if TYPE_CHECKING:
+    from fl.tasks.export import Exported
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ExportOptions:
+    """What the user provides in addition to the run's own records.
+
+    Attributes:
+        code: The directory with the module of a custom task. Without it no custom code is imported.
+        base: For the task ``text``: the folder of the base model, if it is not where the run file says.
+        task_file: For a Flower app's model: a TOML file whose ``[task]`` builds the same network.
+    """
+
+    code: Path | None = None
+    base: Path | None = None
+    task_file: Path | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class TrainedModel:
+    """A model file and its origin.
+
+    Attributes:
+        path: The safetensors file.
+        config: The resolved run file; ``None`` for a Flower app.
+        epsilon: The privacy loss up to the model's round, if the run is private.
+        lineage: The fields of the manifest's lineage that identify the run and the file.
+    """
+
+    path: Path
+    config: Mapping[str, Any] | None
+    epsilon: float | None
+    lineage: Mapping[str, Any]
+
+
+def from_journal(directory: Path) -> TrainedModel:
+    """Return the newest model of a run or simulation.
+
+    Raises:
+        JournalError: If there is no trained model, or its file is damaged.
+    """
+    state = load_state(directory)
+    number = state.final_model.round if state.final_model else state.committed_rounds
+    if not (state.created and state.model_digest and (number or state.final_model)):
+        raise JournalError(f"the run in {directory} has no trained model", hint=f"fl report {directory} shows why")
+    path = checkpoint.model_path(directory, number)
+    if not is_intact(path, state.model_digest):
+        raise JournalError(f"{path} does not match its digest in the journal", hint="restore it from a backup")
+    return TrainedModel(
+        path=path,
+        config=None if state.is_app else load_config(directory),
+        epsilon=state.epsilon,
+        lineage={"run": state.created.run, "round": number, "parameters_digest": state.model_digest},
+    )
+
+
+def export(trained: TrainedModel, out: Path, options: ExportOptions) -> Exported:
+    """Write a model as a verified ONNX file; see ``fl.tasks.export``.
+
+    Raises:
+        InputError: If the model cannot be exported; ``out`` is then unchanged.
+    """
+    check_exists(options.code, options.base, options.task_file, out.parent)
+    table, search_path = _task_table(trained, options)
+    if options.base:
+        if "base" not in table:
+            raise ConfigError(f"--base is set, but the task {table['name']} has no base model", hint="leave it out")
+        table["base"] = str(options.base.resolve())
+    task = registry.create(table["name"], task_options(table), search_path=search_path)
+    with ArrayFile(trained.path) as file:
+        if agreed := standardisation.of_model(file):
+            task = task.with_options(agreed)
+        task.check_export()
+        require("torch", "onnx", "onnxscript", "onnxruntime", extra="export")
+        from fl.tasks.export import export_task
+
+        arrays = file.arrays() if trained.config else _app_arrays(task, file.arrays())
+        return export_task(task, arrays, out, name=table["name"], lineage=_lineage(trained))
+
+
+def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str, Any], Path | None]:
+    """Return the ``[task]`` table, and the directory that the user has named for its code."""
+    if trained.config is None:
+        if options.task_file is None:
+            raise TaskError(
+                "cannot export this model: a Flower app trained it, so its network and inputs are unknown",
+                hint="describe them as a task, and add --task FILE.toml",
+            )
+        table = read_toml(options.task_file).get("task")
+        if not (isinstance(table, dict) and isinstance(table.get("name"), str)):
+            raise ConfigError(f"{options.task_file} has no task.name", hint='add [task] with name = "my_module:MyTask"')
+        return table, (options.code or options.task_file.parent).resolve()
+    if options.task_file:
+        raise ConfigError("--task is for the model of a Flower app, but this run has a task", hint="leave it out")
+    table = dict(trained.config["task"])
+    if ":" in table["name"] and options.code is None:
+        raise TaskError(
+            f"the model's task is {table['name']}, and exporting it runs that code on this computer",
+            hint="if you trust the code, add --code DIR with the directory that holds its module",
+        )
+    return table, options.code.resolve() if options.code else None
+
+
+def _app_arrays(task: Task, arrays: Arrays) -> Arrays:
+    """Match a Flower app's arrays to the task's model: by name, or by position if the app sent a list."""
+    tensors = task.model().state_dict()
+    positions = [str(index) for index in range(len(tensors))]
+    names = dict(zip(positions, tensors, strict=True)) if set(arrays) == set(positions) else {it: it for it in arrays}
+    counters = {name for name, tensor in tensors.items() if not tensor.is_floating_point()}
+    return {name: arrays[key] for key, name in names.items() if name not in counters}
+
+
+def _lineage(trained: TrainedModel) -> dict[str, Any]:
+    config = trained.config or {}
+    privacy = {key: value for key, value in config.get("privacy", {}).items() if key in ("delta", "protects")}
+    # The ε of a warm start does not cover the training of its initial model.
+    warm_start = {"is_warm_start": True} if config.get("run", {}).get("initial_model") else {}
+    return {**trained.lineage, "epsilon": trained.epsilon, **privacy, **warm_start}
