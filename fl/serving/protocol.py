@@ -162,8 +162,9 @@ class Schema:
                 data = values.ravel().tolist()
                 tensor["data"] = list(map(str, data)) if datatype == "BYTES" else data
             tensors.append(tensor)
-        # KServe's client requires an ID, although the protocol makes it optional.
-        document = {"model_name": name, "model_version": str(version), "id": request.id or "", "outputs": tensors}
+        document = {"model_name": name, "model_version": str(version), "outputs": tensors}
+        if request.id is not None:
+            document["id"] = request.id
         head = _dumps(document).encode()
         if not parts:
             return Response(head)
@@ -236,10 +237,11 @@ def _shape(tensor: dict[str, Any], spec: Input, max_rows: int) -> list[int]:
         raise _invalid(spec, f"needs a datatype: one of BYTES, {', '.join(DTYPES)}")
     if type(shape) is not list or not 0 < len(shape) <= MAX_RANK or set(map(type, shape)) != {int} or min(shape) < 1:
         raise _invalid(spec, "needs a shape of positive integers, the first of which is the number of rows")
-    is_array = spec.kind == "tensor" or (spec.kind == "image" and datatype != "BYTES")
-    expected = list(spec.shape) if is_array else []
-    if is_array and datatype == "BYTES":
+    expected = list(spec.shape) if spec.kind == "tensor" else []
+    if spec.kind == "tensor" and datatype == "BYTES":
         raise _invalid(spec, "needs a numeric datatype")
+    if spec.kind in ("image", "text") and datatype != "BYTES":
+        raise _invalid(spec, f"needs the datatype BYTES, with one {'text' if spec.kind == 'text' else 'file'} per row")
     if shape[1:] != expected and (expected or shape[1:] != [1]):
         raise _invalid(spec, f"has shape {str(shape)[:80]}, but the model needs {[-1, *expected]}")
     if shape[0] > max_rows:
@@ -262,9 +264,9 @@ def _from_json(tensor: dict[str, Any], spec: Input, shape: list[int]) -> Column:
         raise _invalid(spec, "has a list or an object in place of a value")
     if len(data) != math.prod(shape):
         raise _invalid(spec, f"has {len(data)} values, but its shape needs {math.prod(shape)}")
-    if spec.kind == "image" and tensor["datatype"] == "BYTES":
+    if spec.kind == "image":
         return [_from_base64(value, spec, row) for row, value in enumerate(data, 1)]
-    if spec.kind not in ("image", "tensor"):
+    if spec.kind != "tensor":
         return _check_strings(data, spec) if str in types else data
     if str in types:
         raise _invalid(spec, "has a string in place of a number")
