@@ -1,9 +1,10 @@
 """Back up and restore a centre's irreplaceable state as one archive, for ``fl server backup`` and ``restore``.
 
 A backup contains the store as a SQLite file (a SQLite online backup, or a single-transaction snapshot of PostgreSQL),
-``server.toml``, the certificate authority, the gateway's key, the roster and its signing key, and the models that have
-an alias. It can be restored into either database backend. Journals are large, so by default the backup only lists
-them. Included journals are read after the store (``fl.journal.snapshot``), so none is older than its run's rows.
+``server.toml``, the certificate authority, the gateway's key, the roster and its signing key, the models that have
+an alias, and the released artifacts. It can be restored into either database backend. Journals are large, so by default
+the backup only lists them.
+Included journals are read after the store (``fl.journal.snapshot``), so none is older than its run's rows.
 A Flower app's secret seed and recorded replies are never included.
 
 ``restore`` unpacks into a staging directory and renames it last. The commands call it through
@@ -33,7 +34,7 @@ from fl.journal import snapshot
 from fl.journal.event_log import load_state
 from fl.system.files import storage_error, sync_directory, write_atomic
 from server.home import Home
-from server.store import Store, copying
+from server.store import Store, copying, releases
 from server.store.backends import Backend, Postgres, SqliteFile, select_backend
 from server.store.database import REVISION
 
@@ -149,8 +150,10 @@ def restore(
         if settings is not None:
             write_atomic(staged.config_file, settings)
         backend = select_backend(part / STORE, staged.config().store.url_file)
-        if adjust:
-            with contextlib.closing(Store(part / STORE)) as copied:
+        with contextlib.closing(Store(part / STORE)) as copied:
+            with copied.write() as session:
+                releases.skip_numbers(session, backup_age_s=time.time() - facts["at_s"])
+            if adjust:
                 adjust(staged, copied)
         included = _mark_restored(staged.runs)
         _sync_tree(part)

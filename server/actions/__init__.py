@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from fl.system import deprecation
 from server.actions.context import ActionContext
 from server.actions.models import ModelActions
+from server.actions.releases import ReleaseActions
 from server.actions.runs import RunActions
 from server.actions.server import ServerActions
 from server.actions.sites import SiteActions
@@ -61,6 +62,7 @@ class Actions:
         self.sites = SiteActions(context)
         self.users = UserActions(context.store, now=now)
         self.server = ServerActions(context)
+        self.releases = ReleaseActions(context)
 
     if not TYPE_CHECKING:
 

@@ -12,6 +12,7 @@ from fl.config import names
 from fl.errors import ConfigError
 from fl.system.files import storage_error
 from server.actions.context import ActionContext
+from server.actions.releases import withdraw_model
 from server.store import audit
 from server.store.audit import Actor
 from server.store.tables import Alias, Model, Run
@@ -44,7 +45,9 @@ class ModelActions:
         self._context.publish("model", str(model), project, alias=name)
 
     def roll_back_alias(self, actor: Actor, name: str, project: str = "") -> None:
-        """Point an alias at its previous model. ``project`` is needed only if several projects have the alias.
+        """Point an alias at its previous model, and withdraw the release of the model that it leaves.
+
+        ``project`` is needed only if several projects have the alias.
 
         Raises:
             ConfigError: If the alias does not exist, is ambiguous or has no previous model.
@@ -62,6 +65,7 @@ class ModelActions:
                     hint="fl model promote",
                 )
             self._assign(session, actor, "model.rollback", name, project, current, current.before)
+            withdraw_model(session, actor, current.project, name, current.model, self._context.now())
         self._context.publish("model", str(current.before), project, alias=name)
 
     def record_download(self, actor: Actor, model: ModelRow) -> None:

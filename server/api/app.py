@@ -21,6 +21,7 @@ from server.api import (
     metrics,
     models,
     oidc,
+    releases,
     run_output,
     runs,
     sites,
@@ -111,7 +112,7 @@ def create_app(
         writes=Limit(access.writes_per_minute),
     )
     errors.install(app)
-    for part in (status, runs, apps, sites, fleet, models, users, events):
+    for part in (status, runs, apps, sites, fleet, models, releases, users, events):
         app.include_router(part.router, prefix=PREFIX)
     app.include_router(flower_control.router)
     metrics.install(app)

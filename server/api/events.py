@@ -19,8 +19,8 @@ from server.views.page import find_run
 
 router = APIRouter(tags=["events"])
 
-TOPICS = ("run", "round", "reply", "metric", "site", "model", "queue", "audit", "user")
-RUN_TOPICS = frozenset({"run", "round", "reply", "metric", "model"})
+TOPICS = ("run", "round", "reply", "metric", "site", "model", "release", "queue", "audit", "user")
+RUN_TOPICS = frozenset({"run", "round", "reply", "metric", "model", "release"})
 ADMIN_TOPICS = frozenset({"audit", "user"})
 CHECK_EVERY_S = 60.0
 """Interval between permission checks of an open stream."""

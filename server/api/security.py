@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from fl.serving.release import MAX_MODEL_BYTES
 
 CSP = "; ".join(
     (
@@ -36,6 +40,8 @@ MIB = 1024 * 1024
 MAX_BODY_BYTES = 2 * MIB
 UPLOAD_BODY_BYTES = {"/api/v1/apps": 16 * MIB, "/v1/control/start-run": 11 * MIB}
 """Limits of the routes that accept a Flower app bundle of up to 10 MiB, as Base64 and as binary data."""
+ARTIFACT_PATH = re.compile(r"/api/v1/releases/[^/]+/artifacts/[0-9a-f]{64}")
+"""The route that streams an ONNX file to disk, and reads nothing before it has authorised the user."""
 
 
 class Security:
@@ -56,6 +62,8 @@ class Security:
             await self._app(scope, receive, send)
             return
         limit_bytes = UPLOAD_BODY_BYTES.get(scope["path"], MAX_BODY_BYTES)
+        if scope["method"] == "PUT" and ARTIFACT_PATH.fullmatch(scope["path"]):
+            limit_bytes = MAX_MODEL_BYTES
         received_bytes = 0
         is_refused = False
 

@@ -32,8 +32,11 @@ from pydantic import TypeAdapter
 from fl.errors import ConfigError, FLError, InputError, RefusedError, StorageError, UnreachableError
 from fl.system.files import read_secret
 from server import views
-from server.client.errors import error_from_response, translated_errors
+from server.client.errors import CentreTooOldError, error_from_response, translated_errors
 from server.client.events import Event, parse_events
+
+if TYPE_CHECKING:
+    from fl.serving.release import SignedRelease
 
 T = TypeVar("T")
 
@@ -43,6 +46,8 @@ CONTROL = "control.json"
 TIMEOUT_S = 30.0
 STREAM_TIMEOUT_S = 40.0
 """Read timeout of an event stream; the server sends a keep-alive every 15 s."""
+UPLOAD_TIMEOUT_S = 300.0
+"""The centre syncs an artifact of up to 2 GiB to disk before it responds."""
 RECONNECT_DELAY_S = 1.0
 RECONNECT_TIMEOUT_S = 600.0
 """How long to wait for a restarting control plane; an upgrade on a busy node takes minutes."""
@@ -255,6 +260,26 @@ class Client:
         """Return the model aliases."""
         return self._get(tuple[views.models.AliasRow, ...], "/aliases")
 
+    def releases(self, alias: str = "", *, project: str | None = None) -> tuple[views.releases.Serving, ...]:
+        """Return the released aliases, with their rollouts and the version at each site."""
+        with self._needs_releases():
+            return self._get(tuple[views.releases.Serving, ...], "/releases", alias=alias, **_scope(project))
+
+    def serving(self, alias: str, *, project: str | None = None) -> views.releases.Serving:
+        """Return one alias's releases and the version at each site, even if it has no release yet."""
+        with self._needs_releases():
+            return self._get(views.releases.Serving, f"/releases/{_segment(alias)}", **_scope(project))
+
+    def has_artifact(self, alias: str, digest: str, *, project: str | None = None) -> bool:
+        """Return whether the centre has the ONNX file with this SHA-256 for the alias's project."""
+        try:
+            self._get(dict[str, Any], _artifact_path(alias, digest), **_scope(project))
+        except ConfigError as err:
+            if not err.message.startswith("no artifact "):
+                raise
+            return False
+        return True
+
     def datasets(self) -> list[views.datasets.Offer]:
         """Return the named datasets that sites offer to the user's projects."""
         return self._get(list[views.datasets.Offer], "/datasets")
@@ -352,9 +377,65 @@ class Client:
         self._change("PUT", f"/aliases/{_segment(name)}", {"model": model})
 
     def roll_back_alias(self, name: str, *, project: str | None = None) -> None:
-        """Point an alias at its previous model."""
-        query = f"?project={_segment(project)}" if project else ""
-        self._change("POST", f"/aliases/{_segment(name)}/rollback{query}")
+        """Point an alias at its previous model, and withdraw the release of the model that it leaves."""
+        self._change("POST", f"/aliases/{_segment(name)}/rollback{_query(project)}")
+
+    def upload_artifact(
+        self,
+        alias: str,
+        file: Path,
+        digest: str,
+        *,
+        project: str | None = None,
+        progress: Callable[[int], None] = lambda sent_bytes: None,
+    ) -> None:
+        """Stream an ONNX file to the centre, which verifies its SHA-256 ``digest``."""
+
+        def chunks() -> Iterator[bytes]:
+            while chunk := source.read(1 << 20):
+                yield chunk
+                progress(source.tell())
+
+        with file.open("rb") as source, self._errors():
+            size_bytes = os.fstat(source.fileno()).st_size
+            response = self._http.put(
+                _artifact_path(alias, digest),
+                params=_scope(project),
+                content=chunks(),
+                headers={"Content-Type": "application/octet-stream", "Content-Length": str(size_bytes)},
+                timeout=UPLOAD_TIMEOUT_S,
+            )
+            self._check(response)
+
+    def create_release(
+        self,
+        signed: SignedRelease,
+        model: int,
+        *,
+        canary: Mapping[str, str] | None = None,
+        sites: Sequence[str] = (),
+        soak_s: float = 0.0,
+    ) -> views.releases.ReleaseRow:
+        """Start the rollout of a release whose artifact has been uploaded. Repeating the call changes nothing.
+
+        Args:
+            signed: The result of ``fl.serving.signing.sign``, with the number ``serving(alias).next_number``.
+            model: The alias's model, which was exported.
+            canary: The labels of the sites that receive it first.
+            sites: The only sites that may receive it; empty for all.
+            soak_s: How long the canaries must serve it before the other sites receive it.
+        """
+        release = json.loads(signed.document)
+        plan = {"model": model, "canary": dict(canary or {}), "sites": list(sites), "soak_s": soak_s}
+        return self._change_release(release["alias"], "", release.get("project"), dataclasses.asdict(signed) | plan)
+
+    def continue_release(self, alias: str, number: int, *, project: str | None = None) -> views.releases.ReleaseRow:
+        """End a release's canary phase, so that all sites receive it."""
+        return self._change_release(alias, f"/{number}/continue", project)
+
+    def withdraw_release(self, alias: str, number: int, *, project: str | None = None) -> views.releases.ReleaseRow:
+        """Withdraw a release, so that sites return to the version they retained. The alias does not move."""
+        return self._change_release(alias, f"/{number}/withdraw", project)
 
     def add_user(self, name: str, role: str, projects: Sequence[str]) -> None:
         """Create a user."""
@@ -406,6 +487,24 @@ class Client:
             response = self._check(self._http.request(method, path, json=body))
             return dict(response.json()) if response.content and response.content != b"null" else {}
 
+    def _change_release(
+        self, alias: str, suffix: str, project: str | None, body: Mapping[str, Any] | None = None
+    ) -> views.releases.ReleaseRow:
+        found = self._change("POST", f"/releases/{_segment(alias)}{suffix}{_query(project)}", body)
+        with self._errors():
+            return cast("views.releases.ReleaseRow", _adapter(views.releases.ReleaseRow).validate_python(found))
+
+    @contextlib.contextmanager
+    def _needs_releases(self) -> Iterator[None]:
+        try:
+            yield
+        except InputError as err:
+            if err.message != "not found":
+                raise
+            raise CentreTooOldError(
+                f"the centre at {self.url} is too old to release models", hint="upgrade it"
+            ) from err
+
     def _check(self, response: httpx.Response) -> httpx.Response:
         """Return a successful response; otherwise raise the server's error."""
         if response.is_success:
@@ -445,6 +544,14 @@ def _adapter(kind: Any) -> TypeAdapter[Any]:
 
 def _scope(project: str | None) -> dict[str, str]:
     return {"project": project} if project else {}
+
+
+def _query(project: str | None) -> str:
+    return f"?project={_segment(project)}" if project else ""
+
+
+def _artifact_path(alias: str, digest: str) -> str:
+    return f"/releases/{_segment(alias)}/artifacts/{_segment(digest)}"
 
 
 def _segment(name: str) -> str:

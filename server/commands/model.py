@@ -9,7 +9,7 @@ import typer
 
 from fl import console
 from fl.errors import ConfigError, StorageError
-from server.commands import model_export
+from server.commands import model_export, model_release
 from server.commands.connect import AsJson, CaFile, Dataset, Home, Purpose, Server, Sites, TokenFile, required_client
 
 app = typer.Typer(help="Evaluate, promote and download registered models.", no_args_is_help=True)
@@ -298,8 +298,20 @@ def rollback(
     ca: CaFile = None,
     project: Project = None,
 ) -> None:
-    """Point an alias at its previous model."""
+    """Point an alias at its previous model.
+
+    If the model that it leaves was released, that release is withdrawn, and sites return to the version they retained.
+    """
+    from server.commands import release_client
+
     with required_client(home, server, token_file, ca) as client:
+        before = release_client.live_releases(client, alias, project)
         client.roll_back_alias(alias, project=project)
         model = client.model(alias, project=project)
-    console.say(f"{alias} is model {model.number} again, of run {model.run}, round {model.round}")
+        console.say(f"{alias} is model {model.number} again, of run {model.run}, round {model.round}")
+        release_client.report_rollback(client, before, model)
+
+
+app.command()(model_release.key)
+app.command()(model_release.release)
+app.command()(model_release.withdraw)

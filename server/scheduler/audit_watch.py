@@ -1,14 +1,17 @@
 """Publish live events for changes made by other processes: local ``fl site`` commands, and enrolments at the gateway.
 
-Those processes append to the audit log but publish nothing, so the run controller polls the log for new rows.
+Those processes append to the audit log but publish nothing, so the run controller polls the log for new rows. The
+events of releases come from the log too, whichever process wrote them.
 """
 
 from __future__ import annotations
 
+import json
+
 from sqlalchemy import func, select
 
 from server.events.hub import EventHub, Topic
-from server.store import Store, audit
+from server.store import Store, audit, releases
 from server.store.tables import Audit
 
 TOPICS: dict[str, Topic] = {"site": "site", "user": "user"}
@@ -40,5 +43,10 @@ class AuditWatch:
             topic = TOPICS.get(row.action.partition(".")[0])
             if row.via in ("cli", "gateway") and topic:
                 self._live.publish(topic, row.subject)
+                self._live.publish("audit", row.subject)
+            elif event := releases.EVENTS.get(row.action):
+                facts = json.loads(row.after)
+                shown = {key: facts[key] for key in ("number", "site", "state", "reason") if key in facts}
+                self._live.publish("release", facts["alias"], project=facts["project"], event=event, **shown)
                 self._live.publish("audit", row.subject)
             self._published = row.number

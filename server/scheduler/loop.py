@@ -13,7 +13,7 @@ Several times a second, ``tick`` does three things:
    resumes from the end of its journal.
 
 Run files and Flower apps differ only in how they are submitted (``submissions``). ``flower_apps`` tracks the apps that
-have no journal.
+have no journal. The same loop advances the rollouts of model releases (``rollouts``).
 
 Invariants:
 
@@ -50,6 +50,7 @@ from server.scheduler.audit_watch import AuditWatch
 from server.scheduler.flower_apps import Apps
 from server.scheduler.ingest import Ingest
 from server.scheduler.notify import publish
+from server.scheduler.rollouts import Rollouts
 from server.scheduler.states import ACTIVE
 from server.scheduler.submissions import FLOWER_EXCEPTION, Submissions
 from server.scheduler.traces import Traces
@@ -116,6 +117,7 @@ class Controller:
         self.store, self.home, self.live, self.now = store, home, live, now
         self.transitions = Transitions(store, live, now=now)
         self._audit_watch = AuditWatch(store, live)
+        self._rollouts = Rollouts(store, home, now=lambda: self.now())
         self._submissions = Submissions(store, home, connect or home.connect)
         self._superlink = self._submissions.superlink
         self._apps = Apps(
@@ -166,6 +168,7 @@ class Controller:
             UnreachableError: If SuperLink does not respond. Journals are still ingested.
             StorageError: If the store cannot be written.
         """
+        self._rollouts.tick()  # first, because rollouts do not need SuperLink
         self._audit_watch.poll()
         with self.store.read() as session:
             active = session.scalars(select(Run).where(Run.state.in_(ACTIVE)).order_by(Run.number)).all()

@@ -89,6 +89,13 @@ def reaches(release: Rollout, site: str) -> bool:
     return sites is None or site in sites
 
 
+def targets(session: Session, release: Rollout) -> list[tuple[Site, Served]]:
+    """Return the enrolled sites that a release is meant for in its current state, and whose owners allow it."""
+    wanted = audience(release)
+    found = subscribers(session, release.project, release.alias)
+    return [(site, served) for site, served in found if wanted is None or site.id in wanted]
+
+
 def outcome(served: Served, number: int) -> Literal["active", "failed", "pending"]:
     """Return how far a site is with a version."""
     if served.latest == number and served.state in (*SITE_FAILURES, "withdrawn"):
@@ -96,6 +103,20 @@ def outcome(served: Served, number: int) -> Literal["active", "failed", "pending
     if served.active == number:
         return "active"
     return "failed" if served.latest > number else "pending"
+
+
+def failure_text(site: Site, served: Served, number: int) -> str:
+    """Describe why a site's outcome is ``failed``."""
+    if served.latest > number:
+        return f"{site.id} has already seen v{served.latest}"
+    text = f"{site.id} {SITE_FAILURES.get(served.state, 'withdrew it')}"
+    return f"{text}: {served.reason}" if served.reason else text
+
+
+def canary_failure(session: Session, release: Rollout) -> str:
+    """Describe the first failure among the canaries of a release in its canary phase; empty if there is none."""
+    failed = (entry for entry in targets(session, release) if outcome(entry[1], release.number) == "failed")
+    return next((f"canary {failure_text(site, served, release.number)}" for site, served in failed), "")
 
 
 def next_number(session: Session, project: str, alias: str) -> int:
