@@ -29,6 +29,9 @@ def enrol(
         Literal["safe"] | None, typer.Option(help="Policy for a site that enrols for the first time.")
     ] = None,
     datasets: Annotated[Path | None, typer.Option(help="File to use as the site's datasets.toml.")] = None,
+    initial_serving: Annotated[
+        Path | None, typer.Option(help="TOML file with the serving table of the initial policy.")
+    ] = None,
 ) -> None:
     """Restore the site's identity from a Secret, or enrol.
 
@@ -52,9 +55,14 @@ def enrol(
     if datasets is not None:
         declared.parse(read_text(datasets), datasets)  # so that an invalid file fails the release, and not each run
     policy = SAFE_POLICY if initial_policy else None
+    if initial_serving is not None:
+        extended = owner_files.safe_policy_with_serving(initial_serving)
+        policy = extended if initial_policy else None
     enrol_with(state, ClusterSecret(secret), text, settings, say=console.say, initial_policy=policy)
     if datasets is not None:
         owner_files.link(state.datasets, datasets.absolute())
+    if initial_serving is not None and not owner_files.has_serving_of(state, extended):
+        console.say("policy.serving is ignored, because this site already has a policy: its owner must edit [serving]")
     if policy and state.policy.resolve().name == owner_files.INITIAL_POLICY:
         rows = policy_report.protection_rows(Policy.from_file(state.policy), policy_report.offered_data(state))
         for name, value in rows:  # as lines, because this output goes to the cluster's logs

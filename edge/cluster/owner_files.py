@@ -11,6 +11,8 @@ import os
 from pathlib import Path
 
 from edge.home import Home
+from fl.config.toml import parse_toml, read_toml
+from fl.errors import ConfigError
 from fl.system.files import storage_error
 
 MOUNTED_POLICY = Path("/etc/fedfleet/policy/policy.toml")
@@ -18,6 +20,31 @@ MOUNTED_POLICY = Path("/etc/fedfleet/policy/policy.toml")
 
 INITIAL_POLICY = "initial-policy.toml"
 """The name of the initial policy, in the state directory and in the Secret."""
+
+
+def safe_policy_with_serving(path: Path) -> str:
+    """Return the text of the safe policy with the ``[serving]`` table of a file.
+
+    Raises:
+        ConfigError: If the file is invalid or has other tables.
+    """
+    import tomli_w  # not at the top, because the process that syncs the Secret needs no policy
+
+    from edge.policy import END_LINE, SAFE_POLICY, Policy
+
+    tables = read_toml(path)
+    if set(tables) != {"serving"}:
+        raise ConfigError(f"{path} must have the table [serving] and nothing else")
+    Policy.from_tables(tables)
+    return SAFE_POLICY.replace(END_LINE, f"{tomli_w.dumps(tables)}\n{END_LINE}")
+
+
+def has_serving_of(home: Home, policy: str) -> bool:
+    """Return whether the site's policy has the same ``[serving]`` table as the text of another policy."""
+    try:
+        return read_toml(home.policy).get("serving") == parse_toml(policy, INITIAL_POLICY).get("serving")
+    except ConfigError:  # a missing or invalid policy, which the site reports once it runs
+        return False
 
 
 def link_policy(home: Home) -> None:

@@ -65,6 +65,13 @@ properties:
       existingConfigMap: {type: string, default: fl-site-policy, description: "ConfigMap with `policy.toml` and, if signed, `policy.toml.sig` and `datasets.toml.sig`. It may be missing: then the initial policy applies, or everything is allowed if the site has none."}
       initial: {type: string, enum: ["", safe], default: "", description: "`safe`: a site that enrols for the first time gets the version 2 policy of `fl site policy template`, and keeps it in its identity Secret. It has no effect on an enrolled site, so an upgrade never changes a policy."}
       publicKey: {type: string, pattern: "^([0-9a-fA-F]{64})?$", default: "", description: "The owner's public key, 64 hexadecimal digits; if set, only a policy and datasets signed with it are accepted, and `initial` is ignored."}
+      serving:
+        type: object
+        description: The `[serving]` table of the initial policy. Like `initial`, it has no effect on an enrolled site, whose owner opts in through the ConfigMap.
+        properties:
+          models: {type: array, items: {type: string, minLength: 1}, maxItems: 16, default: [], description: "The models that the site may serve: `alias`, or `project/alias`."}
+          keys: {type: array, items: {type: string, pattern: "^[0-9a-f]{64}$"}, default: [], description: "Public keys of the accepted release signers, 64 hexadecimal digits each."}
+          shareMetrics: {type: boolean, default: false, description: "Report request counts, latency and the names of drifted inputs to the centre."}
   runner:
     type: object
     description: Where tasks run.
@@ -209,6 +216,72 @@ properties:
       size: {type: string, default: 8Gi, description: "Size of the claim, or the size limit of the emptyDir."}
       storageClassName: {type: string, default: "", description: "StorageClass; empty uses the cluster's default."}
       existingClaim: {type: string, default: "", description: "An existing PersistentVolumeClaim."}
+  serving:
+    type: object
+    description: Model servers for the releases that the owner's policy allows. They have no keys, no data and no egress.
+    properties:
+      enabled: {type: boolean, default: false, description: "Create the Deployment, its Service and the model volume. Needs `storage.persistent` or `storage.existingClaim`."}
+      image:
+        common: image
+        description: Image of the model servers, without Flower and torch.
+        defaults: {repository: localhost/fl-serving}
+      clients:
+        type: array
+        items: {type: object, minProperties: 1, additionalProperties: true}
+        default: []
+        description: "NetworkPolicy peers (`namespaceSelector`, `podSelector` or `ipBlock`) that may send requests; empty allows none."
+      auth:
+        type: object
+        description: The bearer token that clients must send.
+        properties:
+          enabled: {type: boolean, default: true, description: "Require the token. Otherwise only `clients` restricts access."}
+          existingSecret: {type: string, minLength: 1, default: fl-site-serving, description: "Secret with the token. The model servers do not start without it."}
+          key: {type: string, minLength: 1, default: token, description: "Key in the Secret."}
+      tls:
+        type: object
+        description: TLS on the inference port.
+        properties:
+          existingSecret: {type: string, default: "", description: "Secret of type `kubernetes.io/tls`; empty serves plain HTTP."}
+      service:
+        type: object
+        description: The Service for inference requests, `FULLNAME-serving`.
+        properties:
+          type: {type: string, enum: [ClusterIP, NodePort, LoadBalancer], default: ClusterIP, description: "Type of the Service."}
+          port: {type: integer, minimum: 1, maximum: 65535, default: 8080, description: "Port of the Service."}
+      storage:
+        type: object
+        description: The model volume, which the site's pod writes and the model servers mount read-only.
+        properties:
+          size: {type: string, default: 2Gi, description: "Size of the claim. Allow for four versions of each model."}
+          storageClassName: {type: string, default: "", description: "StorageClass; empty uses `storage.storageClassName`."}
+          accessMode: {type: string, enum: [ReadWriteOnce, ReadWriteMany], default: ReadWriteOnce, description: "Access mode of the claim, also of an existing one. `ReadWriteOnce` keeps the site's pod and all model servers on one node."}
+          existingClaim: {type: string, default: "", description: "An existing PersistentVolumeClaim that holds nothing else."}
+      idleUnloadSeconds: {type: integer, minimum: 0, default: 900, description: "Time without requests after which a model is unloaded from memory; 0 never unloads."}
+      threads: {type: integer, minimum: 1, default: 1, description: "ONNX Runtime's threads per request."}
+      maxBodyMiB: {type: integer, minimum: 1, default: 16, description: "Size limit of a request, in MiB."}
+      maxRows: {type: integer, minimum: 1, default: 10000, description: "Maximum number of rows in a request."}
+      maxQueue: {type: integer, minimum: 1, default: 64, description: "Requests that may wait in one pod; further ones get status 503."}
+      resources: {common: resources, defaults: {requests: {cpu: 250m, memory: 192Mi}, limits: {memory: 1Gi}}}
+      podAnnotations: {common: annotations}
+      replicas: {type: integer, minimum: 1, default: 1, description: "Number of pods without `autoscaling` and `keda`."}
+      autoscaling:
+        type: object
+        description: A HorizontalPodAutoscaler on CPU usage. Without metrics-server, the number of pods stays at the minimum.
+        properties:
+          enabled: {type: boolean, default: true, description: "Create the HorizontalPodAutoscaler, unless `keda` is enabled."}
+          minReplicas: {type: integer, minimum: 1, default: 1, description: "Minimum number of pods."}
+          maxReplicas: {type: integer, minimum: 1, default: 4, description: "Maximum number of pods, also with `keda`."}
+          cpuPercent: {type: integer, minimum: 1, default: 80, description: "Target CPU usage, as a percentage of the request."}
+      keda:
+        type: object
+        description: Scale to zero with KEDA and its HTTP add-on, version 0.14 or later. Clients then connect to the add-on's interceptor.
+        properties:
+          enabled: {type: boolean, default: false, description: "Create an InterceptorRoute and a ScaledObject instead of the HorizontalPodAutoscaler."}
+          hosts: {type: array, items: {type: string, minLength: 1}, default: [], description: "Values of the `Host` header that the interceptor routes to the model servers. Required."}
+          namespace: {type: string, minLength: 1, default: keda, description: "Namespace of the HTTP add-on. Its pods may reach the inference port."}
+          scalerService: {type: string, minLength: 1, default: keda-add-ons-http-external-scaler, description: "Service of the add-on's external scaler."}
+          concurrency: {type: integer, minimum: 1, default: 8, description: "Target number of concurrent requests per pod."}
+          cooldownSeconds: {type: integer, minimum: 30, default: 900, description: "Time without requests after which the last pod is removed."}
   resources: {common: resources, description: "Resource requests and limits of the site's own pod.", defaults: {requests: {cpu: 50m, memory: 256Mi}, limits: {memory: 1Gi}}}
   nodeName: {type: string, maxLength: 63, pattern: "^([A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?)?$", default: "", description: "Pins the site's pod, its task pods and its `hostPath` volumes to the node with this `kubernetes.io/hostname` label, which is usually the node's name. Set it if a cluster with several nodes has the data or the images on only one."}
   nodeSelector: {common: nodeSelector}

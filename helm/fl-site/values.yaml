@@ -104,6 +104,15 @@ policy:
   # The owner's public key, 64 hexadecimal digits; if set, only a policy and datasets signed with it are accepted, and
   # `initial` is ignored.
   publicKey: ""
+  # The `[serving]` table of the initial policy. Like `initial`, it has no effect on an enrolled site, whose owner
+  # opts in through the ConfigMap.
+  serving:
+    # The models that the site may serve: `alias`, or `project/alias`.
+    models: []
+    # Public keys of the accepted release signers, 64 hexadecimal digits each.
+    keys: []
+    # Report request counts, latency and the names of drifted inputs to the centre.
+    shareMetrics: false
 
 # Where tasks run.
 runner:
@@ -260,6 +269,97 @@ storage:
   storageClassName: ""
   # An existing PersistentVolumeClaim.
   existingClaim: ""
+
+# Model servers for the releases that the owner's policy allows. They have no keys, no data and no egress.
+serving:
+  # Create the Deployment, its Service and the model volume. Needs `storage.persistent` or `storage.existingClaim`.
+  enabled: false
+  # Image of the model servers, without Flower and torch.
+  image:
+    # Image name with registry, without a tag.
+    repository: "localhost/fl-serving"
+    # Tag; empty: the chart's appVersion. `latest` is rejected.
+    tag: ""
+    # Pins the image: `sha256:` followed by 64 hexadecimal digits.
+    digest: ""
+    # Image pull policy. Use `Never` if images are imported into the node.
+    pullPolicy: "IfNotPresent"
+  # NetworkPolicy peers (`namespaceSelector`, `podSelector` or `ipBlock`) that may send requests; empty allows none.
+  clients: []
+  # The bearer token that clients must send.
+  auth:
+    # Require the token. Otherwise only `clients` restricts access.
+    enabled: true
+    # Secret with the token. The model servers do not start without it.
+    existingSecret: "fl-site-serving"
+    # Key in the Secret.
+    key: "token"
+  # TLS on the inference port.
+  tls:
+    # Secret of type `kubernetes.io/tls`; empty serves plain HTTP.
+    existingSecret: ""
+  # The Service for inference requests, `FULLNAME-serving`.
+  service:
+    # Type of the Service.
+    type: "ClusterIP"
+    # Port of the Service.
+    port: 8080
+  # The model volume, which the site's pod writes and the model servers mount read-only.
+  storage:
+    # Size of the claim. Allow for four versions of each model.
+    size: "2Gi"
+    # StorageClass; empty uses `storage.storageClassName`.
+    storageClassName: ""
+    # Access mode of the claim, also of an existing one. `ReadWriteOnce` keeps the site's pod and all model servers on
+    # one node.
+    accessMode: "ReadWriteOnce"
+    # An existing PersistentVolumeClaim that holds nothing else.
+    existingClaim: ""
+  # Time without requests after which a model is unloaded from memory; 0 never unloads.
+  idleUnloadSeconds: 900
+  # ONNX Runtime's threads per request.
+  threads: 1
+  # Size limit of a request, in MiB.
+  maxBodyMiB: 16
+  # Maximum number of rows in a request.
+  maxRows: 10000
+  # Requests that may wait in one pod; further ones get status 503.
+  maxQueue: 64
+  # Resource requests and limits of the container.
+  resources:
+    # Resource requests.
+    requests: {"cpu": "250m", "memory": "192Mi"}
+    # Resource limits.
+    limits: {"memory": "1Gi"}
+  # Annotations of the pod.
+  podAnnotations: {}
+  # Number of pods without `autoscaling` and `keda`.
+  replicas: 1
+  # A HorizontalPodAutoscaler on CPU usage. Without metrics-server, the number of pods stays at the minimum.
+  autoscaling:
+    # Create the HorizontalPodAutoscaler, unless `keda` is enabled.
+    enabled: true
+    # Minimum number of pods.
+    minReplicas: 1
+    # Maximum number of pods, also with `keda`.
+    maxReplicas: 4
+    # Target CPU usage, as a percentage of the request.
+    cpuPercent: 80
+  # Scale to zero with KEDA and its HTTP add-on, version 0.14 or later. Clients then connect to the add-on's
+  # interceptor.
+  keda:
+    # Create an InterceptorRoute and a ScaledObject instead of the HorizontalPodAutoscaler.
+    enabled: false
+    # Values of the `Host` header that the interceptor routes to the model servers. Required.
+    hosts: []
+    # Namespace of the HTTP add-on. Its pods may reach the inference port.
+    namespace: "keda"
+    # Service of the add-on's external scaler.
+    scalerService: "keda-add-ons-http-external-scaler"
+    # Target number of concurrent requests per pod.
+    concurrency: 8
+    # Time without requests after which the last pod is removed.
+    cooldownSeconds: 900
 
 # Resource requests and limits of the site's own pod.
 resources:

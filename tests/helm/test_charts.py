@@ -20,7 +20,7 @@ from tests.support.charts import ANCIENT, CASES, HELM, NEWEST, OLDEST, VERSIONS,
 
 NEEDS_134 = {("fl-site", "dra"), ("fl-site", "dra-own-claims")}
 # Custom resources have no schema in Kubernetes.
-FOREIGN = ("gateway.networking.k8s.io/", "autoscaling.k8s.io/", "monitoring.coreos.com/")
+FOREIGN = ("gateway.networking.k8s.io/", "autoscaling.k8s.io/", "monitoring.coreos.com/", "keda.sh/", "http.keda.sh/")
 OLD_CASES = [case for case in CASES if case not in NEEDS_134]
 
 

@@ -32,7 +32,8 @@ SCANS = "data[0].name=scans,data[0].hostPath=/srv/scans"
 ADDED_VALUES = {
     "fl-server": ("podSecurity", "logFormat", "ingress.acceptFixedName", "gatewayApi.acceptFixedName",
                   "notify.urlFilePorts", "networkPolicy.proxyCidrs"),
-    "fl-site": ("podSecurity", "logFormat", "nodeName", "enrolment.revision", "datasets", "policy.initial"),
+    "fl-site": ("podSecurity", "logFormat", "nodeName", "enrolment.revision", "datasets", "policy.initial",
+                "serving", "policy.serving"),
 }  # fmt: skip
 
 

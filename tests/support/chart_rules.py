@@ -113,7 +113,7 @@ def no_secret_is_rendered(documents):
 
 def deployments_are_recreated(documents):
     for deployment in of_kind(documents, "Deployment"):
-        if deployment["spec"]["selector"]["matchLabels"]["app.kubernetes.io/component"] == "api":
+        if deployment["spec"]["selector"]["matchLabels"]["app.kubernetes.io/component"] in ("api", "serving"):
             continue  # stateless: rolled
         if deployment["spec"].get("strategy") != {"type": "Recreate"} or deployment["spec"].get("replicas") != 1:
             yield deployment["metadata"]["name"]
@@ -136,7 +136,9 @@ def protocols_are_written(documents):
 
 def a_changed_setting_restarts_pods(documents):
     for deployment in of_kind(documents, "Deployment"):
-        if not deployment["spec"]["template"]["metadata"]["annotations"].get("checksum/config"):
+        pod = deployment["spec"]["template"]
+        has_config = any("configMap" in volume for volume in pod["spec"]["volumes"])
+        if has_config and not pod["metadata"]["annotations"].get("checksum/config"):
             yield deployment["metadata"]["name"]
 
 
@@ -236,7 +238,8 @@ def self_healing_has_nothing_to_revert(documents):
     for job in of_kind(documents, "Job"):
         if "ttlSecondsAfterFinished" in job["spec"]:
             yield f"Job/{job['metadata']['name']} would be recreated"
-    scaled = {one["spec"]["scaleTargetRef"]["name"] for one in of_kind(documents, "HorizontalPodAutoscaler")}
+    scalers = [*of_kind(documents, "HorizontalPodAutoscaler"), *of_kind(documents, "ScaledObject")]
+    scaled = {one["spec"]["scaleTargetRef"]["name"] for one in scalers}
     for deployment in of_kind(documents, "Deployment"):
         if deployment["metadata"]["name"] in scaled and "replicas" in deployment["spec"]:
             yield f"Deployment/{deployment['metadata']['name']}"

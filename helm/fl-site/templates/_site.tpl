@@ -155,6 +155,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- if $v.gateway.proxySecret.existingSecret -}}
 {{- $_ := set $toml "proxy_credentials_file" (printf "%s/keys/proxy" (include "site.home" .)) -}}
 {{- end -}}
+{{- if include "serving.isEnabled" . }}{{ $_ := set $toml "serving" (include "serving.settings" . | fromJson) }}{{ end -}}
 {{- if include "site.isPod" . }}{{ $_ := set $toml "pods" "/etc/fedfleet/site/pods.toml" }}{{ end -}}
 {{- toToml $toml | trim -}}
 {{- end }}
@@ -228,6 +229,7 @@ WaitForFirstConsumer claim would then stay Pending.
 
 {{/* Validates the values. Each error names the key, the problem and the fix. */}}
 {{- define "site.validate" -}}
+{{- include "serving.validate" . -}}
 {{- if not .Values.site.id -}}
 {{- fail "site.id is empty: set the id used in fl site add ID" -}}
 {{- end -}}

@@ -17,6 +17,10 @@ data:
   datasets.toml: |
     {{- include "site.datasets" . | nindent 4 }}
   {{- end }}
+  {{- with include "serving.policy" . }}
+  initial-serving.toml: |
+    {{- . | nindent 4 }}
+  {{- end }}
   {{- with .Values.policy.publicKey }}
   policy.pub: {{ . | quote }}
   {{- end }}

@@ -45,7 +45,11 @@ spec:
       {{- if and (not $isPod) (include "site.hasGpu" .) .Values.gpu.runtimeClassName }}
       runtimeClassName: {{ .Values.gpu.runtimeClassName }}
       {{- end }}
+      {{- if include "serving.isEnabled" . }}
+      {{- include "serving.scheduling" (dict "root" . "beside" (list "site" "serving")) | nindent 6 }}
+      {{- else }}
       {{- include "site.scheduling" (dict "root" . "runsTasks" (not $isPod)) | nindent 6 }}
+      {{- end }}
       initContainers:
         {{- if $isPod }}
         # Fails if the site lacks required permissions or if RBAC is disabled.
@@ -85,6 +89,9 @@ spec:
               {{- if include "site.hasInitialPolicy" . }}
               # An enrolled site does not need the option, and its image may be too old for it.
               [ -e {{ $home }}/certificates/chain.pem ] || set -- "$@" --initial-policy {{ .Values.policy.initial }}
+              {{- end }}
+              {{- if include "serving.policy" . }}
+              set -- "$@" --initial-serving /etc/fedfleet/site/initial-serving.toml
               {{- end }}
               rm -f {{ $home }}/keys/policy.pub
               {{- if .Values.policy.publicKey }}
@@ -197,6 +204,10 @@ spec:
               readOnly: true
             - name: tmp
               mountPath: /tmp
+            {{- if include "serving.isEnabled" . }}
+            - name: models
+              mountPath: /models
+            {{- end }}
             {{- if not $isPod }}
             - name: shm
               mountPath: /dev/shm
@@ -218,6 +229,11 @@ spec:
         - name: settings
           configMap:
             name: {{ include "fl.fullname" . }}
+        {{- if include "serving.isEnabled" . }}
+        - name: models
+          persistentVolumeClaim:
+            claimName: {{ include "serving.claim" . }}
+        {{- end }}
         - name: policy
           configMap:
             name: {{ .Values.policy.existingConfigMap }}

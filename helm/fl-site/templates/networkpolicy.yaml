@@ -57,6 +57,16 @@ spec:
     {{- include "fl.egressCidrs" (dict "cidrs" $policy.gatewayCidrs "ports" (include "site.gatewayPorts" . | fromJsonArray)) | nindent 4 }}
     # site --> API server: identity Secret and task pods
     {{- include "fl.egressCidrs" $policy.apiServer | nindent 4 }}
+    {{- if include "serving.isEnabled" . }}
+    # site --> status port of the model servers
+    - to:
+        - podSelector:
+            matchLabels:
+              {{- include "fl.selector" (dict "root" . "component" "serving") | nindent 14 }}
+      ports:
+        - port: 8081
+          protocol: TCP
+    {{- end }}
     {{- with $policy.egress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
