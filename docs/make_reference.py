@@ -413,9 +413,8 @@ def _fleet_file() -> str:
 
 
 def _fleet_site() -> str:
-    return (
-        _keys(Site) + "\n\n" + _plain_sections(Site, ["ssh", "proxy", "kubernetes", "gpu", "data", "datasets", "needs"])
-    )
+    sections = ["ssh", "proxy", "kubernetes", "gpu", "data", "datasets", "serving", "needs"]
+    return _keys(Site) + "\n\n" + _plain_sections(Site, sections)
 
 
 def _bundle_file() -> str:

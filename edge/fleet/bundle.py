@@ -53,7 +53,8 @@ class ImageSource:
     type=oci``."""
 
     value: str = ""
-    """Dotted Helm value that receives the repository, tag and digest. Empty: the chart already names the image."""
+    """Dotted Helm value that receives the repository, tag and digest. Empty: the chart already names the image. An
+    image for ``serving.image`` is sent only to sites with ``serving.enabled``."""
 
     only: Only = ""
     """Send the image only to sites with this distribution, or with a GPU. Empty: all sites."""

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.fleet import distros, gpu, task_images, tools
+from edge.fleet import distros, gpu, serving_config, task_images, tools
 from edge.fleet.config import Fleet, merged
 from edge.fleet.manifest import BLOBS, MANIFEST, SIGNATURE, File, Image, Manifest, read_manifest
 from edge.fleet.proxy_config import PROXY_SECRET, Proxy
@@ -168,6 +168,8 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
         files, images = _parts(manifest, site)
         images = task_images.select(site, images, cuda)
         parsed = chart_values(fleet, site, images)
+        if site.is_serving:
+            _check_serving(site, parsed, chart_defaults)
         values = dump_yaml(parsed)
         task_image = task_images.reference(parsed, manifest.version)
         required = next((cuda.get(image.reference) for image in images if task_image.endswith(image.digest)), None)
@@ -220,6 +222,8 @@ def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[st
         values["wheelhouse"] = {"volume": site.wheelhouse}
     if site.app_images:
         values["tasks"] = {"appImages": dict(site.app_images)}
+    if site.is_serving:
+        values["serving"] = site.serving.chart_values() | {"enabled": True}
     for image in images:
         if image.value:
             repository, _, tag = image.reference.rpartition(":")
@@ -231,7 +235,7 @@ def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[st
 
 
 def _parts(manifest: Manifest, site: Site) -> tuple[tuple[File, ...], tuple[Image, ...]]:
-    """Select the bundle's files and images that match a site's distribution, role and GPUs."""
+    """Select the bundle's files and images that match a site's distribution, role, GPUs and model servers."""
     kinds = {"k3s": {"k3s", "k3s-install", "k3s-images"}, "microk8s": {"snap", "snap-assertion"}}.get(
         site.distro, set()
     )
@@ -242,6 +246,8 @@ def _parts(manifest: Manifest, site: Site) -> tuple[tuple[File, ...], tuple[Imag
         kinds |= {"gpu-package"} | ({"gpu-chart"} if has_release else set())
     applicable = {"", site.distro} | ({"gpu"} if site.gpu.count else set())
     images = tuple(image for image in manifest.images if image.only in applicable)
+    if not site.is_serving:
+        images = tuple(image for image in images if image.value != serving_config.IMAGE_VALUE)
     return tuple(file for file in manifest.files if file.kind in kinds), images
 
 
@@ -296,6 +302,20 @@ def _check_old_release(site: Site, policy: str | None, version: str) -> None:
         raise ConfigError(
             f"site {site.id} has {setting}, which the chart in the bundle of {version} does not support",
             hint="build the bundle with the chart and images of this release",
+        )
+
+
+def _check_serving(site: Site, values: Mapping[str, Any], chart_defaults: Mapping[str, Any]) -> None:
+    """Refuse a bundle that cannot run a site's model servers."""
+    if chart_defaults and "serving" not in chart_defaults:
+        raise ConfigError(
+            f"site {site.id} has serving.enabled, which the chart in the bundle does not support",
+            hint="build the bundle with the chart and images of this release",
+        )
+    if "image" not in values["serving"]:
+        raise ConfigError(
+            f"site {site.id} has no image for its model servers",
+            hint="add fl-serving to bundle.yaml with value: serving.image, or set values.serving.image",
         )
 
 

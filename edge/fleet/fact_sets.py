@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
-from edge.fleet import tools
+from edge.fleet import serving_config, tools
 from edge.fleet.deploys import k3s_files
 from edge.fleet.deploys.site import PLUGIN, placement_facts, preflight_facts
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
@@ -48,12 +48,15 @@ def survey(wanted: DesiredState) -> list[Part]:
 def health(wanted: DesiredState) -> list[Part]:
     """Return the facts for the health gate."""
     site = wanted.site
-    selector = f"app.kubernetes.io/instance={site.release_name}"
+    scope = {"kubectl": wanted.kubectl, "namespace": site.namespace}
+    servers = f"app.kubernetes.io/instance={site.release_name},app.kubernetes.io/component=serving"
+    serving: list[Part] = [(cluster.ServingPods, {**scope, "selector": servers})] if site.is_serving else []
     names = f"secret/{IDENTITY_SECRET} secret/{JOIN_SECRET}"
     nodes: list[Part] = [(cluster.Nodes, {"kubectl": wanted.kubectl})] if site.gpu.count else []
     return [
         *nodes,
-        (cluster.Pods, {"kubectl": wanted.kubectl, "namespace": site.namespace, "selector": selector}),
+        (cluster.Pods, {**scope, "selector": _selector(wanted)}),
+        *serving,
         (release.HelmRelease, _release(wanted)),
         (cluster.Objects, {"kubectl": wanted.kubectl, "namespace": site.namespace, "names": names}),
     ]
@@ -62,7 +65,7 @@ def health(wanted: DesiredState) -> list[Part]:
 def joining(wanted: DesiredState) -> list[Part]:
     """Return the facts about a site's pending join request."""
     site = wanted.site
-    selector = f"app.kubernetes.io/instance={site.release_name}"
+    selector = _selector(wanted)
     return [(cluster.JoiningKeys, {"kubectl": wanted.kubectl, "namespace": site.namespace, "selector": selector})]
 
 
@@ -109,6 +112,9 @@ def _of_release(desired: DesiredState) -> list[Part]:
     parts += [
         (cluster.Objects, {"kubectl": desired.kubectl, "namespace": site.namespace, "names": name}) for name in own
     ]
+    if token := serving_config.token_secret(desired.parsed_values):
+        scope = {"kubectl": desired.kubectl, "namespace": site.namespace}
+        parts += [(cluster.Objects, {**scope, "names": f"secret/{token[0]}"})]
     parts += health(desired)
     if (proxy := desired.proxy).secret:
         secret = {"namespace": site.namespace, "secret": proxy.secret, "key": proxy.key}
@@ -120,6 +126,12 @@ def _of_release(desired: DesiredState) -> list[Part]:
         plugin = {"helm": desired.helm, "release": PLUGIN, "namespace": PLUGIN}
         parts += [(release.HelmRelease, plugin)]
     return parts
+
+
+def _selector(desired: DesiredState) -> str:
+    """Select the release's pods, except for the model servers, which an autoscaler adds and removes."""
+    selector = f"app.kubernetes.io/instance={desired.site.release_name}"
+    return f"{selector},app.kubernetes.io/component!=serving" if desired.site.is_serving else selector
 
 
 def _release(desired: DesiredState) -> dict[str, str]:

@@ -96,6 +96,8 @@ def health_problem(
     for pod in pods:
         if not pod["is_ready"]:
             return f"pod {pod['name']} is not ready: {pod['reason'] or 'no reason given'}"
+    if problem := _serving_problem(answers, wanted):
+        return problem
     nodes = fact_value(answers, "Nodes")
     if nodes is not None:
         offered, needed = gpus(wanted.site, nodes)
@@ -107,6 +109,20 @@ def health_problem(
         if seen.version != wanted.version:
             return f"the site reports {seen.version or 'no version'}, not {wanted.version}"
     return ""
+
+
+def _serving_problem(answers: Mapping[str, Any], wanted: DesiredState) -> str:
+    """Return why no model server is available. Pods that the autoscaler is starting or stopping are no problem."""
+    if not wanted.site.is_serving:
+        return ""
+    pods = fact_value(answers, "ServingPods") or ()
+    if any(pod["is_ready"] for pod in pods):
+        return ""
+    if (wanted.parsed_values["serving"].get("keda") or {}).get("enabled"):  # scaling from or to zero
+        pods = [pod for pod in pods if pod["reason"] not in ("Pending", "ContainerCreating", "Running", "Terminating")]
+    elif not pods:
+        return "there is no model server"
+    return f"model server {pods[0]['name']} is not ready: {pods[0]['reason'] or 'no reason given'}" if pods else ""
 
 
 def restarted(before: Mapping[str, int], after: Mapping[str, int]) -> str:

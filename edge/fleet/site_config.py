@@ -12,6 +12,7 @@ from typing import Any, Literal
 from edge.fleet import gpu
 from edge.fleet.dataset_config import DatasetConfig
 from edge.fleet.proxy_config import ProxyConfig
+from edge.fleet.serving_config import ServingConfig
 from edge.runner.pods.config import check_app_images
 from fl.config import check_range, check_site_name, names, time_windows
 from fl.errors import ConfigError
@@ -322,6 +323,9 @@ class Site:
     """Task images for particular Flower apps: an app's ``publisher/name`` or SHA-256, mapped to a reference with a tag
     or digest. For a site without access to the registry, add the image to the bundle."""
 
+    serving: ServingConfig = dataclasses.field(default_factory=ServingConfig)
+    """Model servers for released models."""
+
     needs: NeedsConfig = dataclasses.field(default_factory=NeedsConfig)
     """Host requirements."""
 
@@ -356,6 +360,11 @@ class Site:
         check_name("release_name", self.release_name)
         check_app_images("app_images", self.app_images)
         refuse_secrets(f"values of site {self.id}", self.values)
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the site runs model servers, by ``serving`` or by ``values``."""
+        return bool((self.values.get("serving") or {}).get("enabled", self.serving.enabled))
 
     def check_datasets(self) -> None:
         """Check ``datasets`` and ``wheelhouse`` against the other keys, once the defaults are filled in.

@@ -12,7 +12,7 @@ from pyinfra import logger
 from pyinfra.api.deploy import deploy
 from pyinfra.context import host
 
-from edge.fleet import gate, placement, preflight, task_images, tools
+from edge.fleet import gate, placement, preflight, serving_config, task_images, tools
 from edge.fleet.deploys import k3s_files
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s as k3s_host
@@ -121,6 +121,9 @@ def release(join_token: str | None = None, rejoins: bool = False) -> None:
     options += _storage_options(desired, answers)
     kube.namespace(name=f"cluster: create namespace {config.namespace}", kubectl=kubectl, name_=config.namespace)
     _proxy_secret(desired)
+    if token := serving_config.token_secret(desired.parsed_values):
+        kube.random_secret(name="cluster: create the serving token", kubectl=kubectl, namespace=config.namespace,
+                           secret=token[0], key=token[1])  # fmt: skip
     if _sets_up_gpus(desired):
         _gpu_cluster(desired)
     if join_token is not None:
@@ -197,6 +200,8 @@ def _storage_options(desired: DesiredState, answers: Mapping[str, Any]) -> list[
     if gate.fact_value(answers, "Storage") is None and gate.release_of(answers, desired) is not None:
         raise FactError("could not list the cluster's volumes, so an upgrade might detach the site's volume; try again")
     is_persistent, warning = placement.persistence(desired, answers)
+    if warning and desired.site.is_serving:
+        raise FactError(f"model servers need persistent volumes, but {warning}")
     if warning and desired.has_versioned_policy:
         logger.warning(warning)
     return ["--set", "storage.persistent=true"] if is_persistent else []

@@ -195,6 +195,10 @@ class Pods(FactBase[tuple[Pod, ...] | None]):
         return tuple(_pod(item) for item in items if item.get("status", {}).get("phase") != "Succeeded")
 
 
+class ServingPods(Pods):
+    """The model servers' pods. They are a separate fact, because the health gate tolerates changes in their number."""
+
+
 class Objects(FactBase[dict[str, str]]):
     """The digest annotation (or an empty string) of each existing object, keyed by ``kind/name``.
 

@@ -73,6 +73,18 @@ def config_map(kubectl: str, namespace: str, config_map: str, key: str, value: s
 
 
 @operation()
+def random_secret(kubectl: str, namespace: str, secret: str, key: str) -> Commands:
+    """Create a missing Secret with 256 random bits in hexadecimal. They are generated on the host and stay there."""
+    known = f"secret/{secret}"
+    if known in read_fact(Objects, kubectl=kubectl, namespace=namespace, names=known):
+        host.noop(f"{known} is there")
+        return
+    arguments = f"{shlex.quote(secret)} -n {shlex.quote(namespace)} --from-file={shlex.quote(key)}=/dev/stdin"
+    generate = 'v=$(od -An -N32 -tx1 -v /dev/urandom | tr -dc 0-9a-f) && [ "${#v}" -eq 64 ]'
+    yield command(f'{generate} && printf %s "$v" | {kubectl} create secret generic {arguments}', timeout_s=60)
+
+
+@operation()
 def absent(kubectl: str, namespace: str, object_: str) -> Commands:
     """Delete the object ``kind/name`` if it exists."""
     if object_ not in read_fact(Objects, kubectl=kubectl, namespace=namespace, names=object_):

@@ -1,0 +1,59 @@
+"""A site's ``serving`` key in the fleet file, and the model servers' part of the ``fl-site`` chart values."""
+
+from __future__ import annotations
+
+import dataclasses
+import ipaddress
+from collections.abc import Mapping
+from typing import Any
+
+from fl.config import check_range, names
+from fl.errors import ConfigError
+
+IMAGE_VALUE = "serving.image"
+"""The Helm value of the model server's image. A bundle's image with this value goes only to sites that serve."""
+
+TOKEN_SECRET = "fl-site-serving"  # noqa: S105 - the name of a Secret
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ServingConfig:
+    """The ``serving`` key of a site."""
+
+    enabled: bool = False
+    """Run model servers. They serve only the models that the owner's policy allows in ``[serving]``."""
+
+    client_namespaces: tuple[str, ...] = ()
+    """Namespaces whose pods may send requests."""
+
+    client_cidrs: tuple[str, ...] = ()
+    """Address ranges that may send requests. Clients outside the cluster also need ``values.serving.service.type``."""
+
+    max_replicas: int = 4
+    """The autoscaler's maximum number of pods."""
+
+    def __post_init__(self) -> None:
+        check_range("serving.max_replicas", self.max_replicas, at_least=1)
+        for namespace in self.client_namespaces:
+            names.KUBERNETES.check(namespace, key="serving.client_namespaces")
+        for cidr in self.client_cidrs:
+            try:
+                ipaddress.ip_network(cidr)
+            except ValueError as err:
+                raise ConfigError(f"serving.client_cidrs has {cidr!r}, must be a range such as 10.7.0.0/24") from err
+
+    def chart_values(self) -> dict[str, Any]:
+        """Return the chart's value ``serving``."""
+        labels = ({"kubernetes.io/metadata.name": namespace} for namespace in self.client_namespaces)
+        clients: list[dict[str, Any]] = [{"namespaceSelector": {"matchLabels": label}} for label in labels]
+        clients += [{"ipBlock": {"cidr": str(ipaddress.ip_network(cidr))}} for cidr in self.client_cidrs]
+        return {"enabled": self.enabled, "clients": clients, "autoscaling": {"maxReplicas": self.max_replicas}}
+
+
+def token_secret(values: Mapping[str, Any]) -> tuple[str, str] | None:
+    """Return the Secret and key of the bearer token, given the chart's values; ``None`` if no token is needed."""
+    serving = values.get("serving") or {}
+    auth = serving.get("auth") or {}
+    if not serving.get("enabled") or not auth.get("enabled", True):
+        return None
+    return auth.get("existingSecret", TOKEN_SECRET), auth.get("key", "token")
