@@ -73,6 +73,8 @@ READERS = {
     "fl-site.yaml": values_of("fl-site"),
     "pyproject.toml": lambda table: None,
     "config.toml": lambda table: None,
+    "kserve.yaml": lambda table: None,
+    "knative.yaml": lambda table: None,
     "prometheus.yml": lambda table: None,
 }
 """The loader for each file name. Files of other programs are only parsed."""
