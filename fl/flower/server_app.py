@@ -27,6 +27,7 @@ from fl.flower.grid import GridSites
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import checkpoint, events
 from fl.journal.event_log import Journal, load_config
+from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig
 from fl.system import log_records
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation
@@ -50,6 +51,8 @@ def main(grid: Grid, context: Context) -> None:
     ):
         config = RunConfig.from_dict(load_config(directory))
         tables = config.to_dict()
+        if warning := scaling_warning(tables):  # also for runs that were submitted in the dashboard or through the API
+            log.warning("%s", warning)
         sites = GridSites(
             grid,
             tables["task"],

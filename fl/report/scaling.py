@@ -1,4 +1,4 @@
-"""The warning for a tabular run in which each site standardises its columns with its own statistics."""
+"""The warning for a tabular run in which each site standardises or imputes columns with its own statistics."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fl.workflows import standardisation
 
 
 def scaling_warning(config: Mapping[str, Any]) -> str | None:
-    """Return the warning for a run with several sites, or ``None`` if they all use the same scale.
+    """Return the warning for a run, or ``None`` if all sites scale and impute with the same statistics.
 
     Example:
         >>> scaling_warning({"task": {"name": "tabular", "columns": ["age"], "scale": {"age": [54, 19]}}})
@@ -24,24 +24,26 @@ def scaling_warning(config: Mapping[str, Any]) -> str | None:
         return None
     if config.get("data", {}).get("scale") == "all":
         return None
-    unscaled = {*task.get("categories", ()), *task.get("yes_no", ())}
-    shared = {*task.get("scale", ()), *_scale_of(config.get("run", {}).get("initial_model"))}
-    columns = [name for name in task.get("columns", ()) if name not in unscaled and name not in shared]
-    if not columns:
-        return None
-    return (
-        f"each site standardises {names(columns, 3)} with its own mean and standard deviation, which hides differences "
-        'between sites from the model; set data.scale = "all" to use the statistics of all sites'
-    )
+    task = {**task, **_inherited(config.get("run", {}).get("initial_model"))}
+    indicators = [*task.get("categories", ()), *task.get("yes_no", ())]
+    fix = 'the model cannot be exported for prediction; set data.scale = "all" to use the statistics of all sites'
+    if columns := [name for name in task.get("columns", ()) if name not in (*indicators, *task.get("scale", ()))]:
+        return (
+            f"each site standardises {names(columns, 3)} with its own mean and standard deviation, so differences "
+            f"between sites are hidden and {fix}"
+        )
+    columns = [name for name in indicators if name not in task.get("shares", ())]
+    if columns and task.get("missing") == "mean":
+        return f"each site imputes {names(columns, 3)} with its own frequencies, so {fix}"
+    return None
 
 
-def _scale_of(model: str | None) -> Mapping[str, Any]:
-    """Return the scale that a warm start inherits from its initial model."""
+def _inherited(model: str | None) -> Mapping[str, Any]:
+    """Return the keys of ``[task]`` that a warm start inherits from its initial model."""
     if not model:
         return {}
     try:
         with ArrayFile(Path(model)) as file:
-            scale: Mapping[str, Any] = standardisation.of_model(file).get("scale", {})
+            return standardisation.of_model(file)
     except (FLError, OSError):  # the run itself reports a model that cannot be read
         return {}
-    return scale

@@ -40,7 +40,7 @@ from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.parameters import load_model
 
 TOLERANCE = 1e-5
-"""The allowed difference from torch. It is scaled by the largest logit or prediction above 1, as rounding errors are."""
+"""The allowed difference from torch. Like rounding errors, it grows with the largest logit or prediction above 1."""
 
 SELFTEST_ROWS, SELFTEST_BYTES = 8, 1 << 18
 """The size of the stored self-test, which runs at every load. It has at least two rows, however large they are."""

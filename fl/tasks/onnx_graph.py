@@ -73,7 +73,7 @@ def convert(module: WithOutput, inputs: Mapping[str, Tensor], sequences: Sequenc
         cause = str(err.__cause__ or err).strip().partition("\n")[0][:300]
         raise TaskError(
             f"torch cannot export the model to ONNX: {cause}",
-            hint="the serving module must support torch.export: no branches or shapes that depend on its inputs' values",
+            hint="the serving module must support torch.export: no branches or shapes that depend on input values",
         ) from err
     assert program is not None
     model: onnx.ModelProto = program.model_proto

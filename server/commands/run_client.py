@@ -68,8 +68,9 @@ def start(
         **code,
     )
     console.say(f"run {name} is in the queue")
-    if (warning := scaling_warning(config.to_dict())) and _has_several_sites(client, config, labels):
-        console.warn(warning)
+    if warning := scaling_warning(config.to_dict()):
+        # A single site loses no accuracy, but its model cannot be exported either.
+        console.say(f"{'warning' if _has_several_sites(client, config, labels) else 'note'}: {warning}")
     return name
 
 

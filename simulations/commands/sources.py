@@ -106,16 +106,16 @@ def _of_journal(directory: Path) -> Scenario:
 
 
 def warn_about_scaling(scenarios: Iterable[Scenario]) -> None:
-    """Print each distinct warning about per-site standardisation, for the scenarios that have several sites."""
+    """Print each distinct warning about per-site standardisation; only a note for a single site."""
     from fl.report.scaling import scaling_warning
 
     warnings = (
-        warning
+        f"{'warning' if _count_sites(scenario.population) > 1 else 'note'}: {warning}"
         for scenario in scenarios
-        if (warning := scaling_warning(scenario.config.to_dict())) and _count_sites(scenario.population) > 1
+        if (warning := scaling_warning(scenario.config.to_dict()))
     )
     for warning in dict.fromkeys(warnings):
-        console.warn(warning)
+        console.say(warning)
 
 
 def _count_sites(population: PopulationConfig) -> int:

@@ -63,7 +63,6 @@ def test_the_tutorial_ends_with_secure_rounds_in_task_pods(hospitals):
 
 def test_one_command_brings_back_an_expired_site_with_its_keys_and_privacy_ledger(hospitals):
     private = (hospitals.folder / "secure.toml").read_text().replace("weight_cap = 400", "[privacy]\nepsilon = 4.0")
-    private = private.replace("[task]\n", "[task]\nscale = { age = [55.0, 20.0], crp = [100.0, 58.0] }\n")
     (hospitals.folder / "private.toml").write_text(private)
     hospitals.run("fl run start private.toml")
     ledger_file = hospitals.state_file("lyon", f"secagg/{ledger.FILE}")

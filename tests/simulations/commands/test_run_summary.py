@@ -104,6 +104,7 @@ def test_a_single_site_or_fixed_scaling_needs_no_warning(fl, tmp_path):
     for arguments in ([alone], [study(tmp_path), "--set", "task.scale={age = [50, 17]}"]):
         status, _, err = fl("sim", "run", *arguments)
         assert (status, "warning" in err) == (0, False)
+        assert ("cannot be exported" in err) == (arguments == [alone])
 
 
 @pytest.mark.variant
