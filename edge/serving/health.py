@@ -48,7 +48,7 @@ class Window:
             self.blocks[0] = [oldest - excess, oldest_bad * (oldest - excess) / oldest]
 
     def exceeds(self, limit: float, min_count: int) -> bool:
-        """Return whether the share of bad observations is over the limit, even if good ones fill up to ``min_count``."""
+        """Return whether the bad share is over the limit, even if good observations fill up to ``min_count``."""
         return self.bad > limit * max(self.count, min_count) + 1e-9
 
     def percent(self) -> str:

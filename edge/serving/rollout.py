@@ -6,8 +6,8 @@
                   └──────────┴─► failed
     any version that the centre withdraws ─► withdrawn
 
-``latest`` only increases, and ``failed``, ``rolled_back`` and ``withdrawn`` are final. Together they refuse every release
-that is older than one already installed, or that has failed.
+``latest`` only increases, and ``failed``, ``rolled_back`` and ``withdrawn`` are final. Together they refuse every
+release that is older than one already installed, or that has failed.
 """
 
 from __future__ import annotations

@@ -17,11 +17,11 @@ from fl.serving import status
 from fl.system.files import read_secret
 
 HOST = "127.0.0.1"
-SERVER_FILE = "server.json"
+SERVER_FILE, STATUS_TOKEN_FILE = "server.json", "status.token"
 TIMEOUT_S = 2.0
 MAX_SERVERS, MAX_STATUS_BYTES = 32, 64 * 1024 * 1024
 REFUSED_PER_CRASH_S = 10.0
-"""A crash loop may be too fast to observe. So each such period in which a server refuses connections counts as a crash."""
+"""A crash loop may be too fast to observe, so each such period of refused connections counts as a crash."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +95,7 @@ class Servers:
         if not server.pid:
             return Poll(crashes=crashes)
         try:
-            found = _fetch(HOST, server.status_port, read_secret(self._home.serving / "status.token"))
+            found = _fetch(HOST, server.status_port, read_secret(self._home.serving / STATUS_TOKEN_FILE))
         except ConfigError:
             return Poll(crashes=crashes)
         return Poll(statuses=(found,) if isinstance(found, status.Status) else (), crashes=crashes)
