@@ -2,11 +2,12 @@
 
 The SuperNode is Flower's, unmodified. It connects to the link on loopback as if that were SuperLink, and leaves task
 execution to the runner (``process`` isolation). No process listens on the network, except for the probes (``health`` in
-``site.toml``) and the runner's endpoint for task pods.
+``site.toml``), the runner's endpoint for task pods, and the model server if ``serving.address`` is not on loopback.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import time
@@ -17,6 +18,7 @@ from edge.home import Home, SiteFile
 from edge.link.local import local_certificate
 from edge.policy import FIRST_POLICY, PINNED
 from edge.runner.config import command
+from edge.serving.supervisor import Supervisor
 from fl.system import fork_server, log_stream, ports
 from fl.system.files import Lock, write_atomic
 from fl.system.log_stream import CombinedLog
@@ -66,10 +68,6 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
             log.poll()  # a process's last events come before the report of its exit
             log.say(f"{site.id}: {line}", level="warning")
 
-    def forward() -> None:
-        if log is not None:
-            log.poll()
-
     with Lock(home.path / "lock", hint="another process runs this site") as lock:
         prepare(home)
         if log is not None:
@@ -77,14 +75,21 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
             site_log.follow(log, home)
         for warning in policy_report.warnings(home):
             warn(warning)
-        with Group(grace_s=GRACE_S, hold=[lock.fileno()]) as group:
+        model_server = Supervisor(home, warn=warn, say=lambda line: say(f"{site.id}: {line}"), hold=[lock.fileno()])
+
+        def tick() -> None:
+            model_server.poll()
+            if log is not None:
+                log.poll()
+
+        with contextlib.closing(model_server), Group(grace_s=GRACE_S, hold=[lock.fileno()]) as group:
             try:
-                _start(group, home, site, warn, forward)
+                _start(group, home, site, warn, tick)
                 say(f"{site.id}: the link, the SuperNode and the runner are up; see fl site status")
                 while True:
                     for line in group.poll():
                         warn(line)
-                    forward()
+                    tick()
                     time.sleep(TICK_S)
             finally:
                 # Stop the link last, because the SuperNode deactivates its node through it.
@@ -131,7 +136,7 @@ def prepare(home: Home) -> None:
     local_certificate(home)
 
 
-def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None], forward: Callable[[], None]) -> None:
+def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None], tick: Callable[[], None]) -> None:
     """Start the site's processes. The SuperNode starts after the link is ready, to avoid Flower's backoff."""
     port, runtime_port = ports.free_port(), ports.free_port()
     supernode.make_secret(home)
@@ -147,14 +152,14 @@ def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None],
     if site.identity_secret:
         argv = python("edge.cluster", "--home", str(home.path), "--secret", site.identity_secret)
         group.start(SECRET_SYNC, argv, env=env, log=home.path / "keeper.log", restart=RESTART)
-    _wait(group, port, "the start of the link", say, forward)
+    _wait(group, port, "the start of the link", say, tick)
     supernode.start(group, home, site, link_port=port, port=runtime_port)
-    _wait(group, runtime_port, "the start of the SuperNode", say, forward)
+    _wait(group, runtime_port, "the start of the SuperNode", say, tick)
 
 
-def _wait(group: Group, port: int, what: str, say: Callable[[str], None], forward: Callable[[], None]) -> None:
+def _wait(group: Group, port: int, what: str, say: Callable[[str], None], tick: Callable[[], None]) -> None:
     def is_ready() -> bool:
-        forward()
+        tick()
         return ports.accepts_connections(supernode.HOST, port)
 
     group.wait(is_ready, what=what, timeout_s=READY_WITHIN_S, say=say, tick_s=TICK_S)

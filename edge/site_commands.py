@@ -23,7 +23,8 @@ def run(
 ) -> None:
     """Run a site's link, SuperNode and runner.
 
-    Runs until interrupted. Reads its configuration from HOME/site.toml and the owner's policy from HOME/policy.toml.
+    Runs until interrupted, with a model server if the policy opts in to serving.
+    Reads its configuration from HOME/site.toml and the owner's policy from HOME/policy.toml.
     Logs go to stdout; FEDFLEET_LOG_FORMAT=json selects JSON.
     """
     from edge import site
@@ -43,16 +44,18 @@ def status(
 ) -> int:
     """Show the site's connection, certificate, budgets and GPUs.
 
-    Also shows what the site is waiting for, pending studies, and warnings about its policy and ledgers. Exits with
-    status 0 if connected and 4 otherwise, for use in probes.
+    Also shows what the site is waiting for, pending studies, served models, and warnings about its policy and
+    ledgers. Exits with status 0 if connected and 4 otherwise, for use in probes.
     """
     from edge.link.show import rows, status_now
+    from edge.serving import owner
 
     report = status_now(home_of(home))
+    report["serving"] = owner.facts(home_of(home), is_running=report["state"] != "stopped")
     if as_json:
         console.print_json(report)
     else:
-        console.print_table(("", ""), rows(report, time.time()))
+        console.print_table(("", ""), rows(report, time.time()) + owner.summary_rows(report["serving"]))
     return 0 if report["state"] == "connected" else 4
 
 

@@ -9,6 +9,7 @@ import re
 
 from edge import supernode
 from edge.home import Home
+from edge.serving import supervisor
 from fl.system.log_events import Event
 from fl.system.log_stream import CombinedLog
 
@@ -23,6 +24,7 @@ def follow(log: CombinedLog, home: Home) -> None:
     log.follow("link", home.path / "link.log", skip=_is_link_detail, skips_repeats=True)
     log.follow("runner", home.path / TASKS_LOG)
     log.follow(supernode.SUPERNODE, home.path / "supernode.log", skip=_is_supernode_detail, skips_repeats=True)
+    log.follow("model server", home.path / supervisor.LOG, skips_repeats=True)
     log.follow("keeper", home.path / "keeper.log", skips_repeats=True)
 
 

@@ -10,7 +10,7 @@ import socket
 import time
 from collections.abc import Callable
 
-from edge.home import Home, SiteFile, split_address
+from edge.home import Home, ServingSettings, SiteFile, split_address
 from fl.config import load
 from fl.errors import ConfigError
 from fl.serving import status
@@ -41,6 +41,11 @@ class ServerFile:
     status_port: int = 0
     crashes_s: tuple[float, ...] = ()
     problem: str = ""
+
+
+def url_of(settings: ServingSettings) -> str:
+    """Return where clients reach the model server. The scheme of servers that run elsewhere is unknown."""
+    return settings.address if settings.servers else f"{'https' if settings.tls_cert else 'http'}://{settings.address}"
 
 
 def read_server_file(home: Home) -> ServerFile:

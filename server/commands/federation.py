@@ -17,7 +17,7 @@ from rich.live import Live
 from rich.table import Table
 
 from fl import console
-from fl.errors import UnreachableError
+from fl.errors import ConfigError, UnreachableError
 from fl.system.files import check_exists
 from fl.system.processes import interrupt_on_signals
 from server.processes.discovery import choose_home
@@ -48,6 +48,14 @@ def up(
     port: Annotated[int | None, typer.Option(help="Port of the SuperLink; default: a free port.")] = None,
     home: Home = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print connection details as JSON when ready.")] = False,
+    serve_key: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KEY|FILE", help="Public key whose model releases every site serves; repeatable."),
+    ] = None,
+    serve_model: Annotated[
+        list[str] | None,
+        typer.Option(metavar="ALIAS", help="Model that the sites serve; repeatable; default: production."),
+    ] = None,
 ) -> None:
     """Run a local federation until Ctrl-C.
 
@@ -55,6 +63,7 @@ def up(
     fl run start --app DIR.
     """
     check_exists(data)
+    serving = _serving_options(serve_key, serve_model)
     home = choose_home(home)
     console.say(f"starting a SuperLink and {sites} sites in {home}")
     with console.busy("importing Flower"):
@@ -74,18 +83,34 @@ def up(
             search_path=search_path,
         )
     overrides = parse_overrides([node_config]) if node_config else {}
-    config = FederationConfig(home=home, sites=sites, port=port, data=shards, node_config=overrides)
+    config = FederationConfig(home=home, sites=sites, port=port, data=shards, node_config=overrides, **serving)
     with interrupt_on_signals(), contextlib.ExitStack() as stack:
         with console.busy("starting the federation") as progress:
             federation = stack.enter_context(LocalFederation(config, say=console.say, progress=progress))
         if as_json:
             console.print_json(federation.as_dict())
+        for site, server in federation.model_servers.items() if serve_key else ():
+            console.say(f"{site} serves models at {server['url']}, with the token in {server['token_file']}")
         console.say(f"the control plane is at {federation.control_plane_url}")
         console.say(f"ready at {federation.control.address}; press Ctrl-C to stop")
         try:
             _watch(federation)
         except KeyboardInterrupt:
             console.say("stopping all processes")
+
+
+def _serving_options(keys: list[str] | None, models: list[str] | None) -> dict[str, Any]:
+    """Return the settings of ``FederationConfig`` for ``--serve-key`` and ``--serve-model``."""
+    if not keys:
+        if models:
+            raise ConfigError("--serve-model needs --serve-key", hint="fl secagg key writes a key pair")
+        return {}
+    from fl.secagg.storage import read_public_key
+    from fl.system import extras
+
+    extras.require("onnxruntime", extra="serving")
+    options = {"serve_keys": tuple(read_public_key(key).hex() for key in keys)}
+    return options | ({"serve_models": tuple(models)} if models else {})
 
 
 def _read_task(task: str) -> tuple[str, Mapping[str, Any], Path | None]:

@@ -28,16 +28,19 @@ from typing import TYPE_CHECKING, Any
 import tomli_w
 
 from fl.config import check_range
+from fl.config.names import MODEL, PROJECT
 from fl.console import human_seconds
-from fl.errors import BusyError
+from fl.errors import BusyError, ConfigError
 from fl.flower.wire.names import PROGRAMS
+from fl.link.serving_report import MAX_MODELS
 from fl.link.token import JoinToken
 from fl.protocol.site_names import NumberedSiteNames
+from fl.serving.release import HEX_256
 from fl.system import fork_server, ports
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart, environment, python
 from server.home import Home
-from server.local import shards
+from server.local import serving, shards
 from server.processes import superlink, supervisor
 from server.processes.discovery import FEDERATION, GRACE_S, TICK_S, acquire_lock, write_facts
 from server.registry import flower_nodes, join_tokens
@@ -79,9 +82,25 @@ class FederationConfig:
     shares_imports: bool = False
     """Whether processes are started by the fork server (``fl.system.fork_server``), whose name ``ps`` then shows."""
 
+    serve_keys: tuple[str, ...] = ()
+    """Public keys, in hexadecimal, whose releases every site serves. Without any, the sites do not opt in."""
+
+    serve_models: tuple[str, ...] = ("production",)
+    """The models that the sites then serve: ``alias`` or ``project/alias``."""
+
     def __post_init__(self) -> None:
         check_range("sites", self.sites, at_least=1, at_most=256)
         check_range("port", self.port, at_least=1, at_most=65535)
+        if not all(map(HEX_256.fullmatch, self.serve_keys)):
+            raise ConfigError("serve_keys has an entry that is not 64 lower-case hexadecimal digits")
+        check_range("the number of served models", len(self.serve_models), at_least=1, at_most=MAX_MODELS)
+        aliases = set()
+        for project, slash, alias in (model.rpartition("/") for model in self.serve_models):
+            if slash:
+                PROJECT.check(project, key="the project of a served model")
+            if MODEL.check(alias, key="a served model") in aliases:
+                raise ConfigError(f"the alias {alias} is served twice", hint="requests name a model by its alias")
+            aliases.add(alias)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -126,6 +145,8 @@ class LocalFederation:
         """URL of the control plane."""
         self.sites: dict[str, int] = {}
         """Node id of each site, by name."""
+        self.model_servers: dict[str, dict[str, str]] = {}
+        """The ``url`` and ``token_file`` of each site's model server, which runs if the site's policy opts in."""
         self._say, self._progress = say, progress
         self._ends = contextlib.ExitStack()
         self._group: Group
@@ -233,9 +254,11 @@ class LocalFederation:
         self.control_plane_url = supervisor.wait_for_control_plane(self._group, self.server, say=self._say)
         task = self.config.data.task if self.config.data else None
         self._facts = write_facts(home, self.control.address, self.server, task=task, sites=self.sites)
+        if self.config.serve_keys:
+            self._facts["model_servers"] = self.model_servers
 
     def as_dict(self) -> dict[str, object]:
-        """Return the federation's connection details, as in ``federation.json``."""
+        """Return the federation's connection details, as in ``federation.json``, and its model servers."""
         return self._facts
 
     def _start_forks(self, stack: contextlib.ExitStack) -> None:
@@ -274,6 +297,9 @@ class LocalFederation:
         # The egress log goes with the privacy ledger in secagg, or the new site would report a rolled-back ledger.
         for earlier in ("keys", "secagg", "egress", "studies", "certificates", "joining", "outbox", "data"):
             shutil.rmtree(home / earlier, ignore_errors=True)
+        for earlier in ("serving", "models"):
+            shutil.rmtree(home / earlier, ignore_errors=True)
+        serving.write_policy(home / "policy.toml", self.config.serve_keys, self.config.serve_models)
         for secret in ("keys", "certificates", "joining", "secagg/identity.key", "join.token"):
             self._group.erase(home / secret)
         facts: dict[str, Any] = {
@@ -282,6 +308,7 @@ class LocalFederation:
             "partition_id": number,
             "num_partitions": self.config.sites,
             "threads": max(1, (os.cpu_count() or 1) // self.config.sites),
+            "serving": {"address": self._reserve_model_server(name)},
         }
         if self.config.data is not None:
             (home / "data").mkdir()
@@ -292,6 +319,14 @@ class LocalFederation:
         write_atomic(home / "join.token", token.encode(), mode=0o600)
         argv = python("fl.cli", "site", "run", "--home", str(home), "--token", f"@{home}/join.token")
         self._group.start(name, argv, env=os.environ, log=home / "site.log", restart=Restart())
+
+    def _reserve_model_server(self, name: str) -> str:
+        """Return a distinct address for a site's model server."""
+        taken = {server["url"] for server in self.model_servers.values()}
+        while (url := f"http://{supervisor.HOST}:{ports.free_port()}") in taken:
+            pass
+        self.model_servers[name] = {"url": url, "token_file": str(self._site_home(name) / "keys" / "serving.token")}
+        return url.removeprefix("http://")
 
     def _all_online(self, names: list[str]) -> bool:
         nodes = {node.name: node for node in self.control.nodes()}
