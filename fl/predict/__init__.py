@@ -1,6 +1,6 @@
 """Prediction with an exported model, without torch or Flower.
 
-``load`` returns a ``Predictor``. Both are imported on first use, because the centre and a site's link import only
+``load`` returns a ``Predictor``. The names are imported on first use, because the centre and a site's link import only
 ``fl.predict.manifest``.
 """
 
@@ -9,9 +9,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from fl.predict.options import ReadOptions
     from fl.predict.predictor import Predictor, load
 
-__all__ = ["Predictor", "load"]
+__all__ = ["Predictor", "ReadOptions", "load"]
 
 
 def __getattr__(name: str) -> object:

@@ -74,7 +74,7 @@ class Encoder:
                 values: Any = encode_tensor(spec, columns[spec.name])
                 encoded[spec.name] = values
             else:
-                values = self._parse(spec, columns[spec.name])
+                values = self.parse(spec, columns[spec.name])
                 if spec.kind == "text":
                     encoded |= self.tokenise(values)
                 else:
@@ -96,7 +96,8 @@ class Encoder:
             ids_NT[index, : len(ids)], mask_NT[index, : len(ids)] = ids, 1
         return dict(zip(TOKEN_INPUTS, (ids_NT, mask_NT), strict=True))
 
-    def _parse(self, spec: Input, values: Any) -> list[Any]:
+    def parse(self, spec: Input, values: Any, first_row: int = 1) -> list[Any]:
+        """Parse the values of one input that is not a tensor."""
         if isinstance(values, np.ndarray):
             if values.ndim != 1 and values.shape[1:] != (1,):
                 raise InputError(f"input {spec.name} has the shape {list(values.shape)}, but needs one value per row")
@@ -113,7 +114,7 @@ class Encoder:
                     raise _InvalidValueError("has a missing value, which this model does not impute,")
                 parsed.append(result)
         except _InvalidValueError as err:
-            raise InputError(f"input {spec.name} {err} in row {len(parsed) + 1}") from None
+            raise InputError(f"input {spec.name} {err} in row {first_row + len(parsed)}") from None
         return parsed
 
     def _parser(self, spec: Input) -> Callable[[Any], Any]:
@@ -170,7 +171,13 @@ def encode_tensor(spec: Input, values: Any, first_row: int = 1) -> npt.NDArray[A
     return tensor
 
 
-def decode_image(spec: Input, settings: Settings, source: Source, frame: int | None) -> npt.NDArray[Any]:
+def decode_image(
+    spec: Input,
+    settings: Settings,
+    source: Source,
+    frame: int | None,
+    on_unread_frames: Callable[[Any], None] | None = None,
+) -> npt.NDArray[Any]:
     """Decode one frame of an image as training does, in the input's shape and type.
 
     Raises:
@@ -178,7 +185,13 @@ def decode_image(spec: Input, settings: Settings, source: Source, frame: int | N
     """
     channels, size, _ = spec.shape
     values = decoding.load(
-        source, size, 1 if channels == 1 else 3, window=settings.window, ground=settings.ground, frame=frame
+        source,
+        size,
+        1 if channels == 1 else 3,
+        window=settings.window,
+        ground=settings.ground,
+        frame=frame,
+        on_unread_frames=on_unread_frames,
     )
     return np.asarray(np.rint(values) if spec.dtype == "uint8" else values, spec.dtype)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from fl.errors import FLError, InputError
 from fl.predict import onnx_file, selftest
 from fl.predict.encoding import Encoder
 from fl.predict.manifest import KEY, TOKENIZER_KEY, Manifest
+from fl.predict.options import ReadOptions
 from fl.predict.runtime import Arrays, Session
 from fl.predict.schema import TOKEN_INPUTS, Schema
 
@@ -71,6 +72,53 @@ class Predictor:
         if {*self._session.inputs} != {*self._schema.graph_inputs} or len(self._session.outputs) != 1:
             raise InputError("the model's graph does not match its manifest", hint="export the model again")
         selftest.check(metadata, self._run_graph)
+
+    def predict(self, data: Any, options: ReadOptions | None = None) -> Any:
+        """Score rows in memory, or a file or folder. A row's result never depends on the other rows.
+
+        Args:
+            data: A pandas data frame, a mapping from column names to lists or arrays, or the path of a table, of a
+                folder of images or ``.txt`` files, or of a NumPy file. An image in a column is a path or bytes.
+            options: The columns to keep, and how to read the values.
+
+        Returns:
+            The kept columns, followed by ``label`` and one ``probability_<class>`` per class, or by ``value``: a data
+            frame with the same index for a data frame, otherwise a dictionary of NumPy arrays.
+
+        Raises:
+            InputError: If a column is missing or a value is invalid; the message names the row.
+        """
+        from fl.predict.scoring import Scorer
+
+        return Scorer(self._schema, self._encoder, self.run, options or ReadOptions()).collect(data)
+
+    def predict_file(
+        self,
+        source: str | os.PathLike[str],
+        out: str | os.PathLike[str] | None,
+        options: ReadOptions | None = None,
+        *,
+        progress: Callable[[int, float], None] | None = None,
+    ) -> int:
+        """Score a file or folder in batches, write the columns of ``predict``, and return the number of rows.
+
+        Args:
+            source: A path, as for ``predict``.
+            out: A ``.csv`` or ``.parquet`` file, or ``None`` for CSV on stdout. After an error, nothing is written.
+            options: The columns to keep, and how to read the values.
+            progress: Called with the number of rows scored so far and their estimated fraction of the input.
+
+        Raises:
+            InputError: As for ``predict``.
+            StorageError: If the output cannot be written.
+        """
+        from fl.predict import writers
+        from fl.predict.scoring import Scorer
+
+        target = None if out is None else Path(out)
+        writers.check_target(target, Path(source))
+        scorer = Scorer(self._schema, self._encoder, self.run, options or ReadOptions())
+        return writers.write(scorer.score_path(Path(source), progress), target)
 
     def encode(self, columns: Mapping[str, Any]) -> Arrays:
         """Convert the values of a request to the graph's inputs.

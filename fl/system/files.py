@@ -11,6 +11,7 @@ import secrets
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
+from typing import BinaryIO
 
 from fl.errors import BusyError, ConfigError, StorageError
 
@@ -43,21 +44,29 @@ def write_atomic(path: Path, data: bytes | str, *, mode: int = 0o644, sync: bool
     Raises:
         StorageError: If the disk is full or not writable; ``path`` is then unchanged.
     """
-    content = data.encode() if isinstance(data, str) else data
+    with open_atomic(path, mode=mode, sync=sync) as file:
+        file.write(data.encode() if isinstance(data, str) else data)
+
+
+@contextlib.contextmanager
+def open_atomic(path: Path, *, mode: int = 0o644, sync: bool = True) -> Iterator[BinaryIO]:
+    """Like ``write_atomic``, but yield the temporary file. If the block raises, ``path`` is unchanged."""
     part = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
     try:
         with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(content)
+            yield file
             file.flush()
             if sync:
                 os.fsync(file.fileno())
         part.replace(path)
         if sync:
             sync_directory(path.parent)
-    except OSError as err:
+    except BaseException as err:
         with contextlib.suppress(OSError):
             part.unlink()
-        raise storage_error(path, err) from err
+        if isinstance(err, OSError):
+            raise storage_error(path, err) from err
+        raise
 
 
 def read_secret(path: Path) -> str:

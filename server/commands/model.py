@@ -9,7 +9,7 @@ import typer
 
 from fl import console
 from fl.errors import ConfigError, StorageError
-from server.commands import model_export, model_release
+from server.commands import model_export, model_predict, model_release
 from server.commands.connect import AsJson, CaFile, Dataset, Home, Purpose, Server, Sites, TokenFile, required_client
 
 app = typer.Typer(help="Evaluate, promote and download registered models.", no_args_is_help=True)
@@ -146,6 +146,7 @@ def download(
 
 
 app.command()(model_export.export)
+app.command()(model_predict.predict)
 
 
 @app.command()

@@ -150,7 +150,7 @@ def find(
     for entry in os.scandir(directory):
         if entry.is_dir():
             continue
-        if _is_system_file(entry.name):
+        if is_system_file(entry.name):
             skipped["system file(s)"] += 1
         elif Path(entry.name).suffix.lower() in (*decoding.SUFFIXES, *dicom.SUFFIXES):
             skipped[EXCLUDED if is_excluded([entry.name], exclude) else WITHOUT_CLASS] += 1
@@ -207,7 +207,7 @@ def folders(directory: Path, exclude: Sequence[str] = ()) -> list[Path]:
         TaskError: If there is no such directory, or it is unreadable.
     """
     with contextlib.suppress(FileNotFoundError, NotADirectoryError), _readable(directory):
-        inside = [path for path in directory.iterdir() if not _is_system_file(path.name) and path.is_dir()]
+        inside = [path for path in directory.iterdir() if not is_system_file(path.name) and path.is_dir()]
         inside = [path for path in inside if not is_excluded([path.name, ""], exclude)]
         return sorted(inside, key=lambda path: normal(path.name))
     raise TaskError(f"there is no directory {directory}", public="the data directory does not exist")
@@ -234,7 +234,8 @@ class _Labels:
         return self._exact.get(name, self._casefolded.get(name.casefold()))
 
 
-def _is_system_file(name: str) -> bool:
+def is_system_file(name: str) -> bool:
+    """Whether a file or folder is hidden, or was created by an operating system."""
     return name.startswith(".") or name.casefold() in SYSTEM_FILES
 
 
@@ -252,7 +253,7 @@ def walk(
         entries = list(os.scandir(folder))
     for entry in entries:
         path = folder / entry.name
-        if _is_system_file(entry.name):
+        if is_system_file(entry.name):
             skipped["system file(s)"] += 1
         elif entry.is_dir():
             yield from walk(path, (*place, normal(entry.name)), skipped)

@@ -80,6 +80,12 @@ def order(texts: Iterable[str]) -> Order | None:
     return "month first" if max(seconds) > 12 else None
 
 
+def is_ambiguous(text: str) -> bool:
+    """Whether a text is one date if it starts with the day, and another if it starts with the month."""
+    match = _YEAR_LAST.fullmatch(text)
+    return bool(match and match["mark"] != "." and int(match["day"]) != int(match["month"]) and not order([text]))
+
+
 def parse(text: str, order: Order | None, year_cutoff: int = YEAR_CUTOFF) -> Parsed:
     """Parse one date. A two-digit year is accepted only beside a month name, which makes the order of fields clear."""
     match = next((match for pattern in _FORMATS if (match := pattern.fullmatch(text))), None)

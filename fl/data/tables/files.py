@@ -111,11 +111,7 @@ def open_table(
     Raises:
         TaskError: If the file is missing, empty, damaged or in the wrong format for its suffix, or lacks a column.
     """
-    require("pyarrow")
     name = path.name.lower()
-    if not name.endswith(_SUFFIXES):
-        what = "is not a CSV, Parquet or Excel file"
-        raise TaskError(f"{path} {what}", hint=_KNOWN, public=f"the table {what}")
     request = Request(
         columns=columns,
         numbers=numbers,
@@ -126,12 +122,9 @@ def open_table(
         rules=rules or {},
         is_lenient=is_lenient,
     )
-    with _readable(path):
-        if path.stat().st_size == 0:
-            raise TaskError(f"{path} is empty", public="the table is empty")
+    with reading(path):
         if name.endswith(tuple(readstat.FORMATS)):
             return readstat.read(path, request)
-        _check_kind(path)
         if name.endswith(PARQUET):
             return _parquet(path, request)
         if name.endswith(JSON):
@@ -139,6 +132,21 @@ def open_table(
         if name.endswith(WORKBOOKS):
             return workbook.read(path, request)
         return text.read(path, request)
+
+
+@contextlib.contextmanager
+def reading(path: Path) -> Iterator[None]:
+    """Check a table's suffix against its content, and turn the errors of reading it into a ``TaskError``."""
+    name = path.name.lower()
+    with _readable(path):
+        if not name.endswith(_SUFFIXES):
+            what = "is not a CSV, Parquet or Excel file"
+            raise TaskError(f"{path} {what}", hint=_KNOWN, public=f"the table {what}")
+        if path.stat().st_size == 0:
+            raise TaskError(f"{path} is empty", public="the table is empty")
+        if not name.endswith(tuple(readstat.FORMATS)):
+            _check_kind(path)
+        yield
 
 
 def _parquet(path: Path, request: Request) -> Table:

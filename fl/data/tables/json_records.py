@@ -34,7 +34,7 @@ def read(path: Path, request: Request) -> Table:
         return Table.of(
             path, {name: lines.column(at) for name, at in places.items()}, request, ["JSON Lines"], usual="."
         )
-    rows, form = _parse(path)
+    rows, form = read_rows(path)
     names = list(dict.fromkeys(name for row in rows for name in row))
     found = {}
     for column, place in header.locate(path, request.columns, names).items():
@@ -50,7 +50,7 @@ def read(path: Path, request: Request) -> Table:
     return Table.of(path, found, request, [form], usual=".")
 
 
-def _parse(path: Path) -> tuple[list[dict[str, Any]], str]:
+def read_rows(path: Path) -> tuple[list[dict[str, Any]], str]:
     """Return the rows and the name of the format."""
     content = path.read_bytes()
     text = content.decode(json.detect_encoding(content))

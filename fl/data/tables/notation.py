@@ -111,3 +111,10 @@ def _count(texts: Any, pattern: str) -> int:
 def is_usual(texts: Any, mark: Mark) -> bool:
     """Whether at least half of a column's values contain the separator."""
     return bool(2 * _count(texts, f"[{mark}]") >= len(texts) - texts.null_count)
+
+
+def are_unambiguous(texts: Any, decimal: Mark) -> Any:
+    """Return an Arrow mask of the numbers that can only be read with this decimal separator."""
+    from pyarrow import compute
+
+    return compute.match_substring_regex(texts, _unambiguous_pattern(decimal)).fill_null(False)

@@ -41,7 +41,7 @@ def columns(path: Path, form: CsvFormat, places: Sequence[int], *, is_lenient: b
             number += 1
             if len(row) <= last or any(field.strip() for field in row[width:]):
                 if not is_lenient:
-                    raise _ragged_row_error(path, number, len(row), width)
+                    raise ragged_row_error(path, number, len(row), width)
                 row = [""] * width
             writer.writerow([row[place] for place in places])
         return copy.getvalue(), comments
@@ -52,7 +52,8 @@ def is_blank(line: str, separator: str) -> bool:
     return not line.strip(f'{separator}"\x1a \t\r\n')
 
 
-def _ragged_row_error(path: Path, number: int, fields: int, width: int) -> TaskError:
+def ragged_row_error(path: Path, number: int, fields: int, width: int) -> TaskError:
+    """Return the error for a row with the wrong number of fields."""
     what = f"row {number} has {fields} fields, but the header has {width}"
     return TaskError(
         f"{path}: {what}",

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import functools
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,16 @@ FORMATS = {
 
 
 def read(path: Path, request: Request) -> Table:
-    """Read the requested columns of a file.
+    """Read the requested columns of a file."""
+    columns, note = read_cells(path, request)
+    found = {name: cells.to_arrow(values, is_number=request.parses_as_number(name)) for name, values in columns.items()}
+    return Table.of(path, found, request, [note], usual=".")
+
+
+def read_cells(
+    path: Path, request: Request, locate: Callable[[Sequence[str]], Mapping[str, int]] | None = None
+) -> tuple[dict[str, list[Any]], str]:
+    """Return the requested columns, or those that ``locate`` picks from the header, and a description of the format.
 
     Raises:
         TaskError: If pyreadstat is not installed, the file is damaged, or it lacks a column.
@@ -36,7 +46,7 @@ def read(path: Path, request: Request) -> Table:
     reader = getattr(pyreadstat, function)
     try:
         _, metadata = reader(str(path), metadataonly=True, output_format="dict")
-        places = header.locate(path, request.columns, metadata.column_names)
+        places = (locate or functools.partial(header.locate, path, request.columns))(metadata.column_names)
         names = {column: metadata.column_names[place] for column, place in places.items()}
         # pyreadstat recognises only a few of Stata's display formats for dates.
         stata = {
@@ -70,9 +80,8 @@ def read(path: Path, request: Request) -> Table:
         if replacements := _labels_to_use(labels.get(name, {}), request.rules.get(column, ColumnRules())):
             values = [replacements.get(value, value) for value in values]
             labelled.append(column)
-        found[column] = cells.to_arrow(values, is_number=request.parses_as_number(column))
-    notes = [f"{form} with the value labels of {' and '.join(labelled)}" if labelled else form]
-    return Table.of(path, found, request, notes, usual=".")
+        found[column] = values
+    return found, f"{form} with the value labels of {' and '.join(labelled)}" if labelled else form
 
 
 def _catalog(path: Path) -> Path | None:

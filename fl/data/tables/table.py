@@ -131,13 +131,7 @@ class Table:
             array = rules.recode_numbers(self._cast(column, values), None, factor)
         else:
             if column not in self._parsed:
-                texts = self._texts.get(column, values)
-                parsed, wrong = notation.parse(texts, self._mark_of(column, texts))
-                if wrong is not None:
-                    self.reject(self._no_number(column, wrong, texts[wrong].as_py()))
-                if column in self._ambiguous:
-                    parsed = np.where(self._ambiguous[column].to_numpy(zero_copy_only=False), np.nan, parsed)
-                self._parsed[column] = parsed
+                self._parsed[column] = self._parse_numbers(column)
             array = rules.recode_numbers(self._parsed[column], values, factor)
         if np.isinf(array).any():
             place = int(np.argmax(np.isinf(array)))
@@ -300,6 +294,16 @@ class Table:
             self._reject_ambiguous(column, texts, besides=self._usual)
         return self._usual or "."
 
+    def _parse_numbers(self, column: str) -> F64:
+        """Parse a column of strings in the notation of the table."""
+        texts = self._texts.get(column, self._columns[column])
+        parsed, wrong = notation.parse(texts, self._mark_of(column, texts))
+        if wrong is not None:
+            self.reject(self._no_number(column, wrong, texts[wrong].as_py()))
+        if column in self._ambiguous:
+            parsed = np.where(self._ambiguous[column].to_numpy(zero_copy_only=False), np.nan, parsed)
+        return parsed
+
     def _mark_of(self, column: str, texts: Any) -> notation.Mark:
         if not self._is_mixed:
             return self._decimal
@@ -437,12 +441,13 @@ class Table:
         rules = self._rules[column]
         texts, index = self._distinct(column)
         known = [text for text in texts if text and not words.is_missing(text)]
-        order = days.order(known)
-        parsed = {text: days.parse(text, order, rules.year_cutoff or days.YEAR_CUTOFF) for text in known}
+        orders = self._date_orders(column, known)
+        parsed = {text: days.parse(text, orders[text], rules.year_cutoff or days.YEAR_CUTOFF) for text in known}
         day = _map_distinct(lambda text: parsed[text].day if text in parsed else np.nan, texts, index)
         if np.isinf(day).any():
             row = int(np.argmax(np.isinf(day)))
-            self.reject(self._no_date(column, row, str(texts[index[row]]), has_order=order is not None))
+            invalid = str(texts[index[row]])
+            self.reject(self._no_date(column, row, invalid, has_order=orders[invalid] is not None))
             day[np.isinf(day)] = np.nan
             parsed = {text: date for text, date in parsed.items() if date.day != np.inf}
         if rules.warns:
@@ -450,6 +455,10 @@ class Table:
             kept = {text: date for text, date in parsed.items() if date.day not in missing}
             checks.check_parsed_dates(self.path, column, kept, rules.year_cutoff)
         return day, _map_distinct(lambda text: parsed[text].time_us if text in parsed else 0, texts, index)
+
+    def _date_orders(self, column: str, texts: Sequence[str]) -> Mapping[str, days.Order | None]:
+        """Return the order of day and month in each of a column's distinct dates: the order of the column."""
+        return dict.fromkeys(texts, days.order(texts))
 
     def _drop_empty_rows(self) -> None:
         import pyarrow as pa

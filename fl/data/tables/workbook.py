@@ -14,7 +14,18 @@ from fl.system.extras import require
 
 
 def read(path: Path, request: Request) -> Table:
-    """Read the requested columns of a workbook.
+    """Read the requested columns of a workbook."""
+    sheet, names, rows, titles = read_sheet(path, request)
+    table = {
+        column: cells.to_arrow([row[place] for row in rows], is_number=request.parses_as_number(column))
+        for column, place in header.locate(path, request.columns, names).items()
+    }
+    left_out = [f"{titles} title row{'s' * (titles > 1)}"] if titles else []
+    return Table.of(path, table, request, [f"sheet {sheet}"], left_out=left_out)
+
+
+def read_sheet(path: Path, request: Request) -> tuple[str, list[str], list[list[Any]], int]:
+    """Return the name, header, data rows and number of title rows of the sheet that has the requested columns.
 
     Raises:
         TaskError: If it cannot be read, or not exactly one sheet has all the columns.
@@ -56,10 +67,4 @@ def read(path: Path, request: Request) -> Table:
         if len(rows[0]) != len(request.header):
             raise header.wrong_width(path, request.header, len(rows[0]))
         names, number, first = list(request.header), 0, 0
-    table = {
-        column: cells.to_arrow([row[place] for row in rows[first:]], is_number=request.parses_as_number(column))
-        for column, place in header.locate(path, columns, names).items()
-    }
-    titles = sum(any(as_text(cell) for cell in row) for row in rows[:number])
-    left_out = [f"{titles} title row{'s' * (titles > 1)}"] if titles else []
-    return Table.of(path, table, request, [f"sheet {sheet}"], left_out=left_out)
+    return sheet, names, rows[first:], sum(any(as_text(cell) for cell in row) for row in rows[:number])
