@@ -199,7 +199,7 @@ def report_withdrawal(numbers: Collection[int], serving: Serving) -> None:
     ended = {0, *(row.number for row in serving.releases if row.state in ENDED)}
     if without := [site.site for site in affected if site.previous in ended]:
         console.warn(
-            f"no earlier version is retained at {_names(without)}; release another model with fl model release"
+            f"without an earlier version, {serving.alias} is not served at {_names(without)} until the next release"
         )
     if offline := [site.site for site in affected if site.is_stale]:
         console.warn(f"offline, and serving it until the next connection: {_names(offline)}")

@@ -187,8 +187,9 @@ def _fleet_step(release: Rollout, active: _Sites, pending: _Sites, absent: _Site
 
 
 def _was_rolled_back(session: Session, release: Rollout) -> bool:
+    """``withdrawn`` counts too: the centre may have been restored from a backup that predates the withdrawal."""
     of_alias = select(Served.site).where(Served.project == release.project, Served.alias == release.alias)
-    found = of_alias.where(Served.latest == release.number, Served.state == "rolled_back")
+    found = of_alias.where(Served.latest == release.number, Served.state.in_(("rolled_back", "withdrawn")))
     return session.scalar(found.limit(1)) is not None
 
 

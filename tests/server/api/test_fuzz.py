@@ -27,6 +27,7 @@ KNOWN = {
     "sites": {"id": "north"},
     "models": {"reference": "production"},
     "aliases": {"name": "production"},
+    "releases": {"name": "production"},
     "users": {"name": "ada"},
 }
 """Path parameters of existing resources, by collection."""

@@ -6,6 +6,7 @@ something that does not exist. A new route without an entry in ``ROUTES`` fails;
 
 import copy
 import dataclasses
+import hashlib
 import importlib
 import json
 import re
@@ -22,6 +23,8 @@ from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal
 from fl.runfile import RunConfig
+from fl.serving import signing
+from fl.serving.release import Release
 from fl.strategies.registry import STRATEGIES
 from fl.tasks.registry import BUILT_IN
 from server import web
@@ -29,6 +32,7 @@ from server.actions.users import find_user, person
 from server.settings.access import OidcConfig
 from server.store.tables import Audit, Failure, Metric, Model, Run
 from tests.support import rooms
+from tests.support.releases import KEY
 
 USERS = {
     "viewer": ("viewer", ["sepsis"]),
@@ -39,6 +43,7 @@ USERS = {
 LEVELS = ["nobody", *USERS]
 RESTRICTED = ("viewer", "operator")
 DIGITS = '[task]\nname = "digits"\n'
+DIGEST = hashlib.sha256(b"onnx").hexdigest()
 
 # Everything that belongs to the foreign project has "xray" in it, so that one search of a response finds any leak.
 OWN = {"project": "sepsis", "run": "20260101-sepsis", "model": "1", "alias": "sepsis-best"}
@@ -47,7 +52,7 @@ ABSENT = {"project": "none", "run": "20260101-none", "model": "987", "alias": "n
 
 
 def fill(room, names):
-    """A project with a run, its journal, a promoted model, granted data, live events and a failing site."""
+    """A project with a run, its journal, a released model, granted data, live events and a failing site."""
     home, project, name = room.actions.home, names["project"], names["run"]
     config = {"run": {"name": project}, "task": {"name": "digits"}}
     with Journal.create(home.runs / name, RunConfig.from_dict(config).to_dict()) as journal:
@@ -71,7 +76,10 @@ def fill(room, names):
             failure = {"count": 2, "since_s": 1.0, "code": "task", "reason": "no column xray", "round": 1}
             session.add(Failure(site="site2", phase="train", run=run.number, **failure))
     room.actions.models.set_alias(rooms.OPERATOR, names["alias"], int(names["model"]))
-    for topic in ("run", "round", "reply", "metric", "model"):
+    room.actions.releases.upload(rooms.OPERATOR, names["alias"], project, DIGEST, [b"onnx"])
+    release = Release(project=project, alias=names["alias"], number=1, digest=DIGEST, size_bytes=4)
+    room.actions.releases.create(rooms.OPERATOR, signing.sign(release, KEY), int(names["model"]))
+    for topic in ("run", "round", "reply", "metric", "model", "release"):
         room.live.publish(topic, name, project=project)
     data = room.folder / "data" / project
     data.mkdir(parents=True)
@@ -145,6 +153,9 @@ PARAMETERS = {
     "runs/{name}": "runs/<run>",
     "models/{reference}": "models/<model>",
     "aliases/{name}": "aliases/<alias>",
+    "releases/{name}": "releases/<alias>",
+    "{digest}": DIGEST,
+    "{number}": "1",
     "users/{name}": "users/other",
     "{permission}": "submit-code",
     "sites/{id}": "sites/site1",
@@ -195,6 +206,20 @@ ROUTES = {
     f"GET {API}/aliases/{{name}}": [READ],
     f"PUT {API}/aliases/{{name}}": [Rule("operator", body={"model": "<model>"})],
     f"POST {API}/aliases/{{name}}/rollback": [CHANGE],
+    f"GET {API}/releases": [READ, Rule("viewer", "alias=<alias>&project=<project>")],
+    f"GET {API}/releases/{{name}}": [READ, Rule("viewer", "project=<project>")],
+    f"POST {API}/releases/{{name}}": [
+        Rule("operator", body={"document": "{}", "key": "0" * 64, "signature": "0" * 128, "model": "<model>"})
+    ],
+    **{
+        f"{method} {API}/releases/{{name}}/{part}": [CHANGE, Rule("operator", "project=<project>")]
+        for method, part in (
+            ("GET", "artifacts/{digest}"),
+            ("PUT", "artifacts/{digest}"),
+            ("POST", "{number}/continue"),
+            ("POST", "{number}/withdraw"),
+        )
+    },
     f"GET {API}/sites": [READ, Rule("viewer", "text=<run>")],
     f"GET {API}/sites/{{id}}": [READ, Rule("viewer", values={"id": "site2"})],
     f"POST {API}/sites": [Rule("operator-of-all", body={"id": "new"})],
@@ -289,7 +314,7 @@ def test_a_route_needs_its_role_and_hides_foreign_projects(centre, route):
             assert user not in RESTRICTED or "xray" not in response.text
 
 
-@pytest.mark.parametrize("url", ["events", "status", "sites/site2", "usage", "aliases", "queue"])
+@pytest.mark.parametrize("url", ["events", "status", "sites/site2", "usage", "aliases", "releases", "queue"])
 def test_the_search_for_leaks_finds_the_foreign_project_where_it_is_visible(centre, url):
     assert "xray" in send(centre, "operator-of-all", "GET", f"{API}/{url}").text
 
