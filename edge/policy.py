@@ -30,7 +30,8 @@ from fl.privacy.policy import PrivacyPolicy
 from fl.queries.policy import DataPolicy
 from fl.secagg.policy import SitePolicy
 from fl.secagg.storage import read_public_key
-from fl.serving.release import DEFAULT_PROJECT
+from fl.serving import signing
+from fl.serving.release import DEFAULT_PROJECT, Release, SignedRelease
 
 if TYPE_CHECKING:
     from edge.request import SiteRequest
@@ -478,6 +479,22 @@ def check_app(policy: Policy, digest: str) -> None:
     """
     if gap := app_gap(policy, digest):
         raise RefusedError(gap)
+
+
+def check_release(serving: ServingPolicy, signed: SignedRelease, project: str, alias: str) -> Release:
+    """Return the release that the centre has assigned under an alias, if the owner allows it.
+
+    Raises:
+        RefusedError: If the model is not listed, the signer is not pinned, or the signature is invalid or is for
+            another model.
+    """
+    if not serving.allows(project, alias):
+        name = alias if project == DEFAULT_PROJECT else f"{project}/{alias}"
+        raise RefusedError(f"the model {name} is not in serving.models of this site's policy")
+    release = signing.verify(signed, serving.keys)
+    if (release.project, release.alias) != (project, alias):
+        raise RefusedError(f"the release was signed for {release.project}/{release.alias}, not for {project}/{alias}")
+    return release
 
 
 def check_work_hours(policy: Policy, now: datetime.datetime) -> None:

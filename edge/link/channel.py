@@ -88,6 +88,8 @@ class Channel:
         """Unix time at which the centre wants the certificate renewed; 0 before the first response."""
         self.roster_version = 0
         """Version of the centre's roster."""
+        self.releases_version = 0
+        """Identifies the releases that are assigned to this site; 0 without any."""
         self.kept_marks = ""
         """The highest marks that the centre has of this site, as JSON; empty if the centre keeps none."""
         self._log = on_message
@@ -182,9 +184,10 @@ class Channel:
         self._connected.set()
 
     def apply_reply(self, reply: link_pb2.HelloReply | link_pb2.ReportReply) -> None:
-        """Record the centre's message, roster version, marks, renewal time and quarantine state."""
+        """Record the centre's message, versions, marks, renewal time and quarantine state."""
         self.message = reply.message
         self.roster_version = reply.roster_version
+        self.releases_version = reply.releases_version
         self.kept_marks = reply.ledger_marks
         self.renew_at_s = time.time() + max(0.0, reply.renew_after_s)
         is_quarantined = reply.state == "quarantined"

@@ -135,7 +135,7 @@ class Files:
         try:
             async with (
                 self._centre.channel.downloading() as stub,
-                contextlib.aclosing(_pieces(stub, file_request)) as pieces,
+                contextlib.aclosing(file_pieces(stub, file_request)) as pieces,
                 file.appending() as append,
             ):
                 async for piece in pieces:
@@ -244,7 +244,7 @@ def _discard(path: Path) -> None:
         asyncio.get_running_loop().run_in_executor(None, file.close)
 
 
-async def _pieces(stub: link_pb2_grpc.LinkAsyncStub, file_request: link.FileAsk) -> AsyncGenerator[link.FilePiece]:
+async def file_pieces(stub: link_pb2_grpc.LinkAsyncStub, file_request: link.FileAsk) -> AsyncGenerator[link.FilePiece]:
     """Yield a file's chunks, and cancel the call when the generator is closed."""
     call = stub.GetFile(file_request, timeout=STALLED_S)
     try:

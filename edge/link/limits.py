@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from edge import policy as rules
-from edge.policy import PINNED, SIGNATURE, Policy
+from edge.policy import MIB, PINNED, SIGNATURE, Policy
 from edge.usage import Usage
 from fl.config import time_windows
 from fl.errors import FLError, RefusedError
@@ -25,6 +25,8 @@ WRITE_EVERY_BYTES, WRITE_EVERY_S = 16 * 1024 * 1024, 5.0
 QUARTER_S = 900
 BYTES_PER_MBIT = 125_000.0
 BURST_S = 0.25
+BUSY_FOR_S = 2.0
+"""How long a run's transfer counts as being in progress after its latest chunk."""
 
 
 class Bucket:
@@ -84,6 +86,11 @@ class PolicyFile:
                 self.error = err.message
         return self._policy
 
+    def if_valid(self) -> Policy | None:
+        """Return the current policy, or ``None`` while the file is invalid."""
+        policy = self.now()
+        return None if self.error else policy
+
     def check(self) -> None:
         """Raise ``RefusedError`` if the policy file is invalid."""
         self.now()
@@ -112,6 +119,7 @@ class Limits:
         self._usage = usage
         self._up = self._down = 0
         self._wrote_at = time.monotonic()
+        self._run_transferred_at = float("-inf")
         self.up = Bucket(lambda: _rate(policy.now().limits.upload_mbit_per_s))
         self.down = Bucket(lambda: _rate(policy.now().limits.download_mbit_per_s))
 
@@ -150,13 +158,35 @@ class Limits:
             return err.message
         return ""
 
+    def closed_for_release(self, needed_bytes: int) -> str:
+        """As ``closed``, for a release of which ``needed_bytes`` are missing.
+
+        A large release leaves half of each day's budget to runs. A remainder may always use half of what is left.
+        """
+        if reason := self.closed():
+            return reason
+        left, per_day = self.usage.bytes_left(), self.policy.now().limits.mib_per_day
+        if left is None or per_day is None:
+            return ""
+        left -= self._up + self._down
+        if left > per_day * MIB / 2 or needed_bytes <= left / 2:
+            return ""
+        return "the rest of today's limits.mib_per_day is reserved for runs"
+
+    @property
+    def is_run_transferring(self) -> bool:
+        """Whether a run's model or reply is being transferred."""
+        return time.monotonic() - self._run_transferred_at < BUSY_FOR_S
+
     async def wait_until_allowed(self) -> None:
         """Wait until transfers are allowed."""
         while self.closed():
             await asyncio.sleep(POLL_S)
 
-    def count(self, *, up: int = 0, down: int = 0) -> None:
+    def count(self, *, up: int = 0, down: int = 0, is_release: bool = False) -> None:
         """Count transferred bytes."""
+        if not is_release:
+            self._run_transferred_at = time.monotonic()
         self._up += up
         self._down += down
         late = time.monotonic() - self._wrote_at > WRITE_EVERY_S

@@ -28,6 +28,8 @@ from edge.link.outbox import Outbox
 from edge.link.renewal import Renewal
 from edge.link.signing import NodeKey
 from edge.link.status import Status
+from edge.serving.assignments import Assignments
+from edge.serving.controller import Controller
 from fl import console
 from fl.errors import FLError
 from fl.system import log_records, memory
@@ -82,7 +84,10 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     centre = CentreClient(channel, NodeKey(home.node_key), limits)
     files = Files(home.files, centre, runner=home.runner_socket)
     outbox = Outbox(home.outbox, centre, files, limit_bytes=site.outbox_mib * MIB, on_message=log.info)
-    status = Status(home, site, centre, outbox, facts=await asyncio.to_thread(probe.facts, home.path))
+    # The controller reads the policy in its own threads, so it has its own cache.
+    controller = Controller(home, site, PolicyFile(home.policy).if_valid, lambda: status.change())
+    facts = await asyncio.to_thread(probe.facts, home.path)
+    status: Status = Status(home, site, centre, outbox, facts=facts, served=controller.report)
     endpoint = Endpoint(centre, outbox, files, status, runner=home.runner_socket)
     notifications = NotificationSocket(home.link_socket)
     loop = asyncio.get_running_loop()
@@ -101,6 +106,8 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         status.write_forever(),
         status.report_forever(),
         marks.watch(channel),
+        controller.run(),
+        Assignments(centre, controller, on_refusal=lambda reason: status.refuse(reason, 0)).run(),
         *(server.serve() for server in servers),
     ]
     tasks = [asyncio.create_task(work) for work in coroutines]

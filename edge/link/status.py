@@ -8,7 +8,7 @@ import dataclasses
 import json
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from edge import approvals, datasets, devices, ledger_guard
@@ -21,6 +21,7 @@ from fl.errors import FLError
 from fl.link import link_pb2
 from fl.link.identity import describe_clock_skew
 from fl.link.report import OfferedDataset, Refused, SiteReport, within_limit
+from fl.link.serving_report import ServedModel
 from fl.system.files import write_atomic
 
 VERSION = 1
@@ -52,6 +53,7 @@ class Status:
         centre: Client for the gateway.
         outbox: The pending replies.
         facts: The machine's properties, from ``edge.probe``.
+        served: Returns what the centre may know about the served models.
     """
 
     def __init__(
@@ -62,9 +64,10 @@ class Status:
         outbox: Outbox,
         *,
         facts: Mapping[str, Any] | None = None,
+        served: Callable[[], tuple[ServedModel, ...]] = tuple,
     ) -> None:
         self.home, self.site, self.centre, self.outbox = home, site, centre, outbox
-        self._facts = dict(facts or {})
+        self._facts, self._served = dict(facts or {}), served
         self.run_id = 0
         """The run of the message that was delivered last and is not answered yet; 0 without one."""
         self.node_seen_s = 0.0
@@ -197,6 +200,7 @@ class Status:
             checks_requirements=True,
             pending=tuple(sorted({entry.study.run for entry in approvals.pending(self.home)}))[:PENDING_REPORTED],
             ledger_marks=ledger_guard.marks_for_centre(self.home),
+            serving=self._served(),
         )
 
     def _datasets(self) -> tuple[OfferedDataset, ...]:

@@ -73,6 +73,7 @@ class HelloReply(_message.Message):
     HOLD_S_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     LEDGER_MARKS_FIELD_NUMBER: _builtins.int
+    RELEASES_VERSION_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     flower: _builtins.str
     protocol: _builtins.int
@@ -92,6 +93,8 @@ class HelloReply(_message.Message):
     """for the site's owner: for example a clock skew warning"""
     ledger_marks: _builtins.str
     """JSON: the highest counters that the site has reported; see fl.link.marks"""
+    releases_version: _builtins.int
+    """changes whenever this site's assignments do; 0 without any, and from an older centre"""
     def __init__(
         self,
         *,
@@ -106,10 +109,11 @@ class HelloReply(_message.Message):
         hold_s: _builtins.float = ...,
         message: _builtins.str = ...,
         ledger_marks: _builtins.str = ...,
+        releases_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "flower", b"flower", "hold_s", b"hold_s", "ledger_marks", b"ledger_marks", "message", b"message", "protocol", b"protocol", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "site", b"site", "state", b"state", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "flower", b"flower", "hold_s", b"hold_s", "ledger_marks", b"ledger_marks", "message", b"message", "protocol", b"protocol", "releases_version", b"releases_version", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "site", b"site", "state", b"state", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -369,7 +373,7 @@ class FileAsk(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     PIECE_BYTES_FIELD_NUMBER: _builtins.int
     message_id: _builtins.str
-    """the message to which, or to whose reply, the file is attached"""
+    """the message to which, or to whose reply, the file is attached; empty for a release"""
     digest: _builtins.str
     """SHA-256 of the file, in hexadecimal"""
     offset: _builtins.int
@@ -491,11 +495,14 @@ class ReportReply(_message.Message):
     RENEW_AFTER_S_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     LEDGER_MARKS_FIELD_NUMBER: _builtins.int
+    RELEASES_VERSION_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     roster_version: _builtins.int
     renew_after_s: _builtins.float
     message: _builtins.str
     ledger_marks: _builtins.str
+    """as in HelloReply"""
+    releases_version: _builtins.int
     """as in HelloReply"""
     def __init__(
         self,
@@ -505,10 +512,11 @@ class ReportReply(_message.Message):
         renew_after_s: _builtins.float = ...,
         message: _builtins.str = ...,
         ledger_marks: _builtins.str = ...,
+        releases_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ledger_marks", b"ledger_marks", "message", b"message", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ledger_marks", b"ledger_marks", "message", b"message", "releases_version", b"releases_version", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -604,6 +612,97 @@ class TrustReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TrustReply: _TypeAlias = TrustReply  # noqa: Y015
+
+@_typing.final
+class ReleasesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RELEASES_VERSION_FIELD_NUMBER: _builtins.int
+    releases_version: _builtins.int
+    """the version that the site has; 0 if none"""
+    def __init__(
+        self,
+        *,
+        releases_version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["releases_version", b"releases_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleasesRequest: _TypeAlias = ReleasesRequest  # noqa: Y015
+
+@_typing.final
+class ReleasesReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RELEASES_VERSION_FIELD_NUMBER: _builtins.int
+    ASSIGNMENTS_FIELD_NUMBER: _builtins.int
+    AGAIN_AFTER_S_FIELD_NUMBER: _builtins.int
+    releases_version: _builtins.int
+    again_after_s: _builtins.float
+    """when a site that serves models should call again"""
+    @_builtins.property
+    def assignments(self) -> _containers.RepeatedCompositeFieldContainer[Global___Assignment]:
+        """empty if the site has this version"""
+
+    def __init__(
+        self,
+        *,
+        releases_version: _builtins.int = ...,
+        assignments: _abc.Iterable[Global___Assignment] | None = ...,
+        again_after_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_after_s", b"again_after_s", "assignments", b"assignments", "releases_version", b"releases_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleasesReply: _TypeAlias = ReleasesReply  # noqa: Y015
+
+@_typing.final
+class Assignment(_message.Message):
+    """What the centre asks a site to serve under one alias; see fl.serving.release."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROJECT_FIELD_NUMBER: _builtins.int
+    ALIAS_FIELD_NUMBER: _builtins.int
+    DOCUMENT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    WITHDRAWN_FIELD_NUMBER: _builtins.int
+    project: _builtins.str
+    alias: _builtins.str
+    document: _builtins.str
+    """the release as JSON, exactly as signed; empty if every version was withdrawn"""
+    key: _builtins.str
+    """the signer's Ed25519 public key, in hexadecimal"""
+    signature: _builtins.str
+    """in hexadecimal"""
+    @_builtins.property
+    def withdrawn(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """versions that an operator rolled back"""
+
+    def __init__(
+        self,
+        *,
+        project: _builtins.str = ...,
+        alias: _builtins.str = ...,
+        document: _builtins.str = ...,
+        key: _builtins.str = ...,
+        signature: _builtins.str = ...,
+        withdrawn: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alias", b"alias", "document", b"document", "key", b"key", "project", b"project", "signature", b"signature", "withdrawn", b"withdrawn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Assignment: _TypeAlias = Assignment  # noqa: Y015
 
 @_typing.final
 class JoinRequest(_message.Message):

@@ -70,6 +70,11 @@ class LinkStub:
                 request_serializer=fl_dot_link_dot_link__pb2.TrustRequest.SerializeToString,
                 response_deserializer=fl_dot_link_dot_link__pb2.TrustReply.FromString,
                 _registered_method=True)
+        self.Releases = channel.unary_unary(
+                '/fedfleet.link.v1.Link/Releases',
+                request_serializer=fl_dot_link_dot_link__pb2.ReleasesRequest.SerializeToString,
+                response_deserializer=fl_dot_link_dot_link__pb2.ReleasesReply.FromString,
+                _registered_method=True)
         self.GetFile = channel.unary_stream(
                 '/fedfleet.link.v1.Link/GetFile',
                 request_serializer=fl_dot_link_dot_link__pb2.FileAsk.SerializeToString,
@@ -140,10 +145,19 @@ class LinkServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Releases(self, request, context):
+        """Returns the releases that this site should serve. Called when releases_version changes, and regularly by a site
+        whose policy allows serving, so that a rollback arrives within seconds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetFile(self, request, context):
         """From protocol 2, models, updates and masked vectors are transferred as files, outside Flower's messages.
 
-        Downloads the file attached to one of this site's messages, starting at an offset.
+        Downloads the file attached to one of this site's messages, or the model of a release that is assigned to this
+        site, starting at an offset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -200,6 +214,11 @@ def add_LinkServicer_to_server(servicer, server):
                     servicer.Trust,
                     request_deserializer=fl_dot_link_dot_link__pb2.TrustRequest.FromString,
                     response_serializer=fl_dot_link_dot_link__pb2.TrustReply.SerializeToString,
+            ),
+            'Releases': grpc.unary_unary_rpc_method_handler(
+                    servicer.Releases,
+                    request_deserializer=fl_dot_link_dot_link__pb2.ReleasesRequest.FromString,
+                    response_serializer=fl_dot_link_dot_link__pb2.ReleasesReply.SerializeToString,
             ),
             'GetFile': grpc.unary_stream_rpc_method_handler(
                     servicer.GetFile,
@@ -407,6 +426,33 @@ class Link:
             '/fedfleet.link.v1.Link/Trust',
             fl_dot_link_dot_link__pb2.TrustRequest.SerializeToString,
             fl_dot_link_dot_link__pb2.TrustReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Releases(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/fedfleet.link.v1.Link/Releases',
+            fl_dot_link_dot_link__pb2.ReleasesRequest.SerializeToString,
+            fl_dot_link_dot_link__pb2.ReleasesReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -51,10 +51,15 @@ class LinkStub:
     """Issues a new certificate, for the same or a new key, before the old one expires."""
     Trust: _grpc.UnaryUnaryMultiCallable[_link_pb2.TrustRequest, _link_pb2.TrustReply]
     """Returns the signed roster and the currently trusted CAs."""
+    Releases: _grpc.UnaryUnaryMultiCallable[_link_pb2.ReleasesRequest, _link_pb2.ReleasesReply]
+    """Returns the releases that this site should serve. Called when releases_version changes, and regularly by a site
+    whose policy allows serving, so that a rollback arrives within seconds.
+    """
     GetFile: _grpc.UnaryStreamMultiCallable[_link_pb2.FileAsk, _link_pb2.FilePiece]
     """From protocol 2, models, updates and masked vectors are transferred as files, outside Flower's messages.
 
-    Downloads the file attached to one of this site's messages, starting at an offset.
+    Downloads the file attached to one of this site's messages, or the model of a release that is assigned to this
+    site, starting at an offset.
     """
     FindFile: _grpc.UnaryUnaryMultiCallable[_link_pb2.FileAsk, _link_pb2.FileState]
     """Returns how much of a reply's attachment the centre has received."""
@@ -80,10 +85,15 @@ class LinkAsyncStub(LinkStub):
     """Issues a new certificate, for the same or a new key, before the old one expires."""
     Trust: _aio.UnaryUnaryMultiCallable[_link_pb2.TrustRequest, _link_pb2.TrustReply]  # type: ignore[assignment]
     """Returns the signed roster and the currently trusted CAs."""
+    Releases: _aio.UnaryUnaryMultiCallable[_link_pb2.ReleasesRequest, _link_pb2.ReleasesReply]  # type: ignore[assignment]
+    """Returns the releases that this site should serve. Called when releases_version changes, and regularly by a site
+    whose policy allows serving, so that a rollback arrives within seconds.
+    """
     GetFile: _aio.UnaryStreamMultiCallable[_link_pb2.FileAsk, _link_pb2.FilePiece]  # type: ignore[assignment]
     """From protocol 2, models, updates and masked vectors are transferred as files, outside Flower's messages.
 
-    Downloads the file attached to one of this site's messages, starting at an offset.
+    Downloads the file attached to one of this site's messages, or the model of a release that is assigned to this
+    site, starting at an offset.
     """
     FindFile: _aio.UnaryUnaryMultiCallable[_link_pb2.FileAsk, _link_pb2.FileState]  # type: ignore[assignment]
     """Returns how much of a reply's attachment the centre has received."""
@@ -150,6 +160,16 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
         """Returns the signed roster and the currently trusted CAs."""
 
     @_abc_1.abstractmethod
+    def Releases(
+        self,
+        request: _link_pb2.ReleasesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_link_pb2.ReleasesReply, _abc.Awaitable[_link_pb2.ReleasesReply]]:
+        """Returns the releases that this site should serve. Called when releases_version changes, and regularly by a site
+        whose policy allows serving, so that a rollback arrives within seconds.
+        """
+
+    @_abc_1.abstractmethod
     def GetFile(
         self,
         request: _link_pb2.FileAsk,
@@ -157,7 +177,8 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_link_pb2.FilePiece], _abc.AsyncIterator[_link_pb2.FilePiece]]:
         """From protocol 2, models, updates and masked vectors are transferred as files, outside Flower's messages.
 
-        Downloads the file attached to one of this site's messages, starting at an offset.
+        Downloads the file attached to one of this site's messages, or the model of a release that is assigned to this
+        site, starting at an offset.
         """
 
     @_abc_1.abstractmethod

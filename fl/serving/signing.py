@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from fl.config import load, to_dict
 from fl.config.names import printable
 from fl.errors import ConfigError, RefusedError
-from fl.serving.release import FORMAT, HEX_256, Release, SignedRelease
+from fl.serving.release import FORMAT, HEX_256, MAX_NUMBER, Release, SignedRelease
 
 CONTEXT = b"fedfleet model release v1\0"
 MAX_DOCUMENT_CHARS = 4096
@@ -79,6 +79,15 @@ def verify(signed: SignedRelease, trusted_keys: Collection[str]) -> Release:
             hint="sign with a key that the site's owner has pinned",
         )
     return parse(signed)
+
+
+def claimed_number(signed: SignedRelease) -> int:
+    """Return the number in a document without verifying anything, to report a refusal; 0 if there is none."""
+    try:
+        number = json.loads(signed.document[:MAX_DOCUMENT_CHARS])["number"]
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return 0
+    return number if type(number) is int and 0 < number <= MAX_NUMBER else 0
 
 
 def _check_key(key: str) -> None:

@@ -101,8 +101,13 @@ class Admission:
         return self.registry.site_of_certificate(der)
 
     @asynccontextmanager
-    async def admit(self, context: Context) -> AsyncIterator[tuple[Admitted, Node]]:
-        """Admit a site's call for the duration of the block, or abort it with a gRPC status."""
+    async def admit(self, context: Context, *, renews_lease: bool = True) -> AsyncIterator[tuple[Admitted, Node]]:
+        """Admit a site's call for the duration of the block, or abort it with a gRPC status.
+
+        Args:
+            context: The call.
+            renews_lease: False for calls that a link makes also while its SuperNode is down.
+        """
         der = certificate(context)
         try:
             admitted = await self.authenticate(der)
@@ -121,8 +126,9 @@ class Admission:
             self._counters.refused += 1
             await abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, err.message)
         node = self._nodes.of(admitted, der)
-        node.calls += 1
-        node.contact_at = time.monotonic()
+        if renews_lease:
+            node.calls += 1
+            node.contact_at = time.monotonic()
         self._counters.add(admitted.site, 0, calls=1)
         try:
             if delay_s:
@@ -136,8 +142,9 @@ class Admission:
             await abort(context, grpc.StatusCode.UNAVAILABLE, INTERNAL_ERROR)
         finally:
             limits.leave()
-            node.calls -= 1
-            node.contact_at = time.monotonic()
+            if renews_lease:
+                node.calls -= 1
+                node.contact_at = time.monotonic()
 
     async def while_admitted(self, der: bytes, pieces: AsyncIterator[T]) -> AsyncIterator[T]:
         """Pass on the chunks of a stream for as long as the site's certificate remains valid."""

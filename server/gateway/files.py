@@ -12,10 +12,11 @@ message that was delivered to it and is not answered yet. ``servicers`` calls th
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from pathlib import Path
 
 from fl.errors import FLError, RefusedError, StorageError
@@ -71,18 +72,29 @@ class Files:
         delivery = node.delivery(ask.message_id)
         if not ask.digest or messages.attachment_digest(delivery.head) != ask.digest:
             raise RefusedError(f"file {ask.digest[:16]} belongs to no message of site {node.site}")
+        path = self.directory / str(delivery.run_id) / ask.digest
+        async with contextlib.aclosing(self.stream(path, ask, node.site, delivery.run_id)) as pieces:
+            async for piece in pieces:
+                yield piece
+
+    async def stream(self, path: Path, ask: link.FileAsk, site: str, run_id: int) -> AsyncGenerator[Piece]:
+        """Stream a file that the site may download, and count its bytes for a run; run 0 means outside any run.
+
+        Raises:
+            RefusedError: If the file no longer exists.
+        """
         piece_bytes = min(max(ask.piece_bytes, SMALLEST_PIECE), PIECE_BYTES)
         try:
-            descriptor = os.open(self.directory / str(delivery.run_id) / ask.digest, os.O_RDONLY | os.O_CLOEXEC)
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
             raise RefusedError(f"the model {ask.digest[:16]} is no longer needed") from None
         try:
             size, offset = os.fstat(descriptor).st_size, ask.offset
             state = link.FileState(offset=offset, size_bytes=size, status=200)
             yield link.FilePiece(state=state)
-            while data := await _read(descriptor, piece_bytes, offset):
+            while offset < size and (data := await _read(descriptor, piece_bytes, offset)):
                 offset += len(data)
-                self._counters.add(node.site, delivery.run_id, down=len(data))
+                self._counters.add(site, run_id, down=len(data))
                 yield DataPiece(data)
         finally:
             os.close(descriptor)

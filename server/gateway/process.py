@@ -28,6 +28,7 @@ from server.gateway.fleet_client import FleetClient
 from server.gateway.health import serve_health
 from server.gateway.ledger import Ledger
 from server.gateway.nodes import Node, Nodes
+from server.gateway.releases import ReleaseDelivery
 from server.gateway.servicers import EnrolmentService, LinkService
 from server.gateway.site_registry import SiteRegistry
 from server.gateway.tls import Keys
@@ -97,6 +98,7 @@ class Gateway:
             self._undelivered.nodes,
             lambda run_id: study_of(store, run_id) if store else Study(),
         )
+        self._releases = ReleaseDelivery(store, Home(home))
         self.ports: list[int] = []
         """The bound ports, in the order of ``config.listen``."""
 
@@ -110,7 +112,9 @@ class Gateway:
         """
         server = aio.server(interceptors=[PieceInterceptor()], options=_options(self._config))
         versions = [importlib.metadata.version(name) for name in ("fedfleet", "flwr")]
-        service = LinkService(self._config, self._admission, self._calls, self.counters, *versions)
+        service = LinkService(
+            self._config, self._admission, self._calls, self.counters, *versions, releases=self._releases
+        )
         link_pb2_grpc.add_LinkServicer_to_server(service, server)
         link_pb2_grpc.add_EnrolmentServicer_to_server(EnrolmentService(self._registry, self.counters), server)
         credentials = self._tls.credentials()

@@ -23,6 +23,7 @@ from server.gateway import files, store_access
 from server.gateway.admission import INTERNAL_ERROR, Admission, Context, abort, certificate
 from server.gateway.calls import Calls, NotReadyError
 from server.gateway.counters import Counters
+from server.gateway.releases import ReleaseDelivery
 from server.gateway.site_registry import SiteRegistry
 from server.registry.sites import Admitted
 from server.settings.gateway import GatewayConfig
@@ -41,10 +42,19 @@ class LinkService(link_pb2_grpc.LinkServicer):
     """The service that a site's link calls."""
 
     def __init__(
-        self, config: GatewayConfig, admission: Admission, calls: Calls, counters: Counters, version: str, flower: str
+        self,
+        config: GatewayConfig,
+        admission: Admission,
+        calls: Calls,
+        counters: Counters,
+        version: str,
+        flower: str,
+        *,
+        releases: ReleaseDelivery | None = None,
     ) -> None:
         self._config, self._admission, self._calls, self._counters = config, admission, calls, counters
         self._version, self._flower = version, flower
+        self._releases = releases or ReleaseDelivery()
 
     async def Hello(self, request: link.HelloRequest, context: Context) -> link.HelloReply:
         """Negotiate the protocol version and compare clocks. This is the first call on a connection."""
@@ -70,6 +80,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 hold_s=self._config.hold_s,
                 message=message,
                 ledger_marks=await store_access.read(self._admission.registry.load_marks, admitted.number),
+                releases_version=await self._releases.version(admitted),
             )
 
     async def Call(self, request: link.FleetCall, context: Context) -> link.FleetAnswer:
@@ -119,11 +130,15 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 yield link.AnswerPiece(head=link.AnswerHead(status=FORBIDDEN, refusal=refusal))
 
     async def GetFile(self, request: link.FileAsk, context: Context) -> AsyncIterator[Piece]:  # type: ignore[override]
-        """Download a model file."""
-        async with self._admission.admit(context) as (admitted, node):
+        """Download the model file of a message or of a release."""
+        async with self._admission.admit(context, renews_lease=bool(request.message_id)) as (admitted, node):
             has_begun = False
             try:
-                pieces = self._calls.files(node).give(node, request)
+                transfers = self._calls.files(node)
+                if request.message_id:
+                    pieces = transfers.give(node, request)
+                else:
+                    pieces = self._releases.give(admitted, node, request, transfers)
                 async for piece in self._admission.while_admitted(certificate(context), pieces):
                     has_begun = True
                     yield piece
@@ -174,7 +189,13 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 roster_version=self._admission.registry.roster_version(),
                 renew_after_s=admitted.renew_after_s,
                 ledger_marks=self._admission.registry.keep_marks(admitted.number, parsed.ledger_marks),
+                releases_version=await self._releases.version(admitted) if parsed.serving else 0,
             )
+
+    async def Releases(self, request: link.ReleasesRequest, context: Context) -> link.ReleasesReply:
+        """Return the releases that the site should serve."""
+        async with self._admission.admit(context, renews_lease=False) as (admitted, _):
+            return await self._releases.assignments(admitted, request.releases_version)
 
     async def Renew(self, request: link.CertificateRequest, context: Context) -> link.Certificates:
         """Renew a site's certificate."""
