@@ -16,12 +16,14 @@ from fl.protocol.operations import Initialise
 from fl.runfile import RunConfig
 from fl.system import ports
 from helm.tools import NoHelmError, program
+from server.client import Client
 from server.registry.registrar import Registrar
 from simulations import simulate
 from tests.support import approvals, egress, members, pages
 from tests.support.fleet import made
 from tests.support.installed import installed
 from tests.support.sessions import READER, Session, compared, is_for_here, steps
+from tests.support.waiting import wait_until
 
 CENTRE = ["docs/how-to/enrol-and-revoke-sites.md", "docs/how-to/run-a-centre.md"]
 FEDERATION = [
@@ -47,6 +49,7 @@ SIMULATED_APP = "docs/how-to/simulate-a-flower-app.md"
 QUICKSTART = "docs/quickstart.md"
 EGRESS = "docs/how-to/review-what-left-a-site.md"
 APPROVALS = "docs/how-to/approve-studies.md"
+RELEASE = "docs/how-to/release-a-model.md"
 RECOVERY = "docs/how-to/back-up-and-restore.md"
 
 PATIENTS = """\
@@ -105,7 +108,7 @@ def test_every_page_with_a_command_is_tested():
     typed = {*CENTRE, *FEDERATION, *REPORTS, *ALONE, *QUESTIONS, *WATCHED, *BUNDLES, RARE, TABLES, TEXT, QUICKSTART}
     typed |= {RECOVERY, EGRESS}
     typed |= {POLICY, APPROVALS}
-    typed |= {SIMULATED_APP}
+    typed |= {RELEASE, SIMULATED_APP}
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
 
 
@@ -288,6 +291,31 @@ def test_tabular_training_analytics_and_the_model_registry_work_as_the_pages_say
     session.prepare("fl model promote 1 production")
     for page in QUESTIONS:
         session.follow(page)
+
+
+@pytest.mark.federation
+@pytest.mark.timeout(900)
+def test_a_model_is_released_and_rolled_back_as_the_page_says(session):
+    public_key = re.search(r"[0-9a-f]{64}", session.prepare("fl model key release.key"))[0]
+    session.start(f"fl up --sites 2 --serve-key {public_key}", until="ready at")
+    for seed in (1, 2):
+        (session.directory / "run.toml").write_text(f'[run]\nrounds = 1\nseed = {seed}\n[task]\nname = "digits"\n')
+        session.prepare("fl run start run.toml")
+    (session.directory / "gate.toml").write_text("[sites.accuracy]\nat_least = 0.0\n")
+    session.prepare("fl model promote 1 production")
+    assert "active at 2 of 2 sites" in session.prepare("fl model release production --key release.key")
+
+    def served():
+        with Client.of_home(session.directory / ".fedfleet/server") as client:
+            return {site.site: site.active for site in client.serving("production").sites}
+
+    def has_reached_both_sites():
+        assert list(served().values()) == [2, 2]
+
+    session.prepare(f"fl site label {min(served())} region=north --home .fedfleet/server")
+    session.names |= {" 12 ": " 2 ", "--shadow 1h": "--shadow 1s --detach"}
+    session.follow(RELEASE, before={"fl model rollback production": has_reached_both_sites})
+    wait_until(lambda: list(served().values()) == [1, 1])
 
 
 @pytest.fixture
