@@ -1,4 +1,4 @@
-"""The model server's routes, as plain ASGI applications: a framework would add half to the CPU time of a request."""
+"""The model server's routes, as plain ASGI applications, because a framework adds CPU time to every request."""
 
 from __future__ import annotations
 

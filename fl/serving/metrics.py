@@ -52,7 +52,7 @@ class Metrics:
 
     def render(self) -> Response:
         """Return the response to a scrape."""
-        import prometheus_client  # not at start-up, to which it would add a tenth
+        import prometheus_client  # on first use, to shorten the start-up
 
         body = prometheus_client.generate_latest(self)
         return Response(body, content_type=b"text/plain; version=0.0.4; charset=utf-8")

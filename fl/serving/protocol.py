@@ -23,7 +23,7 @@ MAX_JSON_VALUES = 1_000_000
 MAX_MEDIA_ROWS = 256
 """The most images or texts in one request. A small compressed image can decode to a large tensor."""
 MAX_TEXT_CHARS = 100_000
-"""The longest string. A tokenizer needs about a hundred times a text's size in memory before it truncates."""
+"""The longest string. A tokenizer holds all of a text's tokens in memory before it truncates them."""
 MAX_RANK = 8
 MAX_ID_CHARS = 256
 

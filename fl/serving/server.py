@@ -191,7 +191,8 @@ def _check_exposure(settings: Settings) -> None:
 def _listen(host: str, port: int) -> socket.socket:
     family, address = _resolve(host)
     try:
-        return socket.create_server((address, port), family=family, dualstack_ipv6=address == "::")
+        is_dual_stack = address == "::" and socket.has_dualstack_ipv6()
+        return socket.create_server((address, port), family=family, dualstack_ipv6=is_dual_stack)
     except OSError as err:
         if err.errno == errno.EADDRINUSE:
             raise BusyError(f"port {port} is in use", hint="choose another port") from None

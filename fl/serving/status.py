@@ -10,6 +10,7 @@ import dataclasses
 import json
 from typing import Any, Literal
 
+from fl.config import load
 from fl.errors import ConfigError
 
 PATH = "/status"
@@ -107,7 +108,7 @@ class Status:
 
     def to_json(self) -> str:
         """Serialise the document."""
-        return json.dumps(dataclasses.asdict(self), allow_nan=False)
+        return json.dumps(self, default=_fields, allow_nan=False)
 
     @classmethod
     def from_json(cls, text: str | bytes) -> Status:
@@ -116,8 +117,6 @@ class Status:
         Raises:
             ConfigError: If it is not a status document.
         """
-        from fl.config import load
-
         try:
             found = _known(cls, json.loads(text))
             found["models"] = [_known(ModelStatus, model) for model in found.get("models", ())]
@@ -128,6 +127,11 @@ class Status:
         except (ValueError, TypeError, AttributeError, RecursionError):
             raise ConfigError("the model server's status is not a status document") from None
         return load(cls, found, table="status")
+
+
+def _fields(value: Any) -> dict[str, Any]:
+    """Unlike ``dataclasses.asdict``, this does not copy the histograms, which would stall the event loop."""
+    return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
 
 
 def _known(cls: type, values: dict[str, Any]) -> dict[str, Any]:

@@ -10,7 +10,8 @@ import numpy as np
 
 REQUIREMENTS = {
     "kserve": ("kserve==0.21.0",),
-    "mlserver": ("mlserver==1.7.1", "onnxruntime==1.32.0", f"numpy=={np.__version__}"),
+    # With httptools, MLServer uses the same fast HTTP parser as fedfleet's server.
+    "mlserver": ("mlserver==1.7.1", "httptools", "onnxruntime==1.32.0", f"numpy=={np.__version__}"),
 }
 ENVIRONMENT = {**os.environ, "ORT_DISABLE_TELEMETRY": "1"}
 

@@ -107,7 +107,8 @@ from kserve import InferenceRESTClient, InferInput, InferRequest, RESTConfig
 
 async def main(url):
     client = InferenceRESTClient(RESTConfig(protocol="v2"))
-    found = [await client.is_server_live(url), await client.is_server_ready(url), await client.is_model_ready(url, "ward")]
+    found = [await client.is_server_live(url), await client.is_server_ready(url)]
+    found.append(await client.is_model_ready(url, "ward"))
     for binary in (False, True):
         age, ward = InferInput("age", [2], "FP64"), InferInput("ward", [2], "BYTES")
         age.set_data_from_numpy(np.array([61.0, 18.5]), binary)
