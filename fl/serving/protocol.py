@@ -288,7 +288,8 @@ def _from_binary(data: memoryview, datatype: str, spec: Input, shape: list[int])
         if datatype == "BOOL":  # any non-zero byte is true
             return np.frombuffer(data, np.uint8).astype(bool).reshape(shape)
         return np.frombuffer(data, DTYPES[datatype]).reshape(shape).copy()  # the copy is aligned
-    values, offset = [], 0
+    values: list[bytes] = []
+    offset = 0
     while len(values) < shape[0] and offset + 4 <= len(data):
         start = offset + 4
         offset = start + int.from_bytes(data[start - 4 : start], "little")
