@@ -27,7 +27,7 @@ def status(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show the health of the sites and runs.
+    """Show the health of the sites, runs and released models.
 
     Prints a summary, then the problems in order of severity with suggested commands. Times are UTC.
     """
@@ -62,7 +62,7 @@ def _show(found: Status, *, as_json: bool, clears: bool) -> None:
     if found.troubles:
         rows = [(problem.subject, problem.cause, problem.command) for problem in found.troubles[:MAX_ROWS]]
         console.out.print()
-        console.print_table(["site or run", "problem", "action"], rows, prose=True)
+        console.print_table(["subject", "problem", "action"], rows, prose=True)
         if more := len(found.troubles) - MAX_ROWS + found.more if len(found.troubles) > MAX_ROWS else found.more:
             console.out.print(f"and {more} more: fl site list", markup=False)
     if found.runs:

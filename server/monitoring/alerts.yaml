@@ -122,3 +122,42 @@ groups:
         annotations:
           summary: More than 20 % of the replies in the last hour failed
           action: See the run's dashboard page for each site's error, and fedfleet_reply_errors_total for the codes
+
+      - alert: FedfleetRolloutHalted
+        expr: fedfleet_release_state{state="halted"} == 1 and ignoring(state) fedfleet_release_state_seconds < 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "The rollout of {{ $labels.alias }} is halted"
+          action: "fl model status {{ $labels.alias }} --project {{ $labels.project }}"
+
+      - alert: FedfleetRolloutWaits
+        expr: fedfleet_release_state{state="waiting"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The rollout of {{ $labels.alias }} is waiting for an operator"
+          action: "fl model release {{ $labels.alias }} --continue --project {{ $labels.project }}"
+
+      - alert: FedfleetReleaseFailed
+        expr: fedfleet_serving_problem_sites{problem="failed"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} sites refused, failed or rolled back a release of {{ $labels.alias }}"
+          action: "fl model status {{ $labels.alias }} --project {{ $labels.project }}"
+
+      - alert: FedfleetWithdrawnModelServed
+        expr: fedfleet_serving_problem_sites{problem="withdrawn"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} sites still serve a withdrawn version of {{ $labels.alias }}"
+          action: "fl model status {{ $labels.alias }} --project {{ $labels.project }}"
+
+      - alert: FedfleetModelDrift
+        expr: fedfleet_serving_problem_sites{problem="drift"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The inputs or scores of {{ $labels.alias }} have drifted at {{ $value }} sites"
+          action: "fl model status {{ $labels.alias }} --project {{ $labels.project }}"

@@ -153,3 +153,61 @@ tests:
             exp_annotations:
               summary: More than 20 % of the replies in the last hour failed
               action: See the run's dashboard page for each site's error, and fedfleet_reply_errors_total for the codes
+
+  - interval: 5m
+    input_series:
+      - {series: 'fedfleet_release_state{project="icu",alias="sepsis",state="waiting"}', values: '0 1x3 0x300'}
+      - {series: 'fedfleet_release_state{project="icu",alias="sepsis",state="halted"}', values: '0x4 1x300'}
+      - {series: 'fedfleet_release_state_seconds{project="icu",alias="sepsis"}', values: '0 0+300x3 0+300x300'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: FedfleetRolloutWaits}
+      - {eval_time: 30m, alertname: FedfleetRolloutWaits}
+      - eval_time: 15m
+        alertname: FedfleetRolloutWaits
+        exp_alerts:
+          - exp_labels: {severity: warning, project: icu, alias: sepsis, state: waiting}
+            exp_annotations:
+              summary: The rollout of sepsis is waiting for an operator
+              action: fl model release sepsis --continue --project icu
+      - {eval_time: 15m, alertname: FedfleetRolloutHalted}
+      - {eval_time: 25h, alertname: FedfleetRolloutHalted}
+      - eval_time: 26m
+        alertname: FedfleetRolloutHalted
+        exp_alerts:
+          - exp_labels: {severity: critical, project: icu, alias: sepsis, state: halted}
+            exp_annotations:
+              summary: The rollout of sepsis is halted
+              action: fl model status sepsis --project icu
+
+  - interval: 1m
+    input_series:
+      - {series: 'fedfleet_serving_problem_sites{project="icu",alias="sepsis",problem="failed"}', values: '0x5 2x40'}
+      - {series: 'fedfleet_serving_problem_sites{project="icu",alias="sepsis",problem="withdrawn"}', values: '9x2 0x10 3x30'}
+      - {series: 'fedfleet_serving_problem_sites{project="icu",alias="sepsis",problem="drift"}', values: '0x10 4x10 0x20'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: FedfleetReleaseFailed}
+      - eval_time: 8m
+        alertname: FedfleetReleaseFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, project: icu, alias: sepsis, problem: failed}
+            exp_annotations:
+              summary: 2 sites refused, failed or rolled back a release of sepsis
+              action: fl model status sepsis --project icu
+      - {eval_time: 2m, alertname: FedfleetWithdrawnModelServed}
+      - {eval_time: 20m, alertname: FedfleetWithdrawnModelServed}
+      - eval_time: 30m
+        alertname: FedfleetWithdrawnModelServed
+        exp_alerts:
+          - exp_labels: {severity: warning, project: icu, alias: sepsis, problem: withdrawn}
+            exp_annotations:
+              summary: 3 sites still serve a withdrawn version of sepsis
+              action: fl model status sepsis --project icu
+      - {eval_time: 12m, alertname: FedfleetModelDrift}
+      - {eval_time: 25m, alertname: FedfleetModelDrift}
+      - eval_time: 18m
+        alertname: FedfleetModelDrift
+        exp_alerts:
+          - exp_labels: {severity: warning, project: icu, alias: sepsis, problem: drift}
+            exp_annotations:
+              summary: The inputs or scores of sepsis have drifted at 4 sites
+              action: fl model status sepsis --project icu

@@ -26,7 +26,7 @@ MAX_SUBJECTS = 1000
 """Maximum number of sites, and of runs, per check."""
 
 KINDS: dict[str, Kind] = {"away": "site.away", "failing": "site.fails", "run_waits": "run.waits"}
-"""Notification kind by problem kind. The ends of runs come from the audit log instead (``outbox``)."""
+"""Notification kind by problem kind. The ends of runs and release events come from the audit log (``outbox``)."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,7 +26,7 @@ class Message:
     """Stable across retries, so that receivers can deduplicate."""
     kind: str
     subject: str
-    """The run or the site."""
+    """The run, the site, or a released model as ``PROJECT/ALIAS``."""
     at_s: float
     """Unix time at which the event happened or the condition began."""
     summary: str
@@ -82,6 +82,6 @@ def as_email(messages: Sequence[Message], centre: str, config: EmailConfig) -> E
         for message in messages[:MAX_LISTED]
     ]
     if len(messages) > MAX_LISTED:
-        parts.append(f"{len(messages) - MAX_LISTED} more: fl run list, fl site list")
+        parts.append(f"{len(messages) - MAX_LISTED} more: fl run list, fl site list, fl model status")
     mail.set_content("\n\n".join(parts) + f"\n\n-- \nfedfleet at {centre}\n")
     return mail

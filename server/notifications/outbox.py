@@ -1,9 +1,9 @@
 """The transactional outbox: stores each notification until it is delivered or its retries are used up.
 
-The end of a run is recorded in the audit log, in the transaction that ends the run. Each recipient has a cursor into
-the audit log, and new notifications are written in the same transaction that advances the cursor. A crash therefore
-neither loses nor duplicates one. An ongoing condition (``conditions``) is notified if there has been no notification
-for it since it began.
+The end of a run and each step of a release are recorded in the audit log, in the transaction of the change. Each
+recipient has a cursor into the audit log, and new notifications are written in the same transaction that advances the
+cursor. A crash therefore neither loses nor duplicates one. An ongoing condition (``conditions``) is notified if there
+has been no notification for it since it began.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from sqlalchemy import delete, func, select, update
 from sqlalchemy.orm import Session
 
+from server.notifications import releases
 from server.notifications.conditions import Condition
 from server.notifications.messages import Message, one_line
 from server.settings.notify import Kind, NotifyConfig
@@ -76,26 +77,26 @@ class Outbox:
             session.add_all(Recipient(name=name, audit=last) for name in sorted(set(self._subscribed_kinds) - stored))
 
     def collect(self) -> int:
-        """Create notifications for the runs that ended since the last call, and return their number."""
+        """Create notifications for the run ends and release events since the last call, and return their number."""
         if not self._subscribed_kinds:
             return 0
         with self._store.read() as session:
             cursors = dict(session.execute(select(Recipient.name, Recipient.audit)).all())
             rows = session.scalars(
                 select(Audit)
-                .where(Audit.number > min(cursors.values()), Audit.action.in_(RUN_END_ACTIONS))
+                .where(Audit.number > min(cursors.values()), Audit.action.in_([*RUN_END_ACTIONS, *releases.KINDS]))
                 .order_by(Audit.number)
                 .limit(BATCH_SIZE)
             ).all()
+            described = [(row, *_describe(session, row)) for row in rows]
         if not rows:
             return 0
         created: list[Notification] = []
-        for row in rows:
-            kind, summary = _describe_run_end(row)
+        for row, kind, summary, action in described:
             if kind is None:
                 continue
             created += [
-                self._notification(name, kind, row.subject, row.at_s, summary, f"fl run show {row.subject}")
+                self._notification(name, kind, row.subject, row.at_s, summary, action)
                 for name, cursor in cursors.items()
                 if row.number > cursor and kind in self._subscribed_kinds[name]
             ]
@@ -215,6 +216,12 @@ def pending_by_recipient(store: Store) -> dict[str, tuple[int, str]]:
         pending, last_response = by_recipient.get(name, (0, ""))
         by_recipient[name] = pending + (delivered_s is None and tries <= len(RETRY_DELAYS_S)), answer or last_response
     return by_recipient
+
+
+def _describe(session: Session, row: Audit) -> tuple[Kind | None, str, str]:
+    if row.action in releases.KINDS:
+        return releases.describe(session, row)
+    return *_describe_run_end(row), f"fl run show {row.subject}"
 
 
 def _describe_run_end(row: Audit) -> tuple[Kind | None, str]:

@@ -15,7 +15,19 @@ from fl.config import check_range
 from fl.errors import ConfigError
 from fl.system.files import read_secret
 
-Kind = Literal["run.ended", "run.failed", "run.waits", "site.away", "site.fails", "certificate.ends", "budget.ends"]
+Kind = Literal[
+    "run.ended",
+    "run.failed",
+    "run.waits",
+    "site.away",
+    "site.fails",
+    "certificate.ends",
+    "budget.ends",
+    "release.failed",
+    "release.waiting",
+    "release.completed",
+    "model.drift",
+]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")

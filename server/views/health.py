@@ -17,17 +17,18 @@ from sqlalchemy.orm import Session, aliased
 from server.scheduler.states import ACTIVE
 from server.store import Store
 from server.store.tables import Run
-from server.views import fleet
+from server.views import fleet, releases, serving_status
 from server.views.condition import Level, clock
 from server.views.page import Visible, restrict
 from server.views.runs import RunRow, counts, run_row
 from server.views.waits import Waits, waits
 
 MAX_LISTED = 100
-"""Maximum number of sites, and of runs, that are listed."""
+"""Maximum number of sites, of runs and of problems of releases that are listed."""
 
 FAILED_RUN_LISTED_S = 7 * 86_400.0
-"""How long a failed run is listed, unless a later run with the same title has completed."""
+"""How long a failed run is listed, unless a later run with the same title has completed; and a halted
+release, unless there is a newer one."""
 
 
 SEVERITY_ORDER: tuple[Level, ...] = ("bad", "warn", "idle", "good")
@@ -35,15 +36,16 @@ SEVERITY_ORDER: tuple[Level, ...] = ("bad", "warn", "idle", "good")
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
-    """A current problem of a site or a run."""
+    """A current problem of a site, a run or a released model."""
 
     kind: str
-    """A site's condition, such as ``away``, ``failing`` or ``expired``; or ``run_failed``, ``run_interrupted`` or
-    ``run_waits``."""
+    """A site's condition, such as ``away``, ``failing`` or ``expired``; ``run_failed``, ``run_interrupted`` or
+    ``run_waits``; or ``release_halted``, ``release_failed``, ``release_withdrawn``, ``release_waits`` or
+    ``release_drift``."""
     level: Level
     """``bad`` needs action, ``warn`` should be checked, ``idle`` is informational."""
     subject: str
-    """The site's id or the run's name."""
+    """The site's id, the run's name, or the alias (``PROJECT/ALIAS`` outside the default project)."""
     since_s: float | None
     """Unix time at which the problem began."""
     count: int
@@ -60,10 +62,15 @@ class Problem:
         """Whether its subject is a run."""
         return self.kind.startswith("run_")
 
+    @property
+    def is_of_release(self) -> bool:
+        """Whether its subject is a released model."""
+        return self.kind.startswith("release_")
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
-    """The overall health of sites and runs."""
+    """The overall health of sites, runs and releases."""
 
     sentence: str
     troubles: tuple[Problem, ...]
@@ -94,7 +101,7 @@ def status(session: Session, now_s: float, *, visible: Visible = None, most: int
     Args:
         session: A read transaction.
         now_s: The current Unix time.
-        visible: Projects whose runs may be seen.
+        visible: Projects whose runs and releases may be seen.
         most: Maximum number of sites, and of runs, to list.
     """
     conditions, levels = fleet.count_unhealthy(session, now_s)
@@ -103,7 +110,8 @@ def status(session: Session, now_s: float, *, visible: Visible = None, most: int
     running = session.scalars(active.limit(most)).all()
     waiting = waits(session, now_s, running)
     of_runs = [*_failed(session, now_s, visible, most), *_blocked_runs(now_s, running, waiting)]
-    found = sorted([*map(_of_site, rows), *of_runs], key=_severity_key)
+    of_releases = sorted(_of_releases(session, now_s, visible), key=_severity_key)[:most]
+    found = sorted([*map(_of_site, rows), *of_runs, *of_releases], key=_severity_key)
     total = sum(levels.values())
     return Status(
         sentence=_sentence(now_s, found, conditions, total, len(running)),
@@ -131,6 +139,14 @@ def _of_site(row: fleet.SiteRow) -> Problem:
         cause="; ".join(row.notes if is_healthy else (row.words, *row.notes)),
         command=row.advice,
     )
+
+
+def _of_releases(session: Session, now_s: float, visible: Visible) -> Iterator[Problem]:
+    for serving in releases.serving(session, now_s, visible=visible):
+        for problem in serving_status.problems(serving, now_s):
+            if problem.kind != "release_halted" or problem.since_s > now_s - FAILED_RUN_LISTED_S:
+                subject = serving_status.name_of(serving.project, serving.alias)
+                yield Problem(subject=subject, **dataclasses.asdict(problem))
 
 
 def _failed(session: Session, now_s: float, visible: Visible, limit: int) -> Iterator[Problem]:
@@ -197,7 +213,7 @@ SITE_PHRASES = {
 
 
 def _sentence(now_s: float, found: Sequence[Problem], conditions: Mapping[str, int], sites: int, running: int) -> str:
-    """Summarise the problems in one sentence: sites by kind of problem, then runs by name."""
+    """Summarise the problems in one sentence: sites by kind of problem, then runs and models by name."""
     if not found:
         runs = f", {running} active run{'s' if running != 1 else ''}" if running else ""
         return f"Healthy: {sites} site{'s' if sites != 1 else ''}{runs}."
@@ -216,5 +232,9 @@ def _sentence(now_s: float, found: Sequence[Problem], conditions: Mapping[str, i
         parts.append(f"run {problem.subject} {re.split('[:;] ', problem.cause)[0]}")
     if (more := sum(item.is_of_run for item in found) - 3) > 0:
         parts.append(f"{more} more runs need attention")
+    of_releases = [problem for problem in found if problem.is_of_release]
+    parts += [f"model {problem.subject} {problem.cause.partition(': ')[0]}" for problem in of_releases[:2]]
+    if (more := len(of_releases) - 2) > 0:
+        parts.append(f"{more} more problem{'s' if more != 1 else ''} with released models")
     text = ", ".join(parts)
     return f"{text[0].upper()}{text[1:]}."

@@ -14,9 +14,10 @@ from fl.report import formatting
 from server.api.context import context_of
 from server.api.sites import labels_from
 from server.views import fleet as views
-from server.views import health
+from server.views import health, releases
 from server.views.usage import usage
 from server.web.page import authenticate_form, authenticate_view, redirect_with_message, render
+from server.web.releases import site_rows
 
 router = APIRouter()
 
@@ -72,8 +73,11 @@ def show_site(request: Request, site: str) -> Response:
     with context.store.read() as session:
         found = views.site(session, time.time(), site, visible=current.visible)
         used = usage(session, by="site", site=site, prices=context.prices, visible=current.visible)
+        served = site_rows(releases.serving(session, time.time(), site=site, visible=current.visible), time.time())
     facts = list(_format_facts(found.facts))
-    return render(request, "site.html", current, site=found, facts=facts, used=used[0].amount if used else None)
+    return render(
+        request, "site.html", current, site=found, facts=facts, served=served, used=used[0].amount if used else None
+    )
 
 
 @router.post("/sites/{site}/{change}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Annotated
 
 from fastapi import APIRouter, Form, Request
@@ -12,7 +13,10 @@ from server.api.context import context_of
 from server.api.models import check_alias
 from server.store import audit
 from server.views import models as views
+from server.views import releases
+from server.views.serving_status import PHASES
 from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
+from server.web.releases import panel
 
 router = APIRouter()
 
@@ -21,7 +25,7 @@ Field = Annotated[str, Form(max_length=128)]
 
 @router.get("/models")
 def list_models(request: Request, run: str = "", after: str = "") -> Response:
-    """Render the registered models and their aliases."""
+    """Render the registered models, their aliases and their releases."""
     current = authenticate_view(request)
     with context_of(request).store.read() as session:
         found = views.models(session, context_of(request).home, run=run, after=after, visible=current.visible)
@@ -32,7 +36,10 @@ def list_models(request: Request, run: str = "", after: str = "") -> Response:
             )
             for alias in aliases
         }
-    return render(request, "models.html", current, models=found, aliases=aliases, moves=moves, run=run)
+        now_s = time.time()
+        released = [panel(serving, now_s) for serving in releases.serving(session, now_s, visible=current.visible)]
+    facts = {"models": found, "aliases": aliases, "moves": moves, "run": run, "released": released, "phases": PHASES}
+    return render(request, "models.html", current, status=200, **facts)
 
 
 @router.post("/models/promote")

@@ -112,6 +112,7 @@ def test_metrics_can_be_opened_to_this_machine_or_to_everybody(tmp_path, who, ad
 def names(room):
     """Every name of a sample that can be scraped."""
     found = {name for name, *_ in scrape(room)}
+    found |= set(re.findall(r"# TYPE (\w+) gauge", room.client().get("/metrics").text))  # without a release, no samples
     with room.store.write() as session:
         session.add(rooms.a_reply(1, 1, "north", outcome="failed", code="nan"))
     assert found
@@ -154,7 +155,7 @@ def promtool(*arguments, **options):
 @pytest.mark.slow
 def test_promtool_finds_nothing_wrong_with_metrics_rules_and_dashboard(room, tmp_path):
     assert promtool("check", "metrics", input=room.client().get("/metrics").text) == ""
-    assert "15 rules found" in promtool("check", "rules", str(FILES / "alerts.yaml"))
+    assert "20 rules found" in promtool("check", "rules", str(FILES / "alerts.yaml"))
     assert "SUCCESS" in promtool("test", "rules", str(FILES / "alerts_test.yaml"))
     ready = {"$__rate_interval": "5m", "$project": ".*", "$run": ".*"}
     queries = [

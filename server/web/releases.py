@@ -1,0 +1,100 @@
+"""The dashboard's view of releases, which the pages of models and sites include, and its actions on a rollout."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Annotated, Literal
+
+from fastapi import APIRouter, Form, Request
+from fastapi.responses import Response
+
+from server.api.context import context_of
+from server.store.releases import CANARY_PHASE, ENDED
+from server.views import releases, serving_status
+from server.views.health import SEVERITY_ORDER
+from server.views.serving_status import SiteStatus
+from server.web.page import authenticate_form, number, redirect_with_message
+
+router = APIRouter()
+
+Field = Annotated[str, Form(max_length=63)]
+MAX_SITES = 50
+"""Maximum number of sites in an alias's table."""
+
+Row = tuple[str, str, SiteStatus]
+"""A table row: its heading, the path that the heading links to, and the site's status."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Panel:
+    """A released alias on the models page."""
+
+    serving: releases.Serving
+    name: str
+    anchor: str
+    rollout: str
+    versions: str
+    rows: Sequence[Row]
+    """Sites with problems first."""
+    status_command: str
+    live: releases.ReleaseRow | None
+    """The newest release that can be withdrawn."""
+    can_continue: bool
+
+
+def panel(serving: releases.Serving, now_s: float) -> Panel:
+    """Prepare an alias that has a release for the models page."""
+    sites = [serving_status.site_status(serving, site, now_s) for site in serving.sites]
+    sites.sort(key=lambda row: SEVERITY_ORDER.index(row.level))
+    live = next((release for release in serving.releases if release.state not in ENDED), None)
+    return Panel(
+        serving=serving,
+        name=serving_status.name_of(serving.project, serving.alias),
+        anchor=_anchor(serving),
+        rollout=serving_status.describe_rollout(serving.releases[0], now_s),
+        versions=serving_status.describe_versions(serving),
+        rows=[(row.site, f"/sites/{row.site}", row) for row in sites[:MAX_SITES]],
+        status_command=serving_status.command("status", serving.project, serving.alias),
+        live=live,
+        can_continue=live is not None and live.state in CANARY_PHASE,
+    )
+
+
+def site_rows(found: Sequence[releases.Serving], now_s: float) -> list[Row]:
+    """Prepare the aliases of one site for its page."""
+    return [
+        (
+            serving_status.name_of(serving.project, serving.alias),
+            f"/models#{_anchor(serving)}",
+            serving_status.site_status(serving, site, now_s),
+        )
+        for serving in found
+        for site in serving.sites
+    ]
+
+
+@router.post("/releases/{change}")
+def change_rollout(
+    request: Request,
+    change: Literal["continue", "withdraw"],
+    csrf: Field = "",
+    name: Field = "",
+    project: Field = "",
+    version: Field = "",
+) -> Response:
+    """Continue or withdraw a release. The form names its version, so that an old page cannot affect a newer one."""
+    current, context = authenticate_form(request, csrf), context_of(request)
+    current.check("operator")
+    release = number(version, "version", least=1, most=2**31 - 1)
+    with context.store.read() as session:
+        project = releases.project_of(session, name, project=project, visible=current.visible)
+    actions = context.actions.releases
+    row = (actions.continue_rollout if change == "continue" else actions.withdraw)(
+        current.actor, name, project, release
+    )
+    return redirect_with_message("/models", f"{name} v{row.number} is {serving_status.PHASES[row.state][1]}")
+
+
+def _anchor(serving: releases.Serving) -> str:
+    return f"release-{serving_status.name_of(serving.project, serving.alias)}"

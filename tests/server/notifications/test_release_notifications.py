@@ -1,0 +1,117 @@
+"""Notifications about rollouts, failures at sites and drift."""
+
+import json
+
+import pytest
+
+from fl.config import load
+from server.notifications import notifier
+from server.notifications.notifier import Notifier
+from server.notifications.releases import MAX_SITES
+from server.settings.notify import NotifyConfig
+from tests.support.post import SECRET, Webhook, mail_server, secret_file
+from tests.support.releases import LABELS, NORTH, Fleet
+
+pytestmark = pytest.mark.variant
+
+
+def deliver(fleet, *recipients):
+    """Collect and deliver twice, each time with a new notifier, as after a restart."""
+    for _ in range(2):
+        restarted = Notifier(fleet.store, recipients, "fl.example.org", now=fleet.now)
+        restarted.collect()
+        for recipient in recipients:
+            restarted.deliver(recipient)
+
+
+@pytest.fixture
+def fleet(tmp_path):
+    made = Fleet(tmp_path)
+    with Webhook() as receiver:
+        recipient = load(NotifyConfig, {"webhook": {"url": receiver.url, "secret_file": secret_file(tmp_path, SECRET)}})
+
+        def received():
+            deliver(made, recipient)
+            bodies = [json.loads(body) for _, body in receiver.heard]
+            receiver.heard.clear()
+            made.last = bodies[-1]["data"] if bodies else None
+            return [(body["type"], body["data"]["summary"]) for body in bodies]
+
+        made.received = received
+        assert received() == []
+        yield made
+    made.store.close()
+
+
+def test_a_canarys_rollback_is_notified_once(fleet):
+    fleet.release(canary=NORTH)
+    fleet.report("berlin", 1, "rolled_back", reason="4.1 % errors, limit 1 %")
+    assert fleet.received() == []
+    fleet.advance()
+    summary = "the rollout of production v1 is halted: canary berlin rolled it back: 4.1 % errors, limit 1 %"
+    assert fleet.received() == [("release.failed", summary)]
+    assert (fleet.last["subject"], fleet.last["action"]) == ("default/production", "fl model status production")
+
+
+def test_a_rollout_notifies_of_its_wait_its_completion_and_a_later_rollback_at_a_canary(fleet):
+    fleet.release(canary=NORTH, soak_s=10)
+    for site in ("berlin", "oslo"):
+        fleet.report(site, 1, "active")
+    fleet.advance()
+    fleet.wait(11)
+    fleet.advance()
+    ((kind, summary),) = fleet.received()
+    assert (kind, fleet.last["action"]) == ("release.waiting", "fl model release production --continue")
+    assert summary.endswith("too little traffic during the soak at berlin, oslo")
+    assert fleet.room.client().post("/api/v1/releases/production/1/continue").status_code == 200
+    fleet.report("lyon", 1, "active")
+    fleet.advance()
+    fleet.report("berlin", 1, "rolled_back", reason="p95 80 ms")
+    fleet.advance()
+    assert fleet.received() == [
+        ("release.completed", "the rollout of production v1 is complete"),
+        ("release.failed", "production v1: site berlin rolled it back: p95 80 ms"),
+    ]
+
+
+def test_recurring_drift_is_notified_once_per_site_and_version(fleet):
+    for number in (1, 2):
+        fleet.roll_out(number)
+        fleet.received()
+        for drift in (("crp", "score"), (), ("age",), ("age", "crp"), ()):
+            fleet.report("lyon", number, "active", drift=drift)
+        assert fleet.received() == [("model.drift", f"production v{number}: drift at site lyon in crp, score")]
+
+
+def test_a_release_that_every_site_refuses_sends_a_bounded_number_of_notifications(fleet):
+    sites = [f"clinic-{number}" for number in range(MAX_SITES)]
+    for site in sites:
+        fleet.enrol(site)
+    fleet.release()
+    for site in (*sites, *LABELS):
+        fleet.report(site, 1, "refused", reason="unknown signer")
+    fleet.advance()
+    summaries = [summary for _, summary in fleet.received()]
+    assert len(summaries) == MAX_SITES + 1
+    assert summaries[-2].endswith("refused it: unknown signer; further sites are not notified for a day")
+    assert summaries[-1].startswith("the rollout of production v1 is halted: 13 sites failed")
+
+
+def test_e_mail_slack_and_teams_receive_the_chosen_kinds_as_plain_text(fleet, tmp_path, monkeypatch):
+    monkeypatch.setattr(notifier, "CHAT_INTERVAL_S", 0.0)
+    with Webhook() as slack, Webhook() as teams, mail_server() as (address, mails):
+        email = {"to": ["night@example.org"], "sender": "fl@example.org", "server": address, "encryption": "none"}
+        tables = [{"email": email}] + [
+            {"name": name, "webhook": {"format": name, "url_file": secret_file(tmp_path, receiver.url)}}
+            for name, receiver in (("slack", slack), ("teams", teams))
+        ]
+        recipients = [load(NotifyConfig, {**table, "about": ["model.drift"]}) for table in tables]
+        deliver(fleet, *recipients)
+        fleet.roll_out()
+        fleet.report("lyon", 1, "active", drift=("<!channel>\nBcc: x@example.org",))
+        deliver(fleet, *recipients)
+    summary = "production v1: drift at site lyon in <!channel> Bcc: x@example.org"
+    ((_, mail),), ((_, to_slack),), ((_, to_teams),) = mails, slack.heard, teams.heard
+    assert (mail["Subject"], mail["Bcc"]) == (f"fl.example.org: {summary}", None)
+    assert "&lt;!channel&gt;" in json.loads(to_slack)["text"]
+    assert json.loads(to_teams)["attachments"][0]["content"]["body"][1]["inlines"][0]["text"] == summary
