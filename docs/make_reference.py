@@ -176,7 +176,11 @@ def _pages() -> Iterator[tuple[Path, str]]:
         "fleet-file.md": {"keys": _fleet_file, "site": _fleet_site, "bundle": _bundle_file},
         "exit-status.md": {"errors": _errors},
         "gateway.md": {"gateway": lambda: _keys(GatewayConfig)},
-        "site.md": {"site": lambda: _keys(SiteFile), "policy": _policy, "datasets": _datasets},
+        "site.md": {
+            "site": lambda: f"{_keys(SiteFile)}\n\n{_sections(SiteFile, ['serving'])}",
+            "policy": _policy,
+            "datasets": _datasets,
+        },
         "pods-file.md": {"pods": lambda: _keys(PodConfig)},
         "server-file.md": {
             "server": _server_file,

@@ -161,7 +161,7 @@ class SiteFile:
     """When to import torch: at start-up, or for the first task, which saves memory at an idle site."""
 
     serving: ServingSettings = dataclasses.field(default_factory=ServingSettings)
-    """The model server."""
+    """The [model server](../how-to/serve-at-a-site.md). Relative paths start at the state directory."""
 
     def __post_init__(self) -> None:
         check_site_name(self.id)

@@ -202,6 +202,11 @@ class Controller:
         """Return what the centre may know about each model that the policy allows. Never blocks."""
         return self._report
 
+    def losses(self, project: str, alias: str) -> int:
+        """Return how often a model's files were lost or damaged. After a change, ``wants`` may be true again."""
+        entry = self._entries.get((project, alias))
+        return entry.model.losses if entry else 0
+
     async def run(self) -> None:
         """Tick until cancelled."""
         before, failure = self._urgent(), ""
@@ -232,7 +237,7 @@ class Controller:
         with self._lock:
             now = self._clock()
             self._poll, elapsed_s, self._ticked_at = poll, now - self._ticked_at, now
-            self._blame_crashes(poll.crashes)
+            self._blame_crashes(poll)
             requests = [path for entry in self._entries.values() for path in self._step(entry, elapsed_s)]
             self._prune()
             for entry in self._entries.values():
@@ -304,8 +309,10 @@ class Controller:
             model.save_monitoring(elapsed_s)
         return requests
 
-    def _blame_crashes(self, crashes: int) -> None:
+    def _blame_crashes(self, poll: Poll) -> None:
         """Reject the newest version if the servers have kept crashing since it arrived."""
+        has_candidate = any(entry.model.rollout.candidate for entry in self._entries.values())
+        crashes = poll.crashes if has_candidate or not poll.is_outage else 0
         recent = [crash for crash in self._crashes if self._clock() - crash[0] < CRASHES_WITHIN_S]
         self._crashes = recent + [(self._clock(), time.time())] * crashes
         suspects = []
@@ -314,7 +321,7 @@ class Controller:
             if version := allowed.candidate or allowed.active:
                 is_loading = version is allowed.candidate and allowed.state == "loading"
                 is_new = not version.is_restored and time.time() - version.since_s < PROBATION_S
-                if version is allowed.candidate or is_new:
+                if version is allowed.candidate or (is_new and not poll.is_outage):
                     suspects.append((is_loading, version.since_s, version.number, entry))
         if not suspects:
             return

@@ -57,6 +57,7 @@ class Model:
         rollout: Its versions, including those that the owner's policy has just ceased to allow.
         damage: Why ``rollout.json`` cannot be read. The served versions then stay as they are.
         warning: A breach that is not rolled back, because no other version could take over.
+        losses: How often a version's file was lost or damaged since the link started.
     """
 
     def __init__(self, serving: Path, project: str, alias: str, volume: storage.ModelVolume) -> None:
@@ -71,7 +72,7 @@ class Model:
         except (OSError, ValueError, TypeError, AttributeError, ConfigError):
             self.damage = f"cannot read {self._path / ROLLOUT_FILE}; restore or delete it, and restart the site"
             log.error("%s", self.damage)
-        self._saved = self.rollout
+        self._saved, self.losses = self.rollout, 0
         self.monitoring = _read_monitoring(self._path / MONITOR_FILE)
         self._saved_monitoring, self._unsaved_s = "", SAVE_EVERY_S
         self._loading_s = 0.0
@@ -87,6 +88,7 @@ class Model:
         """Enter a state, even if it cannot be stored: removing a version must not depend on free space."""
         for event in after.events:
             if event not in self.rollout.events:
+                self.losses += event.state == "waiting"
                 level = logging.WARNING if event.state in ("failed", "rolled_back", "refused") else logging.INFO
                 detail = f": {event.reason}" if event.reason else ""
                 log.log(level, "model %s v%d: %s%s", self.alias, event.number, event.state.replace("_", " "), detail)
@@ -142,7 +144,7 @@ class Model:
                 self.flush_monitoring()
                 log.info("model %s: the owner reset the drift baseline", self.alias)
             elif (number := request.name.removeprefix(ROLLBACK_REQUEST)).isdecimal():
-                self.change(self.rollout.reject(int(number), Reason("rolled back by the site's owner"), now_s))
+                self.change(self.rollout.reject(int(number), Reason("the owner's decision"), now_s))
         return requests
 
     def drop_lost_files(self, now_s: float) -> None:

@@ -63,11 +63,14 @@ class Poll:
     Attributes:
         statuses: The documents of the servers that answered.
         crashes: The number of crashes since the last poll.
+        is_outage: Whether that crash was inferred from refused connections. Kubernetes delays restarts, so an outage
+            may last long after its cause was removed.
         is_refused: Whether servers exist elsewhere, and all refuse connections.
     """
 
     statuses: tuple[status.Status, ...] = ()
     crashes: int = 0
+    is_outage: bool = False
     is_refused: bool = False
 
 
@@ -116,19 +119,24 @@ class Servers:
             for address, answer in answers.items()
             if isinstance(answer, ConnectionRefusedError) and address in self._instances
         }
-        crashes, statuses = 0, {}
+        is_outage, has_restarted, statuses = False, False, {}
         for address, since in self._refused_since.items():
             if self._clock() - since >= REFUSED_PER_CRASH_S:
                 self._refused_since[address] = self._clock()
-                crashes = 1
+                is_outage = True
         for address, answer in answers.items():
             if isinstance(answer, status.Status):
                 # Replicas that restart together, as after a reboot of their node, count once.
-                crashes = max(crashes, self._instances.get(address, answer.instance) != answer.instance)
+                has_restarted |= self._instances.get(address, answer.instance) != answer.instance
                 self._instances[address] = answer.instance
                 statuses[answer.instance] = answer  # one server may have an IPv4 and an IPv6 address
         is_refused = bool(answers) and all(isinstance(answer, ConnectionRefusedError) for answer in answers.values())
-        return Poll(statuses=tuple(statuses.values()), crashes=int(crashes), is_refused=is_refused)
+        return Poll(
+            statuses=tuple(statuses.values()),
+            crashes=int(has_restarted or is_outage),
+            is_outage=is_outage and not has_restarted,
+            is_refused=is_refused,
+        )
 
     def _resolve(self, host: str, port: int) -> list[str]:
         """Return the host's addresses. While DNS is slow or down, the last ones are used, so that rollbacks work."""

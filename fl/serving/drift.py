@@ -70,6 +70,7 @@ class _Histogram:
         self.sample: Floats = np.empty(0)
         self.backlog: Floats = np.empty(0)
         """The rows after the sample, which are counted when the edges arrive."""
+        self._sample_text = ""
 
     def add(self, values_N: Floats) -> None:
         if self.edges is not None:
@@ -77,14 +78,16 @@ class _Histogram:
             return
         room = WINDOW_ROWS - len(self.sample)
         self.sample = np.concatenate([self.sample, _round_down(values_N[:room])])
+        if room:
+            # Sorting removes the order of the rows, so that the values of one row cannot be matched across features.
+            # One string is much cheaper than a list to serialise and validate at every poll.
+            self._sample_text = " ".join(map(repr, np.sort(self.sample[np.isfinite(self.sample)]).tolist()))
         self.backlog = np.concatenate([self.backlog, values_N[room:]])[-2 * WINDOW_ROWS :]
 
     def as_dict(self) -> dict[str, Any]:
         if self.edges is not None:
             return {"id": self.id, "edges": self.edges, "counts": self.counts_B.tolist()}
-        present = self.sample[np.isfinite(self.sample)]
-        # Sorting removes the order of the rows, so that the values of one row cannot be matched across features.
-        return {"id": self.id, "values": np.sort(present).tolist(), "missing": len(self.sample) - len(present)}
+        return {"id": self.id, "values": self._sample_text, "rows": len(self.sample)}
 
 
 class Collector:
@@ -107,7 +110,6 @@ class Collector:
         self._pending: list[Floats] = []
         self._pending_rows = 0
         self._lock = threading.Lock()
-        self._read_bins()
 
     def observe(self, encoded: Mapping[str, NDArray[Any]], outputs: Mapping[str, NDArray[Any]]) -> None:
         """Add the rows of one answered request: the graph's inputs, and the model's outputs."""
@@ -122,10 +124,10 @@ class Collector:
         """Return the histograms as JSON values, for ``Monitor.update``."""
         with self._lock:
             self._flush()
-            self._read_bins()
             return {"epoch": self._epoch, "features": {key: it.as_dict() for key, it in self._histograms.items()}}
 
     def _flush(self) -> None:
+        self._read_bins()
         if not self._pending:
             return
         rows_FN = np.concatenate(self._pending, axis=1) + self._offsets_F[:, None]
@@ -150,10 +152,10 @@ class Collector:
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class Sample:
-    """One collector's first rows of one feature: the values, and the number of missing ones."""
+    """One collector's first rows of one feature: the values that are not missing, separated by spaces."""
 
-    values: list[float]
-    missing: int
+    values: str
+    rows: int
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -179,18 +181,18 @@ class Feature:
     @property
     def baseline_rows(self) -> int:
         """The number of rows in the baseline so far."""
-        return sum(self.baseline) + sum(len(sample.values) + sample.missing for sample in self.samples.values())
+        return sum(self.baseline) + sum(sample.rows for sample in self.samples.values())
 
     def add_sample(self, source: str, sample: Sample) -> None:
         """Replace one collector's part of an incomplete baseline."""
-        if self.edges is not None or not (sample.values or sample.missing):
+        if self.edges is not None or not sample.rows:
             return
         self.samples[source] = sample
-        if self.baseline_rows >= WINDOW_ROWS:
-            values_N = np.sort(np.concatenate([part.values for part in self.samples.values()]))
+        if (rows := self.baseline_rows) >= WINDOW_ROWS:
+            values_N = np.sort([float(value) for part in self.samples.values() for value in part.values.split()])
             self.edges = _deciles(values_N)
             self.baseline = _count(values_N, self.edges).tolist()
-            self.baseline[-1] = sum(part.missing for part in self.samples.values())
+            self.baseline[-1] = rows - len(values_N)
             self.window, self.samples = [0] * len(self.baseline), {}
 
     def add_counts(self, source: str, counts: list[int]) -> None:
@@ -226,13 +228,13 @@ class Monitor:
         for key, found in snapshot["features"].items():
             feature = self.features.setdefault(key, Feature())
             if "values" in found:
-                feature.add_sample(found["id"], Sample(values=found["values"], missing=found["missing"]))
+                feature.add_sample(found["id"], Sample(values=found["values"], rows=found["rows"]))
             elif found["edges"] == feature.edges:
                 feature.add_counts(found["id"], found["counts"])
 
     def retain(self, versions: Collection[int]) -> None:
-        """Forget the features that none of these versions has. The first version must already be known."""
-        if not versions or str(next(iter(versions))) in self.keys:
+        """Forget the features that none of these versions has, once the features of all of them are known."""
+        if all(str(version) in self.keys for version in versions):
             self.keys = {version: keys for version, keys in self.keys.items() if int(version) in versions}
             used = {key for keys in self.keys.values() for key in keys}
             self.features = {key: feature for key, feature in self.features.items() if key in used}
