@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import shlex
+from collections.abc import Iterator
 
 
 def command(extra: str) -> str:
@@ -15,16 +16,26 @@ def command(extra: str) -> str:
         >>> command("plot"), command("edge")
         ('pip install matplotlib', "pip install 'pyinfra==3.10.*'")
     """
-    mark = f'extra == "{extra}"'
-    parts = [line.partition(";") for line in importlib.metadata.requires("fedfleet") or ()]
-    packages = [package.strip() for package, _, condition in parts if mark in condition.replace("'", '"')]
     return shlex.join(
         [
             "pip",
             "install",
             *(
                 requirement if "==" in requirement or "<" in requirement else requirement.partition(">=")[0]
-                for requirement in packages
+                for requirement in dict.fromkeys(_requirements(extra))
             ),
         ]
     )
+
+
+def _requirements(extra: str) -> Iterator[str]:
+    """Yield the requirements of an extra, including those of the other extras that it names."""
+    for line in importlib.metadata.requires("fedfleet") or ():
+        package, _, condition = (part.strip() for part in line.partition(";"))
+        if f'extra == "{extra}"' not in condition.replace("'", '"'):
+            continue
+        if package.startswith("fedfleet["):
+            for other in package.removeprefix("fedfleet[").removesuffix("]").split(","):
+                yield from _requirements(other.strip())
+        else:
+            yield package

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -28,6 +29,7 @@ def demo(
     """Run a demo of federated versus centralised training.
 
     Starts a SuperLink and real SuperNodes on this computer, each with its own partition of 1,797 handwritten digits.
+    Then exports the model and predicts with it.
     """
     home = choose_home(home)
     console.say(f"starting a SuperLink and {sites} sites in {home}")
@@ -54,4 +56,11 @@ def _print(result: dict[str, Any]) -> None:
         ("journal", result["journal"]),
         ("report", result["report"]),
     ]
+    if found := result["prediction"]:
+        first = f"the first held-out digit, a {found['true_label']}, is classified as {found['label']}"
+        rows += [
+            ("exported", found["model"]),
+            ("prediction", f"{first} with probability {found['probability']:.3f}"),
+            ("predict all", shlex.join(["fl", "model", "predict", found["model"], found["input"]])),
+        ]
     console.print_table(["", ""], rows)

@@ -1,8 +1,10 @@
-"""Implements ``fl demo``: starts a local federation, trains on digits, and compares with centralised training."""
+"""Implements ``fl demo``: starts a local federation, trains on digits, compares with a baseline, and predicts."""
 
 from __future__ import annotations
 
 import contextlib
+import importlib
+import importlib.util
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -10,6 +12,7 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from rich.console import Group
 from rich.live import Live
 
@@ -24,10 +27,12 @@ from fl.journal.state import Record, RunState
 from fl.report.gather import gather
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
+from fl.system import installing
 from fl.system.processes import interrupt_on_signals
 from server.client import Client
 from server.commands import progress
 from server.commands.federation import site_table
+from server.commands.model_export import export_model
 from server.local import FederationConfig, LocalFederation
 from server.local.shards import ShardsConfig
 
@@ -38,10 +43,13 @@ TRAINING = {"epochs": EPOCHS, "learning_rate": 0.05, "batch_size": 32}
 SPLIT = SplitConfig(kind="dirichlet", alpha=3.0, minimum=50)
 SHOWN_EVERY_S = 1.0
 TICK_S = 0.2
+EXPORT_PACKAGES = ("onnx", "onnxscript", "onnxruntime", "pyarrow")
+EXPORT_MODULES = ("torch._dynamo", "fl.tasks.export", "onnxscript")
+"""Importing these takes half of the export's time, so the idle core does it while the sites train."""
 
 
 def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) -> dict[str, Any]:
-    """Start a federation, train on it, and train a centralised baseline.
+    """Start a federation, train on it, train a centralised baseline, and predict with the exported model.
 
     Returns:
         A JSON-serialisable summary.
@@ -68,7 +76,40 @@ def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) ->
         console.say("all processes have stopped; training centrally on all data, for comparison")
         with console.busy("training centrally"):
             reference = trained.result()
-    return summary(journal, state, reference, report.write(journal), seconds=time.monotonic() - began)
+    result = summary(journal, state, reference, report.write(journal), seconds=time.monotonic() - began)
+    return result | {"prediction": export_and_predict(journal)}
+
+
+def export_and_predict(journal: Path) -> dict[str, Any] | None:
+    """Export a run's model into its journal directory, and score the held-out digits; ``None`` without the extra."""
+    if not _can_export():
+        console.say(
+            f"to export the model and predict with it, install the extra export: {installing.command('export')}"
+        )
+        return None
+    from fl.predict import load as load_predictor
+    from fl.tasks import registry
+
+    model, source = journal / "digits.onnx", journal / "held-out.npy"
+    with console.busy("exporting the model"):
+        export_model(None, str(journal), model)
+    held_out: Any = registry.create(TASK, {}).centre_data()
+    images, labels = (tensor.numpy() for tensor in held_out[:])
+    np.save(source, (16 * images[:, 0]).astype(np.uint8))  # the original pixel values
+    scores = load_predictor(model).predict(source)
+    label = int(scores["label"][0])
+    return {
+        "model": str(model),
+        "input": str(source),
+        "accuracy": float((scores["label"] == labels).mean()),
+        "label": label,
+        "probability": float(scores[f"probability_{label}"][0]),
+        "true_label": int(labels[0]),
+    }
+
+
+def _can_export() -> bool:
+    return all(importlib.util.find_spec(name) for name in EXPORT_PACKAGES)
 
 
 def run_config(*, sites: int, rounds: int, seed: int, secagg: bool) -> RunConfig:
@@ -104,9 +145,16 @@ def _background_baseline(config: RunConfig) -> Iterator[Callable[[], Future[Mapp
         if is_over.is_set():
             raise CancelledError
 
+    def train() -> Mapping[str, float]:
+        metrics = train_centralised(config, check_cancelled)
+        for name in EXPORT_MODULES if _can_export() else ():
+            if not is_over.is_set():
+                importlib.import_module(name)
+        return metrics
+
     with ThreadPoolExecutor(1) as thread:
         try:
-            yield lambda: thread.submit(train_centralised, config, check_cancelled)
+            yield lambda: thread.submit(train)
         finally:
             is_over.set()
 

@@ -46,6 +46,7 @@ BUNDLES = ["docs/how-to/air-gap-bundle.md", "docs/tutorials/roll-out-a-fleet.md"
 CHARTS = ["docs/how-to/install-a-site-on-kubernetes.md", "docs/how-to/install-the-centre-on-kubernetes.md"]
 TEXT = "docs/tutorials/fine-tune-a-language-model.md"
 SIMULATED_APP = "docs/how-to/simulate-a-flower-app.md"
+PREDICT = "docs/how-to/predict.md"
 QUICKSTART = "docs/quickstart.md"
 EGRESS = "docs/how-to/review-what-left-a-site.md"
 APPROVALS = "docs/how-to/approve-studies.md"
@@ -106,7 +107,7 @@ def test_words_are_compared_and_figures_are_not():
 
 def test_every_page_with_a_command_is_tested():
     typed = {*CENTRE, *FEDERATION, *REPORTS, *ALONE, *QUESTIONS, *WATCHED, *BUNDLES, RARE, TABLES, TEXT, QUICKSTART}
-    typed |= {RECOVERY, EGRESS}
+    typed |= {RECOVERY, EGRESS, PREDICT}
     typed |= {POLICY, APPROVALS}
     typed |= {RELEASE, SIMULATED_APP}
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
@@ -119,6 +120,17 @@ def test_the_quickstart_simulates_a_run_and_writes_its_report(session):
     session.follow(QUICKSTART)
     assert (session.directory / "runs/quickstart/report.html").is_file()
     assert (session.directory / "runs/quickstart/rounds/0003/model.safetensors").is_file()
+
+
+@pytest.mark.variant
+def test_a_model_is_exported_and_predicts_as_the_page_says(session):
+    shutil.copytree(pages.ROOT / "examples/patients", session.directory / "examples/patients")
+    (session.directory / "visits.csv").write_text(pages.fences(PREDICT, "csv")[0])
+    session.follow(PREDICT)
+    names = {}
+    exec(pages.fences(PREDICT, "python")[0], names)
+    assert (names["scores"]["label"].tolist(), names["label"]) == (["nein", "ja"], "ja")
+    assert (session.directory / "scores.csv").read_text().startswith("patient_id,label,")
 
 
 @pytest.mark.variant

@@ -271,6 +271,7 @@ def test_the_demo_learns_across_sites_and_writes_its_report(tmp_path):
     assert result["received_bytes"] > 0
     assert Path(result["model"]).is_file()
     assert Path(result["report"]).is_file()
+    assert result["prediction"]["accuracy"] == pytest.approx(result["accuracy"]), "prediction differs from evaluation"
     assert processes_of(home) == {}
     assert secrets_of(home) == []
     assert not list(home.rglob("update-site*")), "the server kept a site's update"
