@@ -12,6 +12,7 @@ import threading
 import pytest
 
 from fl.errors import NotNowError
+from fl.link import certificates
 from fl.protocol.operations import Initialise
 from fl.runfile import RunConfig
 from fl.system import ports
@@ -20,6 +21,7 @@ from server.client import Client
 from server.registry.registrar import Registrar
 from simulations import simulate
 from tests.support import approvals, egress, members, pages
+from tests.support.artifacts import tabular_artifact
 from tests.support.fleet import made
 from tests.support.installed import installed
 from tests.support.sessions import READER, Session, compared, is_for_here, steps
@@ -52,6 +54,7 @@ EGRESS = "docs/how-to/review-what-left-a-site.md"
 APPROVALS = "docs/how-to/approve-studies.md"
 RELEASE = "docs/how-to/release-a-model.md"
 RECOVERY = "docs/how-to/back-up-and-restore.md"
+MODEL_SERVER = "docs/how-to/serve-a-model.md"
 
 PATIENTS = """\
 Sepsis, ward 7;;;;;;
@@ -108,7 +111,7 @@ def test_words_are_compared_and_figures_are_not():
 def test_every_page_with_a_command_is_tested():
     typed = {*CENTRE, *FEDERATION, *REPORTS, *ALONE, *QUESTIONS, *WATCHED, *BUNDLES, RARE, TABLES, TEXT, QUICKSTART}
     typed |= {RECOVERY, EGRESS, PREDICT}
-    typed |= {POLICY, APPROVALS}
+    typed |= {POLICY, APPROVALS, MODEL_SERVER}
     typed |= {RELEASE, SIMULATED_APP}
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
 
@@ -131,6 +134,22 @@ def test_a_model_is_exported_and_predicts_as_the_page_says(session):
     exec(pages.fences(PREDICT, "python")[0], names)
     assert (names["scores"]["label"].tolist(), names["label"]) == (["nein", "ja"], "ja")
     assert (session.directory / "scores.csv").read_text().startswith("patient_id,label,")
+
+
+@pytest.mark.variant
+@pytest.mark.skipif(not (shutil.which("curl") and shutil.which("openssl")), reason="needs curl and openssl")
+def test_a_model_is_served_as_the_page_says(session, monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+    tabular_artifact(session.directory / "sepsis.onnx")
+    for name, content in zip(("ca.pem", "server.pem", "server.key"), certificates.for_loopback("test"), strict=True):
+        (session.directory / name).write_bytes(content)
+    (session.directory / "request.json").write_text(*pages.fences(MODEL_SERVER, "json"))
+    plain, secure = ports.free_port(), ports.free_port()
+    session.names |= {"port 8080": f"port {plain}", ":8080": f":{plain}"}
+    session.names |= {"port 8443": f"port {secure}", "localhost:8443": f"localhost:{secure}"}
+    session.follow(MODEL_SERVER)
+    (program,) = pages.fences(MODEL_SERVER, "python")
+    assert session.python(program.replace(":8080", f":{plain}")).startswith("[1 0]")
 
 
 @pytest.mark.variant

@@ -46,6 +46,7 @@ SERVING = {
     "fl server up": "listening on",
     "fl server api": "the API is at",
     "fl site run": "are up",
+    "fl model serve": "/v2/models/",
 }
 """Commands that run until Ctrl-C, each with the text that it prints when ready."""
 
