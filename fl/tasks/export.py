@@ -26,7 +26,7 @@ import fl
 from fl import seeding
 from fl.arrays import F64, Arrays
 from fl.data import data_warnings
-from fl.errors import FLError, TaskError
+from fl.errors import FLError, InputError, TaskError
 from fl.predict import selftest
 from fl.predict.encoding import Encoder
 from fl.predict.manifest import KEY, TOKENIZER_KEY, Input, Manifest
@@ -46,6 +46,7 @@ SELFTEST_ROWS, SELFTEST_BYTES = 8, 1 << 18
 """The size of the stored self-test, which runs at every load. It has at least two rows, however large they are."""
 
 _RANDOM_ROWS = 32
+_OPERATOR_HINT = "use only operators that onnxruntime computes like torch, and that treat each row separately"
 _GraphInputs = Mapping[str, npt.NDArray[Any]]
 
 
@@ -103,7 +104,10 @@ def export_task(task: Task, arrays: Arrays, out: Path, *, name: str, lineage: Ma
             ) from err
         expected = _outputs(scores, manifest, len(next(iter(inputs.values()))))
         content = _serialise(serving, manifest, inputs, expected, scores)
-    predictor = Predictor(content)
+    try:
+        predictor = Predictor(content)
+    except InputError as err:  # its hint is to export again, which would fail in the same way
+        raise TaskError(f"export verification failed: {err.message}", hint=_OPERATOR_HINT) from err
     max_error = _verify(predictor, inputs, expected, scores)
     write_atomic(out, content)
     return Exported(
@@ -117,6 +121,8 @@ def export_task(task: Task, arrays: Arrays, out: Path, *, name: str, lineage: Ma
 
 
 def _manifest(serving: ServingModule, name: str, lineage: Mapping[str, Any]) -> Manifest:
+    if serving.stack_inputs and (other := next((it for it in serving.inputs if it.kind not in SCALAR_KINDS), None)):
+        raise TaskError(f"the serving module has stack_inputs, but its input {other.name} is not a column")
     manifest = Manifest(
         task=name,
         inputs=tuple(serving.inputs),
@@ -134,7 +140,7 @@ def _reference(task: Task, arrays: Arrays, serving: ServingModule, manifest: Man
     if serving.examples is None:
         generator = seeding.generator(0, "export", "inputs")
         inputs = {spec.name: _random(spec, generator) for spec in manifest.inputs}
-        return inputs, serving.module(*map(torch.tensor, inputs.values())).double().numpy()
+        return inputs, serving.module(*onnx_graph.arguments(inputs, stack=serving.stack_inputs)).double().numpy()
     with tempfile.TemporaryDirectory() as directory, data_warnings.collect():  # warnings about synthetic data
         columns, dataset = serving.examples(Path(directory))
         # A second copy of the model, because serving_module may have modified the first.
@@ -183,17 +189,16 @@ def _outputs(scores: F64, manifest: Manifest, rows: int) -> F64:
 def _serialise(serving: ServingModule, manifest: Manifest, inputs: _GraphInputs, expected: F64, scores: F64) -> bytes:
     has_text = any(spec.kind == "text" for spec in manifest.inputs)
     module = onnx_graph.WithOutput(serving.module, is_classifier=bool(manifest.classes)).eval()
-    tensors = {name: torch.tensor(values[:SELFTEST_ROWS]) for name, values in inputs.items()}
     # Before tracing, so that a mistake in the module is not blamed on ONNX.
     try:
-        direct = module([torch.tensor(values) for values in inputs.values()]).numpy()
+        direct = module(onnx_graph.arguments(inputs, stack=serving.stack_inputs)).numpy()
     except Exception as err:
         raise TaskError(f"the serving module fails on its examples: {' '.join(str(err).split())[:300]}") from err
     _compare(direct, expected, scores, "the serving module", "make its preprocessing equal to that of evaluation_data")
-    model = onnx_graph.convert(module, tensors, TOKEN_INPUTS if has_text else ())
     row_bytes = sum(values[0].nbytes for values in inputs.values())
     rows = min(max(2, SELFTEST_BYTES // row_bytes), SELFTEST_ROWS)
     stored = {name: values[:rows] for name, values in inputs.items()}
+    model = onnx_graph.convert(module, stored, sequences=TOKEN_INPUTS if has_text else (), stack=serving.stack_inputs)
     metadata = {KEY: manifest.to_json(), **selftest.encode(stored, {_output_name(manifest): expected[:rows]})}
     for key, value in (metadata | ({TOKENIZER_KEY: serving.tokenizer} if has_text else {})).items():
         model.metadata_props.add(key=key, value=value)
@@ -208,7 +213,7 @@ def _verify(predictor: Predictor, inputs: _GraphInputs, expected: F64, scores: F
     rows = ({name: values[row : row + 1] for name, values in inputs.items()} for row in range(len(expected)))
     alone = np.concatenate([predictor.run(row)[output] for row in rows])
     return max(
-        _compare(batch, expected, scores, "the ONNX file", "the model uses an operator that does not export exactly"),
+        _compare(batch, expected, scores, "the ONNX file", _OPERATOR_HINT),
         _compare(alone, expected, scores, "a row on its own", "a row's output must not depend on the other rows"),
     )
 

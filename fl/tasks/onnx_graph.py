@@ -10,9 +10,10 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import numpy.typing as npt
 import onnx
 import torch
-from onnx import inliner
+from onnx import helper, inliner
 from torch import Tensor, nn
 
 from fl.errors import TaskError
@@ -49,13 +50,22 @@ def check_size(size_bytes: int) -> None:
         )
 
 
-def convert(module: WithOutput, inputs: Mapping[str, Tensor], sequences: Sequence[str] = ()) -> onnx.ModelProto:
+def arguments(inputs: Mapping[str, npt.NDArray[Any]], *, stack: bool) -> list[Tensor]:
+    """Convert graph inputs to the arguments of a serving module; see ``ServingModule.stack_inputs``."""
+    tensors = [torch.tensor(values) for values in inputs.values()]
+    return [torch.stack(tensors, dim=1)] if stack else tensors
+
+
+def convert(
+    module: WithOutput, inputs: Mapping[str, npt.NDArray[Any]], *, sequences: Sequence[str] = (), stack: bool = False
+) -> onnx.ModelProto:
     """Trace a module, with a dynamic batch size.
 
     Args:
         module: The module, in evaluation mode.
         inputs: An example of each graph input, by name, with at least two rows.
         sequences: The inputs whose second dimension is dynamic too.
+        stack: Whether the module takes the inputs as the columns of one tensor.
 
     Raises:
         TaskError: If the module is too large, or torch cannot export it.
@@ -67,7 +77,11 @@ def convert(module: WithOutput, inputs: Mapping[str, Tensor], sequences: Sequenc
     try:
         with _quiet():
             program = torch.onnx.export(
-                module, (list(inputs.values()),), dynamic_shapes=(shapes,), opset_version=OPSET, verbose=False
+                module,
+                (arguments(inputs, stack=stack),),
+                dynamic_shapes=(shapes[:1] if stack else shapes,),
+                opset_version=OPSET,
+                verbose=False,
             )
     except torch.onnx.OnnxExporterError as err:
         cause = str(err.__cause__ or err).strip().partition("\n")[0][:300]
@@ -83,12 +97,25 @@ def convert(module: WithOutput, inputs: Mapping[str, Tensor], sequences: Sequenc
     if model.functions:  # prediction refuses them
         model = inliner.inline_local_functions(model)
     _strip(model)
+    if stack:
+        _split_input(model.graph, len(inputs))
     _rename(model.graph, list(inputs), output)
     for value in (*model.graph.input, *model.graph.output):
         for axis, dimension in enumerate(value.type.tensor_type.shape.dim):
             if dimension.dim_param:
                 dimension.dim_param = "tokens" if axis else "batch"
     return model
+
+
+def _split_input(graph: onnx.GraphProto, count: int) -> None:
+    """Replace the only input, of shape ``(N, count)``, by one input per column."""
+    names = [f"column/{index}" for index in range(count)]
+    nodes = [helper.make_node("Unsqueeze", [name, "column/axis"], [f"{name}/2d"]) for name in names]
+    nodes.append(helper.make_node("Concat", [f"{name}/2d" for name in names], [graph.input.pop().name], axis=1))
+    for position, node in enumerate(nodes):
+        graph.node.insert(position, node)
+    graph.initializer.append(helper.make_tensor("column/axis", onnx.TensorProto.INT64, [1], [1]))
+    graph.input.extend(helper.make_tensor_value_info(name, onnx.TensorProto.DOUBLE, ["batch"]) for name in names)
 
 
 def _strip(message: Any) -> None:

@@ -25,6 +25,8 @@ class ServingModule:
         module: Takes one batched tensor for each of ``inputs``, in order. It returns logits ``(N, C)`` if there are
             ``classes``, otherwise predictions ``(N,)`` in the target's unit. ``torch.export`` must be able to trace it.
         inputs: The input schema.
+        stack_inputs: Whether ``module`` takes all inputs as the columns of one float64 tensor ``(N, len(inputs))``.
+            Use it for tables, because tracing hundreds of separate inputs takes minutes.
         target: The name of what is predicted.
         classes: The classes, in the order of the logits; empty for regression.
         examples: Builds synthetic records, given an empty temporary directory. The export fails unless the ONNX file
@@ -36,6 +38,7 @@ class ServingModule:
 
     module: nn.Module
     inputs: tuple[Input, ...]
+    stack_inputs: bool = False
     target: str = ""
     classes: tuple[str | int | float | bool, ...] = ()
     examples: Callable[[Path], Examples] | None = None

@@ -137,4 +137,6 @@ def _lineage(trained: TrainedModel) -> dict[str, Any]:
     privacy = {key: value for key, value in config.get("privacy", {}).items() if key in ("delta", "protects")}
     # The ε of a warm start does not cover the training of its initial model.
     warm_start = {"is_warm_start": True} if config.get("run", {}).get("initial_model") else {}
-    return {**trained.lineage, "epsilon": trained.epsilon, **privacy, **warm_start}
+    # A simulation derives its noise from the run's seed, so its ε is not a guarantee.
+    simulation = {"is_simulated": True} if config.get("simulation") else {}
+    return {**trained.lineage, "epsilon": trained.epsilon, **privacy, **warm_start, **simulation}

@@ -66,11 +66,14 @@ def export(
         exported = export_model(client, source, out, project=project, options=options)
     if not exported.is_preprocessing_verified:
         console.warn("the task's serving module has no examples, so its preprocessing was not compared with evaluation")
+    lineage = exported.manifest.lineage
+    if lineage["epsilon"] is not None and lineage.get("is_simulated"):
+        console.warn("a simulation derives its noise from the run's seed, so this model's ε is not a privacy guarantee")
     if as_json:
         console.print_json(dataclasses.asdict(exported) | {"path": str(out)})
         return
     manifest = exported.manifest
-    inputs, lineage = len(manifest.inputs), manifest.lineage
+    inputs = len(manifest.inputs)
     output = f"{len(manifest.classes)} classes" if manifest.classes else "regression"
     privacy = "" if lineage["epsilon"] is None else f", ε = {lineage['epsilon']:.3g}"
     console.say(

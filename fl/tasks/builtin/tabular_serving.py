@@ -1,6 +1,6 @@
 """The serving module of the task ``tabular``: imputation, scaling and one-hot encoding in front of the network.
 
-Shape letters: N rows, F features (the network's inputs).
+Shape letters: N rows, C columns, F features (the network's inputs).
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ def serving_module(task: TabularData, model: nn.Module) -> ServingModule:
     return ServingModule(
         module=_Pipeline(task, model),
         inputs=inputs,
+        stack_inputs=True,
         target=task.target,
         classes=task.classes,
         examples=functools.partial(_examples, task, inputs),
@@ -64,10 +65,8 @@ class _Pipeline(nn.Module):
         self.target_mean = nn.Buffer(torch.tensor(task.target_mean, dtype=torch.float64))
         self.target_std = nn.Buffer(torch.tensor(task.target_std, dtype=torch.float64))
 
-    def forward(self, *columns: Tensor) -> Tensor:
-        values_NF = torch.stack(columns, dim=1)
-        if self.has_indicators:
-            values_NF = values_NF.index_select(1, self.column_F)
+    def forward(self, columns_NC: Tensor) -> Tensor:
+        values_NF = columns_NC.index_select(1, self.column_F) if self.has_indicators else columns_NC
         bound = scaling.Z_SCORE_BOUNDS[1]
         features_NF = ((values_NF - self.mean_F) / self.deviation_F).clamp(-bound, bound).float()
         if self.has_indicators:
