@@ -53,6 +53,7 @@ QUICKSTART = "docs/quickstart.md"
 EGRESS = "docs/how-to/review-what-left-a-site.md"
 APPROVALS = "docs/how-to/approve-studies.md"
 RELEASE = "docs/how-to/release-a-model.md"
+SITE_SERVING = "docs/how-to/serve-at-a-site.md"
 RECOVERY = "docs/how-to/back-up-and-restore.md"
 MODEL_SERVER = "docs/how-to/serve-a-model.md"
 
@@ -112,7 +113,7 @@ def test_every_page_with_a_command_is_tested():
     typed = {*CENTRE, *FEDERATION, *REPORTS, *ALONE, *QUESTIONS, *WATCHED, *BUNDLES, RARE, TABLES, TEXT, QUICKSTART}
     typed |= {RECOVERY, EGRESS, PREDICT}
     typed |= {POLICY, APPROVALS, MODEL_SERVER}
-    typed |= {RELEASE, SIMULATED_APP}
+    typed |= {RELEASE, SIMULATED_APP, SITE_SERVING}
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
 
 
@@ -189,6 +190,23 @@ def test_a_study_is_reviewed_and_signed_as_the_page_says(session):
             home, approvals.a_request(first, {"name": "flowers:Flowers"}, tables={"secagg": {}}, bundle=bundle)
         )
     session.follow(APPROVALS)
+
+
+@pytest.mark.variant
+def test_a_served_model_is_monitored_and_rolled_back_as_the_page_says(session, monkeypatch):
+    from tests.support.serving_site import ServingSite
+
+    (session.directory / ".fedfleet").mkdir()
+    with ServingSite(session.directory / ".fedfleet") as site:
+        site.start_server()
+        site.release(1)
+        site.release(2)
+        for youngest in (20, 60):
+            site.post({"age": [youngest + n / 10 for n in range(500)], "ward": ["surgery"] * 500})
+            site.tick()
+        site.answer_commands(monkeypatch)
+        session.follow(SITE_SERVING)
+        assert site.answering() == 1
 
 
 def write_ward(session):

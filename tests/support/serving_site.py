@@ -2,9 +2,14 @@
 
 import contextlib
 import hashlib
+import json
+import os
+import time
+from types import SimpleNamespace
 
 from edge.home import Home, ServingSettings, SiteFile
 from edge.policy import Policy, ServingPolicy
+from edge.serving import owner
 from edge.serving.controller import Controller
 from fl.serving.release import Limits, Release
 from fl.system import ports
@@ -104,6 +109,12 @@ class ServingSite(contextlib.ExitStack):
         """Return the version that answers a valid request, or None."""
         response = self.post(**options)
         return int(response.json()["model_version"]) if response.is_success else None
+
+    def answer_commands(self, monkeypatch):
+        """Appear as a running site to the owner's commands, and tick while one of them waits."""
+        link = {"version": 1, "site": "berlin", "state": "away", "pid": os.getpid(), "at_s": time.time()}
+        self.home.status.write_text(json.dumps(link))
+        monkeypatch.setattr(owner, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: self.tick()))
 
     def files(self):
         return sorted(int(path.parent.name) for path in self.root.glob(f"{ALIAS}/*/model.onnx"))

@@ -1,14 +1,8 @@
 """``fl site model``, and the served models in ``fl site status``."""
 
-import json
-import os
-import time
-from types import SimpleNamespace
-
 import numpy as np
 import pytest
 
-from edge.serving import owner as owner_module
 from tests.support.owner import Owner
 from tests.support.serving_site import ALIAS, ServingSite
 
@@ -26,11 +20,7 @@ def site(owner, tmp_path, monkeypatch):
         site.allow(share_metrics=False)
         site.release(1)
         site.release(2)
-        link = {"version": 1, "site": "berlin", "state": "away", "pid": os.getpid(), "at_s": time.time()}
-        site.home.status.write_text(json.dumps(link))
-        monkeypatch.setattr(
-            owner_module, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: site.tick())
-        )
+        site.answer_commands(monkeypatch)
         yield site
 
 
