@@ -26,6 +26,7 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.prediction import prediction
 from benchmarks.support.processes import cpu_s
 from benchmarks.support.report import Row, main
 from edge.home import Home, ServingSettings, SiteFile
@@ -242,4 +243,4 @@ def rollback(quick: bool) -> list[Row]:
 
 
 if __name__ == "__main__":
-    main(str(__doc__), [beside_mlserver, switch, rollback])
+    main(str(__doc__), [beside_mlserver, switch, rollback, prediction])

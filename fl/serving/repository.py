@@ -162,6 +162,7 @@ class Repository:
         self._root, self._threads, self._idle_unload_s = root, threads, idle_unload_s
         self._instance = secrets.token_hex(8)
         self._problems: set[str] = set()
+        self._loaded: set[tuple[str, int]] = set()
         self._announced: dict[str, int] = {}
         self.models: dict[str, Model] = {}
         self.is_ready = root is None
@@ -193,7 +194,6 @@ class Repository:
         """Apply the directory's states, load new versions, and unload idle models."""
         if self._root is None:
             return
-        loaded_before = self._loaded()
         self._apply_states(self._root)
         for model in self.models.values():
             for version in model.versions:
@@ -208,15 +208,14 @@ class Repository:
                     version.predictor = None
         self._log_switches()
         self.is_ready = True
-        if loaded_before - self._loaded():
+        loaded = {(v.name, v.number) for model in self.models.values() for v in model.versions if v.predictor}
+        if loaded != self._loaded:  # a load also frees memory: its temporary copies of the weights
+            self._loaded = loaded
             memory.release_free_memory()
 
     def status(self) -> status.Status:
         """Return the status document."""
         return status.Status(instance=self._instance, models=tuple(map(_model_status, self.models.values())))
-
-    def _loaded(self) -> set[tuple[str, int]]:
-        return {(v.name, v.number) for model in self.models.values() for v in model.versions if v.predictor}
 
     def _apply_states(self, root: Path) -> None:
         """Read every state. A model whose state cannot be read stays as it is."""

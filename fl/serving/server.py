@@ -23,7 +23,7 @@ from fl.serving.connections import BoundedProtocol
 from fl.serving.inference import Engine
 from fl.serving.repository import Repository
 from fl.serving.settings import Settings
-from fl.system import log_records
+from fl.system import log_records, memory
 from fl.system.files import check_exists
 
 log = logging.getLogger(__name__)
@@ -155,6 +155,7 @@ def serve(settings: Settings) -> None:
         FLError: If it cannot start.
     """
     log_records.configure()
+    memory.reuse_buffers()  # with one malloc arena, all memory of an unloaded model can be returned
     server = ModelServer(settings)
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: server.stop())

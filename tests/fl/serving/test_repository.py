@@ -10,7 +10,7 @@ import pytest
 
 from fl.errors import ConfigError
 from fl.predict.manifest import Input
-from fl.serving import directory, status
+from fl.serving import directory, drift, status
 from fl.serving import server as server_module
 from fl.serving.directory import State
 from tests.support.artifacts import ROW, expected
@@ -179,8 +179,9 @@ def test_the_shadow_version_is_compared_with_the_active_one(site):
     until(lambda: site.status().version(2).counters.shadow_requests)
     counters = site.status().version(2).counters
     assert (counters.requests, counters.shadow_rows, counters.shadow_disagreed, counters.shadow_errors) == (0, 4, 2, 0)
-    histograms = site.status().version(1).drift["features"]
-    assert next(found["values"] for key, found in histograms.items() if key.startswith("age@")) == ages
+    monitor = drift.Monitor()
+    monitor.update(1, site.status().version(1).drift)
+    assert [feature.baseline_rows for feature in monitor.of_version(1).values()] == [4, 4, 4]  # two inputs, the score
 
 
 def test_a_stalled_shadow_version_delays_no_response_and_its_copies_are_dropped(site, monkeypatch):

@@ -156,6 +156,7 @@ def test_a_port_in_use_is_named(model):
 def test_a_bad_command_line_is_refused_before_a_port_is_opened(model, tmp_path, monkeypatch, capsys, options, message):
     (tmp_path / "empty").touch()
     monkeypatch.setattr("fl.system.log_records.configure", lambda: None)
+    monkeypatch.setattr("fl.system.memory.reuse_buffers", lambda: None)
     monkeypatch.setattr("gc.freeze", lambda: None)
     monkeypatch.setattr(server_module, "_listen", lambda *_: pytest.fail("a port was opened"))
     assert main(options.format(model=model, folder=tmp_path).split()) == 2
