@@ -119,7 +119,7 @@ class Engine:
         model = self._repository.model(job.name)
         model.used_s = time.monotonic()
         version, predictor = _loaded_version(model, job.number)
-        job.version = version.number
+        model.used_s, job.version = time.monotonic(), version.number  # again, because a reload takes time
         try:
             request = version.schema.parse(job.body, job.json_bytes, self._max_rows)
         except OverflowError:

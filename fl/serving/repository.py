@@ -205,7 +205,9 @@ class Repository:
                     model.used_s = time.monotonic()
             if 0 < self._idle_unload_s < time.monotonic() - model.used_s:
                 for version in model.versions:
-                    version.predictor = None
+                    if version.predictor:
+                        self._loaded.add((version.name, version.number))  # in case a request has just reloaded it
+                        version.predictor = None
         self._log_switches()
         self.is_ready = True
         loaded = {(v.name, v.number) for model in self.models.values() for v in model.versions if v.predictor}
