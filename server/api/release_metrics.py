@@ -28,7 +28,7 @@ _GAUGES: dict[str, tuple[str, *tuple[str, ...]]] = {
     "release_state_seconds": ("Time since the newest release's rollout entered its state.",),
     "serving_sites": ("Online sites by the version that they serve.", "version"),
     "serving_stale_sites": ("Offline sites that allow the model; their last report may be outdated.",),
-    "serving_problem_sites": ("Sites with a failed release, a withdrawn version or drift.", "problem"),
+    "serving_problem_sites": ("Sites with a failed release, a withdrawn version, a warning or drift.", "problem"),
     "serving_site_problem": (f"1 for each of up to {MAX_NAMED_SITES} problems of sites.", "site", "problem"),
     "serving_requests": ("Requests to the active version at online sites that share metrics.",),
     "serving_errors": ("Those requests that had a server error or a non-finite output.",),

@@ -19,6 +19,7 @@ EXIT_STATUS = {
     "release_failed": SitesError.exit_status,
     "release_withdrawn": SitesError.exit_status,
     "release_waits": BusyError.exit_status,
+    "release_warning": SitesError.exit_status,
     "release_drift": 0,
 }
 """By kind of problem. The values match those of ``fl model release``."""
@@ -35,8 +36,8 @@ def status(
 ) -> None:
     """Show the rollout of released models, and which version each site serves.
 
-    Exits with 3 if the newest release is halted, a release failed at a site, or a site still serves a withdrawn
-    version; with 1 if a rollout waits for an operator. Drift does not change the exit status.
+    Exits with 3 if the newest release is halted, or a site reports a failure, a warning or a withdrawn version; with
+    1 if a rollout waits for an operator. Drift does not change the exit status.
     """
     from server.commands.run_client import as_plain
     from server.views import serving_status

@@ -154,6 +154,14 @@ groups:
           summary: "{{ $value }} sites still serve a withdrawn version of {{ $labels.alias }}"
           action: "fl model status {{ $labels.alias }} --project {{ $labels.project }}"
 
+      - alert: FedfleetModelWarning
+        expr: fedfleet_serving_problem_sites{problem="warning"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} sites serve {{ $labels.alias }} but report a problem"
+          action: "fl model status {{ $labels.alias }} --project {{ $labels.project }}"
+
       - alert: FedfleetModelDrift
         expr: fedfleet_serving_problem_sites{problem="drift"} > 0
         for: 5m

@@ -184,6 +184,7 @@ tests:
       - {series: 'fedfleet_serving_problem_sites{project="icu",alias="sepsis",problem="failed"}', values: '0x5 2x40'}
       - {series: 'fedfleet_serving_problem_sites{project="icu",alias="sepsis",problem="withdrawn"}', values: '9x2 0x10 3x30'}
       - {series: 'fedfleet_serving_problem_sites{project="icu",alias="sepsis",problem="drift"}', values: '0x10 4x10 0x20'}
+      - {series: 'fedfleet_serving_problem_sites{project="icu",alias="sepsis",problem="warning"}', values: '0x10 5x30'}
     alert_rule_test:
       - {eval_time: 5m, alertname: FedfleetReleaseFailed}
       - eval_time: 8m
@@ -210,4 +211,12 @@ tests:
           - exp_labels: {severity: warning, project: icu, alias: sepsis, problem: drift}
             exp_annotations:
               summary: The inputs or scores of sepsis have drifted at 4 sites
+              action: fl model status sepsis --project icu
+      - {eval_time: 12m, alertname: FedfleetModelWarning}
+      - eval_time: 18m
+        alertname: FedfleetModelWarning
+        exp_alerts:
+          - exp_labels: {severity: warning, project: icu, alias: sepsis, problem: warning}
+            exp_annotations:
+              summary: 5 sites serve sepsis but report a problem
               action: fl model status sepsis --project icu

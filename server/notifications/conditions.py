@@ -12,6 +12,7 @@ from sqlalchemy import func, or_, select
 from sqlalchemy.orm import Session
 
 from fl.console import human_bytes, human_seconds
+from fl.serving.release import DEFAULT_PROJECT
 from server.registry.ca import DAY_S
 from server.settings.notify import Kind
 from server.store.tables import Certificate, RoundReply, Site
@@ -25,7 +26,12 @@ EXPIRY_WARNING_S = 14 * DAY_S
 MAX_SUBJECTS = 1000
 """Maximum number of sites, and of runs, per check."""
 
-KINDS: dict[str, Kind] = {"away": "site.away", "failing": "site.fails", "run_waits": "run.waits"}
+KINDS: dict[str, Kind] = {
+    "away": "site.away",
+    "failing": "site.fails",
+    "run_waits": "run.waits",
+    "release_warning": "model.warning",
+}
 """Notification kind by problem kind. The ends of runs and release events come from the audit log (``outbox``)."""
 
 
@@ -55,11 +61,15 @@ def current_conditions(
         # Waiting for a training window, or a single failure, needs no attention yet.
         if kind and problem.since_s and problem.level != "idle" and (kind != "site.fails" or problem.level == "bad"):
             summary = f"run {problem.subject} {problem.cause}"
-            if not problem.is_of_run:
+            subject = problem.subject
+            if problem.is_of_release:
+                summary = f"model {subject} {problem.cause}"
+                subject = subject if "/" in subject else f"{DEFAULT_PROJECT}/{subject}"
+            elif not problem.is_of_run:
                 summary = f"site {problem.subject}: {problem.cause}"
             yield Condition(
                 kind=kind,
-                subject=problem.subject,
+                subject=subject,
                 since_s=problem.since_s,
                 summary=summary,
                 action=problem.command,

@@ -27,6 +27,7 @@ Kind = Literal[
     "release.waiting",
     "release.completed",
     "model.drift",
+    "model.warning",
 ]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 

@@ -40,8 +40,8 @@ class Problem:
 
     kind: str
     """A site's condition, such as ``away``, ``failing`` or ``expired``; ``run_failed``, ``run_interrupted`` or
-    ``run_waits``; or ``release_halted``, ``release_failed``, ``release_withdrawn``, ``release_waits`` or
-    ``release_drift``."""
+    ``run_waits``; or ``release_halted``, ``release_failed``, ``release_withdrawn``, ``release_waits``,
+    ``release_warning`` or ``release_drift``."""
     level: Level
     """``bad`` needs action, ``warn`` should be checked, ``idle`` is informational."""
     subject: str

@@ -7,7 +7,7 @@ and input names come from sites and are untrusted, so every text is reduced to p
 from __future__ import annotations
 
 import dataclasses
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Literal
 
@@ -17,8 +17,10 @@ from server.store.releases import CANARY_PHASE, ENDED, SITE_FAILURES
 from server.views.condition import Level, clock
 from server.views.releases import ReleaseRow, Serving, ServingSite
 
-Kind = Literal["release_halted", "release_failed", "release_withdrawn", "release_waits", "release_drift"]
-SiteProblem = Literal["failed", "withdrawn", "drift"]
+Kind = Literal[
+    "release_halted", "release_failed", "release_withdrawn", "release_waits", "release_drift", "release_warning"
+]
+SiteProblem = Literal["failed", "withdrawn", "drift", "warning"]
 MAX_LISTED = 5
 
 PHASES: dict[str, tuple[Level, str]] = {
@@ -94,6 +96,7 @@ def site_problems(serving: Serving, site: ServingSite) -> tuple[SiteProblem, ...
 
     ``failed``: it refused, failed or rolled back the release that it is still assigned. ``withdrawn``: it still serves
     a halted or withdrawn release. ``drift``: only while it is online, because drift describes current requests.
+    ``warning``: its newest version is active, but it reports a problem, such as a breach with no version to return to.
     """
     ended = {release.number for release in serving.releases if release.state in ENDED}
     is_assigned = 0 < site.assigned <= site.latest and site.latest not in ended
@@ -101,6 +104,7 @@ def site_problems(serving: Serving, site: ServingSite) -> tuple[SiteProblem, ...
         "failed": site.state in SITE_FAILURES and is_assigned,
         "withdrawn": site.active in ended,
         "drift": bool(site.drift) and not site.is_stale,
+        "warning": site.state == "active" and bool(site.reason),
     }
     return tuple(name for name, applies in checks.items() if applies)
 
@@ -144,7 +148,7 @@ def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
             cause=describe_rollout(newest, now_s),
             command=show_status if is_halted else command("release", project, alias, "--continue"),
         )
-    affected: dict[SiteProblem, list[ServingSite]] = {"failed": [], "withdrawn": [], "drift": []}
+    affected: dict[SiteProblem, list[ServingSite]] = defaultdict(list)
     for site in serving.sites:
         for name in site_problems(serving, site):
             affected[name].append(site)
@@ -165,6 +169,15 @@ def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
             since_s=min(release.changed_s for release in serving.releases if release.number in versions),
             count=len(sites),
             cause=f"still has a withdrawn version at {_names(sites)}",
+            command=show_status,
+        )
+    if sites := affected["warning"]:
+        yield ReleaseProblem(
+            kind="release_warning",
+            level="warn",
+            since_s=newest.created_s,  # sites report no start time, and a fixed one is notified once per release
+            count=len(sites),
+            cause=printable(f"has a warning at {_names(sites)}: {sites[0].reason}"),
             command=show_status,
         )
     if sites := affected["drift"]:

@@ -259,6 +259,10 @@ ROUTES = {
     "GET /models": [READ, Rule("viewer", "run=<run>")],
     "POST /models/promote": [Rule("operator", body={"model": "<model>", "name": "<alias>"})],
     "POST /models/roll-back": [Rule("operator", body={"name": "<alias>"})],
+    "POST /releases/{change}": [
+        Rule("operator", values={"change": it}, body={"name": "<alias>", "project": "<project>", "version": "1"})
+        for it in ("continue", "withdraw")
+    ],
     "GET /audit": [ADMIN],
     "GET /flwr": [READ],
     "POST /sign-out": [READ],

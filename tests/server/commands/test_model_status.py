@@ -112,6 +112,13 @@ def test_a_rollback_at_one_site_after_the_rollout_exits_with_3(fleet):
     assert (problem.level, problem.cause) == ("bad", "failed at lyon: v2 rolled back: 4.1 % errors, limit 1 %")
 
 
+def test_a_warning_about_the_active_version_exits_with_3(fleet):
+    fleet.roll_out()
+    fleet.report("lyon", 1, "active", reason="a volume is full or is not writable")
+    exit_status, lines = fleet.fl("model status")
+    assert (exit_status, lines[5]) == (3, "lyon v1 v1 active: a volume is full or is not writable; metrics not shared")
+
+
 def test_an_offline_sites_report_is_stale_and_its_withdrawn_version_is_a_problem(fleet):
     fleet.now_s -= 600
     fleet.roll_out()

@@ -115,3 +115,20 @@ def test_e_mail_slack_and_teams_receive_the_chosen_kinds_as_plain_text(fleet, tm
     assert (mail["Subject"], mail["Bcc"]) == (f"fl.example.org: {summary}", None)
     assert "&lt;!channel&gt;" in json.loads(to_slack)["text"]
     assert json.loads(to_teams)["attachments"][0]["content"]["body"][1]["inlines"][0]["text"] == summary
+
+
+def test_a_breach_without_a_version_to_return_to_is_notified_once(fleet, tmp_path):
+    fleet.roll_out()
+    reason = "v1 stays active, because no earlier version is retained: too many errors"
+    fleet.report("lyon", 1, "active", reason=reason)
+    with Webhook() as receiver:
+        webhook = {"url": receiver.url, "secret_file": secret_file(tmp_path, SECRET)}
+        recipient = load(NotifyConfig, {"webhook": webhook, "about": ["model.warning"]})
+        for _ in range(2):
+            restarted = Notifier(fleet.store, [recipient], "fl.example.org", now=fleet.now)
+            fleet.wait(notifier.AFTER_START_S + 1)
+            restarted.collect()
+            restarted.deliver(recipient)
+    (data,) = (json.loads(body)["data"] for _, body in receiver.heard)
+    assert data["subject"] == "default/production"
+    assert data["summary"] == f"model production has a warning at lyon: {reason}"

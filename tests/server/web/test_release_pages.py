@@ -135,7 +135,9 @@ def test_many_sites_with_invented_versions_keep_the_metrics_and_the_page_bounded
 
 @pytest.fixture
 def address(fleet):
-    config = uvicorn.Config(fleet.room.app, port=ports.free_port(), log_level="warning", timeout_graceful_shutdown=1)
+    config = uvicorn.Config(
+        fleet.room.app, port=ports.free_port(), log_level="warning", ws="none", timeout_graceful_shutdown=1
+    )
     server = uvicorn.Server(config)
     thread = threading.Thread(target=server.run)
     thread.start()
