@@ -29,6 +29,7 @@ from fl.system import ports  # noqa: E402
 from server import web  # noqa: E402
 from tests.support import rooms, seeds  # noqa: E402
 from tests.support.browser import launched  # noqa: E402
+from tests.support.releases import NORTH, Fleet  # noqa: E402
 
 FOLDER = ROOT / "docs" / "screenshots"
 SHOTS: dict[str, tuple[str, str, int, int]] = {
@@ -37,6 +38,7 @@ SHOTS: dict[str, tuple[str, str, int, int]] = {
     "run": ("/runs/1?round=17", "light", 1180, 1300),
     "compare": ("/compare?run=1&run=3", "dark", 1180, 1290),
     "models": ("/models", "light", 1180, 760),
+    "releases": ("/models", "light", 1180, 485),
     "phone": ("/runs/1", "dark", 390, 844),
 }
 """By screenshot: the page's path, the colour scheme, and the viewport's width and height."""
@@ -46,12 +48,31 @@ VIVID = 60
 """Minimum difference between the largest and smallest channel of a colour that is not grey."""
 
 
-@contextlib.contextmanager
-def dashboard(folder: Path) -> Iterator[str]:
-    """Serve a dashboard with sample sites, runs and models; yield its address and an access token."""
+def training_centre(folder: Path) -> Any:
+    """Return a control plane with sample sites, runs and models."""
     room = rooms.open_room(folder)
-    web.install(room.app)
     seeds.fill(room.store, folder / "models", time.time())
+    return room
+
+
+def serving_centre(folder: Path) -> Any:
+    """Return a control plane with a release that two canaries serve."""
+    fleet: Any = Fleet(folder)
+    fleet.now_s -= 7200
+    fleet.roll_out()
+    fleet.report("lyon", 1, "active", requests=96_310, errors=2, p95_ms=4.0)
+    fleet.wait(7200, offline=["lyon"])
+    fleet.release(2, canary=NORTH, soak_s=86_400)
+    fleet.report("berlin", 2, "active", requests=41_202, errors=0, p95_ms=3.0, drift=("crp",))
+    fleet.report("oslo", 2, "active", requests=8_455, errors=0, p95_ms=2.0)
+    fleet.advance()
+    return fleet.room
+
+
+@contextlib.contextmanager
+def dashboard(room: Any) -> Iterator[str]:
+    """Serve a control plane's dashboard; yield its address and an access token."""
+    web.install(room.app)
     room.users.add_user(rooms.OPERATOR, "ada", "admin", ("*",))
     port = ports.free_port()
     server = uvicorn.Server(uvicorn.Config(room.app, port=port, log_level="warning"))
@@ -86,9 +107,14 @@ def small(png: bytes) -> bytes:
 def main(names: list[str]) -> None:
     """Generate the named screenshots, or all of them."""
     FOLDER.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory() as folder, dashboard(Path(folder)) as found, launched() as browser:
-        address, token = found.split()
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        dashboard(training_centre(Path(folder, "training"))) as training,
+        dashboard(serving_centre(Path(folder, "serving"))) as serving,
+        launched() as browser,
+    ):
         for name in names or SHOTS:
+            address, token = (serving if name == "releases" else training).split()
             path, scheme, width, height = SHOTS[name]
             context = browser.new_context(
                 base_url=address, color_scheme=scheme, viewport={"width": width, "height": height}
