@@ -50,13 +50,14 @@ class Assignments:
         self._policy = centre.limits.policy
         self._assigned: tuple[Assignment, ...] = ()
         self._version = 0
-        self._tasks: dict[tuple[Assignment, ServingPolicy | None], asyncio.Task[None]] = {}
+        self._tasks: dict[tuple[Assignment, ServingPolicy | None, int], asyncio.Task[None]] = {}
         self._once_allowed: set[tuple[str, str]] = set()
         self._logged: dict[tuple[str, str], tuple[int, str, str]] = {}
 
     async def run(self) -> None:
         """Follow the assignments until cancelled."""
         polling = asyncio.create_task(self._poll())
+        polling.add_done_callback(_log_failure)
         try:
             while True:
                 await self._reconcile()
@@ -102,15 +103,16 @@ class Assignments:
         return reply.again_after_s
 
     async def _reconcile(self) -> None:
-        """Restart the task of each assignment that has changed, and all of them if the policy has."""
+        """Restart an assignment's task if it or the policy has changed, or if an installed file was lost."""
         policy = self._policy.if_valid()
         serving = policy.serving if policy else None
         self._once_allowed.update(serving.allowed if serving else ())
-        wanted = [(assignment, serving) for assignment in self._assigned]
+        wanted = [(entry, serving, self._controller.losses(entry.project, entry.alias)) for entry in self._assigned]
         await _cancel([self._tasks.pop(key) for key in list(self._tasks) if key not in wanted])
         for key in wanted:
             if key not in self._tasks:
-                self._tasks[key] = asyncio.create_task(self._apply_with_retries(*key))
+                self._tasks[key] = asyncio.create_task(self._apply_with_retries(key[0], serving))
+                self._tasks[key].add_done_callback(_log_failure)
 
     async def _apply_with_retries(self, assignment: Assignment, serving: ServingPolicy | None) -> None:
         delay_s = FIRST_RETRY_S
@@ -190,6 +192,9 @@ def _number(assignment: Assignment) -> int:
 async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
     for task in tasks:
         task.cancel()
-    for result in await asyncio.gather(*tasks, return_exceptions=True):
-        if isinstance(result, Exception):
-            log.error("following a release failed", exc_info=result)
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _log_failure(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (err := task.exception()):
+        log.error("following the site's releases failed", exc_info=err)
