@@ -72,7 +72,7 @@ def rollback(
     if not owner.request_rollback(site, model, number, is_running=is_live):
         console.warn(PENDING)
         return
-    active = owner.find(site, alias).served.active
+    active = model.served.previous if number == model.served.active else model.served.active
     typer.echo(f"rolled back v{number} of {alias}; " + (f"v{active} is active" if active else "no version is active"))
 
 

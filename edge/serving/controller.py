@@ -99,7 +99,7 @@ class Controller:
         self._poll, self._ticked_at = Poll(), clock()
         self._crashes: list[tuple[float, float]] = []
         self._report: tuple[ServedModel, ...] = ()
-        self._written = overview.read(home)
+        self._overview, self._is_written = overview.read(home), True
         for path in sorted(home.serving.glob("*@*")):
             project, _, alias = path.name.partition("@")
             if names.MODEL.pattern.fullmatch(alias):
@@ -430,16 +430,17 @@ class Controller:
         return found, "; ".join(filter(None, [*centre, problem and public]))
 
     def _write(self, found: Overview) -> None:
-        if found == self._written:
+        if found == self._overview and self._is_written:
             return
-        before = {model.served.alias: model.served.drift for model in self._written.models}
+        before = {model.served.alias: model.served.drift for model in self._overview.models}
         for served in (model.served for model in found.models):
             if served.drift and served.drift != before.get(served.alias):
                 log.warning("model %s: drift in %s", served.alias, names.printable(", ".join(served.drift), 300))
-        self._written = found
+        self._overview, self._is_written = found, False
         with contextlib.suppress(StorageError):
             storage.make_directory(self._home.serving, 0o700)
             write_atomic(self._home.serving / overview.FILE, json.dumps(to_dict(found)), mode=0o600, sync=False)
+            self._is_written = True
 
     def _urgent(self) -> list[ServedModel]:
         """Return the report without the counts, which can wait for the periodic report."""

@@ -20,6 +20,7 @@ from edge.serving import storage
 from edge.serving.servers import HOST, SERVER_FILE, STATUS_TOKEN_FILE, ServerFile, url_of
 from fl.config import to_dict
 from fl.errors import FLError, ProcessError, StorageError
+from fl.serving.directory import STATE_FILE
 from fl.system import extras, ports
 from fl.system.files import read_secret, write_atomic
 from fl.system.processes import Group, describe_status, last_lines, python
@@ -45,7 +46,8 @@ class Supervisor:
         self, home: Home, *, warn: Callable[[str], None], say: Callable[[str], None], hold: Sequence[int] = ()
     ) -> None:
         self._home, self._warn, self._say, self._hold = home, warn, say, hold
-        self._is_external = bool(home.site().serving.servers)
+        site = home.site()
+        self._is_external, self._models = bool(site.serving.servers), home.models(site)
         self._policy = PolicyFile(home.policy)
         self._group: Group | None = None
         self._state, self._written = ServerFile(), ServerFile()
@@ -83,8 +85,8 @@ class Supervisor:
     def _is_wanted(self) -> bool:
         policy = self._policy.now()
         if self._policy.error and not policy.serving.models:
-            # The policy has been invalid since the start, so the models that were served before stay in service.
-            return any(self._home.serving.glob("*@*/rollout.json"))
+            # The policy may have been invalid since the start. The models that were served before stay in service.
+            return any(self._models.glob(f"*/{STATE_FILE}"))
         return bool(policy.serving.models)
 
     def _start(self) -> None:
