@@ -223,7 +223,7 @@ def _compare(found: npt.NDArray[Any], expected: F64, scores: F64, what: str, hin
     if found.shape != expected.shape:
         raise TaskError(f"{what} returns the shape {list(found.shape)}, but evaluation {list(expected.shape)}")
     errors_N = np.abs(found - expected).reshape(len(expected), -1).max(axis=1)
-    # A prediction near 0 can be the difference of large terms, so all predictions share one scale.
+    # A prediction near 0 can be the difference of large terms, so the largest prediction sets the limit.
     scale = np.abs(scores).max(axis=1 if expected.ndim == 2 else None)
     if not (errors_N <= TOLERANCE * np.maximum(1.0, scale)).all():
         raise TaskError(

@@ -137,7 +137,8 @@ def _rename(graph: onnx.GraphProto, inputs: Sequence[str], output: str) -> None:
     names |= {value.name: name for value, name in zip(graph.input, inputs, strict=True)}
     graphs = [graph]
     for current in graphs:
-        for value in (*current.input, *current.output, *current.initializer):
+        values: list[Any] = [*current.input, *current.output, *current.initializer]
+        for value in values:
             value.name = names.get(value.name, prefix + value.name)
         for node in current.node:
             node.input[:] = [names.get(name, prefix + name) for name in node.input]

@@ -187,7 +187,7 @@ class Images(Task):
         layout: dict[str, Any] = dict.fromkeys(("group", "exclude", "label_file", "file_column", "label_column"))
         reading = dataclasses.replace(self, classes=self._classes(), **layout)
         options = to_dict(self)
-        parser = {key: options[key] for key in ("window", "ground", "frames", "exclude") if key in options}
+        parser: dict[str, Any] = {key: options.get(key) for key in ("window", "ground", "frames", "exclude")}
         shape = (self.channels, self.size, self.size)
         return image_serving.for_images(reading, model, reading.classes, shape, parser)
 

@@ -87,7 +87,7 @@ def _examples(task: TabularData, inputs: tuple[Input, ...], directory: Path) -> 
 
     generator = seeding.generator(0, "export", "table")
     columns = {spec.name: _column(task, spec, generator) for spec in inputs}
-    labels = [tables.as_text(value) for value in task.classes]
+    labels = [str(tables.as_text(value)) for value in task.classes]
     targets = generator.choice(labels, _SYNTHETIC_ROWS) if labels else generator.normal(size=_SYNTHETIC_ROWS)
     keys = {task.group: [f"id{row}" for row in range(_SYNTHETIC_ROWS)]} if task.group else {}
     parquet.write_table(pa.table({**columns, task.target: targets, **keys}), directory / "synthetic.parquet")
