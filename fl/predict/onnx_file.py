@@ -60,7 +60,7 @@ def _check(message: memoryview, kind: str, depth: int) -> None:
         if kind == "tensor" and (number == _EXTERNAL_DATA or (number == _DATA_LOCATION and value != 0)):
             raise InputError("the model refers to data in another file", hint=EXPORT_HINT)
         if (kind == "model" and number in (_TRAINING_INFO, _FUNCTIONS)) or (
-            kind == "node" and number == _DOMAIN and value not in _DOMAINS
+            kind == "node" and number == _DOMAIN and (isinstance(value, int) or bytes(value) not in _DOMAINS)
         ):
             raise InputError("the model uses operators that are not part of the ONNX standard", hint=EXPORT_HINT)
         if number in _CHILDREN[kind] and isinstance(value, memoryview):

@@ -26,7 +26,7 @@ def import_onnxruntime() -> Any:
     """
     require("onnxruntime", extra="serving")
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
-    import onnxruntime
+    import onnxruntime  # type: ignore[import-untyped, unused-ignore]
 
     onnxruntime.disable_telemetry_events()  # in case the program has imported it before
     return onnxruntime

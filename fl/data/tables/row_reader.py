@@ -84,7 +84,7 @@ class RowReader:
         """
         all_marks = {mark for found in self._findings.values() for mark in found.marks}
         for found in self._findings.values():
-            marks = found.marks or all_marks or {self.decimal or self._usual}
+            marks = found.marks or all_marks or set(filter(None, [self.decimal or self._usual]))
             for mark, error in found.ambiguous_numbers.items():
                 if not self.is_decimal_certain and marks != {self.decimal or mark}:
                     raise error

@@ -15,6 +15,7 @@ import numpy.typing as npt
 from fl.arrays import F64, I64
 from fl.data import data_warnings
 from fl.data.tables import checks, days, notation, words
+from fl.data.tables.days import Order
 from fl.data.tables.rules import ColumnRules, Request
 from fl.errors import TaskError
 
@@ -456,7 +457,7 @@ class Table:
             checks.check_parsed_dates(self.path, column, kept, rules.year_cutoff)
         return day, _map_distinct(lambda text: parsed[text].time_us if text in parsed else 0, texts, index)
 
-    def _date_orders(self, column: str, texts: Sequence[str]) -> Mapping[str, days.Order | None]:
+    def _date_orders(self, column: str, texts: Sequence[str]) -> Mapping[str, Order | None]:
         """Return the order of day and month in each of a column's distinct dates: the order of the column."""
         return dict.fromkeys(texts, days.order(texts))
 

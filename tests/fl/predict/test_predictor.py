@@ -197,6 +197,18 @@ def test_an_image_in_a_request_is_decoded_as_training_decodes_its_file(tmp_path,
     np.testing.assert_array_equal(encoded[0], decoding.load(path, 8, 3, window=(0, 300)))
 
 
+@pytest.mark.variant
+def test_a_dicom_file_in_a_request_is_recognised_by_its_content(tmp_path):
+    pydicom, path = pytest.importorskip("pydicom"), tmp_path / "scan.dcm"
+    scan = pydicom.Dataset()
+    scan.SOPClassUID = pydicom.uid.CTImageStorage
+    scan.set_pixel_data(np.arange(240, dtype=np.uint16).reshape(12, 20), "MONOCHROME2", 12)
+    scan.save_as(path, enforce_file_format=True)
+    spec = Input(name="image", kind="image", shape=(1, 8, 8), dtype="float32")
+    encoded = load(mean_artifact(tmp_path / "model.onnx", spec)).encode({"image": [path.read_bytes()]})
+    np.testing.assert_array_equal(encoded["image"][0], decoding.load(path, 8, 1))
+
+
 def test_a_request_cannot_send_a_damaged_huge_or_unusual_image(tmp_path, monkeypatch):
     predictor = load(mean_artifact(tmp_path / "model.onnx", Input(name="x", kind="image", shape=(1, 8, 8))))
     pixels = np.random.default_rng(0).integers(0, 255, (16, 16), np.uint8)
