@@ -77,6 +77,7 @@ benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.m
 	$(BIN)/python -m benchmarks.link
 	$(BIN)/python -m benchmarks.flower_apps
 	$(BIN)/python -m benchmarks.models
+	$(BIN)/python -m benchmarks.serving
 	$(BIN)/python -m benchmarks.control
 	test "$$(id -u)" -ne 0 || $(BIN)/python -m benchmarks.fleet
 
