@@ -46,6 +46,12 @@ def server_image(kube):
 
 
 @pytest.fixture(scope="session")
+def serving_image(kube):
+    """The image of the model servers."""
+    return load_images("serving")[0]
+
+
+@pytest.fixture(scope="session")
 def centre(kube, server_image, tmp_path_factory):
     """The centre in the cluster."""
     made = Centre(kube, tmp_path_factory.mktemp("centre"), server_image, approval="operator")

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install the test cluster's programs: Kubernetes from conda-forge into the cache; etcd, containerd and others from Debian.
+# Install the test cluster's programs: Kubernetes and CoreDNS from conda-forge into the cache; the others from Debian.
 #
 # Needs root and micromamba, mamba or conda. What is there already is not fetched again.
 set -euo pipefail
@@ -25,21 +25,22 @@ install_packages() { # names
     [ -z "$made" ] || rm -f "$policy"
 }
 
-fetch_kubernetes() {
-    local prefix=${KUBERNETES%/bin} conda
+fetch() { # directory of the programs, package of conda-forge
+    local prefix=${1%/bin} conda
     mkdir -p "$CACHE"
     exec 9>"$prefix.lock"
     flock 9
     [ ! -e "$prefix/complete" ] || return 0
     conda=$(command -v micromamba || command -v mamba || command -v conda) ||
         { say "micromamba, mamba or conda is needed: Kubernetes comes from conda-forge"; exit 2; }
-    say "fetching Kubernetes $KUBERNETES_VERSION"
+    say "fetching $2"
     rm -rf "$prefix"
-    "$conda" create -q -y -p "$prefix" --override-channels -c conda-forge "kubernetes-server=$KUBERNETES_VERSION" >&2
+    "$conda" create -q -y -p "$prefix" --override-channels -c conda-forge "$2" >&2
     touch "$prefix/complete"
 }
 
 [ "$(id -u)" -eq 0 ] || { say "root is needed: it installs packages"; exit 2; }
 # shellcheck disable=SC2086
 install_packages $PACKAGES
-fetch_kubernetes
+fetch "$KUBERNETES" "kubernetes-server=$KUBERNETES_VERSION"
+fetch "$COREDNS" "coredns=$COREDNS_VERSION"

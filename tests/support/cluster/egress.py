@@ -1,7 +1,7 @@
 """NetworkPolicies enforced for what leaves one pod, which the test cluster's plain bridge does not do by itself.
 
-As in K3s, they become rules of iptables; here in the pod's own network namespace. Peers that are named by labels get no
-rule, so this is stricter than a cluster, never laxer.
+As in K3s, they become rules of iptables; here in the pod's own network namespace. Peers that are named by labels get a
+rule only if the caller lists their pods, so this is stricter than a cluster, never laxer.
 """
 
 import contextlib
@@ -11,9 +11,23 @@ from tests.support.cluster.kube import STATE
 
 
 @contextlib.contextmanager
-def enforced(policies, pod):
-    """Until the block ends, the pod opens no connection that these policies do not allow."""
-    rules = ["-o lo -j ACCEPT", "-m conntrack --ctdir REPLY -j ACCEPT", *_allowed(policies, pod), "-j REJECT"]
+def enforced(policies, pod, *, neighbours=(), cut=""):
+    """Until the block ends, the pod opens no connection that these policies do not allow.
+
+    Args:
+        policies: The NetworkPolicies of the pod's namespace.
+        pod: The pod.
+        neighbours: Pods of the same namespace, which the policies may select as peers.
+        cut: An ``address:port`` to which all packets are dropped, also those of open connections.
+    """
+    address, _, port = cut.partition(":")
+    rules = [f"-d {address} -p tcp --dport {port} -j DROP"] if cut else []
+    rules += [
+        "-o lo -j ACCEPT",
+        "-m conntrack --ctdir REPLY -j ACCEPT",
+        *_allowed(policies, pod, neighbours),
+        "-j REJECT",
+    ]
     _restore(pod, rules)
     try:
         yield
@@ -21,13 +35,16 @@ def enforced(policies, pod):
         _restore(pod, [])
 
 
-def _allowed(policies, pod):
+def _allowed(policies, pod, neighbours):
     labels = pod["metadata"]["labels"].items()
     own = [it["spec"] for it in policies if it["spec"]["podSelector"].get("matchLabels", {}).items() <= labels]
     assert any("Egress" in spec["policyTypes"] for spec in own), "no policy isolates the pod"
     for rule in (rule for spec in own for rule in spec.get("egress", ())):
         peers = rule.get("to", [{"ipBlock": {"cidr": "0.0.0.0/0"}}])
-        for block in (peer["ipBlock"] for peer in peers if "ipBlock" in peer):
+        selectors = [peer["podSelector"]["matchLabels"].items() for peer in peers if set(peer) == {"podSelector"}]
+        selected = [it for it in neighbours if any(one <= it["metadata"]["labels"].items() for one in selectors)]
+        blocks = [{"cidr": it["status"]["podIP"]} for it in selected]
+        for block in (*blocks, *(peer["ipBlock"] for peer in peers if "ipBlock" in peer)):
             assert "except" not in block
             if ":" not in block["cidr"]:
                 for port in rule["ports"]:

@@ -41,6 +41,7 @@ run kubelet "$KUBERNETES/kubelet" --config=kubelet.yaml --kubeconfig=pki/kubelet
     --container-runtime-endpoint="unix://$STATE/containerd/containerd.sock" \
     --image-service-endpoint="unix://$STATE/containerd/containerd.sock" --root-dir="$STATE/kubelet" \
     --hostname-override="$NODE" --node-ip="$INNER" --cert-dir="$STATE/kubelet-pki" --register-node=true
+run coredns "$COREDNS/coredns" -conf Corefile
 run proxy "$KUBERNETES/kube-proxy" --kubeconfig=pki/proxy.kubeconfig --proxy-mode=iptables \
     --cluster-cidr="$PODS" --hostname-override="$NODE" --conntrack-max-per-core=0 --bind-address="$INNER"
 wait -n || true

@@ -3,6 +3,8 @@
 CACHE=${FEDFLEET_CACHE:-$HOME/.cache/fedfleet}
 KUBERNETES_VERSION=1.34.3   # from 1.35 on, kubelet refuses control groups of version 1
 KUBERNETES=$CACHE/kubernetes-$KUBERNETES_VERSION/bin
+COREDNS_VERSION=1.8.4
+COREDNS=$CACHE/coredns-$COREDNS_VERSION/bin
 STATE=${FEDFLEET_CLUSTER:-/var/lib/fedfleet-cluster}
 NODE=n1
 CGROUP=fedfleet-e2e

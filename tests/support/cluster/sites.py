@@ -52,18 +52,20 @@ class Fleet:
         directory: For files.
         images: A site's, and the one that its tasks run in.
         centre: Theirs (``tests.support.cluster.centre``); it has started.
+        sites: Their ids.
     """
 
-    def __init__(self, kube, directory, images, centre):
+    def __init__(self, kube, directory, images, centre, sites=SITES):
         self.kube = kube
         self.directory = directory
         self.site_image, self.task_image = images
         self.centre = centre
+        self.sites = sites
 
     def values(self, site, **more):
-        number = SITES.index(site)
+        number = self.sites.index(site)
         return {
-            "site": {"id": site, "partitionId": number, "numPartitions": len(SITES), "threads": 1},
+            "site": {"id": site, "partitionId": number, "numPartitions": len(self.sites), "threads": 1},
             "gateway": {"addresses": [self.centre.gateway]},
             "image": by_digest(self.site_image),
             "tasks": {
@@ -103,7 +105,7 @@ class Fleet:
 
     @property
     def namespaces(self):
-        return [f"fl-{kind}-{site}" for site in SITES for kind in ("system", "tasks")]
+        return [f"fl-{kind}-{site}" for site in self.sites for kind in ("system", "tasks")]
 
     def pod(self, site):
         """The site's pod."""
@@ -143,7 +145,7 @@ class Fleet:
         return self.kube.describe(*self.namespaces)
 
     def close(self):
-        for site in SITES:
+        for site in self.sites:
             helm("uninstall", "site", "-n", f"fl-system-{site}", "--wait=false", check=False)
             for kind in ("system", "tasks"):
                 self.kube.delete("Namespace", f"fl-{kind}-{site}")

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Start a genuine Kubernetes of one node: etcd, the control plane, kubelet, kube-proxy and containerd.
+# Start a genuine Kubernetes of one node: etcd, the control plane, kubelet, kube-proxy, containerd and CoreDNS.
 #
 # All of it lives in namespaces of its own (processes, mounts, network), whose first process is one that down.sh ends:
 # with it go the pods, the mounts and the network. Idempotent: a cluster that answers is left as it is.
@@ -42,14 +42,18 @@ for controller in /sys/fs/cgroup/*/; do
     [ ! -e "$controller/$CGROUP/cpu.shares" ] || echo 4096 >"$controller/$CGROUP/cpu.shares"
 done
 
-fill() { sed -e "s|@STATE@|$STATE|g" -e "s|@CGROUP@|$CGROUP|g" -e "s|@PODS@|$PODS|g" "$here/files/$1" >"$STATE/$2"; }
+fill() {
+    sed -e "s|@STATE@|$STATE|g" -e "s|@CGROUP@|$CGROUP|g" -e "s|@PODS@|$PODS|g" -e "s|@INNER@|$INNER|g" \
+        "$here/files/$1" >"$STATE/$2"
+}
+fill Corefile Corefile
 fill containerd.toml containerd.toml
 fill kubelet.yaml kubelet.yaml
 fill bridge.conflist cni/10-bridge.conflist
 
 say "starting"
 STATE=$STATE KUBERNETES=$KUBERNETES NODE=$NODE LINK=$LINK OUTER=$OUTER INNER=$INNER PODS=$PODS SERVICES=$SERVICES \
-    setsid unshare --fork --kill-child --pid --mount --propagation private --mount-proc --net --ipc --uts \
+    COREDNS=$COREDNS setsid unshare --fork --kill-child --pid --mount --propagation private --mount-proc --net --ipc --uts \
     catatonit -- bash "$here/inside.sh" </dev/null >"$STATE/logs/inside.log" 2>&1 &
 echo $! >"$STATE/pid"
 for _ in $(seq 100); do

@@ -5,7 +5,8 @@ cgroupDriver: cgroupfs
 cgroupRoot: /@CGROUP@
 failSwapOn: false
 clusterDomain: cluster.local
-# No DNS: Debian has no CoreDNS. Pods reach services by their address.
+# CoreDNS runs on the node.
+clusterDNS: ["@INNER@"]
 resolvConf: /dev/null
 oomScoreAdj: 0
 authentication: {anonymous: {enabled: false}, webhook: {enabled: true}, x509: {clientCAFile: "@STATE@/pki/ca.crt"}}
