@@ -36,6 +36,7 @@ def key(
 
     from fl.config import names
     from fl.secagg.storage import read_identity, write_private_key
+    from fl.system.files import write_atomic
     from server.commands.release_client import policy_table
 
     names.MODEL.check(alias)
@@ -45,6 +46,8 @@ def key(
         write_private_key(path, Ed25519PrivateKey.generate(), password)
         console.say(f"wrote {path}; keep it off the centre, and back it up")
     public = read_identity(path, "release", password).public.hex()
+    if not (public_file := path.with_name(f"{path.name}.pub")).exists():
+        write_atomic(public_file, f"{public}\n")
     console.say("each site's owner adds these lines to policy.toml:")
     console.out.print(policy_table(project, alias, public), markup=False, soft_wrap=True)
 
