@@ -27,7 +27,8 @@ def labels(image):
 
 def test_the_containerfile_the_script_and_the_reference_list_the_same_images():
     accepted = re.findall(r"^([a-z][\w |-]*)\) ", (ROOT / "images/build.sh").read_text(), re.MULTILINE)
-    documented = re.findall(r"^\| `((?:server|serving|site)[\w-]*)` \|", (ROOT / "docs/reference/images.md").read_text(), re.M)
+    page = (ROOT / "docs/reference/images.md").read_text()
+    documented = re.findall(r"^\| `((?:server|serving|site)[\w-]*)` \|", page, re.M)
     assert re.findall(r" AS metadata-(\S+)", CONTAINERFILE) == list(IMAGES)
     assert " | ".join(accepted).split(" | ") == list(IMAGES)
     assert set(documented) == set(IMAGES)
