@@ -24,7 +24,7 @@ def status(
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Show the model server's address, and each model's versions, errors and drift."""
+    """Show the server's address, and each model's versions and drift."""
     from edge.serving import owner
 
     site = home_of(home)
@@ -78,7 +78,7 @@ def rollback(
 
 @app.command()
 def reset_baseline(alias: AliasArgument, home: HomeOption = None) -> None:
-    """Discard a model's drift baseline; the next 500 rows become the new one."""
+    """Start a new drift baseline from a model's next 500 rows."""
     from edge.serving import owner
 
     site = home_of(home)

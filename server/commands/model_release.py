@@ -31,7 +31,7 @@ def key(
     project: Annotated[str, typer.Option("--project", help="The alias's project.")] = "default",
     password_file: PasswordFile = None,
 ) -> None:
-    """Create or read a release key; print the lines for the site owners' policy."""
+    """Create or read a release key, and print the owners' policy lines."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
     from fl.config import names
@@ -108,7 +108,7 @@ def release(
     as_json: AsJson = False,
     project: Project = None,
 ) -> None:
-    """Export, sign and roll out an alias's model to the sites that serve it.
+    """Export, sign and roll out an alias's model to the sites.
 
     The key is used only on this computer. Repeating the command follows the same release again.
     """

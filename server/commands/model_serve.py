@@ -28,7 +28,7 @@ def serve(
     max_connections: Annotated[int, typer.Option(help="Maximum number of open connections.")] = 256,
     read_timeout_s: Annotated[float, typer.Option(help="Time in which a client must send its request.")] = 30,
 ) -> None:
-    """Serve an exported model with the Open Inference Protocol (KServe v2).
+    """Serve an exported model with the Open Inference Protocol.
 
     Needs no centre. Ctrl+C stops the server after the requests in progress.
     """

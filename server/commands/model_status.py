@@ -34,7 +34,7 @@ def status(
     as_json: AsJson = False,
     project: Annotated[str | None, typer.Option("--project", help="Only this project.")] = None,
 ) -> None:
-    """Show the rollout of released models, and which version each site serves.
+    """Show each rollout, and which version each site serves.
 
     Exits with 3 if the newest release is halted, or a site reports a failure, a warning or a withdrawn version; with
     1 if a rollout waits for an operator. Drift does not change the exit status.

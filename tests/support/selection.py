@@ -123,7 +123,7 @@ COVERS: Mapping[str, tuple[str, ...]] = {
     "tests/e2e/test_parity.py": (*_TRAINING, *_TASKS, "fl/strategies/", "fl/updates/", "simulations/"),
     "tests/e2e/test_report_page.py": ("fl/report/",),
     "tests/e2e/test_rotation.py": (*_LINK, "server/registry/", "edge/identity"),
-    "tests/e2e/test_serving.py": ("*/serving/", "fl/predict/", "server/*release", "server/scheduler/rollouts"),
+    "tests/e2e/test_serving.py": ("*/serving/", "fl/predict/", "server/*/releases", "server/scheduler/rollouts"),
     "tests/e2e/test_study_approval.py": ("edge/approvals/", "edge/admission.py", "fl/aggregation/", "fl/flower/"),
     "tests/e2e/test_unpatched_superlink.py": ("fl/flower/", "server/flower/", "server/processes/", "server/settings"),
     "tests/e2e/test_uploaded_app.py": ("fl/flower/", "fl/system/", *_CENTRE),

@@ -4,6 +4,7 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import tarfile
 import time
 import types
@@ -337,7 +338,7 @@ def test_no_route_reveals_the_seed(play):
     assert len(paths) > 25
     for path in paths:
         for value in (name, f"..%2Fruns%2F{name}%2Freplay%2Fseed") if "{" in path else ("",):
-            url = path.format_map(dict.fromkeys(("name", "reference", "site", "id", "user"), value))
+            url = re.sub(r"\{\w+\}", value, path)
             content = play.http.get(url).content
             assert SECRET not in content
             assert SECRET.hex().encode() not in content

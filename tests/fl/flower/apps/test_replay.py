@@ -1,4 +1,5 @@
 import concurrent.futures
+import gc
 import itertools
 import logging
 import os
@@ -75,15 +76,27 @@ STRATEGIES = {
 }
 
 
+SNAPSHOT_LIMIT_BYTES = 100_000
+"""Forces snapshots, and has room for torch's generator, which they include if an earlier test has imported torch."""
+
+
+@pytest.fixture(autouse=True)
+def small_heap():
+    """Hide earlier tests' objects from the garbage collections that Flower's strategies force."""
+    gc.freeze()
+    yield
+    gc.unfreeze()
+
+
 @pytest.mark.variant
-@pytest.mark.parametrize("limit_bytes", [10**9, 60_000], ids=["replayed", "from snapshots"])
+@pytest.mark.parametrize("limit_bytes", [10**9, SNAPSHOT_LIMIT_BYTES], ids=["replayed", "from snapshots"])
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_flowers_strategies_resume_bit_for_bit(tmp_path, name, limit_bytes):
     def main(grid):
         return outcome(STRATEGIES[name]().start(grid, model(100), 5))
 
     whole = check_every_crash(tmp_path, main, lambda: Sites(8), stride=61, limit_bytes=limit_bytes)
-    assert (b'"snapshot"' in whole.calls.read_bytes()) == (limit_bytes == 60_000)
+    assert (b'"snapshot"' in whole.calls.read_bytes()) == (limit_bytes == SNAPSHOT_LIMIT_BYTES)
 
 
 def own_loop(grid):
