@@ -18,7 +18,7 @@ SECURE_PATH = ("usr/local/sbin", "usr/local/bin", "usr/sbin", "usr/bin", "sbin",
 """Of /etc/sudoers in Debian 12."""
 
 TOOLS = """awk base64 basename cat chmod cp cut date dd df dirname du env flock getent grep head hostname install ln ls
-mkdir mktemp mv openssl printf rm sed seq sh sha256sum sleep sort stat sync tail tar tee test timeout touch tr true
+mkdir mktemp mv od openssl printf rm sed seq sh sha256sum sleep sort stat sync tail tar tee test timeout touch tr true
 uname"""
 """What a command finds of this machine; anything else would change it."""
 
