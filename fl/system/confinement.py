@@ -203,7 +203,8 @@ def _libraries() -> list[Path]:
     """Return what Python needs. ``sys.path`` is too broad: a source checkout may contain a state directory."""
     python = [sysconfig.get_path("stdlib"), os.path.join(sys.base_prefix, "lib"), *site.getsitepackages()]
     user = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
-    return [_PACKAGE, *map(Path, (*python, *user, *_SYSTEM_PATHS))]
+    layered = [path for path in sys.path if os.path.basename(path) == "site-packages"]  # added by a .pth file
+    return [_PACKAGE, *map(Path, dict.fromkeys((*python, *user, *layered, *_SYSTEM_PATHS)))]
 
 
 def _main() -> None:
