@@ -26,7 +26,7 @@ from server.registry.ca import TransportCA
 from server.registry.registrar import Registrar, init_home
 from server.registry.roster import Rosters
 from server.settings.gateway import GatewayConfig
-from server.settings.notify import KINDS
+from server.settings.notify import DEFAULT_KINDS
 from server.settings.server import EnrolmentConfig, ServerConfig
 
 app = typer.Typer(help="Run and administer the centre.", no_args_is_help=True)
@@ -333,7 +333,7 @@ def notify(
         console.print_table(["name", "to", "response"], [(row.name, row.to, row.answer) for row in rows])
     else:
         columns = ["name", "to", "about", "pending", "last response"]
-        kinds = {row.name: "all" if set(row.about) == set(KINDS) else ", ".join(row.about) for row in rows}
+        kinds = {row.name: "default" if set(row.about) == set(DEFAULT_KINDS) else ", ".join(row.about) for row in rows}
         console.print_table(
             columns, [(row.name, row.to, kinds[row.name], str(row.waiting), row.answer) for row in rows]
         )

@@ -30,6 +30,8 @@ Kind = Literal[
     "model.warning",
 ]
 KINDS: tuple[Kind, ...] = get_args(Kind)
+DEFAULT_KINDS: tuple[Kind, ...] = tuple(kind for kind in KINDS if not kind.startswith(("release.", "model.")))
+"""The kinds of 0.1.0, so that an existing webhook receives no event that it does not know."""
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 SECRET_PREFIX, SECRET_BYTES = "whsec_", range(24, 65)
@@ -216,8 +218,8 @@ class NotifyConfig:
     name: str = ""
     """Unique name, under which undelivered notifications are stored. Default: ``webhook`` or ``email``."""
 
-    about: tuple[Kind, ...] = KINDS
-    """The kinds of notification to send. Default: all."""
+    about: tuple[Kind, ...] = DEFAULT_KINDS
+    """The kinds of notification to send. Default: all except those about releases and served models."""
 
     run_waits_minutes: float = 60.0
     """Minutes that a run waits for sites before ``run.waits`` is sent. Waits for a training window do not count."""
@@ -237,7 +239,7 @@ class NotifyConfig:
         check_range("notify.run_waits_minutes", self.run_waits_minutes, at_least=1)
         check_range("notify.site_offline_minutes", self.site_away_minutes, at_least=1)
         if not self.about:
-            raise ConfigError("notify.about is empty", hint=f"list any of {', '.join(KINDS)}, or omit it for all")
+            raise ConfigError("notify.about is empty", hint=f"list any of {', '.join(KINDS)}, or omit it")
         if len(self.name) > 64 or not self.name.isprintable():
             raise ConfigError(f"notify.name is {self.name[:80]!r}, must be up to 64 printable characters")
         if not self.name:

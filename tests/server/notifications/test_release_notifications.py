@@ -8,7 +8,7 @@ from fl.config import load
 from server.notifications import notifier
 from server.notifications.notifier import Notifier
 from server.notifications.releases import MAX_SITES
-from server.settings.notify import NotifyConfig
+from server.settings.notify import KINDS, NotifyConfig
 from tests.support.post import SECRET, Webhook, mail_server, secret_file
 from tests.support.releases import LABELS, NORTH, Fleet
 
@@ -28,7 +28,8 @@ def deliver(fleet, *recipients):
 def fleet(tmp_path):
     made = Fleet(tmp_path)
     with Webhook() as receiver:
-        recipient = load(NotifyConfig, {"webhook": {"url": receiver.url, "secret_file": secret_file(tmp_path, SECRET)}})
+        webhook = {"url": receiver.url, "secret_file": secret_file(tmp_path, SECRET)}
+        recipient = load(NotifyConfig, {"webhook": webhook, "about": list(KINDS)})
 
         def received():
             deliver(made, recipient)
