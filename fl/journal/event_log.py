@@ -190,7 +190,7 @@ class Journal:
         created = events.RunCreated(
             format=events.FORMAT if APP_TABLE in config else events.RUN_FILE_FORMAT,
             run=config["run"]["name"],
-            rounds=0 if config.get("measure") else config["run"]["rounds"],
+            rounds=0 if config.get("measure") or config.get("analysis") else config["run"]["rounds"],
             seed=config["run"]["seed"],
             config_digest=hashlib.sha256(text.encode()).hexdigest(),
             fedfleet=__version__,

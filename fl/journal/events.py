@@ -415,12 +415,12 @@ class Personalised(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ModelCompleted(Event):
-    """A round's model file now has this digest: frozen parameters were added, or it is a Flower app's final model."""
+    """A round's model file now has this digest: frozen parameters were added, or it is a run's only model."""
 
     round: int
     model_digest: str
     origin: str = ""
-    """For a Flower app: where it left the model."""
+    """For a Flower app: where it left its final model. For an analysis, whose model is in round 0: its kind."""
     num_parameters: int = 0
 
 

@@ -20,6 +20,9 @@ BASE, FROZEN, COUNT, QUESTION, NUMBERS, KNOWN = "base", "frozen", "count", "ques
 VARIABLES, METHOD = "variables", "method"
 """The keys of ``Request.options``. Any other key of a request to train overrides a key of ``[training]``."""
 
+ANALYSIS = "analysis"
+"""The kind of the query that carries a step of an analysis."""
+
 NOT_TRAINING = (EVALUATE, CLASSES, WORK, EFFORT, QUESTION, KNOWN, NUMBERS, PRIVACY, VARIABLES, METHOD)
 
 MIN_EFFORT, MAX_EFFORT = 0.1, 4.0
@@ -203,7 +206,7 @@ class RunQuery(Operation):
 
     @property
     def uses_split(self) -> bool:  # noqa: D102
-        return "model" in self.query
+        return "model" in self.query or self.query.get("kind") == ANALYSIS
 
     def options(self) -> dict[str, Any]:  # noqa: D102
         return {QUESTION: self.query}

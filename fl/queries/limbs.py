@@ -25,7 +25,7 @@ FLOAT_SUM, FLOAT_SQUARES = (COUNT_DIGITS - power * (FLOAT_UNIT + 1024) // -BITS 
 _PLACE_VALUES = 1 << np.arange(BITS)
 
 
-def digits_of(value: int, number: int) -> list[int]:
+def digits_of(value: int, number: int, bits: int = BITS) -> list[int]:
     """Encode an integer as ``number`` digits, least significant first.
 
     Raises:
@@ -35,27 +35,27 @@ def digits_of(value: int, number: int) -> list[int]:
         >>> digits_of(-5000, 2)
         [-904, -2]
     """
-    sign, size = _sign_and_size(value, number)
-    return [sign * (size >> BITS * place & ((1 << BITS) - 1)) for place in range(number)]
+    sign, size = _sign_and_size(value, number * bits)
+    return [sign * (size >> bits * place & ((1 << bits) - 1)) for place in range(number)]
 
 
 def digit_array(value: int, number: int) -> I64:
     """As ``digits_of``, but faster for hundreds of digits."""
-    sign, size = _sign_and_size(value, number)
+    sign, size = _sign_and_size(value, number * BITS)
     data = np.frombuffer(size.to_bytes(BITS * number // 8 + 1, "little"), np.uint8)
     bits = np.unpackbits(data, count=BITS * number, bitorder="little").reshape(number, BITS)
     digits: I64 = sign * (bits @ _PLACE_VALUES)
     return digits
 
 
-def number_of(digits: Iterable[int]) -> int:
+def number_of(digits: Iterable[int], bits: int = BITS) -> int:
     """Decode digits, or the digit-wise sum of many numbers.
 
     Example:
         >>> number_of([-904, -2])
         -5000
     """
-    return sum(int(digit) << BITS * place for place, digit in enumerate(digits))
+    return sum(int(digit) << bits * place for place, digit in enumerate(digits))
 
 
 def fixed_point(value: float, exponent: int = FLOAT_UNIT) -> int:
@@ -64,10 +64,10 @@ def fixed_point(value: float, exponent: int = FLOAT_UNIT) -> int:
     return (numerator << exponent) // denominator
 
 
-def _sign_and_size(value: int, digits: int) -> tuple[int, int]:
-    if abs(value) >> BITS * digits:
+def _sign_and_size(value: int, bits: int) -> tuple[int, int]:
+    if abs(value) >> bits:
         raise TaskError(
-            f"overflow: a count or sum needs more than the {BITS * digits} bits that the answer has for it",
+            f"overflow: a count or sum needs more than the {bits} bits that the answer has for it",
             hint="upgrade fedfleet at the centre and all sites, or express the values in a larger unit",
             public=True,
         )

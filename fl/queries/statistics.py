@@ -74,7 +74,7 @@ class Statistics(Query):
 
     def subjects_at(self, site: Site) -> tuple[str, ...]:
         """See ``Query``."""
-        return _data_of(site)
+        return data_subjects(site)
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
@@ -208,7 +208,7 @@ class Refinement(Query):
 
     def subjects_at(self, site: Site) -> tuple[str, ...]:
         """See ``Query``."""
-        return _data_of(site)
+        return data_subjects(site)
 
     @property
     def follows(self) -> Query:
@@ -255,7 +255,7 @@ def _is_numeric(column: Column) -> bool:
     return column.kind in ("number", "date")
 
 
-def _data_of(site: Site) -> tuple[str, ...]:
+def data_subjects(site: Site) -> tuple[str, ...]:
     """One subject for all datasets of a population.
 
     Columns cannot be separate subjects: every answer has the number of rows, and a run file can reach the same values

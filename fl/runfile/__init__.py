@@ -17,6 +17,7 @@ from fl.metrics import pooled
 from fl.privacy.section import PrivacySection
 from fl.runfile import privacy_defaults, privacy_rules
 from fl.runfile.sections import (
+    AnalysisSection,
     DataSection,
     EvaluationConfig,
     JournalConfig,
@@ -26,11 +27,12 @@ from fl.runfile.sections import (
     RunSection,
     SecAggSection,
 )
-from fl.tasks import comparison
+from fl.tasks import comparison, registry
 from fl.tasks.personalisation.config import PersonalisationConfig
 from fl.tasks.training import TrainingConfig
 
 __all__ = [
+    "AnalysisSection",
     "DataSection",
     "EvaluationConfig",
     "Holdout",
@@ -93,6 +95,10 @@ class RunConfig:
     data: DataSection | None = None
     """Global standardisation and category selection before round 1. Without the table, sites standardise locally."""
 
+    analysis: AnalysisSection | None = None
+    """Settings of the tasks ``glm``, ``cox``, ``kaplan_meier`` and ``gbdt``. A custom analysis needs the table, even
+    if it is empty, so that the centre runs its workflow instead of training rounds."""
+
     measure: MeasureSection | None = None
     """Run a federated analytics query instead of training."""
 
@@ -104,6 +110,10 @@ class RunConfig:
             name = getattr(self, table).get("name")
             if not isinstance(name, str) or not name:
                 raise ConfigError(f"{table}.name is missing", hint=f'[{table}]\nname = "…"')
+        if self.measure:
+            object.__setattr__(self, "analysis", None)
+        elif self.task["name"] in registry.ANALYSES and not self.analysis:
+            object.__setattr__(self, "analysis", AnalysisSection())
         asked, training = self.evaluation.metrics, self.training
         if asked is not None:
             pooled.check(asked, self.task)
@@ -174,6 +184,11 @@ class RunConfig:
     def uses_site_state(self) -> bool:
         """Whether the sites keep state between rounds; see ``fl.tasks.state``."""
         return self.strategy["name"] == "scaffold" or bool(self.run.site_state or self.training.personalisation)
+
+    def analysis_split(self) -> str:
+        """Return the split of an analysis. Without ``[holdout]``, only boosted trees hold out a test set."""
+        default = Holdout() if self.task["name"] == "gbdt" else Holdout(fraction=0.0)
+        return (self.holdout or default).as_split()
 
     def _check_personalisation(self, table: PersonalisationConfig) -> None:
         cause = f'personalisation.method is "{table.method}"'

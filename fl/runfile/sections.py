@@ -260,6 +260,26 @@ class DataSection:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class AnalysisSection:
+    """The ``[analysis]`` table: settings of the tasks that are fitted from sums, such as ``glm``."""
+
+    confidence: float = 0.95
+    """The level of confidence intervals and bands."""
+
+    min_cell: int = 5
+    """The centre publishes no result that rests on a total count of at least 1 and below this; 1 turns the check off."""
+
+    quorum: int | float = 1.0
+    """The sites that must take part: a fraction of those that are asked, or a count. By default all, so that a site's
+    problem does not silently change the study population."""
+
+    def __post_init__(self) -> None:
+        check_range("analysis.confidence", self.confidence, at_least=0.5, at_most=0.999999)
+        check_range("analysis.min_cell", self.min_cell, at_least=1)
+        check_share_or_count("analysis.quorum", self.quorum)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class MeasureSection:
     """The ``[measure]`` table: a query that runs instead of training. ``fl data`` and ``fl model`` write it."""
 

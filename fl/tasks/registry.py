@@ -14,11 +14,18 @@ from fl.errors import ConfigError, TaskError
 from fl.tasks.base import Task
 
 BUILT_IN = {
+    "cox": "fl.analyses.cox:Cox",
+    "gbdt": "fl.analyses.gbdt.task:BoostedTrees",
+    "glm": "fl.analyses.glm:GLM",
+    "kaplan_meier": "fl.analyses.kaplan_meier:KaplanMeier",
     "digits": "fl.tasks.builtin.digits:Digits",
     "images": "fl.tasks.builtin.images:Images",
     "tabular": "fl.tasks.builtin.tabular:Tabular",
     "text": "fl.tasks.builtin.text:Text",
 }
+
+ANALYSES = ("glm", "cox", "kaplan_meier", "gbdt")
+"""The built-in tasks that are fitted from sums; see ``fl.analyses``."""
 
 
 def create(name: str, options: Mapping[str, Any], *, search_path: Path | None = None) -> Task:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy.typing as npt
 
+from fl.analyses import query as _  # noqa: F401  # registers the query of analyses
 from fl.arrays import Arrays
 from fl.errors import ConfigError
 from fl.privacy.ledger import Charge

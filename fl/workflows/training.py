@@ -53,7 +53,7 @@ from fl.protocol.port import Amendable, Reply, Sites
 from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks.frozen import base_of, local_names
-from fl.workflows import analytics, class_counts, complete_model, personalisation, standardisation
+from fl.workflows import analysis, analytics, class_counts, complete_model, personalisation, standardisation
 from fl.workflows.modes import mode_for
 
 if TYPE_CHECKING:
@@ -128,6 +128,8 @@ class Engine:
         try:
             if self.config.measure:
                 return self._measure()
+            if self.config.analysis:
+                return self._analyse()
             self._choose_split()
             self.mode.check_holdout()
             self._standardise()
@@ -176,6 +178,12 @@ class Engine:
         measured = self.state.measured or analytics.measure(self.exchange, self.config, self.credentials)
         number = len(measured.survivors)
         self._end("completed", f"{number} site{'s' * (number != 1)} answered")
+        return self.state
+
+    def _analyse(self) -> RunState:
+        """Fit an analysis instead of training."""
+        measured = self.state.measured or analysis.run_analysis(self.exchange, self.config, self.credentials)
+        self._end("completed", f"{counted(measured.num_examples, 'row')} at {counted(len(measured.survivors), 'site')}")
         return self.state
 
     # ---- round 0: the initial model ----

@@ -19,8 +19,9 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 
 from fl.aggregation.aggregator import Aggregator, Sum, digest_of
+from fl.arrays import Arrays
 from fl.errors import TooFewSitesError
-from fl.journal import events
+from fl.journal import events, spool
 from fl.journal.spool import SUMS
 from fl.queries import Query
 from fl.system.files import write_atomic
@@ -32,10 +33,19 @@ T = TypeVar("T")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Step:
-    """A query whose sum a workflow needs, with the file of the model that the query is about, if any."""
+    """A query whose sum a workflow needs.
+
+    Attributes:
+        query: The query.
+        model: The file of the model that the query is about, if any.
+        arrays: Tensors to send in place of such a file.
+        needs_all: Whether the sum fails unless every site of its cohort answers.
+    """
 
     query: Query
     model: Path | None = None
+    arrays: Arrays | None = None
+    needs_all: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -151,11 +161,18 @@ class Runner:
         """Get a sum from the sites, and journal it: first its file, then its event."""
         self._await_return(sites)
         directory = self._journal.directory
-        with complete_model.trained_file(step.model, directory) if step.model else contextlib.nullcontext() as model:
+        (directory / SUMS).mkdir(mode=0o700, exist_ok=True)
+        if step.needs_all:
+            self._aggregator.quorum = len(sites)
+        with contextlib.ExitStack() as stack:
+            model = stack.enter_context(complete_model.trained_file(step.model, directory)) if step.model else None
+            if step.arrays:
+                model = directory / SUMS / f"{self._name}-{number}.safetensors"
+                stack.callback(model.unlink, missing_ok=True)
+                spool.spool(model, step.arrays, None, durable=False)
             total = self._aggregator.sum(step.query, sites, model, excluded)
         fields = dataclasses.asdict(total) | {"receipt": total.receipt.hex()}
         data = json.dumps(fields, default=np.ndarray.tolist).encode()
-        (directory / SUMS).mkdir(mode=0o700, exist_ok=True)
         write_atomic(self._path(number), data, mode=0o600)
         self._journal.append(
             events.SumRecorded(

@@ -27,17 +27,11 @@ MAX_SCALED_TARGET = 20
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class TabularData(Task):
-    """Reads the columns that the run file names from a site's table."""
-
-    target: str
-    """The column to predict."""
+class TableOptions(Task):
+    """The options that say which columns of a table to read, and how."""
 
     columns: tuple[str, ...]
     """The feature columns. They are numeric unless ``categories``, ``dates`` or ``yes_no`` lists them."""
-
-    classes: tuple[str | int | float | bool, ...] = ()
-    """The target's values, in the order of the model's outputs. Without them, the task is a regression."""
 
     categories: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
     """The values of each categorical column, such as ``{ ward = ["surgery", "medicine"] }``.
@@ -54,18 +48,6 @@ class TabularData(Task):
     yes_no: tuple[str, ...] = ()
     """Boolean columns, in any common spelling of yes and no."""
 
-    scale: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
-    """The global mean and standard deviation of each numeric or date column, such as ``{ age = [54.2, 19.2] }``.
-
-    ``data.scale = "all"`` computes them. Without them, each site uses those of its own training rows.
-    """
-
-    shares: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
-    """Global frequencies that ``missing = "mean"`` imputes: of yes, or of each category value and of "other".
-
-    For example, ``{ fever = [0.2], ward = [0.5, 0.4, 0.1] }``. ``data.scale = "all"`` computes them too.
-    """
-
     group: str | None = None
     """A column that identifies related rows, such as ``patient_id``.
 
@@ -73,23 +55,8 @@ class TabularData(Task):
     a unique identifier for each row works too. The column is not an input of the model.
     """
 
-    hidden: tuple[int, ...] = (64, 32)
-    """Widths of the hidden layers; an empty list gives a linear model."""
-
-    missing: Literal["refuse", "mean"] = "refuse"
-    """How to handle a missing feature value: ``refuse`` the table, or impute the column's ``mean``."""
-
-    target_mean: float = 0.0
-    """For regression: the value subtracted from the target before training, in its unit; the same at all sites."""
-
-    target_std: float = 1.0
-    """For regression: the value by which the target is divided, in its unit; the same at all sites."""
-
     path: Path | None = None
     """A table that is partitioned among the sites that have no data directory."""
-
-    centre: Path | None = None
-    """A table for centralised evaluation. Columns without a ``scale`` are standardised with its own statistics."""
 
     separator: str = ","
     """The CSV separator to try first; each site's actual separator is detected."""
@@ -107,9 +74,6 @@ class TabularData(Task):
     value_map: Mapping[str, Any] | None = None
     """For a column: the values in the file that count as a class or category, such as ``{ ill = { 1 = [2, 3] } }``."""
 
-    missing_target: Literal["refuse", "skip"] | None = None
-    """What to do with a row without a target: refuse the table (the default), or skip and count the row."""
-
     censored: Literal["refuse", "limit", "half", "missing"] | None = None
     """How to read ``<0.5`` and ``>300``: refuse the table (the default), take the limit, or count them as missing.
 
@@ -121,6 +85,47 @@ class TabularData(Task):
 
     year_cutoff: int | None = None
     """The earliest year that a two-digit year, as in ``04-MAR-24``, can mean; unset: 1950."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class TabularData(TableOptions):
+    """Reads the columns that the run file names from a site's table."""
+
+    target: str
+    """The column to predict."""
+
+    classes: tuple[str | int | float | bool, ...] = ()
+    """The target's values, in the order of the model's outputs. Without them, the task is a regression."""
+
+    scale: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
+    """The global mean and standard deviation of each numeric or date column, such as ``{ age = [54.2, 19.2] }``.
+
+    ``data.scale = "all"`` computes them. Without them, each site uses those of its own training rows.
+    """
+
+    shares: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
+    """Global frequencies that ``missing = "mean"`` imputes: of yes, or of each category value and of "other".
+
+    For example, ``{ fever = [0.2], ward = [0.5, 0.4, 0.1] }``. ``data.scale = "all"`` computes them too.
+    """
+
+    hidden: tuple[int, ...] = (64, 32)
+    """Widths of the hidden layers; an empty list gives a linear model."""
+
+    missing: Literal["refuse", "mean"] = "refuse"
+    """How to handle a missing feature value: ``refuse`` the table, or impute the column's ``mean``."""
+
+    target_mean: float = 0.0
+    """For regression: the value subtracted from the target before training, in its unit; the same at all sites."""
+
+    target_std: float = 1.0
+    """For regression: the value by which the target is divided, in its unit; the same at all sites."""
+
+    centre: Path | None = None
+    """A table for centralised evaluation. Columns without a ``scale`` are standardised with its own statistics."""
+
+    missing_target: Literal["refuse", "skip"] | None = None
+    """What to do with a row without a target: refuse the table (the default), or skip and count the row."""
 
     def __post_init__(self) -> None:
         _check_options(self)

@@ -1,0 +1,191 @@
+"""The ``Analysis`` interface: a task that is fitted from a sequence of sums instead of being trained in rounds.
+
+``examples/own_analysis`` is a runnable example.
+"""
+
+from __future__ import annotations
+
+import abc
+import dataclasses
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar, Literal, NoReturn
+
+import numpy.typing as npt
+
+from fl import disclosure
+from fl.analyses.codec import Field
+from fl.analyses.estimates import Estimates
+from fl.analyses.rows import Rows, TableSource
+from fl.analyses.steps import Fit, FitOptions, Step
+from fl.arrays import F64, I64, Arrays
+from fl.errors import ConfigError, TaskError
+from fl.tasks.base import Site
+from fl.tasks.builtin.tabular_data import TableOptions
+from fl.tasks.shards import Part
+
+if TYPE_CHECKING:
+    from fl.queries.noised import Noised
+    from fl.tasks.summary import DataSummary
+    from fl.tasks.survey import Survey
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Scope:
+    """What an owner's policy limits about an analysis.
+
+    Attributes:
+        terms: The number of coefficients.
+        time_step: The width of a survival curve's intervals.
+        depth: The depth of the trees.
+    """
+
+    terms: int = 0
+    time_step: float | None = None
+    depth: int = 0
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Analysis(TableOptions):
+    """Base class of analyses of a table whose result follows from sums over the rows of all sites.
+
+    Subclass it as a frozen dataclass whose fields are the options of ``[task]``, and implement ``source``, ``fields``,
+    ``answer`` and ``workflow``. The runner provides secure aggregation, resumption and the owner's policy, and
+    guarantees that all sums of a fit cover the same rows.
+    """
+
+    kind: ClassVar[str] = "custom"
+    """The name under which an owner's policy allows the analysis."""
+
+    @abc.abstractmethod
+    def source(self) -> TableSource:
+        """Name the columns to read, by returning ``self.table(...)``."""
+
+    @abc.abstractmethod
+    def fields(self, step: Step) -> Mapping[str, Field]:
+        """Return the fields of a step's sum. The centre and each site call it, so the centre cannot choose them."""
+
+    @abc.abstractmethod
+    def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
+        """At a site: compute its part of each field of a step. There may be no rows."""
+
+    @abc.abstractmethod
+    def workflow(self, options: FitOptions) -> Fit[Estimates]:
+        """At the centre: yield each step, receive its total, and return the result.
+
+        It must be deterministic, because a resumed run repeats it with the journaled totals.
+
+        Raises:
+            RunError: If the totals allow no valid result.
+        """
+
+    def optional_columns(self) -> Sequence[str]:
+        """Return the columns that may be missing, or have unlisted categories, in a row that is used."""
+        return ()
+
+    def check_rows(self, rows: Rows) -> None:
+        """Refuse values that the analysis cannot use, such as a negative time.
+
+        Raises:
+            TaskError: With ``public=True``, naming the column but no value.
+        """
+
+    def scope(self) -> Scope:
+        """Describe the analysis for the owner's limits."""
+        return Scope(terms=len(self.columns))
+
+    def predict(self, model: Arrays, rows: Rows) -> F64:
+        """Return the prediction of ``Estimates.model`` for each row: a log-odds if there are classes, or a value."""
+        raise TaskError(f"the analysis {self.kind} does not predict", public=True)
+
+    def private_query(self) -> Noised:
+        """Return the one query that replaces ``workflow`` under differential privacy."""
+        raise ConfigError(f"the analysis {self.kind} does not support [privacy]", hint="leave the table out")
+
+    def private_estimates(self, sum_P: I64, noise: float, options: FitOptions) -> Estimates:
+        """Return the result from the sum of ``private_query``, whose noise has this standard deviation."""
+        raise NotImplementedError
+
+    def table(
+        self,
+        target: str,
+        *,
+        classes: Sequence[str | int | float | bool] = (),
+        more: Sequence[str] = (),
+        yes_no: Sequence[str] = (),
+    ) -> TableSource:
+        """Return the reader of ``task.columns`` and of the analysis's own columns.
+
+        Args:
+            target: The outcome, a number unless there are ``classes``.
+            classes: The outcome's values.
+            more: Further columns, which are numbers unless ``task.categories`` lists them.
+            yes_no: Further Boolean columns.
+        """
+        options = {field.name: getattr(self, field.name) for field in dataclasses.fields(TableOptions)}
+        options |= {"columns": (*self.columns, *more, *yes_no), "yes_no": (*self.yes_no, *yes_no)}
+        return TableSource(**options, target=target, classes=tuple(classes), hidden=(), missing="mean")
+
+    def __post_init__(self) -> None:
+        self.source()
+
+    def read(self, site: Site, part: Part = "training") -> Rows:
+        """Return a site's rows for the fit, or its test set.
+
+        Raises:
+            TaskError: If the site's data does not match the options.
+        """
+        rows = self.source().read_rows(site, part, self.optional_columns())
+        self.check_rows(rows)
+        return rows
+
+    def survey(self, site: Site) -> Survey:
+        """See ``Task``."""
+        survey = self.source().survey(site)
+        try:
+            if not survey.refused:
+                self.read(site)
+        except TaskError as err:
+            return dataclasses.replace(survey, refused=(disclosure.redact_error(err),))
+        return survey
+
+    def data_summary(self, site: Site) -> DataSummary:  # noqa: D102
+        return self.source().data_summary(site)
+
+    def used_columns(self) -> tuple[str, ...]:  # noqa: D102
+        return self.source().used_columns()
+
+    def check_access(self, site: Site) -> None:  # noqa: D102
+        self.source().check_access(site)
+
+    def patients(self, site: Site, part: Literal["training", "evaluation"]) -> I64 | None:  # noqa: D102
+        return self.source().patients(site, part)
+
+    def person_ids(self, site: Site, part: Literal["training", "evaluation"]) -> I64 | None:  # noqa: D102
+        return self.source().person_ids(site, part)
+
+    def labels(self, source: Path | None) -> I64:  # noqa: D102
+        return self.source().labels(source)
+
+    def example_groups(self, source: Path | None) -> I64 | None:  # noqa: D102
+        return self.source().example_groups(source)
+
+    def example_column(self, source: Path | None, column: str) -> list[str]:  # noqa: D102
+        return self.source().example_column(source, column)
+
+    def write_shard(self, source: Path | None, indices: I64, directory: Path, *, columns: Sequence[str] = ()) -> None:  # noqa: D102
+        self.source().write_shard(source, indices, directory, columns=columns)
+
+    def model(self) -> NoReturn:
+        """Refuse, because an analysis has no network."""
+        raise TaskError(
+            f"the task {self.kind} is an analysis, which is fitted from sums and has no network to train",
+            hint="run it with fl run start or fl sim run; a custom analysis needs an [analysis] table in its run file",
+            public=True,
+        )
+
+    def train_data(self, site: Site) -> NoReturn:  # noqa: D102
+        self.model()
+
+    def evaluation_data(self, site: Site) -> NoReturn:  # noqa: D102
+        self.model()

@@ -1,0 +1,135 @@
+"""The query that carries one step of any analysis.
+
+An answer has the usual head, then the number of dropped rows, a checksum of the rows used, an overflow flag, and the
+step's fields. The checksums of all sites add up like any field, which shows the centre whether some site's data has
+changed, but not whose.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any, ClassVar
+
+import numpy as np
+
+from fl.analyses.base import Analysis
+from fl.analyses.codec import BITS, Field, Integers
+from fl.analyses.steps import Step, Total
+from fl.arrays import I64, Arrays, vector_of
+from fl.config import check_range
+from fl.errors import ConfigError, TaskError
+from fl.protocol.operations import ANALYSIS
+from fl.queries.base import HEAD, Query
+from fl.queries.statistics import data_subjects
+from fl.secagg.vectors import vector_digest
+from fl.tasks.base import Site, Task
+from fl.tasks.training import TrainingConfig
+
+MAX_LENGTH = 1 << 23
+"""The largest answer, in 32-bit words."""
+
+CHECKSUM_BYTES = 6
+PREFIX = Integers(3, 8 * CHECKSUM_BYTES)
+"""The dropped rows, the checksum and the overflow flag."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class AnalysisQuery(Query):
+    """A ``Step`` in its wire format. The analysis and its options are those of the run's ``[task]``."""
+
+    fit: str
+    """Identifies the fit. It stays the same when the run is resumed."""
+    number: int
+    """The position of the sum in the fit, from 1."""
+    step: str
+    arguments: dict[str, Any] = dataclasses.field(default_factory=dict)
+    arrays: str | None = None
+    """SHA-256 of the step's tensors, which are sent in place of a model."""
+    length: int
+
+    kind: ClassVar[str] = ANALYSIS
+
+    def __post_init__(self) -> None:
+        check_range("analysis.number", self.number, at_least=1)
+        if not HEAD + PREFIX.size <= self.length <= MAX_LENGTH:
+            raise ConfigError(
+                f"a sum of the analysis has {self.length:,} numbers, and the limit is {MAX_LENGTH:,}",
+                hint="use fewer columns, categories or intervals",
+                public=True,
+            )
+
+    @classmethod
+    def of(cls, analysis: Analysis, step: Step, *, fit: str, number: int) -> AnalysisQuery:
+        """Encode a step."""
+        return cls(
+            fit=fit,
+            number=number,
+            step=step.name,
+            arguments=dict(step.arguments),
+            arrays=_digest(step.arrays),
+            length=_length(analysis.fields(step)),
+        )
+
+    @property
+    def size(self) -> int:
+        """See ``Query``."""
+        return self.length
+
+    @property
+    def subjects(self) -> tuple[str, ...]:
+        """See ``subjects_at``."""
+        return (self.kind,)
+
+    def subjects_at(self, site: Site) -> tuple[str, ...]:
+        """The same as for statistics, because the sums of both can be subtracted from each other."""
+        return data_subjects(site)
+
+    def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
+        """See ``Query``."""
+        if not isinstance(task, Analysis):
+            raise TaskError("the run's task is not an analysis", hint="leave [analysis] out", public=True)
+        if _digest(model) != self.arrays:
+            raise TaskError("the received tensors do not match the digest in the query", public=True)
+        step = Step(self.step, self.arguments, model)
+        fields = task.fields(step)
+        if _length(fields) != self.length:
+            raise TaskError("the site's code of the analysis differs from the centre's", public=True)
+        rows = task.read(site)
+        with np.errstate(all="ignore"):  # the flag reports what is not finite
+            values = task.answer(step, rows)
+        try:
+            parts, has_overflow = [field.encode(values[name]) for name, field in fields.items()], False
+        except OverflowError:
+            parts, has_overflow = [np.zeros(field.size, np.int64) for field in fields.values()], True
+        checksum = int.from_bytes(rows.digest()[:CHECKSUM_BYTES], "little")
+        head = np.array(self.head(len(rows), rows.people), np.int64)
+        return np.concatenate([head, PREFIX.encode([rows.dropped, checksum, has_overflow]), *parts])
+
+    def read(self, sum_P: I64) -> dict[str, Any]:
+        """Return what must be the same in all sums of a fit."""
+        dropped, checksum, _ = PREFIX.decode(sum_P[HEAD : HEAD + PREFIX.size]).tolist()
+        return {"rows": self.examples(sum_P)[0], "dropped": dropped, "checksum": checksum}
+
+    def is_plausible(self, sum_P: I64, sites: int) -> bool:
+        """See ``Query``."""
+        return bool((np.abs(sum_P) < sites << BITS).all() and (sum_P[: HEAD + PREFIX.size] >= 0).all())
+
+    def total(self, fields: Mapping[str, Field], sum_P: I64, sites: int) -> Total:
+        """Decode the sum of the sites' answers."""
+        ends = np.cumsum([HEAD, PREFIX.size, *(field.size for field in fields.values())])
+        _, prefix, *parts, _ = np.split(sum_P, ends)
+        dropped, _, overflows = PREFIX.decode(prefix).tolist()
+        values = (
+            {} if overflows else {name: fields[name].decode(part) for name, part in zip(fields, parts, strict=True)}
+        )
+        rows = self.examples(sum_P)[0]
+        return Total(values=values, rows=rows, dropped=dropped, sites=sites, has_overflow=bool(overflows))
+
+
+def _length(fields: Mapping[str, Field]) -> int:
+    return HEAD + PREFIX.size + sum(field.size for field in fields.values())
+
+
+def _digest(arrays: Arrays | None) -> str | None:
+    return vector_digest(vector_of(arrays)).hex() if arrays else None

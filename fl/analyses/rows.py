@@ -1,0 +1,116 @@
+"""Reads the rows of an analysis from a site's table, with the reader and the split of the task ``tabular``.
+
+Shape letters: N rows, C columns.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fl.arrays import F64, I64
+from fl.data import identities, tables
+from fl.errors import TaskError
+from fl.tasks.base import Site
+from fl.tasks.builtin.tabular import Tabular
+from fl.tasks.builtin.tabular_split import split_rows
+from fl.tasks.shards import Part
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Rows:
+    """The rows of one site that an analysis uses. They never leave the site.
+
+    Attributes:
+        values: Each column by name, float64, shape ``(N,)``, also available as ``rows[name]``. A category or class is
+            an index into its values, yes is 1, and a date counts days. Only optional columns contain NaN.
+        groups: The key of each row in ``task.group``, if that is set.
+        people: The number of distinct people, if a column identifies them.
+        dropped: The number of rows that were left out because of missing values.
+    """
+
+    values: Mapping[str, F64]
+    groups: I64 | None = None
+    people: int | None = None
+    dropped: int = 0
+
+    def __len__(self) -> int:
+        return len(next(iter(self.values.values())))
+
+    def __getitem__(self, name: str) -> F64:
+        return self.values[name]
+
+    def matrix(self, names: Sequence[str]) -> F64:
+        """Return some columns side by side, shape ``(N, C)``."""
+        return np.stack([self.values[name] for name in names], axis=1) if names else np.zeros((len(self), 0))
+
+    def digest(self) -> bytes:
+        """Return a hash of the values and their grouping that does not depend on the order of the rows."""
+        hashes_N = identities.hash_columns((self.values[name] for name in sorted(self.values)), len(self))
+        if self.groups is not None:
+            places_N = np.unique(self.groups, return_inverse=True)[1]
+            of_groups = np.zeros(len(self), np.uint64)
+            np.add.at(of_groups, places_N, hashes_N)
+            hashes_N = identities.combine(hashes_N, of_groups[places_N])
+        return hashlib.sha256(np.sort(hashes_N).tobytes()).digest()
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class TableSource(Tabular):
+    """The task ``tabular`` as the reader of an analysis: it accepts missing values, also in the target."""
+
+    def read_targets(self, table: tables.Table) -> npt.NDArray[Any]:
+        """Return ``read_outcome`` for splitting and partitioning, with -1 for a missing class."""
+        values_N = self.read_outcome(table)
+        return np.nan_to_num(values_N, nan=-1).astype(np.int64) if self.classes else values_N
+
+    def read_outcome(self, table: tables.Table) -> F64:
+        """Return the target as numbers or as indices into ``classes``, with NaN if it is missing."""
+        if not self.classes:
+            return table.numbers(self.target)
+        values_N = table.choices(self.target, self.classes, warns=False)
+        return _only_listed(table, self.target, values_N, len(self.classes), "task.classes")
+
+    def labels(self, source: Path | None) -> I64:
+        """See ``Tabular``; rows without a target count as the lowest label."""
+        values_N = self.read_outcome(self._read(self._source(source)))
+        if self.classes:
+            return np.nan_to_num(values_N).astype(np.int64)
+        known_N = values_N[~np.isnan(values_N)]
+        deciles = np.quantile(known_N, np.linspace(0.1, 0.9, 9)) if len(known_N) else []
+        return np.where(np.isnan(values_N), 0, np.searchsorted(deciles, values_N)).astype(np.int64)
+
+    def read_rows(self, site: Site, part: Part, optional: Sequence[str]) -> Rows:
+        """Return one part of a site's rows, without those that lack a value in a column that is not ``optional``.
+
+        Raises:
+            TaskError: If the table is unreadable, or such a column has a category that the run file does not list.
+        """
+        table, site_rows = self.read_table(site)
+        values = {name: self.read_column(table, name) for name in self.columns}
+        for name in sorted(self.categories.keys() - set(optional)):
+            values[name] = _only_listed(table, name, values[name], len(self.categories[name]), "task.categories")
+        values[self.target] = self.read_outcome(table)
+        selected = split_rows(self, table, site_rows, site)[part]
+        is_complete = ~np.any([np.isnan(values[name][selected]) for name in values if name not in optional], axis=0)
+        kept, person = selected[is_complete], site.people_column(self.group)
+        return Rows(
+            values={name: values_N[kept] for name, values_N in values.items()},
+            groups=table.keys(self.group)[kept] if self.group else None,
+            people=len(np.unique(table.keys(person)[kept])) if person else None,
+            dropped=len(selected) - len(kept),
+        )
+
+
+def _only_listed(table: tables.Table, column: str, indices_N: F64, count: int, key: str) -> F64:
+    if (is_other := indices_N == count).any():
+        what = f"column {column} has a value in row {table.row(int(np.argmax(is_other)))} that {key} does not list"
+        hint = "list it, or map it with task.value_map or task.missing_values"
+        table.reject(TaskError(f"{table.path}: {what}", hint=hint, public=f"{what}; {hint}"))
+    return np.where(is_other, np.nan, indices_N)
