@@ -32,6 +32,9 @@ def terms_of(config: RunConfig) -> Terms | None:
         return None
     if config.measure:  # with secure aggregation, budget for one failed attempt
         return config.privacy.query_terms(max(1, len(config.measure.models)) + bool(config.secagg))
+    if config.analysis:  # one query that spends the whole budget
+        answers = 1 + bool(config.secagg and config.privacy.spare_rounds)
+        return dataclasses.replace(config.privacy.query_terms(answers), epsilon=float(config.privacy.epsilon))
     terms, weights = config.privacy.terms(config.run.rounds), config.training.class_weights
     if terms.protects == "site":  # sites apply class weights in their usual training, and do not evaluate
         return terms

@@ -55,6 +55,7 @@ def main(grid: Grid, context: Context) -> None:
     ):
         config = RunConfig.from_dict(load_config(directory))
         _check_models_exist(config, journal)
+        _import_custom_analysis(config, directory)
         tables = config.to_dict()
         if warning := scaling_warning(tables):  # also for runs that were submitted in the dashboard or through the API
             log.warning("%s", warning)
@@ -91,6 +92,14 @@ def _check_models_exist(config: RunConfig, journal: Journal) -> None:
                 raise ConfigError(
                     f"{key}: no such file: {path}", hint="restore the file and resume, or start a new run"
                 )
+
+
+def _import_custom_analysis(config: RunConfig, directory: Path) -> None:
+    """Import a custom analysis, whose workflow runs in this process like a custom strategy."""
+    if config.analysis and ":" in (name := config.task["name"]):
+        if uploads.load(directory):
+            raise ConfigError(f"the analysis {name} was uploaded, and the centre does not import uploaded code")
+        plugins.import_module(name, "task", directory / plugins.MODULES_DIRECTORY, TaskError)
 
 
 def _centre_evaluation(config: RunConfig, directory: Path) -> CentreEvaluation | None:

@@ -20,10 +20,13 @@ NOT_FINITE = "not finite "
 """Prefix of the masked metric that gives the fraction of examples with a non-finite value, which a sum cannot hold."""
 
 HASH_SPLIT, FROZEN_BASE, EXACT_QUERIES = "hash-split", "frozen-base", "exact-queries"
-PRIVATE_CLASSES, HOLDOUT, ROW_COUNT = "private-classes", "holdout", "row-count"
-CAPABILITIES = frozenset({HASH_SPLIT, HOLDOUT, FROZEN_BASE, EXACT_QUERIES, PRIVATE_CLASSES, SITE_STATE, ROW_COUNT})
+PRIVATE_CLASSES, HOLDOUT, ROW_COUNT, ANALYSES = "private-classes", "holdout", "row-count", "analyses"
+CAPABILITIES = frozenset(
+    {HASH_SPLIT, HOLDOUT, FROZEN_BASE, EXACT_QUERIES, PRIVATE_CLASSES, SITE_STATE, ROW_COUNT, ANALYSES}
+)
 """What this release can do beyond 0.1.0: split by hash or by ``[holdout]``, answer ``FetchBase``, answer queries of
-version 2, apply class weights and count scores under differential privacy, keep site state, and count rows."""
+version 2, apply class weights and count scores under differential privacy, keep site state, count rows, and
+answer the sums of analyses."""
 
 Phase = Literal["initialise", "train", "evaluate", "secagg", "measure"]
 

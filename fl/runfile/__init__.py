@@ -15,7 +15,7 @@ from fl.data.holdout import Holdout
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.privacy.section import PrivacySection
-from fl.runfile import privacy_defaults, privacy_rules
+from fl.runfile import analysis_rules, privacy_defaults, privacy_rules
 from fl.runfile.sections import (
     AnalysisSection,
     DataSection,
@@ -76,7 +76,7 @@ class RunConfig:
 
     holdout: Holdout | None = None
     """Each site's test set, and cross-validation folds. Without the table: that of ``run.initial_model`` if there is
-    one, otherwise about a fifth of the examples."""
+    one, otherwise about a fifth of the examples. Analyses other than ``gbdt`` hold out nothing by default."""
 
     secagg: SecAggSection | None = None
     """Secure aggregation: the server learns the sum of the updates and nothing else. Without the table it is off."""
@@ -114,6 +114,10 @@ class RunConfig:
             object.__setattr__(self, "analysis", None)
         elif self.task["name"] in registry.ANALYSES and not self.analysis:
             object.__setattr__(self, "analysis", AnalysisSection())
+        if self.analysis:
+            analysis_rules.check(self)
+            if not self.holdout and self.task["name"] != "gbdt":  # stored, so that queries use the same rows
+                object.__setattr__(self, "holdout", Holdout(fraction=0.0))
         asked, training = self.evaluation.metrics, self.training
         if asked is not None:
             pooled.check(asked, self.task)
@@ -187,8 +191,7 @@ class RunConfig:
 
     def analysis_split(self) -> str:
         """Return the split of an analysis. Without ``[holdout]``, only boosted trees hold out a test set."""
-        default = Holdout() if self.task["name"] == "gbdt" else Holdout(fraction=0.0)
-        return (self.holdout or default).as_split()
+        return (self.holdout or Holdout()).as_split()
 
     def _check_personalisation(self, table: PersonalisationConfig) -> None:
         cause = f'personalisation.method is "{table.method}"'
@@ -273,7 +276,10 @@ class RunConfig:
         training = values.get("training")
         if isinstance(training, Mapping) and "personalisation" in training:
             raise ConfigError("training.personalisation is not a run file key", hint="use the table [personalisation]")
-        return load(cls, privacy_defaults.resolve(values))
+        config = load(cls, privacy_defaults.resolve(values))
+        if config.analysis:
+            analysis_rules.check_written(values)
+        return config
 
     @classmethod
     def from_file(cls, path: Path) -> RunConfig:

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from fl.tasks import registry
+
 ROUNDS = 100
 
 STEPS = {"linear": (0.05, 1.0), "mlp": (0.025, 4.0), "large": (0.01, 4.0)}
@@ -35,7 +37,7 @@ def resolve(tables: Mapping[str, Any]) -> Mapping[str, Any]:
     resolved = dict(tables)
     if task.get("name") == "tabular" and not task.get("classes"):  # regression has no accuracy
         resolved["privacy"] = privacy = {"metric_limits": {"loss": 5.0}, **privacy}
-    if "measure" in tables:
+    if "measure" in tables or "analysis" in tables or task.get("name") in registry.ANALYSES:
         return resolved
     if isinstance(run, Mapping):
         resolved["run"] = {"rounds": ROUNDS, **run}

@@ -267,7 +267,7 @@ class AnalysisSection:
     """The level of confidence intervals and bands."""
 
     min_cell: int = 5
-    """The centre publishes no result that rests on a total count of at least 1 and below this; 1 turns the check off."""
+    """The centre publishes no result that rests on a non-zero total count below this; 1 disables the check."""
 
     quorum: int | float = 1.0
     """The sites that must take part: a fraction of those that are asked, or a count. By default all, so that a site's

@@ -136,7 +136,7 @@ class RunActions:
                 config=json.dumps(stored_paths.contract(config.to_dict(), root), sort_keys=True),
                 sites=json.dumps(dict(sites or {}), sort_keys=True),
                 start_s=start_s,
-                rounds_wanted=0 if config.measure else config.run.rounds,
+                rounds_wanted=0 if config.measure or config.analysis else config.run.rounds,
                 dataset=config.run.dataset or "",
                 purpose=config.run.purpose or "",
                 tags=tags_json,
@@ -457,6 +457,11 @@ class RunActions:
         self._check_may_upload(actor, "task")
         task, strategy = str(config.task["name"]), str(config.strategy["name"])
         uploads.check(task, upload)
+        if config.analysis:
+            raise ConfigError(
+                f"task.name is {task[:200]!r}, but an analysis cannot be uploaded, because it runs unconfined",
+                hint="ask an admin to review it and to submit it on the centre's host, with fl run start FILE",
+            )
         if ":" in strategy and _top_level_module(strategy) == _top_level_module(task):
             raise ConfigError(
                 f"strategy.name is {strategy[:200]!r}, but a strategy cannot be uploaded, because it runs unconfined",

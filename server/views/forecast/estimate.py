@@ -64,6 +64,11 @@ def forecast(
     """
     if config.measure:
         raise ConfigError("the run file has [measure], but only training can be forecast", hint="remove [measure]")
+    if config.analysis:
+        raise ConfigError(
+            f"the task {config.task['name']} is an analysis, but only training can be forecast",
+            hint="fl sim run shows how many sums it needs",
+        )
     blank = Forecast(start_s=now_s if start_s is None else start_s, rounds=config.run.rounds)
     runs = comparable.find(session, config, project, visible, now_s)
     if not runs:

@@ -1,0 +1,123 @@
+"""The settings of a run file that an analysis does not support, or would ignore."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from fl.errors import ConfigError
+from fl.tasks import registry
+
+if TYPE_CHECKING:
+    from fl.runfile import RunConfig
+
+USED_KEYS: Mapping[str, tuple[str, ...]] = {
+    "run": ("name", "seed", "dataset", "purpose"),
+    "round": (
+        "sites",
+        "min_online",
+        "attempts",
+        "wait_s",
+        "rejoin_s",
+        "deadline_s",
+        "deadline_min_s",
+        "deadline_max_s",
+    ),
+    "evaluation": ("metrics",),
+    "secagg": ("suite", "max_dropout_fraction", "stage_deadline_s"),
+    "privacy": ("epsilon", "delta", "protects", "mode", "max_dropouts", "spare_rounds", "question_epsilon"),
+    "training": (),
+    "strategy": (),
+    "personalisation": (),
+    "data": (),
+    "journal": (),
+}
+"""For each table of which an analysis uses only a part: the keys that it uses."""
+
+_HINTS = {
+    "run.rounds": "leave it out: a regression iterates until it converges, and gbdt has task.trees",
+    "round.cohort": "leave it out: all sites take part, or those of round.sites",
+    "round.quorum": "use analysis.quorum",
+    "[data]": "leave it out: an analysis computes the statistics that it needs",
+    "[training]": "leave it out: the options of an analysis are in [task]",
+}
+
+_NOT_PRIVATE = {
+    "glm": (
+        "clipping and noise would invalidate its confidence intervals and p-values",
+        'for a private linear model without intervals, use the task "tabular" with hidden = []',
+    ),
+    "cox": (
+        "its partial likelihood is not a sum over records, so clipping cannot bound one record's influence",
+        'leave the table out, or use the task "kaplan_meier"',
+    ),
+    "gbdt": (
+        "its splits need exact histograms, and trees with private splits are no better than a linear model",
+        'leave the table out, or use the task "tabular"',
+    ),
+}
+_CUSTOM_NOT_PRIVATE = ("nothing bounds one record's influence on a custom analysis's sums", "leave the table out")
+
+_STORED_TABLES = frozenset({"run", "training", "strategy", "round", "evaluation", "journal", "analysis"})
+
+
+def check(config: RunConfig) -> None:
+    """Reject the settings that an analysis does not support, and those that it ignores unless they have their default.
+
+    Raises:
+        ConfigError: Naming the key and an alternative.
+    """
+    name = config.task["name"]
+    if name in registry.BUILT_IN and name not in registry.ANALYSES:
+        raise ConfigError(
+            f"[analysis] is set, but the task {name} is trained in rounds",
+            hint=f"leave the table out, or use one of the tasks {', '.join(registry.ANALYSES)}",
+        )
+    if config.privacy and name != "kaplan_meier":
+        reason, hint = _NOT_PRIVATE.get(name, _CUSTOM_NOT_PRIVATE)
+        raise ConfigError(f"the task {name} does not support [privacy]: {reason}", hint=hint)
+    if config.privacy and (config.privacy.mode == "central" or config.privacy.protects == "site"):
+        key = 'mode "central"' if config.privacy.mode == "central" else 'protects "site"'
+        raise ConfigError(
+            f"the task {name} does not support privacy.{key}: its sites add the noise, for each record or patient",
+            hint="leave the key out",
+        )
+    if name == "kaplan_meier" and (config.evaluation.metrics or (config.holdout and not config.holdout.is_empty)):
+        key = "evaluation.metrics" if config.evaluation.metrics else "[holdout]"
+        raise ConfigError(f"{key} is set, but the task {name} has no model to evaluate", hint="leave it out")
+    for table, key in _changed_keys(config):
+        _check_key(name, table, key)
+
+
+def check_written(tables: Mapping[str, Any]) -> None:
+    """Reject the ignored keys of a valid run file, even those with their default value, such as ``rounds = 10``.
+
+    A stored configuration has every table with all of its defaults, and is exempt.
+    """
+    if not tables.keys() >= _STORED_TABLES:
+        for table in USED_KEYS:
+            for key in tables.get(table) or ():
+                _check_key(tables["task"]["name"], table, key)
+
+
+def _changed_keys(config: RunConfig) -> Iterator[tuple[str, str]]:
+    if config.strategy != {"name": "fedavg"}:
+        yield "strategy", "name"
+    yield from ((table, "") for table in ("personalisation", "data") if getattr(config, table))
+    for table in USED_KEYS:
+        section = getattr(config, table)
+        for field in dataclasses.fields(section) if dataclasses.is_dataclass(section) else ():
+            default = field.default_factory() if callable(field.default_factory) else field.default
+            is_copy = (table, field.name) == ("training", "metrics")  # of evaluation.metrics
+            if getattr(section, field.name) != default and not is_copy:
+                yield table, field.name
+
+
+def _check_key(task: str, table: str, key: str) -> None:
+    if key not in USED_KEYS[table]:
+        setting = f"{table}.{key}" if USED_KEYS[table] else f"[{table}]"
+        raise ConfigError(
+            f"{setting} does not apply to the task {task}, which is fitted from sums and not trained in rounds",
+            hint=_HINTS.get(setting, "leave it out"),
+        )
