@@ -40,7 +40,7 @@ def weighted_mean(reports: Iterable[tuple[int, Metrics]]) -> dict[str, float]:
 
 def is_better_higher(metric: str) -> bool:
     """Whether a higher value of a metric is better, judged by its name."""
-    is_cost = any(word in metric for word in ("loss", "error", "perplexity", "mse", "mae", "brier"))
+    is_cost = any(word in metric for word in ("loss", "error", "perplexity", "mse", "mae", "brier", "deviance"))
     return metric.endswith("accuracy") or not is_cost
 
 

@@ -31,6 +31,9 @@ from fl.system.text import counted
 CLASSIFICATION_METRICS, REGRESSION_METRICS = ("balanced_accuracy", "f1", "auroc", "auprc"), ("rmse", "r2")
 """The classification and regression metrics that a run file can request, besides those of ``diagnostic``."""
 
+MEAN_METRICS = ("loss", "accuracy", "mae")
+"""The metrics that built-in tasks report without ``evaluation.metrics``, as far as they apply."""
+
 NEED_COUNTS, NEED_HISTOGRAMS = {"balanced_accuracy", "f1", MATRIX}, {"auroc", "auprc", CURVE}
 
 Sums = Mapping[str, float]
@@ -85,6 +88,22 @@ def of_classes(names: Iterable[str]) -> list[str]:
     return [name for name in names if name in known or TABLE_OF.get(name) in names]
 
 
+def defaults(task: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the default of ``evaluation.metrics`` for a ``[task]`` table. Only analyses have one.
+
+    Example:
+        >>> defaults({"name": "glm", "family": "poisson"}), defaults({"name": "tabular"})
+        (('poisson_deviance', 'rmse', 'r2'), ())
+    """
+    if task.get("name") == "cox":
+        return ("c_index",)
+    if task.get("name") not in ("glm", "gbdt"):
+        return ()
+    if not _is_regression(task):
+        return ("auroc",)
+    return ("poisson_deviance", *REGRESSION_METRICS) if task.get("family") == "poisson" else REGRESSION_METRICS
+
+
 def check(names: Sequence[str], task: Mapping[str, Any]) -> None:
     """Reject metrics that are invalid for a task.
 
@@ -100,8 +119,13 @@ def check(names: Sequence[str], task: Mapping[str, Any]) -> None:
     if twice := next((name for name in names if names.count(name) > 1), None):
         raise ConfigError(f"evaluation.metrics names {twice} twice")
     for name in names:
-        if name in ("accuracy", "loss", "mae"):
+        if name in MEAN_METRICS:
             raise ConfigError(f"evaluation.metrics names {name}, which is reported by default", hint="leave it out")
+        if name in defaults(task):
+            continue
+        if task.get("name") in ("cox", "kaplan_meier"):
+            hint = f"available: {', '.join(defaults(task))}" if defaults(task) else "leave evaluation.metrics out"
+            raise ConfigError(f"the metric {name} does not apply to the task {task['name']}", hint=hint)
         if name not in known:
             error = unknown("metric", name, known)
             is_near = error.hint is not None and error.hint.startswith("did you mean")
@@ -137,7 +161,7 @@ def check_class_weights(weights: Sequence[float] | None, task: Mapping[str, Any]
 
 
 def _is_regression(task: Mapping[str, Any]) -> bool:
-    return task.get("name") == "tabular" and not task.get("classes")
+    return task.get("name") in ("tabular", "glm", "gbdt") and not task.get("classes")
 
 
 def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) -> dict[str, float]:
@@ -271,6 +295,8 @@ def undefined_causes(names: Iterable[str], sums: Sums) -> dict[str, str]:
 
 
 def _cause(name: str, sums: Sums, names: Sequence[str]) -> str:
+    if name == "c_index":
+        return "no site's evaluation set has an event that precedes another row's time"
     if name not in (*of_classes(names), *REGRESSION_METRICS):
         return "its denominator is 0 on the evaluation set"
     if TABLE_OF.get(name) == MATRIX and _by_class(sums, "there"):

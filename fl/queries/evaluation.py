@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import abc
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence
@@ -24,6 +25,14 @@ from fl.tasks.training import TrainingConfig
 
 if TYPE_CHECKING:
     from fl.tasks.trainer.loop import EvaluationResult
+
+
+class SelfEvaluating(abc.ABC):
+    """A task whose model is not a network, and which therefore evaluates the model itself."""
+
+    @abc.abstractmethod
+    def evaluate_at_site(self, model: Arrays, site: Site, asked: Sequence[str]) -> EvaluationResult:
+        """Evaluate a model on a site's evaluation set, with the task's metrics and the ``asked`` ones."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -195,4 +204,6 @@ def evaluate_model(
 
     if model is None or vector_digest(vector_of(model)).hex() != digest:
         raise TaskError("the received model does not match the digest in the query", public=True)
+    if isinstance(task, SelfEvaluating):
+        return task.evaluate_at_site(model, site, asked)
     return evaluate(task, model, site, dataclasses.replace(training, metrics=tuple(asked)), personalised=personalised)

@@ -37,6 +37,7 @@ from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.vectors import vector_digest
 from fl.system.files import write_atomic
+from fl.system.text import counted
 from fl.tasks import comparison
 from fl.tasks.frozen import IncompleteModelError, local_names
 from fl.tasks.survey import Column
@@ -312,6 +313,27 @@ class Analytics:
     ) -> dict[str, Any]:
         """Evaluate one model; see ``compare``."""
         return self.compare([file], metrics, answers, classes=classes)[0]
+
+    def evaluate_fit(self, file: Path, fitted: Participation, classes: int) -> dict[str, Any]:
+        """Evaluate the model of an analysis at the sites of its fit, and return the key ``evaluation`` of its result.
+
+        Without a test set the result is empty. A failure is only a warning, because the estimates are still valid.
+        """
+        if holdout_of(self._exchange.split).is_empty:
+            return {}
+        prepare = partial(self._evaluation_query, pooled.MEAN_METRICS, classes, set())
+        self.aggregator.quorum = 1
+        try:
+            result = Runner(self.aggregator, "evaluation").run(EvaluateModels([file], prepare), fitted.sites, {})
+        except RunError as err:
+            self._exchange.warn(f"the model has no test metrics: {err.message}; fl model evaluate tries again")
+            return {}
+        if without := result.basis.excluded:
+            self._exchange.warn(f"the test metrics omit {counted(len(without), 'site')}{list_reasons(without)}")
+        if not result.value["rows"]:
+            self._exchange.warn("the model has no test metrics, because no site has a row in its test set")
+            return {}
+        return {"evaluation": result.value["models"][0] | {"without": dict(sorted(without.items()))}}
 
     def compare(
         self, files: Sequence[Path], metrics: Sequence[str], answers: Participation, *, classes: int = 0
