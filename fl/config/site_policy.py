@@ -14,7 +14,7 @@ VERSION = "version"
 VERSIONS = (1, 2)
 """The policy versions that this release enforces. A file without ``version``, or no file, has version 1."""
 
-TABLES = ("secagg", "apps", "approvals", "hours", "limits", "data", "privacy", "vote", "serving")
+TABLES = ("secagg", "apps", "approvals", "hours", "limits", "data", "analyses", "privacy", "vote", "serving")
 """The valid tables; see ``edge.policy``."""
 
 TRUNCATED_HINT = "restore the file, or delete it to allow everything"

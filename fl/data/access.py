@@ -40,6 +40,9 @@ class DataAccess:
     is_confined: bool = False
     """Whether a task may read only the site's ``data_dir``, and no files at all if there is none."""
 
+    approved_analysis: str | None = None
+    """The kind of analysis that the owner has approved for this study, whatever ``analyses.allow`` lists."""
+
     # ``fl.queries.policy.DataPolicy.restrict`` sets the following fields under a version 2 policy.
     is_strict: bool = False
     """Whether only the owner may identify people, and a private task must declare the source row of each example."""

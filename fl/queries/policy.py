@@ -10,7 +10,7 @@ import dataclasses
 import hashlib
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -23,6 +23,7 @@ from fl.secagg.errors import PolicyError
 if TYPE_CHECKING:
     from fl.arrays import I64
     from fl.queries.base import Query
+    from fl.secagg.ledger import Ledger
     from fl.tasks.base import Site, Task
 
 CREDIT, FOLLOW_UP = "credit ", "follow-up "
@@ -80,6 +81,11 @@ class DataPolicy:
         for directory in self.model_dirs:
             if not Path(directory).is_absolute():
                 raise ConfigError(f"data.model_dirs lists {directory!r}, which is not an absolute path")
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether the table sets a minimum count or requires secure aggregation."""
+        return bool(self.min_rows > 1 or self.min_people or self.secagg_only)
 
     @classmethod
     def from_file(cls, path: Path) -> DataPolicy:
@@ -156,9 +162,9 @@ class DataPolicy:
         """
         if self.questions_per_day is None:
             return
-        covers = [CREDIT + _digest(question.follows.to_options())] if question.follows else []
-        leaves = [CREDIT + _digest(question.to_options())] if question.has_follow_up else []
-        self._count(_digest(question.to_options(), numbers_P.tobytes()), covers, leaves, ledger, now_s)
+        covers = [CREDIT + digest_of(question.follows.to_options())] if question.follows else []
+        leaves = [CREDIT + digest_of(question.to_options())] if question.has_follow_up else []
+        self._count(digest_of(question.to_options(), numbers_P.tobytes()), covers, leaves, ledger, now_s)
 
     def count_check(
         self, task: Mapping[str, Any], report: Mapping[str, Any], ledger: Path, *, now_s: float | None = None
@@ -175,34 +181,50 @@ class DataPolicy:
             PolicyError: If the limit is reached.
         """
         if self.questions_per_day is not None:
-            self._count(_digest({"task": task, "report": report}), None, [AFTER_CHECK], ledger, now_s)
+            self._count(digest_of({"task": task, "report": report}), None, [AFTER_CHECK], ledger, now_s)
+
+    def count_in(
+        self,
+        state: Ledger,
+        answer: str,
+        covers: Sequence[str] | None = (),
+        leaves: Sequence[str] = (),
+        now_s: float | None = None,
+    ) -> bool:
+        """Count an answer in a ledger that the caller has locked and will save; return whether the ledger changed.
+
+        The answer uses a credit in ``covers`` or a check's, if it can; ``None`` allows no credit.
+
+        Raises:
+            PolicyError: If the limit is reached.
+        """
+        day = time.strftime("%Y-%m-%d", time.gmtime(now_s))
+        entries = state.answers.get(day, [])
+        if self.questions_per_day is None or answer in entries or FOLLOW_UP + answer in entries:
+            return False
+        usable = [] if covers is None else [credit for credit in (*covers, AFTER_CHECK) if credit in entries]
+        if usable:
+            entries[entries.index(usable[0])] = FOLLOW_UP + answer
+        elif sum(not entry.startswith((CREDIT, FOLLOW_UP)) for entry in entries) < self.questions_per_day:
+            entries.append(answer)
+        else:
+            raise PolicyError(
+                f"the site's daily query limit is reached (data.queries_per_day = {self.questions_per_day})",
+                hint="try again tomorrow, or repeat one of today's queries",
+            )
+        state.answers = {day: [*entries, *leaves]}
+        return True
 
     def _count(
         self, answer: str, covers: list[str] | None, leaves: list[str], ledger: Path, now_s: float | None
     ) -> None:
-        """Record an answer. It uses a credit in ``covers`` or a check's, if it can; ``None`` allows no credit."""
-        assert self.questions_per_day is not None
         from fl.secagg.driver import lock_ledger  # slow import that other readers of the policy avoid
         from fl.secagg.storage import load_ledger, save_ledger
 
-        day = time.strftime("%Y-%m-%d", time.gmtime(now_s))
         with lock_ledger(ledger):
             state = load_ledger(ledger)
-            entries = state.answers.get(day, [])
-            if answer in entries or FOLLOW_UP + answer in entries:
-                return
-            usable = [] if covers is None else [credit for credit in (*covers, AFTER_CHECK) if credit in entries]
-            if usable:
-                entries[entries.index(usable[0])] = FOLLOW_UP + answer
-            elif sum(not entry.startswith((CREDIT, FOLLOW_UP)) for entry in entries) < self.questions_per_day:
-                entries.append(answer)
-            else:
-                raise PolicyError(
-                    f"the site's daily query limit is reached (data.queries_per_day = {self.questions_per_day})",
-                    hint="try again tomorrow, or repeat one of today's queries",
-                )
-            state.answers = {day: entries + leaves}
-            save_ledger(ledger, state)
+            if self.count_in(state, answer, covers, leaves, now_s):
+                save_ledger(ledger, state)
 
 
 def check_access(task: Task, site: Site) -> None:
@@ -219,5 +241,6 @@ def check_access(task: Task, site: Site) -> None:
         raise PolicyError(err.message, hint=err.hint) from err
 
 
-def _digest(options: Mapping[str, Any], answer: bytes = b"") -> str:
+def digest_of(options: Mapping[str, Any], answer: bytes = b"") -> str:
+    """Return the SHA-256 under which the ledger records a query and its answer."""
     return hashlib.sha256(json.dumps(options, sort_keys=True, default=repr).encode() + answer).hexdigest()

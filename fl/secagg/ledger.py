@@ -47,6 +47,15 @@ class RunEntry:
 
 
 @dataclasses.dataclass(slots=True)
+class FitEntry:
+    """A site's record of one fit of an analysis, as digests; see ``fl.worker.fits``."""
+
+    specification: str
+    rows: str
+    steps: list[str] = dataclasses.field(default_factory=list)
+
+
+@dataclasses.dataclass(slots=True)
 class Ledger:
     """A site's durable secure aggregation record."""
 
@@ -64,6 +73,9 @@ class Ledger:
 
     answers: dict[str, list[str]] = dataclasses.field(default_factory=dict)
     """Digests of the site's answers to queries, by day."""
+
+    fits: dict[str, FitEntry] = dataclasses.field(default_factory=dict)
+    """The latest fits of analyses, oldest first."""
 
     def open_attempt(self, config: RoundConfig) -> None:
         """Record the start of an attempt.
@@ -146,6 +158,7 @@ class Ledger:
             "runs": {run: dataclasses.asdict(entry) for run, entry in self.runs.items()},
             "together": self.together,
             "answers": self.answers,
+            "fits": {fit: dataclasses.asdict(entry) for fit, entry in self.fits.items()},
         }
         return json.dumps(document).encode()
 
@@ -180,6 +193,10 @@ class Ledger:
                     for subject, known in document.get("together", {}).items()
                 },
                 {str(day): list(map(str, digests)) for day, digests in document.get("answers", {}).items()},
+                {
+                    str(fit): FitEntry(str(entry["specification"]), str(entry["rows"]), list(map(str, entry["steps"])))
+                    for fit, entry in document.get("fits", {}).items()
+                },
             )
         except (ValueError, KeyError, TypeError, AttributeError) as err:
             raise SecAggError(

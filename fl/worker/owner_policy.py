@@ -9,6 +9,7 @@ from fl.config import load
 from fl.config.site_policy import read_policy, version_of
 from fl.errors import ConfigError, RefusedError
 from fl.privacy.policy import PrivacyPolicy
+from fl.queries.analysis_policy import KINDS, AnalysisLimits, AnalysisPolicy
 from fl.queries.policy import DataPolicy
 from fl.secagg.errors import PolicyError
 from fl.secagg.policy import POLICY, SitePolicy
@@ -20,12 +21,13 @@ VERSION_2_RESTRICTIONS = ("min_cell", "columns", "id_column")
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class OwnerPolicy:
-    """A site's ``[secagg]``, ``[privacy]`` and ``[data]`` tables. The defaults allow everything."""
+    """A site's ``[secagg]``, ``[privacy]``, ``[data]`` and ``[analyses]``. The defaults allow all but ``gbdt``."""
 
     version: int = 1
     secagg: SitePolicy = dataclasses.field(default_factory=SitePolicy)
     privacy: PrivacyPolicy = dataclasses.field(default_factory=PrivacyPolicy)
     data: DataPolicy = dataclasses.field(default_factory=DataPolicy)
+    analyses: AnalysisPolicy = dataclasses.field(default_factory=AnalysisPolicy)
 
     @classmethod
     def read(cls, directory: Path | None) -> OwnerPolicy:
@@ -42,7 +44,13 @@ class OwnerPolicy:
         data = load(DataPolicy, tables.get("data", {}), table="data")
         if version < 2 and (key := next((key for key in VERSION_2_RESTRICTIONS if key in tables.get("data", {})), "")):
             raise ConfigError(f"data.{key} needs version = 2 in the site's policy", hint="fl site policy upgrade")
-        return cls(version=version, secagg=secagg, privacy=privacy, data=data)
+        analyses = load(AnalysisPolicy, tables.get("analyses", {}), table="analyses")
+        return cls(version=version, secagg=secagg, privacy=privacy, data=data, analyses=analyses)
+
+    @property
+    def analysis_limits(self) -> AnalysisLimits:
+        """The allowed kinds of analysis, and the limits whose defaults depend on the other tables."""
+        return self.analyses.in_force(self.version, self.data, self.secagg)
 
     @property
     def is_strict(self) -> bool:
@@ -78,3 +86,7 @@ class OwnerPolicy:
             self.privacy.check_non_private(self.version)
         except RefusedError as err:
             raise PolicyError(err.message, hint=err.hint) from err
+
+
+SIMULATED = OwnerPolicy(analyses=AnalysisPolicy(allow=KINDS))
+"""The policy of a simulated site, which has no owner to opt in."""
