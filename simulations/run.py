@@ -22,9 +22,11 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_config, load_state, read
 from fl.journal.state import Record, RunState
+from fl.queries.evaluation import SelfEvaluating
 from fl.runfile import RunConfig
 from fl.system.extras import import_torch
 from fl.tasks.base import Site
+from fl.worker.owner_policy import SIMULATED
 from fl.worker.worker import Worker
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
@@ -125,20 +127,24 @@ def simulate(
     ray = RayOptions.of(ray_address, ray_gpus)
     scenario = what if isinstance(what, Scenario) else _scenario_from_run_file(what, sites, data)
     config = scenario.run_config() if isinstance(what, Scenario) else what
+    if config.analysis and ray:
+        raise ConfigError("an analysis is simulated in this process, not on Ray", hint="leave --ray-address out")
     task = create_task(config, search_path)
     world, task = build(scenario, task)
     spec = WorkerSpec(config, search_path, world.attackers, pooled=task.members if isinstance(task, PooledTask) else ())
-    import_torch()  # slow, so only after the scenario has been validated
+    if not isinstance(task, SelfEvaluating):
+        import_torch()  # slow, so only after the scenario has been validated
     aggregator, worker, cohort, is_batched = create_aggregator(config.strategy, search_path), Worker, None, False
     if config.personalisation and not config.measure:
         from fl.tasks.personalisation.site import initial_arrays
 
         initial_arrays(task, config.personalisation, config.run.seed)  # fails before there is a journal
     if config.privacy:
-        from fl.tasks.trainer.per_example import check_task
         from simulations.privacy import private_cohort
 
-        if not config.measure:
+        if not (config.measure or config.analysis):
+            from fl.tasks.trainer.per_example import check_task
+
             check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
         worker = private_cohort.SeededWorker
         is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
@@ -167,7 +173,7 @@ def simulate(
             home = state_root / site.id if state_root else None
             if home:
                 home.mkdir(exist_ok=True)
-            return worker(task, config.training, site, secure.get(site.id), home=home)
+            return worker(task, config.training, site, secure.get(site.id), home=home, policy=SIMULATED)
 
         sequential = Sequential(worker_of)
         if config.secagg:
@@ -177,7 +183,7 @@ def simulate(
 
         def choose_executor(jobs: Sequence[Job], model: Model) -> Executor:
             # A privacy ledger is not copied to other processes, and equal_time measures the sites in this one.
-            if config.privacy or config.round.work == "equal_time":
+            if config.privacy or config.analysis or config.round.work == "equal_time":
                 return cohort or sequential
             left = (config.run.rounds - journal.state.committed_rounds) * len(jobs)
             executors = ExecutorFactory(task, config.training, sequential, model.layout)

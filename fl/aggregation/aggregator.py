@@ -27,12 +27,14 @@ from fl.errors import RunError, TooFewSitesError
 from fl.metrics import pooled
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Operation, RunQuery
-from fl.protocol.port import Failure, Reply, Request
+from fl.protocol.port import ANALYSES, Failure, Reply, Request
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.queries import Query
 from fl.queries.noised import Noised
 from fl.runfile import RunConfig
 from fl.secagg.errors import SecAggError
+from fl.secagg.parameters import MIN_SITES
+from fl.tasks import registry
 
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
@@ -41,6 +43,9 @@ if TYPE_CHECKING:
 OLD_SITE = "runs an older release of fedfleet, which may not support this query"
 LINGER_S = 20.0
 """How long to wait for stragglers once half of the sites have replied, if a user is waiting for the result."""
+OLD_SITE_FOR_ANALYSES = "runs an older release of fedfleet, which has no analyses; upgrade it and its task image"
+REFUSALS = ("refused", "task_failed", "app_not_loaded", "app_invalid", "malformed", BUDGET_SPENT)
+"""The failure codes that a site would repeat, unlike those of a lost site, message or process."""
 FIRST_DROPOUT_FRACTION = 0.05
 """The dropout fraction of a large cohort's first attempt: 500 sites then have 122 mask neighbours each, not 372."""
 PLACEHOLDER_LAYOUT = Layout((("nothing", (1,)),))
@@ -88,6 +93,8 @@ class Aggregator:
 
     Attributes:
         quorum: The minimum number of sites in a sum.
+        needs_all: Whether a sum fails, without being unmasked or repeated, unless all of its sites answer.
+        refusals: The sites that have failed in a way that a repeated request would not change. The caller clears it.
         label: Distinguishes the requests and masked sums from those of another aggregator after the same round.
         masking: The driver of masked sums; ``None`` without secure aggregation.
     """
@@ -97,7 +104,9 @@ class Aggregator:
     ) -> None:
         self.exchange, self._config, self._linger_s = exchange, config, linger_s
         self.terms, self.quorum, self._queries = private.terms_of(config), 1, 0
+        self.needs_all, self.refusals = False, set[str]()
         self.label = "measure"
+        self._is_analysis = bool(config.analysis) or config.task["name"] in registry.ANALYSES
         self.masking = None
         if credentials:
             from fl.aggregation.masking import SecureAggregator  # imports cryptography
@@ -118,6 +127,7 @@ class Aggregator:
             RunError: If honest sites cannot have produced the sum.
         """
         self._queries += 1
+        self.quorum = len(sites) if self.needs_all else self.quorum
         self.check_quorum(sites, excluded)  # before any site discloses an answer in vain
         total = (self._masked if self.masking else self._plain)(query, sites, model, excluded)
         self.check_quorum(total.survivors, excluded)
@@ -210,7 +220,7 @@ class Aggregator:
                 self.exchange.sites.ask(sites, request, file)
             yield from self._replies(excluded, request, sites)
             pending = approvals.pending(sites)
-            self.exchange.await_approvals(pending, may_suspend=not isinstance(operation, RunQuery))
+            self.exchange.await_approvals(pending, may_suspend=self.needs_all or not isinstance(operation, RunQuery))
             sites = sorted(set(pending).difference(approvals.pending()))
             for site in sites:
                 excluded.pop(site, None)
@@ -218,6 +228,8 @@ class Aggregator:
     def exclude(self, reply: Reply, failure: Failure, excluded: dict[str, str]) -> None:
         """Exclude a site. Before a training run's first round this is journaled, as a failure to initialise is."""
         excluded[reply.site] = failure.reason
+        if failure.until_s is None and failure.code in REFUSALS:
+            self.refusals.add(reply.site)
         is_waiting = failure.until_s is not None and (self._config.measure or is_pending(failure.reason))
         if is_waiting or (self._config.measure and failure.code == BUDGET_SPENT):  # the latter suspends a pipeline
             self.exchange.record_failure(reply, failure, 0.0)
@@ -260,7 +272,10 @@ class Aggregator:
             )
 
         assert self.masking
-        result = self.masking.sum(sites, begin, attempts=self._config.round.attempts, excluded=excluded)
+        if self.needs_all:
+            result = self.masking.sum_all(sites, begin, excluded=excluded, refusals=self.refusals)
+        else:
+            result = self.masking.sum(sites, begin, attempts=self._config.round.attempts, excluded=excluded)
         sum_P, survivors, noise = result.integers_P, result.survivors, 0.0
         if self.terms:
             sum_P = Noised.to_integers(result.mean_P, result.side.num_examples)
@@ -286,16 +301,21 @@ class Aggregator:
             section = dataclasses.replace(
                 section, max_dropout_fraction=min(section.max_dropout_fraction, FIRST_DROPOUT_FRACTION)
             )
+        # A run sends queries before its first round and after its last, each time counting from 1.
+        name, number, n_min = f"{self.label} {state.committed_rounds}.{self._queries}", 1, MIN_SITES
+        if self.needs_all:  # the sums are the rounds of one session, so that a site's ledger has one entry for them
+            name, number, n_min = self.label, self._queries, len(sites)
+            section = dataclasses.replace(section, max_dropout_fraction=0.0)
         max_quantised = ring.q_max(len(sites))
         return self.masking.credentials.session(
             dataclasses.replace(section, profile="standard", clip=float(max_quantised), l2_clip=0.0, weight_cap=0),
             query.layout,
             np.zeros(query.size, np.float32),
-            # A run sends queries before its first round and after its last, each time counting from 1.
-            run_id=state.session_id(f"{self.label} {state.committed_rounds}.{self._queries}"),
-            round=1,
+            run_id=state.session_id(name),
+            round=number,
             attempt=attempt,
             sites=sites,
+            n_min=n_min,
             metrics=(),
             terms=self.terms,
             task=digest_of(query.to_options()),
@@ -314,7 +334,9 @@ class Aggregator:
             timeout_s = self._config.secagg.stage_deadline_s
 
         def on_failure(reply: Reply, failure: Failure, _waited_s: float) -> None:
-            if not reply.capabilities and failure.code == "task_failed":
+            if self._is_analysis and ANALYSES not in reply.capabilities and failure.until_s is None:
+                failure = dataclasses.replace(failure, reason=OLD_SITE_FOR_ANALYSES)
+            elif not reply.capabilities and failure.code == "task_failed":
                 failure = dataclasses.replace(failure, reason=f"{OLD_SITE}: {failure.reason}")
             self.exclude(reply, failure, excluded)
 
@@ -340,6 +362,8 @@ class Aggregator:
             pending.discard(reply.site)
             if reply.failure:
                 on_failure(reply, reply.failure, waited_s)
+                if self.needs_all and request.stage not in ("agree", "unmask"):
+                    window.end_after(LINGER_S)  # the sum has failed, but other sites may report their reasons
             else:
                 yield reply
             counted += not reply.failure or (count_failures and not is_pending(reply.failure.reason))

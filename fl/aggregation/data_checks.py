@@ -22,6 +22,9 @@ from fl.tasks.fingerprints import CONTENT, MARKED, OLDER_RELEASE, STABLE, UNCHEC
 HEADER = "fedfleet.split"
 """Key in the header of a model file. Files of earlier releases lack it, which means ``POSITION``."""
 
+ANALYSIS_HEADER = "fedfleet.analysis"
+"""Key in the header of the model file of an analysis, whose value is the analysis's kind."""
+
 HASH, POSITION, PRIVATE_HASH = "hash", "position", "private-hash"
 """Split methods. The last is ``hash`` under differential privacy, where each site keys the hash with its own secret.
 A run's ``[holdout]`` follows the name of the method; see ``fl.data.holdout.Holdout.as_split``."""
@@ -79,6 +82,16 @@ def of_model(path: str | Path | None) -> str | None:
         return None
     with ArrayFile(Path(path)) as model:
         return method_of(model)
+
+
+def check_initial_model(path: str | Path) -> None:
+    """Refuse the model of an analysis as ``run.initial_model``, with a ``ConfigError``."""
+    with ArrayFile(Path(path)) as model:
+        if kind := model.metadata.get(ANALYSIS_HEADER):
+            raise ConfigError(
+                f"run.initial_model is the model of an analysis ({kind[:40]}), which has no network to train",
+                hint="leave the key out, or name the model of a training run",
+            )
 
 
 def is_same(first: str, second: str) -> bool:
@@ -143,7 +156,8 @@ class Lineage:
                     break
                 if (state := load_state(journal)).is_app:  # an app's sites report no fingerprints
                     break
-                lineage._add({site: state.fingerprints.get(site, []) for site in state.trained})
+                trained = state.trained or (state.measured.survivors if state.measured and state.final_model else ())
+                lineage._add({site: state.fingerprints.get(site, []) for site in trained})
                 if state.initialised is None or state.initialised.source.startswith("site "):
                     return lineage
                 root = state_directory.current() or journal.resolve().parent.parent

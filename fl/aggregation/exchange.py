@@ -114,6 +114,8 @@ class Exchange:
         """The train/evaluation split method."""
         self.needs_holdout = False
         """Whether the split has a ``[holdout]``, which older sites would ignore."""
+        self.is_fitting = False
+        """Whether the run fits an analysis, whose sums are its training."""
         self._lineage: data_checks.Lineage | None = None
         self.approvals = Approvals(journal, sites)
         self._start_timeout: Window | None = None
@@ -155,7 +157,7 @@ class Exchange:
             warnings.append(
                 data_checks.split_warning(site, fingerprint, self.split, self._lineage, earlier_fingerprints)
             )
-        is_training = state.initialised is not None
+        is_training = state.initialised is not None or self.is_fitting
         if (
             not is_training
             or fingerprint in (STABLE, UNCHECKED, *earlier_fingerprints)
@@ -200,6 +202,8 @@ class Exchange:
         ahead_s: float = 0.0,
         returning: Collection[str] = (),
         without: Callable[[Sequence[str]], Mapping[str, str]] = lambda sites: {},
+        among: Collection[str] | None = None,
+        needed: int | None = None,
     ) -> Sequence[str]:
         """Wait until enough sites are online and not known to be outside their training window, and return them.
 
@@ -208,6 +212,8 @@ class Exchange:
             ahead_s: Also count sites whose window opens within this many seconds.
             returning: Sites that were online recently; they are waited for up to ``round.rejoin_s``.
             without: Returns the online sites to exclude, with the reasons.
+            among: The only sites that count, and whose owners' decisions are waited for; by default all.
+            needed: The number of sites to wait for; by default that of a round.
 
         Raises:
             TooFewSitesError: If there are too few for longer than ``round.wait_s``.
@@ -216,15 +222,20 @@ class Exchange:
         window, approval_timeout = self.offline_timeout(), self.training_window_timeout()
         while True:
             self.refresh_windows()
-            if self.await_approvals(discover=True):
+            if self.await_approvals(among, discover=among is None):
                 window = self.window(self.config.wait_s)
             connected = self.online()
+            num_connected = len(connected)
+            if among is not None:
+                connected = sorted(set(among).intersection(connected))
             self.approvals.probe(connected)
             excluded, unavailable = without(connected), self.closed(ahead_s)
             online = connected
             if excluded or unavailable:
                 online = [site for site in connected if site not in excluded and site not in unavailable]
-            shortfall = cohort.min_sites_online(self.config, len(online), minimum=self.minimum) - len(online)
+            shortfall = (needed or cohort.min_sites_online(self.config, len(online), minimum=self.minimum)) - len(
+                online
+            )
             expected = [site for site in returning if site not in connected]
             pending = [site for site in self.approvals.pending(connected) if site not in excluded]
             hold_s = approval_timeout.left_s if shortfall > 0 and not self._is_starting else 0.0
@@ -232,7 +243,7 @@ class Exchange:
             if shortfall <= 0 and (not expected or window.passed_s >= self.config.rejoin_s):
                 return online
             candidates = (site for site in connected if site not in excluded)
-            cohort_of = {"needed": len(online) + shortfall, "online": len(connected)}
+            cohort_of = {"needed": len(online) + shortfall, "online": num_connected}
             if pending and hold_s:
                 if self.config.wait_s == OFFLINE_WAIT_S:
                     window = self.window(OFFLINE_WAIT_S)  # a wait for approvals does not count
@@ -280,7 +291,7 @@ class Exchange:
                     candidates, cohort_of["needed"] = (site for site in candidates if site in unavailable), shortfall
                 self.suspend("training_window", candidates, until_s=enough_sites_at_s, left_s=left_s, **cohort_of)
             elif shortfall > 0:
-                self.suspend_for_offline_sites(window, len(connected))
+                self.suspend_for_offline_sites(window, num_connected)
             pause_s = (
                 min(WINDOW_POLL_S, enough_sites_at_s - clock.unix_time(), window.left_s) if enough_sites_at_s else 0.0
             )

@@ -116,6 +116,34 @@ class SecureAggregator:
         times = counted(attempts, "time")
         raise TooFewSitesError(f"secure aggregation failed {times}: {cause}{list_reasons(excluded)}")
 
+    def sum_all(
+        self,
+        sites: Sequence[str],
+        begin: Callable[[int, Sequence[str]], tuple[AggregatorSession, Transport]],
+        *,
+        excluded: dict[str, str],
+        refusals: set[str],
+    ) -> RoundSum:
+        """Make one attempt at a sum whose session allows no dropouts. The other arguments are those of ``sum``.
+
+        Raises:
+            TooFewSitesError: If it fails. The sites whose policy or roster prevents it are added to ``refusals``.
+        """
+        if unknown := set(sites) - self.roster():
+            excluded |= dict.fromkeys(unknown, NOT_IN_ROSTER)
+            refusals |= unknown
+            raise TooFewSitesError(f"secure aggregation failed{list_reasons(excluded)}")
+        session, transport = begin(1, sites)
+        try:
+            result = self.attempt(session, transport, sites)
+        except SecAggError as err:
+            excluded |= {site: fault.reason for site, fault in session.faults.items()}
+            refusals |= {site for site, fault in session.faults.items() if fault.error.startswith(("Policy", "Roster"))}
+            raise TooFewSitesError(f"secure aggregation failed: {err.message}") from err
+        for site in result.survivors:  # a site that was lost after it sent its vector is in the sum
+            excluded.pop(site, None)
+        return result
+
     def save_receipt(self, result: RoundSum, path: Path, roster_path: Path | None = None) -> None:
         """Write the receipt of the last sum, and optionally the public roster that it is verified against."""
         write_atomic(path, result.receipt)

@@ -51,7 +51,8 @@ def guaranteed_noisy_sites(config: RunConfig, sites: int) -> int:
     if config.privacy.mode != "distributed":
         return 1 if config.privacy.mode == "local" else sites
     assert config.secagg
-    fraction, max_dropouts = config.secagg.max_dropout_fraction, config.privacy.max_dropouts
+    fraction = 0.0 if config.analysis else config.secagg.max_dropout_fraction  # an analysis needs all its sites
+    max_dropouts = config.privacy.max_dropouts
     return thresholds(sites, max_dropout_fraction=fraction, most_dropouts=max_dropouts).honest_survivors
 
 

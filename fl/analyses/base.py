@@ -14,13 +14,15 @@ from typing import TYPE_CHECKING, ClassVar, Literal, NoReturn
 import numpy.typing as npt
 
 from fl import disclosure
+from fl.analyses import evaluation
 from fl.analyses.codec import Field
 from fl.analyses.estimates import Estimates
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, I64, Arrays
 from fl.errors import ConfigError, TaskError
-from fl.tasks.base import Site
+from fl.queries.evaluation import SelfEvaluating
+from fl.tasks.base import Site, Task
 from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.shards import Part
 
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from fl.queries.noised import Noised
     from fl.tasks.summary import DataSummary
     from fl.tasks.survey import Survey
+    from fl.tasks.trainer.loop import EvaluationResult
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +49,7 @@ class Scope:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Analysis(TableOptions):
+class Analysis(TableOptions, SelfEvaluating):
     """Base class of analyses of a table whose result follows from sums over the rows of all sites.
 
     Subclass it as a frozen dataclass whose fields are the options of ``[task]``, and implement ``source``, ``fields``,
@@ -97,6 +100,22 @@ class Analysis(TableOptions):
     def predict(self, model: Arrays, rows: Rows) -> F64:
         """Return the prediction of ``Estimates.model`` for each row: a log-odds if there are classes, or a value."""
         raise TaskError(f"the analysis {self.kind} does not predict", public=True)
+
+    def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]:
+        """Return ``loss`` (log loss or mean squared error) and ``accuracy`` or ``mae`` of a site's test set."""
+        source = self.source()
+        return evaluation.default_means(predictions_N, rows[source.target], is_classifier=bool(source.classes))
+
+    def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]:
+        """Return further ``evaluation.metrics`` of a site's test set, each as a numerator and a denominator.
+
+        Both are added over all sites before dividing. Leave out a metric that rests on fewer than ``min_cell`` events,
+        which is the owner's threshold.
+        """
+        return {}
+
+    def evaluate_at_site(self, model: Arrays, site: Site, asked: Sequence[str]) -> EvaluationResult:  # noqa: D102
+        return evaluation.evaluate(self, model, site, asked)
 
     def private_query(self) -> Noised:
         """Return the one query that replaces ``workflow`` under differential privacy."""
@@ -189,3 +208,18 @@ class Analysis(TableOptions):
 
     def evaluation_data(self, site: Site) -> NoReturn:  # noqa: D102
         self.model()
+
+
+def check_run_file(task: Task, name: str, *, has_table: bool) -> None:
+    """Check that a run file has the table ``[analysis]`` exactly if its task is an analysis.
+
+    Raises:
+        ConfigError: If it does not.
+    """
+    if has_table and not isinstance(task, Analysis):
+        raise ConfigError(
+            f"[analysis] is set, but the task {name} is not derived from fl.analyses.Analysis",
+            hint="leave the table out",
+        )
+    if isinstance(task, Analysis) and not has_table:
+        raise ConfigError(f"the task {name} is an analysis, but the run file has no [analysis]", hint="add the table")

@@ -20,6 +20,7 @@ from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, TaskError
 from fl.metrics import pooled
+from fl.queries.evaluation import SelfEvaluating
 from fl.report import formatting
 from fl.runfile import RunConfig, options
 from fl.system.files import check_exists
@@ -65,6 +66,11 @@ def train(
     Use it to check a task before a federated run. fl sim baselines compares local, federated and pooled training.
     """
     task_instance, training, local = _read(task)
+    if isinstance(task_instance, SelfEvaluating):
+        raise ConfigError(
+            f"{task} is an analysis, which is fitted from sums and not trained in epochs",
+            hint="fl sim run RUN.toml fits it on this computer; task.path or population.data names the data",
+        )
     if device is not None:
         training = dataclasses.replace(training, device=device)  # type: ignore[arg-type]  # ``choose`` refuses others
     check_exists(data)

@@ -28,7 +28,7 @@ from fl.config import plugins, to_dict, uploads
 from fl.errors import BudgetError, ConfigError, InputError, RunError, TaskError
 from fl.flower.grid import GridSites
 from fl.flower.strategy_factory import create_aggregator
-from fl.journal import checkpoint, events
+from fl.journal import checkpoint, events, spool
 from fl.journal.event_log import Journal, load_config
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig
@@ -156,6 +156,7 @@ def _record_failure(journal: Journal) -> Iterator[None]:
         ended = journal.state.ended
         if ended is None or (ended is ended_before and ended.status != "completed"):
             reason = f"{err.message}; {err.hint}" if err.hint else err.message
+            spool.discard_sums(journal)
             journal.append(events.RunEnded(status="failed", reason=reason))
         raise
 

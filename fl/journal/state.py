@@ -117,6 +117,7 @@ class RunState:
         created: The first event; ``None`` for an empty journal.
         created_at: The time of the first event.
         sessions: How many times a server process started or resumed the run.
+        failures: How many times the run has failed.
         initialised: Set when the initial model is on disk.
         rounds: The state of each round, by number.
         spent: The number of secure aggregation attempts that were abandoned after unmasking may have been requested.
@@ -152,6 +153,7 @@ class RunState:
     created: events.RunCreated | None = None
     created_at: datetime.datetime | None = None
     sessions: int = 0
+    failures: int = 0
     initialised: events.ModelInitialised | None = None
     rounds: dict[int, RoundState] = dataclasses.field(default_factory=dict)
     spent: int = 0
@@ -215,6 +217,8 @@ class RunState:
                 self.resume_disabled = event.reason
             case events.RunStarted():
                 self.sessions += 1
+                if self.status == "failed" and not (self.planned_rounds or self.is_app or self.measured):
+                    self.sums, self.fingerprints = {}, {}  # an analysis or a query starts again
                 self.ended = self.suspended = None
                 for entry in self.rounds.values():
                     entry.refused = {}  # the sites' policies may have changed
@@ -246,6 +250,7 @@ class RunState:
                 self.measured = event
             case events.RunEnded() as event:
                 self.ended, self.suspended, self.start_timeout_s = event, None, 0.0
+                self.failures += event.status == "failed"
             case events.RoundOpened() as event:
                 entry = self.round(event.round)
                 entry.opened.append(event)

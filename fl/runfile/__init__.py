@@ -118,6 +118,8 @@ class RunConfig:
             analysis_rules.check(self)
             if not self.holdout and self.task["name"] != "gbdt":  # stored, so that queries use the same rows
                 object.__setattr__(self, "holdout", Holdout(fraction=0.0))
+        if self.evaluation.metrics is None and not self.privacy and (defaults := pooled.defaults(self.task)):
+            object.__setattr__(self, "evaluation", dataclasses.replace(self.evaluation, metrics=defaults))
         asked, training = self.evaluation.metrics, self.training
         if asked is not None:
             pooled.check(asked, self.task)
@@ -222,6 +224,11 @@ class RunConfig:
             raise ConfigError(
                 'measure.counts = "rounded" releases counts without noise, which [privacy] does not allow',
                 hint="leave it out",
+            )
+        if self.privacy and measure.models and self.task["name"] in registry.ANALYSES:
+            raise ConfigError(
+                f"the task {self.task['name']} cannot be evaluated with [privacy], and its fit was not private either",
+                hint="leave the table out; [secagg] hides each site's metrics",
             )
         allowed = comparison.model_options(self.task, is_private=bool(self.privacy))
         if keys := sorted({key for table in measure.model_options or () for key in table} - allowed):

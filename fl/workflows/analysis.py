@@ -1,37 +1,47 @@
 """Runs an ``fl.analyses.Analysis`` as a workflow, and journals its estimates and its model.
 
-A fit is only valid if all its sums cover the same rows. The cohort is therefore fixed at the first sum, and a fit fails
-rather than continue without a site or with changed data.
+A fit is only valid if all its sums cover the same rows. ``fl.workflows.fixed_cohort`` keeps its sites the same, and the
+fit fails if the checksum of their rows changes. A resumed run replays the journaled sums. A failed run has deleted
+them, so resuming it starts a new fit.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
-from collections.abc import Mapping
+import inspect
+import json
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import analyses
 from fl.aggregation import data_checks
 from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
-from fl.aggregation.transport import list_reasons
+from fl.analyses.base import check_run_file
 from fl.analyses.query import AnalysisQuery
 from fl.arrays import Arrays
-from fl.config import share_or_count
-from fl.errors import RunError, TaskError, TooFewSitesError
+from fl.data.holdout import holdout_of
+from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from fl.workflows.analytics import Analytics, Participation
+from fl.workflows.fixed_cohort import FixedCohortRunner
 from fl.workflows.queries import SingleQuery
 from fl.workflows.workflow import Result, Step, Workflow
 
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
 
+WORKFLOW = "measure"
+"""The name of a fit's sums in the journal."""
 
-@dataclasses.dataclass
+
+@dataclasses.dataclass(frozen=True)
 class _Progress:
     """The analysis's generator, its next step or its result, and the first sum, which all others must match."""
 
@@ -39,7 +49,6 @@ class _Progress:
     pending: analyses.Step | analyses.Estimates
     number: int = 1
     first: tuple[Sum, dict[str, Any]] | None = None
-    failures: int = 0
 
 
 @dataclasses.dataclass
@@ -49,21 +58,24 @@ class FitAnalysis(Workflow[_Progress]):
     analysis: analyses.Analysis
     options: analyses.FitOptions
     fit: str
-    attempts: int
     model: Arrays | None = None
 
     def start(self) -> _Progress:  # noqa: D102
-        generator = self.analysis.workflow(self.options)
-        return _Progress(generator, next(generator))
+        with _analysis_errors(self.analysis):
+            generator = self.analysis.workflow(self.options)
+            if not isinstance(step := next(generator, None), analyses.Step):
+                raise TypeError("workflow must yield at least one Step")
+        return _Progress(generator, step)
 
     def next(self, state: _Progress) -> Step | Result:  # noqa: D102
-        if isinstance(state.pending, analyses.Step):
-            return Step(self._query(state), arrays=state.pending.arrays, needs_all=state.first is not None)
+        with _analysis_errors(self.analysis):
+            if isinstance(state.pending, analyses.Step):
+                return Step(self._query(state), arrays=state.pending.arrays)
+            found, self.model = json.loads(json.dumps(state.pending.to_dict())), state.pending.model
         assert state.first
         first, identity = state.first
-        self.model = state.pending.model
         counts = {"rows": identity["rows"], "rows_dropped": identity["dropped"], "sums": state.number - 1}
-        return Result(state.pending.to_dict() | counts, first)
+        return Result(found | counts, first)
 
     def absorb(self, state: _Progress, total: Sum) -> _Progress:  # noqa: D102
         assert isinstance(state.pending, analyses.Step)
@@ -80,29 +92,51 @@ class FitAnalysis(Workflow[_Progress]):
                 f"no row can be used: all {identity['dropped']:,} have a missing value",
                 hint="fl data describe RUN.toml counts the missing values of each column",
             )
-        decoded = query.total(self.analysis.fields(state.pending), total.vector_P, len(total.survivors))
-        try:
-            pending: analyses.Step | analyses.Estimates = state.generator.send(decoded)
-        except StopIteration as end:
-            pending = end.value
-        except OverflowError as err:
-            raise RunError(
-                f"a site's part of the sum {query.step} is not finite or is out of range",
-                hint="fl data describe RUN.toml shows extreme values",
-            ) from err
+        with _analysis_errors(self.analysis):
+            decoded = query.total(self.analysis.fields(state.pending), total.vector_P, len(total.survivors))
+            pending = _advance(state.generator, decoded, query.step)
         return _Progress(state.generator, pending, state.number + 1, (first, expected))
-
-    def recover(self, state: _Progress, error: TooFewSitesError, excluded: Mapping[str, str]) -> _Progress:  # noqa: D102
-        if state.failures + 1 >= self.attempts:
-            raise TooFewSitesError(
-                f"sum {state.number} of the fit needs the same sites as the first: {error.message}",
-                hint="fl run resume starts the fit again",
-            ) from error
-        return dataclasses.replace(state, failures=state.failures + 1)
 
     def _query(self, state: _Progress) -> AnalysisQuery:
         assert isinstance(state.pending, analyses.Step)
         return AnalysisQuery.of(self.analysis, state.pending, fit=self.fit, number=state.number)
+
+
+def _advance(
+    generator: analyses.Fit[analyses.Estimates], total: analyses.Total, name: str
+) -> analyses.Step | analyses.Estimates:
+    """Send a total to a workflow, and return its next step or its result."""
+    try:
+        pending: object = generator.send(total)
+    except StopIteration as end:
+        if not isinstance(end.value, analyses.Estimates):
+            raise TypeError(f"workflow must return Estimates, not {type(end.value).__name__}") from None
+        return end.value
+    except OverflowError as err:
+        if not total.has_overflow:
+            raise
+        raise RunError(
+            f"a site's part of the sum {name} is not finite or is out of range",
+            hint="fl data describe RUN.toml shows extreme values",
+        ) from err
+    if not isinstance(pending, analyses.Step):
+        raise TypeError(f"workflow must yield a Step, not {type(pending).__name__}")
+    return pending
+
+
+@contextlib.contextmanager
+def _analysis_errors(analysis: analyses.Analysis) -> Iterator[None]:
+    """Turn an exception of an analysis's code into a one-line error, because a restart would only repeat it."""
+    try:
+        yield
+    except FLError:
+        raise
+    except Exception as err:  # a custom analysis may raise anything
+        frames = traceback.extract_tb(err.__traceback__)
+        own = [frame for frame in frames if frame.filename == inspect.getsourcefile(type(analysis))]
+        where = f" in {Path(own[-1].filename).name}, line {own[-1].lineno}" if own else ""
+        cause = " ".join(f"{type(err).__name__}: {err}".split())[:500]
+        raise RunError(f"the analysis {type(analysis).__name__} failed at the centre{where}: {cause}") from err
 
 
 def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
@@ -110,40 +144,46 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
 
     Raises:
         RunError: If a site cannot take part, or the data allows no valid estimates.
+        TaskError: If the task is not an analysis.
     """
-    section, journal = config.analysis, exchange.journal
+    section, state = config.analysis, exchange.journal.state
     assert section
     task = registry.create(config.task["name"], options(config.task))
-    if not isinstance(task, analyses.Analysis):
-        raise TaskError(f"[analysis] is set, but the task {config.task['name']} is not an Analysis")
-    analytics, answers = Analytics(exchange, config, credentials, linger_s=None), Participation()
+    check_run_file(task, config.task["name"], has_table=True)
+    assert isinstance(task, analyses.Analysis)
+    exchange.is_fitting = True
+    analytics = Analytics(exchange, config, credentials, linger_s=None)
+    runner = FixedCohortRunner(analytics.aggregator, WORKFLOW, section.quorum)
     exchange.use_split(data_checks.effective(config.analysis_split(), is_private=bool(config.privacy)), None)
-    asked = exchange.await_sites("the analysis", returning=config.round.sites)
-    analytics.find_ready(answers, "refused", asked)
-    analytics.aggregator.quorum = share_or_count(section.quorum, len(answers.ready) + len(answers.without))
-    if len(answers.ready) < analytics.aggregator.quorum:
-        raise TooFewSitesError(
-            f"{len(answers.ready)} of {analytics.aggregator.quorum} needed sites can take part in the analysis"
-            + list_reasons(answers.without),
-            hint="fix it, list the other sites in round.sites, or lower analysis.quorum",
-        )
     fit_options = analyses.FitOptions(confidence=section.confidence, min_cell=section.min_cell, seed=config.run.seed)
+    fit = hashlib.sha256(f"{state.run_id} {state.failures}".encode()).hexdigest()[:32]
+    workflow = FitAnalysis(task, fit_options, fit)
     if config.privacy:
-        total = analytics.run(SingleQuery(Step(task.private_query())), answers).basis
+        total = runner.fit(SingleQuery(Step(task.private_query()))).basis
         found = task.private_estimates(total.vector_P, total.noise, fit_options).to_dict()
         found |= {"rows": int(total.vector_P[0]), "rows_dropped": None, "sums": 1}
     else:
-        fit = hashlib.sha256(journal.state.run_id.encode()).hexdigest()[:32]
-        workflow = FitAnalysis(task, fit_options, fit, config.round.attempts)
-        found = analytics.run(workflow, answers).value
-        if workflow.model is not None:
-            _store_model(exchange, workflow.model, task.kind)
+        result = runner.fit(workflow)
+        found, total = result.value, result.basis
+    answers = Participation(sites=total.survivors, without=total.excluded)
+    if workflow.model is not None:
+        path = _store_model(exchange, workflow.model, task.kind)
+        if not holdout_of(exchange.split).is_empty:
+            with contextlib.suppress(TooFewSitesError):  # the result then names the sites that its metrics omit
+                exchange.await_sites("the evaluation", among=answers.sites, needed=len(answers.sites))
+        found |= analytics.evaluate_fit(path, answers, len(task.source().classes))
     return analytics.write("analysis", {"analysis": task.kind, "confidence": section.confidence, **found}, answers)
 
 
-def _store_model(exchange: Exchange, model: Arrays, kind: str) -> None:
+def _store_model(exchange: Exchange, model: Arrays, kind: str) -> Path:
     journal = exchange.journal
     journal.round_directory(0)
     path = checkpoint.model_path(journal.directory, 0)
-    layout, digest = spool.spool(path, model, None, metadata=data_checks.as_header(exchange.split))
-    journal.append(events.ModelCompleted(round=0, model_digest=digest, origin=kind, num_parameters=layout.size))
+    header = data_checks.as_header(exchange.split) | {data_checks.ANALYSIS_HEADER: kind}
+    try:
+        layout, digest = spool.spool(path, model, None, metadata=header)
+    except spool.UnusableError as err:
+        raise RunError(f"the model of the analysis cannot be stored: {err.message}") from err
+    if journal.state.completed_models.get(0) != digest:
+        journal.append(events.ModelCompleted(round=0, model_digest=digest, origin=kind, num_parameters=layout.size))
+    return path

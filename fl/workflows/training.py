@@ -40,7 +40,7 @@ from fl.aggregation.variables import check_variables
 from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
 from fl.config import load, share_or_count
 from fl.data.holdout import holdout_of
-from fl.errors import RunError, TooFewSitesError
+from fl.errors import InputError, RunError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
@@ -53,7 +53,7 @@ from fl.protocol.port import Amendable, Reply, Sites
 from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks.frozen import base_of, local_names
-from fl.workflows import analysis, analytics, class_counts, complete_model, personalisation, standardisation
+from fl.workflows import analytics, class_counts, complete_model, personalisation, standardisation
 from fl.workflows.modes import mode_for
 
 if TYPE_CHECKING:
@@ -148,6 +148,8 @@ class Engine:
         except SuspendedError:
             return self.state
         except RunError as err:
+            if self.state.ended:
+                raise
             if budget_error := self.mode.budget_error():
                 self.mode.check_model(self.evaluate_centre)
                 self._complete_models()
@@ -182,7 +184,13 @@ class Engine:
 
     def _analyse(self) -> RunState:
         """Fit an analysis instead of training."""
-        measured = self.state.measured or analysis.run_analysis(self.exchange, self.config, self.credentials)
+        from fl.workflows.analysis import run_analysis  # imports the table readers, which other runs do not need
+
+        try:
+            measured = self.state.measured or run_analysis(self.exchange, self.config, self.credentials)
+        except (InputError, RunError) as err:
+            self._end("failed", f"{err.message}; {err.hint}" if err.hint else err.message)
+            raise
         self._end("completed", f"{counted(measured.num_examples, 'row')} at {counted(len(measured.survivors), 'site')}")
         return self.state
 
@@ -193,6 +201,8 @@ class Engine:
         parent, chosen = self.config.run.initial_model, self.config.evaluation.split
         method = self.state.split
         if not method:
+            if parent:
+                data_checks.check_initial_model(parent)
             inherited = data_checks.of_model(parent)
             method = self.mode.split(data_checks.requested(chosen, self.config.holdout, inherited))
             if inherited and data_checks.may_overlap(inherited, method):

@@ -20,7 +20,7 @@ import numpy as np
 
 from fl.aggregation.aggregator import Aggregator, Sum, digest_of
 from fl.arrays import Arrays
-from fl.errors import TooFewSitesError
+from fl.errors import RunError, TooFewSitesError
 from fl.journal import events, spool
 from fl.journal.spool import SUMS
 from fl.queries import Query
@@ -39,13 +39,11 @@ class Step:
         query: The query.
         model: The file of the model that the query is about, if any.
         arrays: Tensors to send in place of such a file.
-        needs_all: Whether the sum fails unless every site of its cohort answers.
     """
 
     query: Query
     model: Path | None = None
     arrays: Arrays | None = None
-    needs_all: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -158,18 +156,22 @@ class Runner:
             self._journal.clock.sleep(self._journal.clock.poll_s)
 
     def _ask(self, number: int, step: Step, sites: Sequence[str], excluded: dict[str, str]) -> Sum:
-        """Get a sum from the sites, and journal it: first its file, then its event."""
         self._await_return(sites)
+        return self._record(number, step, sites, excluded)
+
+    def _record(self, number: int, step: Step, sites: Sequence[str], excluded: dict[str, str]) -> Sum:
+        """Get a sum from the sites, and journal it: first its file, then its event."""
         directory = self._journal.directory
         (directory / SUMS).mkdir(mode=0o700, exist_ok=True)
-        if step.needs_all:
-            self._aggregator.quorum = len(sites)
         with contextlib.ExitStack() as stack:
             model = stack.enter_context(complete_model.trained_file(step.model, directory)) if step.model else None
             if step.arrays:
                 model = directory / SUMS / f"{self._name}-{number}.safetensors"
                 stack.callback(model.unlink, missing_ok=True)
-                spool.spool(model, step.arrays, None, durable=False)
+                try:
+                    spool.spool(model, step.arrays, None, durable=False)
+                except spool.UnusableError as err:
+                    raise RunError(f"the tensors of sum {number} cannot be sent: {err.message}") from err
             total = self._aggregator.sum(step.query, sites, model, excluded)
         fields = dataclasses.asdict(total) | {"receipt": total.receipt.hex()}
         data = json.dumps(fields, default=np.ndarray.tolist).encode()

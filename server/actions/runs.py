@@ -20,6 +20,7 @@ from typing import Any, cast
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
+from fl.aggregation import data_checks
 from fl.arrays import ArrayFile
 from fl.config import plugins, uploads
 from fl.config.toml import parse_toml
@@ -512,7 +513,10 @@ class RunActions:
 
 
 def _check_models_are_complete(config: RunConfig) -> None:
-    """Refuse to evaluate a global model whose local tensors stayed at the sites."""
+    """Refuse to evaluate a global model whose local tensors stayed at the sites, or to train an analysis's."""
+    if config.run.initial_model and not config.measure:
+        with contextlib.suppress(JournalError):
+            data_checks.check_initial_model(config.run.initial_model)
     for path in config.measure.models if config.measure else ():
         with contextlib.suppress(JournalError), ArrayFile(Path(path)) as file:  # the run reports an unreadable file
             check_complete(dict(file.layout.entries), "evaluated")

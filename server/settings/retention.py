@@ -18,8 +18,8 @@ class RetentionConfig:
     """Delete a run this many days after it finished, unless ``keep_last`` keeps it."""
 
     keep_last: int | None = None
-    """Keep this many of each project's most recently finished runs, whatever their age. Training runs, evaluations and
-    queries are counted separately. Without ``max_age_days``, all other finished runs are deleted."""
+    """Keep this many of each project's most recently finished runs, whatever their age. Training runs, analyses,
+    evaluations and queries are counted separately. Without ``max_age_days``, all other finished runs are deleted."""
 
     keep_tag: str = "keep"
     """Neither a run with this tag nor its models can be deleted."""

@@ -28,7 +28,7 @@ from server.views.run_tags import MAX_TAGS, normalise_tags
 from server.views.runs import RunRow, row_with_completion
 from server.views.waits import waits
 
-CATEGORIES = ("training", "evaluation", "query")
+CATEGORIES = ("training", "analysis", "evaluation", "query")
 """See ``server.store.tables.Run.category``."""
 
 RECENT_RUNS = 50

@@ -156,6 +156,11 @@ def _check_arguments(seeds: Sequence[int], arms: Sequence[str], settings: Mappin
 def _with_fixed_data(scenario: Scenario, task: Task) -> tuple[Scenario, tuple[str, ...]]:
     """Return the scenario in which no seed changes the sites' examples, and no statistic includes a test example."""
     config, population = scenario.config, scenario.create_population(task)
+    if config.analysis:
+        raise ConfigError(
+            f"the task {config.task['name']} is an analysis, whose federated result is already that of pooled data",
+            hint="fl sim run fits it; population.include chooses the sites",
+        )
     if config.measure or scenario.population.pooled:
         cause = "[measure]" if config.measure else "population.pooled"
         raise ConfigError(f"a run with {cause} trains no federation to compare", hint="leave it out")

@@ -50,6 +50,8 @@ def _scenario(source: Source) -> dict[str, Any]:
             check_strategy(aggregator, config.strategy["name"])
     first = source.scenario.config
     sweep = {"runs": len(variants)} if len(variants) > 1 else {}
+    if first.analysis:
+        return {"task": first.task["name"], "sites": len(world.population.names)}
     sizes = {"sites": len(world.population.names), "rounds": first.run.rounds}
     return {"task": first.task["name"], "strategy": first.strategy["name"], **sizes, **sweep}
 

@@ -26,6 +26,7 @@ from fl.data.holdout import holdout_of
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError, TaskError
 from fl.protocol.site_names import NumberedSiteNames
+from fl.queries.evaluation import SelfEvaluating
 from fl.system.text import counted
 from fl.tasks import holdout_marks
 from fl.tasks.base import Site, Task
@@ -154,7 +155,8 @@ class Population:
             if (name := next((name for name in config.include if name not in self.names), None)) is not None:
                 raise unknown("site in population.include", name, list(self.names[:1000]))
             self.names = sorted(set(config.include))
-        if not (holdout_of(evaluation_split).is_default or type(task).__module__.startswith("fl.tasks.builtin.")):
+        is_builtin = type(task).__module__.startswith("fl.tasks.builtin.") or isinstance(task, SelfEvaluating)
+        if not (holdout_of(evaluation_split).is_default or is_builtin):
             with holdout_marks.require_applied(task, site := self.site(self.names[0])):
                 task.evaluation_data(site)
 
@@ -197,6 +199,9 @@ class Population:
         if self._parts is not None:
             return len(self._parts[_index(self._all_names, name)])
         site = self.site(name)
+        if isinstance(self.task, SelfEvaluating):  # an analysis has no datasets
+            summary = self.task.data_summary(site)
+            return summary.training + summary.evaluation
         sized: Sequence[Callable[[Site], Any]] = (self.task.train_data, self.task.evaluation_data)
         return sum(len(read(site)) for read in sized)
 

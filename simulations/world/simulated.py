@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 import numpy as np
@@ -12,8 +13,9 @@ import numpy as np
 from fl.arrays import Layout, VectorArrays, vector_of
 from fl.errors import ConfigError
 from fl.protocol.hours import Spans
-from fl.protocol.operations import Train, operation_of
+from fl.protocol.operations import ANALYSIS, RunQuery, Train, operation_of
 from fl.protocol.port import Failure, Reply, Request
+from fl.queries.evaluation import SelfEvaluating
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
 from simulations.scenario import Scenario
@@ -44,6 +46,8 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
     """
     config = scenario.config
     seed = config.run.seed
+    if not config.measure and (config.analysis or isinstance(task, SelfEvaluating)):
+        _check_analysis(scenario, task)
     population = scenario.create_population(task)
     if scenario.population.pooled:
         if config.secagg or config.privacy or config.round.sites or scenario.hostile:
@@ -63,6 +67,21 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
         )
     world = SimulatedWorld(population, equipment, scenario.faults, attackers, config.training, seed)
     return world, PoisonedTask(task, attackers) if attackers.poisons_data else task
+
+
+def _check_analysis(scenario: Scenario, task: Task) -> None:
+    """Refuse the settings that the simulation of an analysis would ignore."""
+    from fl.analyses.base import check_run_file
+
+    check_run_file(task, scenario.config.task["name"], has_table=bool(scenario.config.analysis))
+    mode = scenario.engine.mode
+    for is_set, setting, hint in (
+        (mode not in ("auto", "sequential"), f"engine.mode {mode}", "leave it out: its sites answer sequentially"),
+        (scenario.hostile, "[[hostile]]", "leave it out: the attacks change training data and updates"),
+        (scenario.population.pooled, "population.pooled", "leave it out: the result is already that of pooled data"),
+    ):
+        if is_set:
+            raise ConfigError(f"{setting} does not apply to an analysis", hint=hint)
 
 
 class SimulatedWorld:
@@ -95,6 +114,7 @@ class SimulatedWorld:
         self.is_timed = bool(equipment.devices or equipment.links) or faults != FaultConfig()
         self.split = "hash"
         self._sites: dict[str, Site] = {}
+        self._sums = Counter[str]()
         self._hour: int | None = None
         self._online: Sequence[str] = population.names
 
@@ -124,7 +144,7 @@ class SimulatedWorld:
         return site
 
     def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> RequestOutcome:
-        """Return a request's cost and outcome. Dropouts and crashes affect only training."""
+        """Return a request's cost and outcome. Dropouts and crashes affect only training and analyses."""
         if not self.is_timed:
             attack = self._attack_facts(name)
             return RequestOutcome(facts=attack) if attack else IMMEDIATE
@@ -135,9 +155,12 @@ class SimulatedWorld:
             failure = Failure(code="refused", reason=reason, until_s=START_TIME_S + opens_s)
             return RequestOutcome(seconds=cost.seconds, failure=failure)
         is_training = request.phase == "train" or request.stage == MASK_STAGE
+        number, code, operation = request.round, "task_failed", operation_of(request)
+        if isinstance(operation, RunQuery) and operation.query.get("kind") == ANALYSIS:
+            self._sums[name] += 1  # all sums have round 0, and each needs faults of its own
+            is_training, number, code = True, self._sums[name], "task_crashed"
         samples = self.population.examples_of(name) if is_training or request.phase == "evaluate" else 0
         if is_training:
-            operation = operation_of(request)
             epoch_factors, work_by_site = (
                 (operation.effort, operation.work) if isinstance(operation, Train) else ({}, {})
             )
@@ -147,13 +170,13 @@ class SimulatedWorld:
                 epochs, batches = work
                 samples = epochs * min(samples // self._training.epochs, batches * self._training.batch_size)
         cost = self.equipment.cost(name, samples=samples, down_bytes=down_bytes, up_bytes=up_bytes)
-        sampled_faults = sample_faults(self.faults, self._seed, name, request.round, request.attempt)
+        sampled_faults = sample_faults(self.faults, self._seed, name, number, request.attempt)
         if is_training and sampled_faults.silent:
             return RequestOutcome(seconds=math.inf)
         compute_s, energy_j = cost.compute_s * sampled_faults.slowdown, cost.energy_j * sampled_faults.slowdown
         seconds = cost.down_s + compute_s + cost.up_s
         if is_training and sampled_faults.crashes:
-            return RequestOutcome(seconds=seconds, failure=Failure(code="task_failed", reason="a simulated crash"))
+            return RequestOutcome(seconds=seconds, failure=Failure(code=code, reason="a simulated crash"))
         facts = {
             **self._attack_facts(name),
             "device": cost.device,

@@ -26,9 +26,9 @@ NOT_IN_HISTORY = text("history_s IS NULL AND committed_s IS NOT NULL")
 def _category(context: DefaultExecutionContext) -> str:
     """Derive the category of a run that is being inserted from its run file."""
     row = context.get_current_parameters()  # type: ignore[no-untyped-call]
-    measure = json.loads(row.get("config") or "{}").get("measure") if row.get("kind") == "run" else None
-    if not measure:
-        return "training"
+    tables = json.loads(row.get("config") or "{}") if row.get("kind") == "run" else {}
+    if not (measure := tables.get("measure")):
+        return "analysis" if tables.get("analysis") else "training"
     return "evaluation" if measure.get("question") in ("evaluation", "vote") else "query"
 
 
@@ -87,8 +87,8 @@ class Run(Base):
     """Users' tags, as a JSON list. Like the note, they stay at the centre."""
     note: Mapped[str] = mapped_column(Text, default="", server_default="")
     category: Mapped[str] = mapped_column(String(16), default=_category, server_default="training")
-    """``training``; ``evaluation`` of, or vote on, a model; or ``query``, which includes a Flower app that has sent
-    only queries."""
+    """``training``; ``analysis``; ``evaluation`` of, or vote on, a model; or ``query``, which includes a Flower app
+    that has sent only queries."""
     deleted_by: Mapped[str] = mapped_column(String(64), default="", server_default="")
     """Who deleted the run, if its state is ``deleted``; ``changed_s`` is then the time of the deletion."""
     is_purged: Mapped[bool] = mapped_column(default=False, server_default=false())

@@ -1,0 +1,134 @@
+"""Runs a workflow whose sums must all cover the same sites, as those of an analysis must.
+
+The cohort is chosen before the first sum, from the sites whose data is ready, and may shrink to the quorum until that
+sum succeeds. Afterwards a missing site is waited for as before a round, which may suspend the run. A sum is repeated if
+a site was lost during it, but not if a site refused it. A masked sum that lacks a site is never unmasked.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import TypeVar
+
+from fl.aggregation.aggregator import Aggregator, Sum
+from fl.aggregation.transport import list_reasons
+from fl.config import share_or_count
+from fl.errors import TooFewSitesError
+from fl.protocol.operations import CheckData
+from fl.protocol.port import Failure
+from fl.secagg.parameters import MIN_SITES
+from fl.system.text import counted
+from fl.workflows.workflow import Result, Runner, State, Step, Workflow
+
+T = TypeVar("T")
+
+log = logging.getLogger(__name__)
+
+OFFLINE = "is not online"
+
+
+class FixedCohortRunner(Runner):
+    """A ``Runner`` that chooses its own cohort, and keeps it.
+
+    Args:
+        aggregator: Sums the sites' answers.
+        name: The workflow's name in the journal.
+        quorum: The sites that must take part: a fraction of ``round.sites`` or of those online, or a count.
+    """
+
+    def __init__(self, aggregator: Aggregator, name: str, quorum: int | float) -> None:
+        super().__init__(aggregator, name)
+        self._quorum, self._needed = quorum, 0
+
+    def fit(self, workflow: Workflow[State]) -> Result:
+        """Run a workflow to its result, at the sites of its first sum if that is journaled.
+
+        Raises:
+            TooFewSitesError: If too few sites can take part, or a site of the cohort refuses a sum or stays away.
+        """
+        step = workflow.next(workflow.start())
+        first = self._replay(1, step) if isinstance(step, Step) else None
+        sites, excluded = (first.survivors, first.excluded) if first else self._find_cohort()
+        self._aggregator.needs_all = True
+        try:
+            return self.run(workflow, sites, excluded)
+        finally:
+            self._aggregator.needs_all = False
+
+    def _find_cohort(self) -> tuple[Sequence[str], dict[str, str]]:
+        """Return the sites whose data is ready, and the reasons of the others."""
+        exchange, masking = self._exchange, self._aggregator.masking
+        minimum, listed = MIN_SITES if masking else 1, exchange.config.sites
+        exchange.await_sites("the analysis", returning=listed, needed=max(minimum, exchange.config.min_online))
+        candidates, excluded = sorted(listed or exchange.online()), dict[str, str]()
+        self._needed = max(minimum, share_or_count(self._quorum, len(candidates)))
+
+        def check(sites: Sequence[str]) -> Sequence[str]:
+            for reply in self._aggregator.ask(CheckData(with_counts=False), sites, excluded):
+                if problems := reply.report.get("refused"):
+                    failure = Failure(code="task_failed", reason="; ".join(map(str, problems)))
+                    self._aggregator.exclude(reply, failure, excluded)
+            if not excluded.keys().isdisjoint(sites):
+                sites = [site for site in sites if site not in excluded]
+                if len(sites) < self._needed:
+                    raise TooFewSitesError("too few sites are ready")
+            return sites
+
+        return self._retry(0, candidates, excluded, check), excluded
+
+    def _ask(self, number: int, step: Step, sites: Sequence[str], excluded: dict[str, str]) -> Sum:
+        self._needed = self._needed if number == 1 else len(sites)
+        return self._retry(number, sites, excluded, partial(self._record, number, step, excluded=excluded))
+
+    def _retry(
+        self, number: int, sites: Sequence[str], excluded: dict[str, str], attempt: Callable[[Sequence[str]], T]
+    ) -> T:
+        """Call ``attempt`` with the available sites until it succeeds. ``number`` is the sum's, or 0 for the check."""
+        exchange, refusals = self._exchange, self._aggregator.refusals
+        purpose = f"sum {number} of the analysis" if number else "the analysis"
+        cohort, failures, max_wait = list(sites), 0, exchange.training_window_timeout()
+        while len(cohort) >= self._needed:
+            try:
+                available = exchange.await_sites(purpose, among=cohort, needed=self._needed)
+            except TooFewSitesError as err:
+                absent = self._absent(cohort, set(exchange.online()) - exchange.closed().keys())
+                raise self._error(number, absent, sites, err.message) from err
+            for site in cohort:
+                excluded.pop(site, None)
+            excluded |= self._absent(cohort, set(available))
+            refusals.clear()
+            try:
+                return attempt(available)
+            except TooFewSitesError as err:
+                failed = {site: excluded[site] for site in available if site in excluded}
+                log.warning("%s failed%s", purpose, list_reasons(failed) or f": {err.message}")
+                # A site outside its training window, or without approval, is waited for and has not failed.
+                failures += not (refusals or (failed.keys() & exchange.closed().keys() and max_wait.left_s))
+                lost = refusals or (failed.keys() if failures >= exchange.config.attempts else set())
+                if failures >= exchange.config.attempts and not lost:
+                    raise self._error(number, {}, sites, err.message) from err
+                cohort = [site for site in cohort if site not in lost]
+        raise self._error(number, {site: excluded[site] for site in sites if site not in cohort}, sites)
+
+    def _absent(self, sites: Sequence[str], available: set[str]) -> dict[str, str]:
+        closed, waits = self._exchange.closed(), self._journal.state.waits
+        return {site: waits[site].reason if site in closed else OFFLINE for site in sites if site not in available}
+
+    def _error(
+        self, number: int, reasons: Mapping[str, str], sites: Sequence[str], cause: str = ""
+    ) -> TooFewSitesError:
+        detail = list_reasons(reasons) or (f"; {cause}" if cause else "")
+        detail += f"; and {counted(len(reasons) - 3, 'more site')}" if len(reasons) > 3 else ""
+        if number > 1:
+            return TooFewSitesError(
+                f"sum {number} of the analysis needs all {len(sites)} sites of its first sum{detail}",
+                hint="when they are all available, fl run resume starts the fit again",
+            )
+        able = len(sites) - len(reasons)
+        return TooFewSitesError(
+            f"the analysis needs {counted(self._needed, 'site')}"
+            f"{f', but only {able} can take part' if able < self._needed else ''}{detail}",
+            hint="fix the cause, or choose the sites with round.sites or analysis.quorum",
+        )
