@@ -1,0 +1,1 @@
+"""The task ``gbdt``: histogram-based gradient boosting from sums over the sites' rows."""

@@ -1,0 +1,144 @@
+"""Grows the trees at the centre, level by level.
+
+With pipelined growth, every sum starts a tree and advances each unfinished tree by one level, so that T trees of depth
+D take T + D - 1 sums instead of T * D. A tree's upper splits are then chosen on gradients that lack up to D - 1 earlier
+trees. Its leaf values are not stale, however: each sum finishes one tree, and all leaves of that tree, including those
+that stopped early, get their values from that sum. Every tree is therefore a damped Newton step from the current model,
+as in sequential boosting.
+
+Shape letters: C columns, L leaves, M nodes of the deepest level, S statistics (gradient, Hessian, count).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from fl.analyses.gbdt.histograms import UNIT, HistogramRequest
+from fl.analyses.gbdt.splits import Split, SplitFinder
+from fl.analyses.gbdt.trees import Bools, Forest
+from fl.analyses.steps import Fit
+from fl.arrays import F64, I64
+from fl.errors import RunError
+
+MAX_LOG_ODDS_STEP = 2.0
+"""The largest leaf value of a classifier. Newton's method on the log loss can diverge with steps above 2.17."""
+
+LEAF_UNIT = 2.0**-24
+"""Leaf values are multiples of this, so that their float64 sum is exact in any order."""
+
+
+@dataclasses.dataclass
+class _GrowingTree:
+    index: int
+    is_open_M: Bools
+    level: int = 0
+
+
+@dataclasses.dataclass(kw_only=True)
+class Booster:
+    """Fills an empty forest. Afterwards ``gain_C`` has each column's total gain, and ``loss`` the mean loss."""
+
+    forest: Forest
+    edges: Sequence[F64]
+    rows: int
+    is_binary: bool
+    is_pipelined: bool
+    learning_rate: float
+    l2: float
+    min_leaf: int
+    gain_C: F64 = dataclasses.field(init=False)
+    null_loss: float = dataclasses.field(init=False)
+    loss: float = dataclasses.field(init=False)
+
+    def grow(self) -> Fit[None]:
+        """Yield the sums that grow all trees.
+
+        Raises:
+            RunError: If the root cannot be split, or the loss rises above that of a constant prediction.
+        """
+        forest, last_level = self.forest, self.forest.depth - 1
+        finder = SplitFinder(self.edges, forest.categorical, l2=self.l2, min_leaf=self.min_leaf)
+        self.gain_C = np.zeros(len(self.edges))
+        growing: list[_GrowingTree] = []
+        started = 0
+        for number in itertools.count():
+            if started < len(forest) and (self.is_pipelined or not growing):
+                growing.append(_GrowingTree(started, np.arange(1 << last_level) == 0))
+                started += 1
+            if not growing:
+                return
+            request = HistogramRequest(
+                forest=forest[:started],
+                levels=[tree.level for tree in growing],
+                is_open=np.stack([tree.is_open_M for tree in growing]),
+                edges=self.edges,
+                rows=self.rows,
+            )
+            histograms, totals_SM, loss = request.read((yield request.to_step()))
+            splits = finder.find(histograms)
+            if number == 0:
+                self.null_loss = loss / self.rows
+                self._check_root(splits[0])
+            remaining = iter(splits)
+            for tree in list(growing):
+                found = self._split_level(tree, remaining)
+                if tree.level == last_level:
+                    loss += self._set_leaves(tree, totals_SM, found)
+                    growing.remove(tree)
+                else:
+                    self._descend(tree, found)
+            self.loss = max(loss, 0.0) / self.rows
+            self._check_loss(started - len(growing))
+
+    def _split_level(self, tree: _GrowingTree, splits: Iterator[Split | None]) -> dict[int, Split]:
+        """Enter the splits of a tree's open nodes in the forest, and return them by their position in the level."""
+        found = {node: split for node in np.flatnonzero(tree.is_open_M).tolist() if (split := next(splits))}
+        for node, split in found.items():
+            place = tree.index, (1 << tree.level) - 1 + node
+            self.forest.column[place] = split.column
+            self.forest.threshold[place] = split.threshold
+            self.forest.missing_left[place] = split.missing_left
+            self.gain_C[split.column] += split.gain
+        return found
+
+    def _descend(self, tree: _GrowingTree, found: dict[int, Split]) -> None:
+        tree.is_open_M = np.zeros_like(tree.is_open_M)
+        for node, split in found.items():
+            tree.is_open_M[2 * node : 2 * node + 2] = [
+                side[2] >= 2 * self.min_leaf for side in (split.left, split.right)
+            ]
+        # A pipelined tree keeps its turn, because two trees that finish together would correct the same errors twice.
+        tree.level = tree.level + 1 if self.is_pipelined or tree.is_open_M.any() else self.forest.depth - 1
+
+    def _set_leaves(self, tree: _GrowingTree, totals_SM: I64, found: dict[int, Split]) -> float:
+        """Set a tree's leaf values, and return the second-order change of the summed loss."""
+        sums_SL = np.zeros((3, 2 * totals_SM.shape[1]), np.int64)
+        sums_SL[:, ::2] = totals_SM
+        for node, split in found.items():
+            sums_SL[:, 2 * node], sums_SL[:, 2 * node + 1] = split.left, split.right
+        gradient_L, hessian_L = sums_SL[0] * UNIT, np.maximum(sums_SL[1], 1) * UNIT
+        value_L = -self.learning_rate * gradient_L / (hessian_L + self.l2)
+        if self.is_binary:
+            value_L = np.clip(value_L, -MAX_LOG_ODDS_STEP, MAX_LOG_ODDS_STEP)
+        self.forest.leaf[tree.index] = np.rint(value_L / LEAF_UNIT) * LEAF_UNIT
+        return float((value_L * (gradient_L + hessian_L * value_L / 2)).sum())
+
+    def _check_root(self, split: Split | None) -> None:
+        if split is None:
+            raise RunError(
+                f"no column has a split that reduces the loss and leaves {self.min_leaf:,} rows on each side",
+                hint="lower task.min_leaf; fl data describe RUN.toml shows constant and empty columns",
+            )
+
+    def _check_loss(self, finished: int) -> None:
+        # A step on the way may overshoot, but the finished model must not be worse than a constant.
+        limit = 1 if finished == len(self.forest) else 10
+        if self.loss > limit * self.null_loss + UNIT:
+            raise RunError(
+                f"boosting diverged: the training loss after tree {finished:,} is above that of a constant prediction",
+                hint="lower task.learning_rate, or raise task.l2",
+            )

@@ -1,0 +1,158 @@
+"""The sum that grows trees: its request, its layout, and a site's gradient histograms.
+
+Each row's gradient, Hessian and loss are rounded to integers before they are added. The totals, and therefore the
+model, are then the same for every division of the rows among sites.
+
+A histogram has one cell for each bin of each column, and after a column's bins one cell for its missing values.
+
+Shape letters: N rows, C columns, T trees that are growing, K cells of a histogram, M nodes of the deepest level,
+S statistics (gradient, Hessian, count).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fl.analyses.codec import Field, Integers, pack_float64
+from fl.analyses.gbdt.binning import LAST_EDGE
+from fl.analyses.gbdt.trees import Bools, Forest, invalid_tensor, read_float64, read_integers
+from fl.analyses.steps import Step, Total
+from fl.arrays import F64, I64
+from fl.errors import TaskError
+
+STEP = "histograms"
+FRACTION_BITS = 20
+UNIT = 2.0**-FRACTION_BITS
+MAX_ROWS = (1 << 28) - 1
+"""With more rows, a sum of gradients does not fit ``Integers``."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class HistogramRequest:
+    """Asks for the histograms of the open nodes of the trees that are growing.
+
+    Attributes:
+        forest: The finished trees, followed by the growing ones, whose leaf values are still 0.
+        levels: The level that each growing tree has reached; 0 is the root.
+        is_open: Which nodes of that level may be split, shape ``(T, M)``.
+        edges: The inclusive upper edges of each column's bins.
+        rows: The number of rows at all sites, which determines the width of the integers.
+    """
+
+    forest: Forest
+    levels: Sequence[int]
+    is_open: Bools
+    edges: Sequence[F64]
+    rows: int
+
+    def to_step(self) -> Step:
+        """Encode the request."""
+        arguments = {"levels": list(self.levels), "bins": [len(edges) for edges in self.edges], "rows": self.rows}
+        arrays = {"open": self.is_open.astype(np.float32), "edges": pack_float64(np.concatenate(self.edges))}
+        return Step(STEP, arguments, self.forest.to_arrays() | arrays)
+
+    @classmethod
+    def from_step(cls, step: Step, *, trees: int, depth: int, max_bins: Sequence[int]) -> HistogramRequest:
+        """Decode a request, and check it against the run's options, which the site's owner has approved.
+
+        Raises:
+            TaskError: If it is malformed, or exceeds the options.
+        """
+        forest = Forest.from_arrays(step.arrays or {})
+        if len(forest) > trees or forest.depth != depth or len(forest.categorical) != len(max_bins):
+            raise TaskError("the received trees do not match task.trees, task.depth and task.columns", public=True)
+        levels, bins, rows = (step.arguments.get(name) for name in ("levels", "bins", "rows"))
+        if not (
+            isinstance(levels, list)
+            and 1 <= len(levels) <= min(depth, len(forest))
+            and all(_is_within(level, 0, depth - 1) for level in levels)
+            and isinstance(bins, list)
+            and len(bins) == len(max_bins)
+            and all(_is_within(count, 1, limit) for count, limit in zip(bins, max_bins, strict=True))
+            and isinstance(rows, int)
+            and _is_within(rows, 1, MAX_ROWS)
+        ):
+            raise TaskError(f"the arguments of the sum {STEP} are invalid", public=True)
+        is_open = read_integers(step.arrays, "open", (len(levels), 1 << depth - 1), 0, 1).astype(np.bool_)
+        edges = np.split(read_float64(step.arrays, "edges", (sum(bins),)), np.cumsum(bins[:-1], dtype=np.int64))
+        if not all(part[-1] == LAST_EDGE and (part[:-1] < part[1:]).all() for part in edges):
+            raise invalid_tensor("edges")
+        return cls(forest=forest, levels=levels, is_open=is_open, edges=edges, rows=rows)
+
+    @property
+    def cells(self) -> int:
+        """K."""
+        return sum(len(edges) + 1 for edges in self.edges)
+
+    def fields(self, *, is_binary: bool) -> dict[str, Field]:
+        """Return the fields: the open nodes' histograms, then the totals of all nodes of the oldest growing tree."""
+        return sum_fields(int(self.is_open.sum()) * self.cells + self.is_open.shape[1], self.rows, is_binary=is_binary)
+
+    def answer(self, values_NC: F64, target_N: F64, *, is_binary: bool) -> dict[str, npt.ArrayLike]:
+        """Compute a site's part of ``fields``."""
+        forest, cells = self.forest, self.cells
+        score_N, leaf_TN = forest.apply(values_NC, last=len(self.levels))
+        if is_binary:
+            loss_N, weights = _log_loss(forest.base + score_N, target_N)
+        else:
+            loss_N, weights = _squared_error(score_N, (target_N - forest.base) / forest.scale)
+        node_TN = leaf_TN >> forest.depth - np.array(self.levels)[:, None]
+        cell_CN, start = np.empty(values_NC.shape[::-1], np.int64), 0
+        for column, edges in enumerate(self.edges):
+            cell_CN[column] = start + np.searchsorted(edges, values_NC[:, column])  # NaN sorts last
+            start += len(edges) + 1
+
+        parts: dict[str, list[npt.NDArray[Any]]] = {name: [] for name in (*weights, "counts")}
+
+        def add(index_CN: I64, selected: I64 | slice, length: int) -> None:
+            # The integers are below 2**53, so that float64 adds them exactly.
+            for name, sums in parts.items():
+                weights_CN = np.tile(weights[name][selected], len(index_CN)) if name in weights else None
+                sums.append(np.bincount(index_CN.ravel(), weights_CN, length))
+
+        for node_N, is_open_M in zip(node_TN, self.is_open, strict=True):
+            selected = np.flatnonzero(is_open_M[node_N])
+            index_CN = cell_CN.take(selected, axis=1)
+            index_CN += (np.cumsum(is_open_M) - 1)[node_N[selected]] * cells
+            add(index_CN, selected, int(is_open_M.sum()) * cells)
+        add(node_TN[:1], slice(None), self.is_open.shape[1])
+        return {name: np.concatenate(sums) for name, sums in parts.items()} | {"loss": np.rint(loss_N / UNIT).sum()}
+
+    def read(self, total: Total) -> tuple[I64, I64, float]:
+        """Return the histograms ``(S, open nodes, K)``, the oldest tree's node totals ``(S, M)`` and the summed loss."""
+        gradients, counts = total["gradients"], total["counts"]
+        sums = np.stack([gradients, total.values.get("hessians", counts << FRACTION_BITS), counts])
+        nodes = self.is_open.shape[1]
+        return sums[:, :-nodes].reshape(3, -1, self.cells), sums[:, -nodes:], float(total["loss"][0]) * UNIT
+
+
+def sum_fields(cells: int, rows: int, *, is_binary: bool) -> dict[str, Field]:
+    """Return the narrowest fields for sums over a number of rows. The Hessian of the squared error is the count."""
+    bits = rows.bit_length()
+    # The mean absolute residual is at most the root mean square, which starts below 1 and falls.
+    fields: dict[str, Field] = {"gradients": Integers(cells, bits + FRACTION_BITS + (0 if is_binary else 1))}
+    if is_binary:
+        fields["hessians"] = Integers(cells, bits + FRACTION_BITS - 2)
+    return fields | {"counts": Integers(cells, bits), "loss": Integers(1, 50)}
+
+
+def _log_loss(margin_N: F64, target_N: F64) -> tuple[F64, Mapping[str, F64]]:
+    odds_N = np.exp(-np.abs(margin_N))
+    probability_N = np.where(margin_N < 0, odds_N, 1) / (1 + odds_N)
+    loss_N = np.log1p(odds_N) + np.maximum(margin_N, 0) - target_N * margin_N
+    hessians_N = np.maximum(np.rint(probability_N * (1 - probability_N) / UNIT), 1)
+    return loss_N, {"gradients": np.rint((probability_N - target_N) / UNIT), "hessians": hessians_N}
+
+
+def _squared_error(prediction_N: F64, target_N: F64) -> tuple[F64, Mapping[str, F64]]:
+    error_N = prediction_N - target_N
+    return np.square(error_N) / 2, {"gradients": np.rint(error_N / UNIT)}
+
+
+def _is_within(value: object, low: int, high: int) -> bool:
+    return type(value) is int and low <= value <= high
