@@ -7,12 +7,15 @@ enrolled site, nor data, nor a network.
 from __future__ import annotations
 
 import dataclasses
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Literal
 
 from edge import probe
 from fl.console import human_bytes
 from fl.errors import FLError
+from fl.system import installing
 from fl.system.extras import import_torch
 
 MIN_DRIVERS = {11: 450, 12: 525, 13: 580}
@@ -36,18 +39,35 @@ class Check:
     """The figures in ``detail``, for programs."""
 
 
-def run(*, require_gpu: bool = False) -> list[Check]:
+def run(*, require_gpu: bool = False, analyses_only: bool = False) -> list[Check]:
     """Run the checks, up to and including the first that fails.
 
     Args:
         require_gpu: Fail, instead of testing the CPU, if torch finds no GPU.
+        analyses_only: Check only what analyses such as ``glm`` need, which is not torch.
     """
     results = []
-    for check in _checks(require_gpu):
+    for check in _analysis_checks() if analyses_only else _checks(require_gpu):
         results.append(check)
         if check.status == "failed":
             break
     return results
+
+
+def _analysis_checks() -> Iterator[Check]:
+    from fl.tasks import Site, create
+
+    try:
+        with tempfile.TemporaryDirectory() as directory:
+            Path(directory, "table.csv").write_text("x,y\n1,2\n2,3\n3,5\n", encoding="utf-8")
+            task = create("glm", {"family": "gaussian", "target": "y", "columns": ["x"]})
+            problems = task.data_summary(Site("selftest", Path(directory))).refused
+    except (ImportError, OSError) as err:
+        problems = (_first_line(err),)
+    if problems:
+        yield Check("tables", "failed", problems[0].partition(";")[0], installing.command("tables"))
+    else:
+        yield Check("tables", "ok", "a CSV file can be read for an analysis")
 
 
 def _checks(require_gpu: bool) -> Iterator[Check]:
@@ -55,6 +75,7 @@ def _checks(require_gpu: bool) -> Iterator[Check]:
         import_torch()
     except (FLError, ImportError, OSError) as err:
         fix = f"run it in a task image, such as fl-site-torch, or: {getattr(err, 'hint', 'reinstall torch')}"
+        fix += "; a site that only takes part in analyses needs no torch: fl site selftest --analyses-only"
         yield Check("torch", "failed", _first_line(err), fix)
         return
     from fl.tasks.trainer import selftest

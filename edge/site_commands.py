@@ -65,6 +65,9 @@ def status(
 def selftest(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     require_gpu: Annotated[bool, typer.Option("--require-gpu", help="Fail if there is no usable GPU.")] = False,
+    analyses_only: Annotated[
+        bool, typer.Option("--analyses-only", help="Check only what analyses such as glm need, which is not torch.")
+    ] = False,
 ) -> int:
     """Check that this machine can train, on its GPU if it has one.
 
@@ -74,7 +77,7 @@ def selftest(
     from edge import selftest as checks
     from fl.errors import FLError
 
-    results = checks.run(require_gpu=require_gpu)
+    results = checks.run(require_gpu=require_gpu, analyses_only=analyses_only)
     last = results[-1]
     if as_json:
         console.print_json({"ok": last.status != "failed", "checks": [dataclasses.asdict(it) for it in results]})

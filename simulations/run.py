@@ -140,13 +140,15 @@ def simulate(
 
         initial_arrays(task, config.personalisation, config.run.seed)  # fails before there is a journal
     if config.privacy:
+        from simulations.privacy.seeded_worker import SeededWorker
+
+        worker = SeededWorker
+    if config.privacy and not config.analysis:
+        from fl.tasks.trainer.per_example import check_task
         from simulations.privacy import private_cohort
 
-        if not (config.measure or config.analysis):
-            from fl.tasks.trainer.per_example import check_task
-
+        if not config.measure:
             check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
-        worker = private_cohort.SeededWorker
         is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
         if not (noise or is_batched):
             raise ConfigError(

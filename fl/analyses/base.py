@@ -22,13 +22,14 @@ from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, I64, Arrays
 from fl.errors import ConfigError, TaskError
 from fl.queries.evaluation import SelfEvaluating
+from fl.system.text import counted
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.shards import Part
+from fl.tasks.summary import DataSummary, format_error
 
 if TYPE_CHECKING:
     from fl.queries.noised import Noised
-    from fl.tasks.summary import DataSummary
     from fl.tasks.survey import Survey
     from fl.tasks.trainer.loop import EvaluationResult
 
@@ -168,8 +169,19 @@ class Analysis(TableOptions, SelfEvaluating):
             return dataclasses.replace(survey, refused=(disclosure.redact_error(err),))
         return survey
 
-    def data_summary(self, site: Site) -> DataSummary:  # noqa: D102
-        return self.source().data_summary(site)
+    def data_summary(self, site: Site) -> DataSummary:
+        """See ``Task``. The numbers of examples are those of the rows that a fit uses."""
+        summary = self.source().data_summary(site)
+        if summary.refused:
+            return summary
+        try:
+            fitted, tested = self.read(site), self.read(site, "evaluation")
+        except TaskError as err:
+            return dataclasses.replace(summary, refused=(format_error(err),))
+        notes = summary.notes
+        if dropped := fitted.dropped + tested.dropped:
+            notes += (f"{counted(dropped, 'row has', 'rows have')} a missing value, and will be left out",)
+        return dataclasses.replace(summary, training=len(fitted), evaluation=len(tested), notes=notes)
 
     def used_columns(self) -> tuple[str, ...]:  # noqa: D102
         return self.source().used_columns()

@@ -9,7 +9,7 @@ import dataclasses
 import hashlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -64,6 +64,8 @@ class Rows:
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class TableSource(Tabular):
     """The task ``tabular`` as the reader of an analysis: it accepts missing values, also in the target."""
+
+    scales_target: ClassVar[bool] = False
 
     def read_targets(self, table: tables.Table) -> npt.NDArray[Any]:
         """Return ``read_outcome`` for splitting and partitioning, with -1 for a missing class."""

@@ -54,6 +54,9 @@ def plan(
     config, section = _read(file, sites)
     terms, unit = terms_of(config), section.protects
     assert terms
+    if config.analysis:
+        _plan_analysis(config, file, sites, examples, as_json=as_json, trial=trial)
+        return
     import_torch()
     from fl.simulation.privacy import check_run
 
@@ -104,6 +107,47 @@ def plan(
         return
     local_estimate = _planned(config, "local", asked, parameters, summed) if section.mode == "distributed" else None
     console.print_table(("", ""), _rows(facts, estimate, local_estimate, evaluated))
+    for warning in warnings:
+        console.say(f"warning: {warning}")
+
+
+def _plan_analysis(config: RunConfig, file: Path, sites: int, examples: int, *, as_json: bool, trial: bool) -> None:
+    """Show the guarantee of a private analysis, and the noise of each of its counts."""
+    from fl.aggregation.private import guaranteed_noisy_sites, terms_of
+    from fl.analyses import Analysis
+    from fl.errors import ConfigError
+    from fl.privacy.cost import attack_tpr_percent
+    from fl.runfile import options
+    from fl.tasks import registry
+
+    if trial:
+        raise ConfigError("--simulate compares training runs", hint=f"fl sim run {file} shows an analysis with noise")
+    terms, task = terms_of(config), registry.create(config.task["name"], options(config.task))
+    assert terms
+    assert isinstance(task, Analysis)
+    counts = task.private_query().size - 1
+    terms.grid(counts + 1, sites=sites if config.secagg else 1, noisy_sites=guaranteed_noisy_sites(config, sites))
+    estimate, unit = _planned(config, terms.mode, sites, counts, examples), terms.protects
+    warnings = []
+    if estimate.noise * counts**0.5 > examples / 10:
+        warnings.append("the noise is large for this many counts; raise task.step, or lower task.until")
+    if terms.delta * examples >= 1:
+        warnings.append(f"privacy.delta is {_short(terms.delta)}, but should be below 1 / number of {unit}s")
+    found = attack_tpr_percent(terms.cost.rho)
+    if as_json:
+        facts = {"epsilon": terms.epsilon, "delta": terms.delta, "rho": terms.cost.rho, "protects": unit}
+        noise = {"counts": counts, "noise_records": estimate.noise, "noise_over_centre": estimate.noise_vs_central_dp}
+        console.print_json(facts | {"mode": terms.mode, "found_of_100": found, **noise, "warnings": warnings})
+        return
+    repeats = "; the sum may be repeated once (privacy.spare_rounds)" if terms.answers > 1 else ""
+    rows = [
+        (f"each {unit}", f"ε ≤ {terms.epsilon:.2f} at δ = {_short(terms.delta)}{repeats}"),
+        ("in an attack", f"the best membership inference attack finds {found:.0f} of 100 {unit}s, "
+                         "at a false positive rate of 1 %"),
+        ("noise", f"standard deviation of {estimate.noise:.1f} {unit}s in each of {counts:,} counts; "
+                  f"{estimate.noise_vs_central_dp:.2f} times that with a trusted server"),
+    ]  # fmt: skip
+    console.print_table(("", ""), rows)
     for warning in warnings:
         console.say(f"warning: {warning}")
 
@@ -208,12 +252,14 @@ def audit(
 
     Simulates the run with canary records, and fails if the measured loss exceeds the configured guarantee.
     """
-    from fl.errors import RunError
+    from fl.errors import ConfigError, RunError
     from fl.privacy.audit import BOUND_DELTA, GUESSES
     from fl.privacy.cost import epsilon_of
     from fl.system.extras import import_torch
 
     config, section = _read(file, sites)
+    if config.analysis:
+        raise ConfigError("the audit trains with canaries, but the task is an analysis", hint="use fl privacy plan")
     import_torch()
     from fl.simulation.privacy import audit as audited
 
@@ -276,7 +322,7 @@ def spent(
     if terms is None:
         raise ConfigError(f"the run in {directory} has no [privacy] table, so its privacy loss is unbounded")
     epsilon = epsilon_so_far(terms, state, state.committed_rounds + 1)
-    if config.measure and config.measure.question != "readiness":
+    if config.analysis or (config.measure and config.measure.question != "readiness"):
         epsilon = terms.epsilon
     facts = {
         "epsilon": epsilon,
@@ -285,7 +331,7 @@ def spent(
         "protects": terms.protects,
         "mode": terms.mode,
         "committed_rounds": state.committed_rounds,
-        "rounds": config.run.rounds,
+        "rounds": 0 if config.analysis else config.run.rounds,
     }
     if as_json:
         console.print_json(facts)
@@ -294,7 +340,7 @@ def spent(
         ("", ""),
         [
             (f"each {terms.protects}", f"ε = {epsilon:.2f} of {terms.epsilon:g} at δ = {_short(terms.delta)}"),
-            ("rounds", f"{state.committed_rounds} of {config.run.rounds}"),
+            *([] if config.analysis else [("rounds", f"{state.committed_rounds} of {config.run.rounds}")]),
         ],
     )
 

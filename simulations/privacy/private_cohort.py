@@ -1,7 +1,7 @@
 """Differentially private rounds for ``simulate``.
 
 Noise is derived from the run's seed, so runs are reproducible but give no privacy against anyone who knows the seed.
-``SeededWorker`` runs a deployed site's code, with its privacy ledger and masks. ``BatchedCohort`` is a fast path to a
+``seeded_worker`` runs a deployed site's code, with its privacy ledger and masks. ``BatchedCohort`` is a fast path to a
 sum with the same distribution: the records of all replying sites form one batch, and their noise is drawn once. It also
 acts as the server that adds the noise in ``central`` mode.
 """
@@ -11,7 +11,6 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -26,7 +25,7 @@ from fl.errors import ConfigError, RunError, TaskError
 from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
 from fl.protocol import private_sum
-from fl.protocol.operations import RunQuery, Train, operation_of
+from fl.protocol.operations import Train
 from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg.noised import noisy_sites
@@ -36,31 +35,11 @@ from fl.tasks.trainer.per_example import Records, clipped_update
 from fl.updates import LocalUpdate
 from fl.worker import privacy
 from fl.worker.compute import training_config_for
-from fl.worker.privacy import PrivateSite
-from fl.worker.worker import Worker
 from fl.workflows.training import Engine
 from simulations.engine.work import Job, Model
 from simulations.scenario import Scenario
 from simulations.world.port import World
 from simulations.world.simulated import SITE_CACHE_SIZE
-
-
-class _SeededSite(PrivateSite):
-    def _random(self, request: Request, purpose: str) -> bytes:
-        operation = operation_of(request)
-        asked = repr(operation.query if isinstance(operation, RunQuery) else None)
-        return seeding.generator(request.seed, purpose, self.site.id, request.attempt, asked).bytes(32)
-
-    @staticmethod
-    def _secret(home: Path) -> int:
-        return 0
-
-
-class SeededWorker(Worker):
-    """A simulated site of a private run."""
-
-    def _private(self, request: Request) -> PrivateSite:
-        return _SeededSite.of(self.task, training_config_for(request, self.training), self.site, request, self.home)
 
 
 def is_one_batch(scenario: Scenario, aggregator: BlockAggregator, *, is_timed: bool, exact: bool) -> bool:
@@ -75,8 +54,7 @@ def is_one_batch(scenario: Scenario, aggregator: BlockAggregator, *, is_timed: b
     needs_updates += [f"strategy {config.strategy['name']}"] * (aggregator.needs != "mean")
     if config.privacy.mode != "central":
         by_site = exact or scenario.engine.mode == "sequential" or config.journal.keep_updates
-        is_query = config.measure or config.analysis
-        return not (needs_updates or is_timed or by_site or is_query or config.round.over_selection)
+        return not (needs_updates or is_timed or by_site or config.measure or config.round.over_selection)
     if needs_updates:
         raise ConfigError(
             f'{needs_updates[0]} needs individual updates, but privacy.mode "central" adds noise to their sum',

@@ -85,6 +85,11 @@ class Deployed:
                 f"{directory} is the journal of a simulation", hint=f"fl sim run {directory} repeats and compares it"
             )
         config = RunConfig.from_dict(tables)
+        if config.analysis:
+            raise ConfigError(
+                "the run is an analysis, which has no rounds to compare",
+                hint="fl sim run with population.data fits the same run file on copies of the sites' tables",
+            )
         if config.secagg:
             raise ConfigError(
                 "the run uses [secagg], whose stochastic rounding cannot be reproduced",

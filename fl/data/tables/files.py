@@ -212,7 +212,7 @@ def _check_kind(path: Path) -> None:
 
 @contextlib.contextmanager
 def _readable(path: Path) -> Iterator[None]:
-    require("pyarrow")
+    require("pyarrow", extra="tables")
     import pyarrow as pa
 
     try:

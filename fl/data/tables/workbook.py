@@ -30,7 +30,7 @@ def read_sheet(path: Path, request: Request) -> tuple[str, list[str], list[list[
     Raises:
         TaskError: If it cannot be read, or not exactly one sheet has all the columns.
     """
-    require("python_calamine")
+    require("python_calamine", extra="tables")
     import python_calamine as calamine
 
     columns = request.columns

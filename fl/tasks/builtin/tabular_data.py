@@ -7,7 +7,7 @@ import datetime
 import math
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -126,6 +126,9 @@ class TabularData(TableOptions):
 
     missing_target: Literal["refuse", "skip"] | None = None
     """What to do with a row without a target: refuse the table (the default), or skip and count the row."""
+
+    scales_target: ClassVar[bool] = True
+    """Whether ``target_mean`` and ``target_std`` apply."""
 
     def __post_init__(self) -> None:
         _check_options(self)

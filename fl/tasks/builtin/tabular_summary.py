@@ -51,7 +51,7 @@ def summarise(task: TabularData, site: Site) -> DataSummary:
     targets = attempt(lambda: task.read_targets(table)[site_rows])
     classes: dict[str, int] = {}
     if targets is not None and task.classes:
-        counts = np.bincount(targets, minlength=len(task.classes)).tolist()
+        counts = np.bincount(targets[targets >= 0], minlength=len(task.classes)).tolist()
         classes = {str(tables.as_text(name)): count for name, count in zip(task.classes, counts, strict=True)}
     elif targets is not None:
         numbers = table.numbers(task.target)[site_rows]
@@ -102,7 +102,9 @@ def _number(name: str, values: F64, what: str = "number") -> ColumnSummary:
 
 def _target_scale_notes(task: TabularData, numbers: F64) -> list[str]:
     """Suggest ``target_mean`` and ``target_std`` for a target whose scale would make training diverge."""
-    if not len(numbers) or np.abs(numbers - task.target_mean).max() <= MAX_SCALED_TARGET * task.target_std:
+    if not (task.scales_target and len(numbers)):
+        return []
+    if np.abs(numbers - task.target_mean).max() <= MAX_SCALED_TARGET * task.target_std:
         return []
     deviation = float(f"{numbers.std() or 1.0:.2g}")
     mean = round(float(numbers.mean()), 1 - math.floor(math.log10(deviation)))
