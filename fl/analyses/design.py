@@ -33,9 +33,6 @@ MAX_TERMS = 500
 
 INTERCEPT = "(Intercept)"
 
-_CONSTANT = 1e-14
-"""A column whose standard deviation is below this fraction of its mean varies only by rounding."""
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Term:
@@ -106,15 +103,14 @@ class Design:
                 _, mean, deviation = next(moments)
                 if not math.isfinite(deviation):
                     raise OverflowError(term.name)
-                what = f"one of the two values of {term.name}"
-                check_cell(_minority(rows, mean, deviation), min_cell, what, "remove the column")
+                check_binary(term.name, rows, mean, deviation, min_cell)
             else:
                 count = next(counts)
                 check_cell(count, min_cell, f"the level {term.name}", "merge levels with task.value_map")
                 if not count or references.setdefault(term.column, term) is term:
                     continue
                 mean, deviation = count / rows, math.sqrt(count * (rows - count) / (rows * (rows - 1)))
-            if deviation > _CONSTANT * abs(mean):
+            if not is_constant(mean, deviation):
                 kept[index] = mean, deviation
         centres_T, scales_T = np.array(list(kept.values())).reshape(-1, 2).T
         return Basis(self, tuple(kept), centres_T, scales_T, tuple(references.values()))
@@ -281,6 +277,21 @@ def check_cell(count: float, min_cell: int, what: str, fix: str) -> None:
         )
 
 
+def check_binary(column: str, rows: int, mean: float, deviation: float, min_cell: int) -> None:
+    """Apply ``check_cell`` to the rarer value of a column of two consecutive integers, such as 0 and 1.
+
+    The moments identify such a column, because no other integer column with its mean has so small a variance.
+    """
+    count = round(rows * abs(mean - round(mean)))
+    if math.isclose(deviation * deviation * (rows - 1), count * (rows - count) / rows, rel_tol=1e-9):
+        check_cell(count, min_cell, f"one of the two values of {column}", "remove the column")
+
+
+def is_constant(mean: float, deviation: float) -> bool:
+    """Whether a column varies at most by rounding errors."""
+    return deviation <= 1e-14 * abs(mean)
+
+
 def read_vector(step: Step, name: str, length: int) -> F64:
     """At a site: return an argument that must be a list of this many finite floats.
 
@@ -298,13 +309,3 @@ def read_vector(step: Step, name: str, length: int) -> F64:
 def invalid_argument(name: str) -> TaskError:
     """Return a site's refusal of a step."""
     return TaskError(f"the step's argument {name} is missing or invalid", public=True)
-
-
-def _minority(rows: int, mean: float, deviation: float) -> int:
-    """Return the count of the rarer value of a column of two consecutive integers, such as 0 and 1; otherwise 0.
-
-    Among integer columns with a given mean, only these have the smallest possible variance.
-    """
-    count = round(rows * abs(mean - round(mean)))
-    is_binary = math.isclose(deviation * deviation * (rows - 1), count * (rows - count) / rows, rel_tol=1e-9)
-    return count if is_binary else 0

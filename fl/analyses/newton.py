@@ -34,7 +34,7 @@ _DIVERGED = 1e-10
 """A decrement below this, after three steps that did not shrink, means that the optimum is at infinity."""
 
 _ALIASED, _SINGULAR, _RESOLUTION = 1e-11, 1e-13, 1e-9
-"""Negligible curvature: relative to the largest in the first Hessian, in a later one, and given the codec's rounding."""
+"""Negligible curvature: relative to the largest in the first Hessian, in a later one, and for the codec's rounding."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

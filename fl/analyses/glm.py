@@ -1,0 +1,296 @@
+"""The built-in task ``glm``: its options, and the sums that a site computes. ``glm_fit`` is the centre's part.
+
+The steps are ``moments`` (once), ``likelihood`` (once for each Newton iteration) and ``sandwich`` (once, for robust
+standard errors). With site effects, each site profiles out its own intercept and centres the terms by their weighted
+means. That gives the slopes and standard errors of a model with site indicators, whose rows of the Hessian would be
+single sites' sums.
+
+Shape letters: N rows, B rows of a block, G groups of a block, T terms, P parameters.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Iterator, Mapping
+from typing import ClassVar, Literal, NoReturn
+
+import numpy as np
+import numpy.typing as npt
+
+from fl.analyses import evaluation, glm_fit, newton
+from fl.analyses.base import Analysis, Scope
+from fl.analyses.codec import Field, Integers, Moments, Reals, unpack_float64
+from fl.analyses.design import Basis, Design, invalid_argument, read_vector
+from fl.analyses.estimates import Estimates
+from fl.analyses.glm_families import FAMILIES, Fitted, saturated_log_likelihood
+from fl.analyses.linear import LinearModel
+from fl.analyses.rows import Rows, TableSource
+from fl.analyses.steps import Fit, FitOptions, Step
+from fl.arrays import F64, I64, Arrays
+from fl.config import check_range
+from fl.errors import ConfigError, TaskError
+
+MAX_LOG_OFFSET = 100
+"""The largest magnitude of an offset on the scale of a log or a log-odds."""
+
+_BLOCK_ROWS = 1 << 13
+"""The design matrix is built in blocks of this many rows, so that its memory does not grow with the table."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class GLM(Analysis):
+    """Logistic, linear or Poisson regression, with the estimates and standard errors of the pooled rows.
+
+    Rows with a missing value are dropped. The first level of each of ``categories`` is its reference.
+    """
+
+    kind: ClassVar[str] = "glm"
+
+    target: str
+    """The outcome column."""
+
+    family: Literal["binomial", "gaussian", "poisson"] = "binomial"
+    """``binomial`` for logistic regression, ``gaussian`` for linear regression, or ``poisson`` for counts."""
+
+    classes: tuple[str | int | float | bool, ...] = ()
+    """For ``binomial``: the target's two values, the event second. Unset: 0 and 1, or false and true.
+
+    ``[false, true]`` accepts every common spelling of no and yes.
+    """
+
+    offset: str | None = None
+    """A column that is added to the linear predictor with the coefficient 1."""
+
+    exposure: str | None = None
+    """For ``poisson``: a positive column, such as person-years, whose logarithm is the offset."""
+
+    site_effects: bool = False
+    """Give each site its own intercept. The intercepts stay at the sites, so the fit has no model that predicts."""
+
+    ridge: float = 0.0
+    """Add ``ridge / 2`` times the sum of the squared standardised slopes to half the deviance.
+
+    Penalised estimates have no standard errors, intervals or p-values.
+    """
+
+    robust: bool = False
+    """Use sandwich standard errors (HC0), clustered by ``group`` if that is set. It costs one more sum."""
+
+    def __post_init__(self) -> None:
+        check_range("task.ridge", self.ridge, at_least=0, at_most=1e15)
+        if self.family == "binomial":
+            object.__setattr__(self, "classes", tuple(self.classes) or (0, 1))
+            if len(self.classes) != 2:
+                raise ConfigError(
+                    f"task.classes is {list(self.classes)!r}, must be two values for the family binomial",
+                    hint="list the event second; task.value_map merges values",
+                )
+        elif self.classes:
+            raise ConfigError(f"task.classes is set, but the family {self.family} has none", hint="leave it out")
+        if self.ridge and self.robust:
+            raise ConfigError(
+                "task.robust is set, but estimates with task.ridge have no standard errors", hint="leave one out"
+            )
+        self._check_offset()
+        super().__post_init__()
+        Design.of(self)
+
+    def _check_offset(self) -> None:
+        if self.exposure is not None and self.offset is not None:
+            raise ConfigError("task.offset and task.exposure are both set", hint="combine them in one column")
+        if self.exposure is not None and self.family != "poisson":
+            raise ConfigError(
+                f"task.exposure is set, but the family is {self.family}", hint='set family = "poisson", or use offset'
+            )
+        for key, column in (("offset", self.offset), ("exposure", self.exposure)):
+            if column is None:
+                continue
+            if not column or column in (*self.columns, self.target, self.group, *self.categories, *self.yes_no):
+                raise ConfigError(
+                    f"task.{key} is {column!r}, must be a numeric column that has no other role",
+                    hint="leave it out of task.columns, or add a copy of the column to the tables",
+                )
+
+    @functools.cached_property
+    def design(self) -> Design:
+        """The terms of ``columns``."""
+        return Design.of(self)
+
+    def source(self) -> TableSource:  # noqa: D102
+        more = [column for column in (self.offset, self.exposure) if column]
+        if not self.columns:
+            raise ConfigError("task.columns is empty", hint='name at least one: columns = ["age", "weight"]')
+        return self.table(self.target, classes=self.classes, more=more)
+
+    def scope(self) -> Scope:  # noqa: D102
+        return Scope(terms=self.design.size + 1)
+
+    def check_rows(self, rows: Rows) -> None:  # noqa: D102
+        targets_N = rows[self.target]
+        if self.family == "poisson" and ((targets_N < 0) | (targets_N % 1 != 0) | (targets_N > 2**53)).any():
+            _refuse(
+                f"column {self.target} has a value that is not a count (0, 1, 2, ...)",
+                "for a rate, use the count as task.target and its denominator as task.exposure",
+            )
+        if self.exposure and (rows[self.exposure] <= 0).any():
+            _refuse(
+                f"column {self.exposure} has an exposure that is not above 0",
+                "correct it, or list the value in task.missing_values to drop such rows",
+            )
+        if self.offset and self.family != "gaussian" and (np.abs(rows[self.offset]) > MAX_LOG_OFFSET).any():
+            _refuse(
+                f"column {self.offset} has an offset outside -{MAX_LOG_OFFSET} to {MAX_LOG_OFFSET}",
+                "an offset is a logarithm; for a Poisson model, task.exposure takes the value itself",
+            )
+
+    def fields(self, step: Step) -> Mapping[str, Field]:  # noqa: D102
+        if step.name == "moments":
+            return self.design.fields() | {"outcome": Moments(2), "counts": Integers(3), "saturated": Reals(1)}
+        parameters = len(self.design.basis(step)) + (not self.site_effects)
+        if step.name == "likelihood":
+            return newton.fields(parameters) | {"pearson": Moments(int(self.family != "binomial"))}
+        if step.name == "sandwich" and self.robust:
+            return {"variances": Reals(parameters), "clusters": Integers(1)}
+        raise TaskError("the analysis glm has no such step with these options", public=True)
+
+    def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:  # noqa: D102
+        if step.name == "moments":
+            return self.design.answer(rows) | self._describe_outcome(rows)
+        local = self._evaluate(step, rows)
+        if step.name == "sandwich":
+            tensor = (step.arrays or {}).get("bread")
+            if tensor is None or tensor.shape != (local.parameters, local.parameters, 4):
+                raise invalid_argument("bread")
+            return local.sandwich(unpack_float64(tensor))
+        if (unit := read_vector(step, "unit", 1)[0]) < 1:
+            raise invalid_argument("unit")
+        losses_N, residuals_N, weights_N = local.fitted
+        gradient_P, hessian_PP = local.derivatives()
+        pearson_N = np.where(residuals_N == 0, 0, residuals_N / np.sqrt(weights_N))
+        values = newton.answer(losses_N.sum() / unit, gradient_P / unit, hessian_PP / unit)
+        return values | {"pearson": pearson_N[:, None][:, : int(self.family != "binomial")]}
+
+    def workflow(self, options: FitOptions) -> Fit[Estimates]:  # noqa: D102
+        return glm_fit.fit(self, options)
+
+    def predict(self, model: Arrays, rows: Rows) -> F64:
+        """Return the log-odds, the mean, or the expected count for the row's exposure."""
+        margins_N = LinearModel.from_arrays(model).margin(rows.matrix(self.columns)) + self._offsets(rows)
+        with np.errstate(over="ignore"):
+            return np.exp(margins_N) if self.family == "poisson" else margins_N
+
+    def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]:
+        """See ``Analysis``; the loss of a Poisson model is its negative log likelihood."""
+        means = dict(super().mean_metrics(predictions_N, rows))
+        if self.family == "poisson":
+            means["loss"] = evaluation.poisson_loss(predictions_N, rows[self.target])
+        return means
+
+    def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]:  # noqa: D102
+        if self.family != "poisson":
+            return {}
+        return {"poisson_deviance": (evaluation.poisson_deviance(predictions_N, rows[self.target]), len(rows))}
+
+    def private_query(self) -> NoReturn:
+        """Refuse differential privacy."""
+        raise ConfigError(
+            "the task glm does not support [privacy], because clipping and noise would invalidate its intervals",
+            hint='leave the table out, or train a private linear model with name = "tabular" and hidden = []',
+        )
+
+    def _offsets(self, rows: Rows) -> F64:
+        if self.exposure:
+            return np.log(rows[self.exposure])
+        return rows[self.offset] if self.offset else np.zeros(len(rows))
+
+    def _describe_outcome(self, rows: Rows) -> dict[str, npt.ArrayLike]:
+        """Return what the null model needs; ``glm_fit`` reads it."""
+        targets_N, offsets_N = rows[self.target], self._offsets(rows)
+        if self.family == "gaussian":
+            targets_N, offsets_N = targets_N - offsets_N, np.zeros(len(rows))
+        has_intercept = self.site_effects and len(rows) > 0
+        return {
+            "outcome": np.stack([targets_N, np.exp(offsets_N) if self.family == "poisson" else offsets_N], axis=1),
+            "counts": [
+                0 if self.family == "gaussian" else np.count_nonzero(targets_N),
+                has_intercept,
+                has_intercept and not FAMILIES[self.family].is_informative(targets_N),
+            ],
+            "saturated": [saturated_log_likelihood(targets_N) if self.family == "poisson" else 0],
+        }
+
+    def _evaluate(self, step: Step, rows: Rows) -> _LocalFit:
+        """Apply a step's coefficients to a site's rows."""
+        family, basis = FAMILIES[self.family], self.design.basis(step)
+        coefficients_P = read_vector(step, "coefficients", len(basis) + (not self.site_effects))
+        targets_N, margins_N = rows[self.target], self._offsets(rows)
+        if self.family == "gaussian":
+            centre, scale = read_vector(step, "target", 2)
+            if scale <= 0:
+                raise invalid_argument("target")
+            targets_N, margins_N = (targets_N - margins_N - centre) / scale, np.zeros(len(rows))
+        if self.site_effects and not family.is_informative(targets_N):  # an infinite intercept fits every row
+            zeros_N = np.zeros(len(rows))
+            return _LocalFit(rows, basis, Fitted(zeros_N, zeros_N, zeros_N), is_profiled=True)
+        margins_N = margins_N + basis.model(coefficients_P).margin(rows.matrix(self.columns))
+        if self.site_effects:
+            margins_N += family.intercept(margins_N, targets_N)
+        return _LocalFit(rows, basis, family.fitted(margins_N, targets_N), is_profiled=self.site_effects)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _LocalFit:
+    """A site's rows with their residuals and weights at one point."""
+
+    rows: Rows
+    basis: Basis
+    fitted: Fitted
+    is_profiled: bool
+
+    @property
+    def parameters(self) -> int:
+        return len(self.basis) + (not self.is_profiled)
+
+    def derivatives(self) -> tuple[F64, F64]:
+        """Return the gradient and the Hessian of half the deviance."""
+        gradient_P, hessian_PP = np.zeros(self.parameters), np.zeros((self.parameters, self.parameters))
+        for block, matrix_BP in self._matrices(self._blocks()):
+            gradient_P -= self.fitted.residuals_N[block] @ matrix_BP
+            matrix_BP *= np.sqrt(self.fitted.weights_N[block, None])
+            hessian_PP += matrix_BP.T @ matrix_BP
+        return gradient_P, hessian_PP
+
+    def sandwich(self, bread_PP: F64) -> dict[str, npt.ArrayLike]:
+        """Return the diagonal of ``bread @ meat @ bread.T``, and the number of clusters that contribute to it."""
+        variances_P, open_P = np.zeros(self.parameters), np.zeros(self.parameters)
+        groups_N = np.arange(len(self.rows)) if self.rows.groups is None else self.rows.groups
+        order_N = np.argsort(groups_N, kind="stable")
+        is_first_N = np.ones(len(order_N), np.bool_)
+        is_first_N[1:] = groups_N[order_N[1:]] != groups_N[order_N[:-1]]
+        blocks = self._blocks()
+        for block, (members_B, matrix_BP) in zip(blocks, self._matrices([order_N[b] for b in blocks]), strict=True):
+            # The first row continues the previous block's last group, which stays open until another one starts.
+            scores_BP = np.vstack([open_P, matrix_BP * self.fitted.residuals_N[members_B, None]])
+            scores_GP = np.add.reduceat(scores_BP, np.flatnonzero(np.append(True, is_first_N[block])))
+            variances_P += np.square(scores_GP[:-1] @ bread_PP.T).sum(axis=0)
+            open_P = scores_GP[-1]
+        clusters = np.count_nonzero(is_first_N) if self.fitted.weights_N.any() else 0
+        return {"variances": variances_P + np.square(bread_PP @ open_P), "clusters": [clusters]}
+
+    def _blocks(self) -> list[slice]:
+        return [slice(start, start + _BLOCK_ROWS) for start in range(0, len(self.rows), _BLOCK_ROWS)]
+
+    def _matrices(self, blocks: list[slice] | list[I64]) -> Iterator[tuple[slice | I64, F64]]:
+        """Yield blocks of the design matrix: with a column of ones, or centred by the site's weighted means."""
+        weights_N, means_T = self.fitted.weights_N, np.zeros(len(self.basis))
+        if self.is_profiled and (weight := weights_N.sum()) > 0:
+            for part in self._blocks():
+                means_T += weights_N[part] @ self.basis.matrix(self.rows, part) / weight
+        for block in blocks:
+            matrix_BT = self.basis.matrix(self.rows, block)
+            yield block, matrix_BT - means_T if self.is_profiled else np.insert(matrix_BT, 0, 1.0, axis=1)
+
+
+def _refuse(problem: str, hint: str) -> NoReturn:
+    raise TaskError(problem, hint=hint, public=f"{problem}; {hint}")
