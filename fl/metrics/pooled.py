@@ -161,7 +161,16 @@ def check_class_weights(weights: Sequence[float] | None, task: Mapping[str, Any]
 
 
 def _is_regression(task: Mapping[str, Any]) -> bool:
-    return task.get("name") in ("tabular", "glm", "gbdt") and not task.get("classes")
+    if task.get("name") == "glm":
+        return task.get("family") != "binomial"
+    return task.get("name") in ("tabular", "gbdt") and not task.get("classes")
+
+
+def class_count(task: Mapping[str, Any]) -> int:
+    """Return the number of classes of a ``[task]`` table; 0 if it has none, or does not list them."""
+    if task.get("name") == "glm":
+        return 0 if _is_regression(task) else 2
+    return len(names) if isinstance(names := task.get("classes"), (list, tuple)) else 0
 
 
 def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) -> dict[str, float]:

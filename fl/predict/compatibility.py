@@ -17,7 +17,7 @@ def difference(old: Manifest, new: Manifest) -> str:
         if problem := _input_difference(spec, after[name]):
             return f"input {name} {problem}"
     # By repr, because 1 and true are equal in Python but not in a response.
-    if repr(tuple(old.classes)) != repr(tuple(new.classes)):
+    if repr(tuple(old.classes)) != repr(tuple(new.classes)) or old.output != new.output:
         return f"the output changes from {_output(old)} to {_output(new)}"
     return ""
 
@@ -28,6 +28,8 @@ def _input_difference(old: Input, new: Input) -> str:
         return f"changes from {old.kind} to {new.kind}"
     if old.is_optional and not new.is_optional:
         return "no longer accepts missing values"
+    if new.is_strict and not old.is_strict:
+        return "no longer accepts unlisted categories"
     if old.kind == "tensor" and (tuple(old.shape), old.dtype) != (tuple(new.shape), new.dtype):
         return f"changes from {old.dtype} {list(old.shape)} to {new.dtype} {list(new.shape)}"
     known = {as_text(value) for value in new.values}
@@ -37,4 +39,6 @@ def _input_difference(old: Input, new: Input) -> str:
 
 
 def _output(manifest: Manifest) -> str:
-    return f"the classes {list(manifest.classes)}" if manifest.classes else "a number"
+    if manifest.classes:
+        return f"the classes {list(manifest.classes)}"
+    return "a number" if manifest.output == "value" else manifest.output

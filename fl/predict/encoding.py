@@ -257,6 +257,8 @@ def _choice_parser(spec: Input, rules: ColumnRules) -> Callable[[Any], float]:
         index = math.nan if text is None else indexers[is_number](text)
         if index == -1:
             raise _InvalidValueError("has a value that is neither yes nor no")
+        if spec.is_strict and index == len(spec.values):
+            raise _InvalidValueError("has a value that is not among the model's categories")
         return index
 
     return parse

@@ -9,7 +9,9 @@ from typing import Any, Literal
 from fl.config import load
 from fl.errors import ConfigError
 
-FORMAT = 1
+FORMAT = 2
+"""The newest format that this release reads. A manifest has the oldest format that can express it."""
+
 KEY = "fedfleet.manifest"
 """The manifest's key in the ONNX file's ``metadata_props``."""
 
@@ -28,7 +30,8 @@ class Input:
         origin: Day 0 of a date, in ISO format.
         shape: The shape of one image or tensor in the graph.
         dtype: NumPy's name of the graph input's type.
-        is_optional: Whether the graph imputes a missing value.
+        is_optional: Whether the graph accepts a missing value.
+        is_strict: Whether a category that is not among ``values`` is an error. Needs format 2.
     """
 
     name: str
@@ -38,6 +41,7 @@ class Input:
     shape: tuple[int, ...] = ()
     dtype: str = "float64"
     is_optional: bool = False
+    is_strict: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,22 +53,36 @@ class Manifest:
         task: The name of the task that trained the model.
         inputs: The input schema.
         target: The name of what is predicted.
-        classes: The classes, in the order of the output ``probabilities``; empty if the output is ``value``.
+        classes: The classes, in the order of the output ``probabilities``; empty if the output is a number.
+        output: The name of the output if it is a number. A name other than ``value`` needs format 2.
         parser: The task's options for reading files, without paths.
         lineage: The run, round, digest of the parameters, release and ``epsilon``.
     """
 
-    format: int = FORMAT
+    format: int = 1
     task: str
     inputs: tuple[Input, ...]
     target: str = ""
     classes: tuple[str | int | float | bool, ...] = ()
+    output: Literal["value", "log_hazard_ratio"] = "value"
     parser: dict[str, Any] = dataclasses.field(default_factory=dict)
     lineage: dict[str, Any] = dataclasses.field(default_factory=dict)
 
+    @property
+    def output_name(self) -> str:
+        """The name of the graph's output."""
+        return "probabilities" if self.classes else self.output
+
     def to_json(self) -> str:
-        """Serialise the manifest."""
-        return json.dumps(dataclasses.asdict(self), sort_keys=True, allow_nan=False)
+        """Serialise the manifest, in format 1 if possible, so that older model servers can read it."""
+        fields = dataclasses.asdict(self)
+        if self.output != "value" or any(spec.is_strict for spec in self.inputs):
+            fields["format"] = max(2, self.format)
+        else:
+            del fields["output"]
+            for spec in fields["inputs"]:
+                del spec["is_strict"]
+        return json.dumps(fields, sort_keys=True, allow_nan=False)
 
     @classmethod
     def from_json(cls, text: str) -> Manifest:

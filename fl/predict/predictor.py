@@ -137,6 +137,7 @@ class Predictor:
 
         Returns:
             ``label`` of shape ``(N,)`` and ``probabilities`` of shape ``(N, classes)``, or ``value`` of shape ``(N,)``.
+            A Cox model has ``log_hazard_ratio`` in place of ``value``.
 
         Raises:
             FLError: If the graph fails.
@@ -144,7 +145,7 @@ class Predictor:
         output = self._run_graph(encoded)
         if self._row_shape:
             return {"label": self._labels[output.argmax(axis=1)], "probabilities": output}
-        return {"value": output}
+        return {self.manifest.output: output}
 
     def _run_graph(self, encoded: Mapping[str, npt.NDArray[Any]]) -> npt.NDArray[Any]:
         if not self._has_text:

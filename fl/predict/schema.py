@@ -61,6 +61,7 @@ class Schema:
 
     def __init__(self, manifest: Manifest) -> None:
         self.inputs, self.target, self.classes = manifest.inputs, manifest.target, manifest.classes
+        self.output = manifest.output
         self.names = [spec.name for spec in self.inputs]
         self.graph_inputs = [n for spec in self.inputs for n in (TOKEN_INPUTS if spec.kind == "text" else [spec.name])]
         if not self.inputs or any(len(set(names)) < len(names) for names in (self.names, self.graph_inputs)):

@@ -31,7 +31,8 @@ class Scorer:
         self._encoder, self._run = encoder, run
         self._sources = Sources(schema, encoder, options)
         self._text = next((spec.name for spec in schema.inputs if spec.kind == "text"), None)
-        self._names = ["label", *(f"probability_{as_text(c)}" for c in schema.classes)] if schema.classes else ["value"]
+        probabilities = [f"probability_{as_text(name)}" for name in schema.classes]
+        self._names = ["label", *probabilities] if probabilities else [schema.output]
         # The batch size bounds the memory of the activations, and the time between two progress reports.
         is_slow = self._text is not None or any(spec.shape for spec in schema.inputs)
         self._step = 32 if is_slow else 2048
@@ -86,7 +87,7 @@ class Scorer:
             if self._text is not None:
                 inputs |= self._encoder.tokenise(inputs.pop(self._text))
             outputs = self._run(inputs)
-            scores = outputs["probabilities"].T if "label" in outputs else outputs["value"][None]
+            scores = outputs["probabilities"].T if "label" in outputs else outputs[self._names[0]][None]
             if not (is_finite := np.isfinite(scores)).all():
                 row = rows.numbers[start + np.argmin(is_finite.all(axis=0))]
                 hint = "check the row for extreme values, and whether the training run diverged"

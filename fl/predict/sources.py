@@ -287,6 +287,11 @@ def _read_input(spec: Input, table: Table) -> Any:
     else:
         values = read_feature(table, spec.name, spec.kind, spec.values, spec.origin)
         is_missing = np.isnan(values) & (not spec.is_optional)
+        if spec.is_strict and (is_unlisted := values == len(spec.values)).any():
+            row = table.row(int(np.argmax(is_unlisted)))
+            what = f"column {spec.name} has a value in row {row} that is not among the model's categories"
+            listed = ", ".join(str(words.as_text(value)) for value in spec.values[:20])
+            raise TaskError(f"{table.path}: {what}", hint=f"the model has coefficients only for {listed}", public=what)
     if is_missing.any():
         hint = "fill it or delete the row, because this model does not impute missing values"
         raise table.empty(spec.name, int(np.argmax(is_missing)), hint=hint)

@@ -275,7 +275,8 @@ def _summary(entry: Input, encoded: Mapping[str, NDArray[Any]]) -> Any:
 def _score(outputs: Mapping[str, NDArray[Any]]) -> Any:
     """Return the value, the probability of the second of two classes, or the class index plus its confidence."""
     if "probabilities" not in outputs:
-        return outputs["value"].reshape(len(outputs["value"]), -1)[:, 0]
+        (values,) = outputs.values()
+        return values.reshape(len(values), -1)[:, 0]
     probabilities_NC = outputs["probabilities"]
     if probabilities_NC.shape[1] <= 2:
         return probabilities_NC[:, -1]

@@ -188,7 +188,7 @@ def _run(predictor: Predictor, encoded: Arrays, rows: int) -> _Score:
     except Exception as err:
         return _Score(encoded, {}, 1000 * (time.perf_counter() - began_s) / rows, "error", type(err).__name__)
     score = _Score(encoded, outputs, 1000 * (time.perf_counter() - began_s) / rows)
-    if not np.isfinite(outputs["probabilities" if "probabilities" in outputs else "value"]).all():
+    if not np.isfinite(outputs[predictor.manifest.output_name]).all():
         score.failure, score.cause = "non_finite", "a non-finite output"
     return score
 
@@ -252,8 +252,9 @@ def _compare(shadow: ModelVersion, request: Request, expected: Arrays) -> None:
     elif "label" in expected and "label" in score.outputs:
         counters.shadow_disagreed += int(np.count_nonzero(score.outputs["label"] != expected["label"]))
         counters.shadow_rows += request.rows
-    elif "value" in expected and "value" in score.outputs:
-        is_close = np.isclose(score.outputs["value"], expected["value"], rtol=VALUE_TOLERANCE)
+    elif expected.keys() == score.outputs.keys():
+        (name,) = expected
+        is_close = np.isclose(score.outputs[name], expected[name], rtol=VALUE_TOLERANCE)
         counters.shadow_disagreed += int(np.count_nonzero(~is_close))
         counters.shadow_rows += request.rows
     counters.latency_buckets[bisect.bisect_left(LATENCY_BOUNDS_MS, score.row_ms)] += 1

@@ -93,7 +93,7 @@ class Schema:
         self._inputs = {spec.name: spec for spec in manifest.inputs}
         self._classes = manifest.classes
         self._has_media = any(spec.kind in ("image", "text") for spec in manifest.inputs)
-        self._outputs: dict[str, tuple[str, list[int]]] = {"value": ("FP64", [-1])}
+        self._outputs: dict[str, tuple[str, list[int]]] = {manifest.output: ("FP64", [-1])}
         if manifest.classes:
             types = {type(name) for name in manifest.classes}
             is_numeric = types == {bool} or types <= {int, float}

@@ -13,15 +13,11 @@ from typing import Any
 import numpy.typing as npt
 import onnx
 import torch
-from onnx import helper, inliner
+from onnx import inliner
 from torch import Tensor, nn
 
 from fl.errors import TaskError
-
-OPSET = 20
-
-MAX_BYTES = 2_000_000_000
-"""Limit on the size of an exported file; a protobuf message cannot exceed 2 GiB."""
+from fl.tasks.export_file import OPSET, check_size, name_interface
 
 
 class WithOutput(nn.Module):
@@ -35,19 +31,6 @@ class WithOutput(nn.Module):
         """Apply the module to one tensor per graph input."""
         outputs: Tensor = self.module(*inputs)
         return outputs.float().softmax(dim=1) if self.is_classifier else outputs.double().flatten()
-
-
-def check_size(size_bytes: int) -> None:
-    """Refuse a model that does not fit into one ONNX file.
-
-    Raises:
-        TaskError: With the size.
-    """
-    if size_bytes > MAX_BYTES:
-        raise TaskError(
-            f"cannot export this model: it has {size_bytes / 1e9:.2f} GB, but an ONNX file is limited to 2 GB",
-            hint="train a smaller model, or use fl model download and fl.load_model",
-        )
 
 
 def arguments(inputs: Mapping[str, npt.NDArray[Any]], *, stack: bool) -> list[Tensor]:
@@ -91,31 +74,15 @@ def convert(
         ) from err
     assert program is not None
     model: onnx.ModelProto = program.model_proto
-    output = "probabilities" if module.is_classifier else "value"
-    while output in inputs:
-        output += "_"
     if model.functions:  # prediction refuses them
         model = inliner.inline_local_functions(model)
     _strip(model)
-    if stack:
-        _split_input(model.graph, len(inputs))
-    _rename(model.graph, list(inputs), output)
+    name_interface(model.graph, list(inputs), "probabilities" if module.is_classifier else "value", stack=stack)
     for value in (*model.graph.input, *model.graph.output):
         for axis, dimension in enumerate(value.type.tensor_type.shape.dim):
             if dimension.dim_param:
                 dimension.dim_param = "tokens" if axis else "batch"
     return model
-
-
-def _split_input(graph: onnx.GraphProto, count: int) -> None:
-    """Replace the only input, of shape ``(N, count)``, by one input per column."""
-    names = [f"column/{index}" for index in range(count)]
-    nodes = [helper.make_node("Unsqueeze", [name, "column/axis"], [f"{name}/2d"]) for name in names]
-    nodes.append(helper.make_node("Concat", [f"{name}/2d" for name in names], [graph.input.pop().name], axis=1))
-    for position, node in enumerate(nodes):
-        graph.node.insert(position, node)
-    graph.initializer.append(helper.make_tensor("column/axis", onnx.TensorProto.INT64, [1], [1]))
-    graph.input.extend(helper.make_tensor_value_info(name, onnx.TensorProto.DOUBLE, ["batch"]) for name in names)
 
 
 def _strip(message: Any) -> None:
@@ -126,24 +93,6 @@ def _strip(message: Any) -> None:
                 _strip(child)
     for name in set(message.DESCRIPTOR.fields_by_name) & {"doc_string", "metadata_props", "value_info"}:
         message.ClearField(name)
-
-
-def _rename(graph: onnx.GraphProto, inputs: Sequence[str], output: str) -> None:
-    """Name the inputs and the output, and prefix all other values, so that any column name is allowed."""
-    prefix = "_"
-    while any(name.startswith(prefix) for name in inputs):
-        prefix += "_"
-    names = {"": "", graph.output[0].name: output}  # the empty name is an omitted optional input
-    names |= {value.name: name for value, name in zip(graph.input, inputs, strict=True)}
-    graphs = [graph]
-    for current in graphs:
-        values: list[Any] = [*current.input, *current.output, *current.initializer]
-        for value in values:
-            value.name = names.get(value.name, prefix + value.name)
-        for node in current.node:
-            node.input[:] = [names.get(name, prefix + name) for name in node.input]
-            node.output[:] = [names.get(name, prefix + name) for name in node.output]
-            graphs += [attribute.g for attribute in node.attribute if attribute.HasField("g")]
 
 
 @contextlib.contextmanager

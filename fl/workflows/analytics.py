@@ -385,8 +385,7 @@ class Analytics:
             limits = self._config.privacy.metric_limits
             bins = risk_scores.NOISED_BINS if self._config.evaluation.metrics else None
             return NoisedEvaluation(model=digest, metrics=tuple(limits), limits=tuple(limits.values()), score_bins=bins)
-        class_names = {**self._config.task, **self._exchange.agreed}.get("classes")
-        classes = classes or (len(class_names) if isinstance(class_names, (list, tuple)) else 0)
+        classes = classes or pooled.class_count({**self._config.task, **self._exchange.agreed})
         requested = self._config.evaluation.metrics or ()
         pooled_metrics = [name for name in requested if classes or name not in pooled.of_classes(requested)]
         query_type = Evaluation if outdated.intersection(last.survivors if last else outdated) else ExactEvaluation

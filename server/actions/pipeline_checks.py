@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fl.errors import ConfigError
+from fl.metrics import pooled
 from fl.report.formatting import names
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig
@@ -23,9 +24,6 @@ from server.settings.gate import Gate
 from server.settings.pipeline import MAX_DEFINITION_BYTES, PipelineConfig, located, to_json
 from server.store.audit import Actor
 from server.views.models import find_alias
-
-BUILT_IN_METRICS = ("loss", "accuracy", "mae")
-"""The metrics that built-in tasks report without ``evaluation.metrics``."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -95,6 +93,12 @@ def _check_supported(config: PipelineConfig, run: RunConfig, gate: Gate | None) 
         )
     if run.measure:
         raise ConfigError("run: [measure] trains no model", hint="to monitor a model, set model instead of run")
+    if run.analysis and (reason := _why_no_model(run.task)):
+        raise ConfigError(f"run: {reason}, but a pipeline needs one", hint="schedule fl run start in CI")
+    if run.analysis and config.warm_start:
+        raise ConfigError(
+            f"warm_start is set, but the task {run.task['name']} is always fitted from the beginning", hint="remove it"
+        )
     if run.simulation is not None:
         raise ConfigError("run: [simulation] is for fl sim, but a pipeline trains at real sites", hint="remove it")
     if run.privacy and config.min_new_data is not None:
@@ -110,6 +114,12 @@ def _check_supported(config: PipelineConfig, run: RunConfig, gate: Gate | None) 
     if gate:
         with located("gate"):
             plan.check_fit(gate, run)
+
+
+def _why_no_model(task: Mapping[str, Any]) -> str:
+    if task["name"] == "kaplan_meier":
+        return "the task kaplan_meier has no model"
+    return "a fit with task.site_effects has no model" if task.get("site_effects") else ""
 
 
 def _monitored_run(model: TrainedModel | None, alias: str, gate: Gate, warnings: list[str]) -> RunConfig | None:
@@ -135,7 +145,7 @@ def _warm_start_warnings(config: PipelineConfig, run: RunConfig, parent: Trained
 
 
 def _gate_warnings(gate: Gate, run: RunConfig, baseline: TrainedModel | None) -> Iterator[str]:
-    measured = {*BUILT_IN_METRICS, *(run.evaluation.metrics or ())}
+    measured = {*pooled.MEAN_METRICS, *(run.evaluation.metrics or ())}
     for table, metric, _ in gate.bounds():
         if metric not in measured:
             yield f"gate: {table}.{metric} is not in the run's evaluation.metrics, so the gate may fail to find it"

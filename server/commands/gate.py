@@ -110,7 +110,7 @@ def promote(
         enforce(verdicts, str(model.number), as_json=False)
     if is_promoted:
         client.set_alias(alias, model.number, expected=expected)
-        console.say(f"{alias} is model {model.number} now, of run {model.run}, round {model.round}")
+        console.say(f"{alias} is model {model.number} now, of {model.describe_origin()}")
     if as_json:
         facts: dict[str, Any] = {"alias": alias, "project": model.project, "model": model.number, "previous": current}
         console.print_json(facts | {"promoted": is_promoted, "checks": [verdict.to_dict() for verdict in verdicts]})

@@ -55,8 +55,8 @@ def list_models(
             str(model.number),
             ", ".join(model.aliases),
             model.run,
-            str(model.round),
-            f"{model.parameters:,}",
+            str(model.round or ""),
+            f"{model.parameters:,}" if model.round else "",
             console.human_bytes(model.size_bytes),
             iso(model.created_s),
             model.project,
@@ -116,7 +116,7 @@ def download(
             raise storage_error(out, err) from err
         finally:
             part.unlink(missing_ok=True)
-    console.say(f"wrote {out}: model {model.number} of run {model.run}, round {model.round}")
+    console.say(f"wrote {out}: model {model.number} of {model.describe_origin()}")
 
 
 app.command()(model_export.export)
@@ -281,7 +281,7 @@ def rollback(
         before = release_client.live_releases(client, alias, project)
         client.roll_back_alias(alias, project=project)
         model = client.model(alias, project=project)
-        console.say(f"{alias} is model {model.number} again, of run {model.run}, round {model.round}")
+        console.say(f"{alias} is model {model.number} again, of {model.describe_origin()}")
         release_client.report_rollback(client, before, model)
 
 

@@ -16,7 +16,7 @@ from server.views.serving_status import name_of
 
 if TYPE_CHECKING:
     from server.client import Client
-    from server.views.model_card import Assessment, ModelCard, Relative, TrainingData
+    from server.views.model_card import Assessment, FitSummary, ModelCard, Relative, TrainingData
     from server.views.models import ModelRow
 
 MAX_NAMES = 20
@@ -44,8 +44,9 @@ def _rows(model: ModelRow, card: ModelCard | None) -> Iterator[Row]:
     deleted = " (deleted)" if model.is_run_deleted else ""
     yield "model", str(model.number)
     yield "aliases", ", ".join(model.aliases) or "none"
-    yield "run", f"{model.run}{deleted}, round {model.round}, project {model.project}"
-    yield "parameters", f"{model.parameters:,}"
+    yield "run", f"{model.run}{deleted}, {f'round {model.round}, ' * bool(model.round)}project {model.project}"
+    if model.round:  # the tensors of an analysis are an encoding, whose size is not a number of parameters
+        yield "parameters", f"{model.parameters:,}"
     yield "size", console.human_bytes(model.size_bytes)
     yield "digest", model.digest
     if model.base:
@@ -60,7 +61,8 @@ def _rows(model: ModelRow, card: ModelCard | None) -> Iterator[Row]:
     yield "app", model.app_digest or "built-in"
     yield "created", iso(model.created_s)
     if card:
-        yield from _data_rows(card.data)
+        yield from _data_rows(card.data, "in the last round" if model.round else "in the fit")
+        yield from _fit_rows(card.fit) if card.fit else ()
         yield "aggregation", card.describe_aggregation()
         yield "privacy", card.describe_privacy()
     for place, values in model.metrics.items():
@@ -69,7 +71,7 @@ def _rows(model: ModelRow, card: ModelCard | None) -> Iterator[Row]:
         yield from _history_rows(card)
 
 
-def _data_rows(data: TrainingData) -> Iterator[Row]:
+def _data_rows(data: TrainingData, counted_in: str) -> Iterator[Row]:
     sites = [site if count is None else f"{site} ({count:,})" for site, count in data.sites.items()]
     rows = {
         "dataset": data.dataset,
@@ -79,9 +81,19 @@ def _data_rows(data: TrainingData) -> Iterator[Row]:
         "columns": formatting.names(data.columns, MAX_NAMES),
         "classes": formatting.names(data.classes, MAX_NAMES),
         "sites": formatting.names(sites, MAX_NAMES),
-        "examples": f"{data.examples:,} in the last round" if data.examples else "",
+        "examples": f"{data.examples:,} {counted_in}" if data.examples else "",
     }
     return ((key, text) for key, text in rows.items() if text)
+
+
+def _fit_rows(fit: FitSummary) -> Iterator[Row]:
+    if fit.rows_dropped:
+        yield "dropped", f"{formatting.plural(fit.rows_dropped, 'row')} with missing values"
+    yield "analysis", fit.title
+    if summary := fit.describe_summary():
+        yield "summary", summary
+    yield from (("note", note) for note in fit.notes)
+    yield "test set", formatting.plural(fit.test_rows, "row") if fit.test_rows else "not evaluated after the fit"
 
 
 def _history_rows(card: ModelCard) -> Iterator[Row]:

@@ -252,8 +252,7 @@ def _check_file(file: Path, alias: str, model: ModelRow) -> str:
     if lineage.get("parameters_digest") != model.digest:
         origin = printable(f"run {lineage.get('run', 'unknown')}, round {lineage.get('round', 'unknown')}", 200)
         raise ConfigError(
-            f"{file} was exported from {origin}, but {alias} is model {model.number}, "
-            f"of run {model.run}, round {model.round}",
+            f"{file} was exported from {origin}, but {alias} is model {model.number}, of {model.describe_origin()}",
             hint=f"promote that model first, or export this one with fl model export {alias} FILE",
         )
     return predictor.digest

@@ -14,6 +14,7 @@ from server.gates.queries import (
     Scope,
     TrainedModel,
     as_query,
+    check_has_test_set,
     check_same_split,
     check_same_task,
     model_query,
@@ -61,6 +62,8 @@ def plan(
     """
     if gate.worst_site and (secagg or model.is_secure):
         raise _needs_site_metrics()
+    if model.run_file.get("analysis"):
+        _check_analysis(gate, RunConfig.from_dict(model.run_file), model.label)
     if not gate.against or (baseline and baseline.row.number == model.row.number):
         baseline = None
     runs = {}
@@ -103,6 +106,8 @@ def check_fit(gate: Gate, config: RunConfig) -> None:
     """
     if gate.worst_site and config.secagg:
         raise _needs_site_metrics()
+    if config.analysis:
+        _check_analysis(gate, config, "the run's model")
     if gate.centre and not config.evaluation.centre_every:
         raise ConfigError(
             "the gate has [centre] thresholds, but the run does not evaluate at the centre",
@@ -120,6 +125,15 @@ def check_fit(gate: Gate, config: RunConfig) -> None:
     for question in [EVALUATION] * bool(needs_evaluation) + [VOTE] * bool(gate.votes):
         # This applies the rules of differential privacy for queries.
         as_query(config, question, load(MeasureSection, {"question": question, "models": ["model"]}), sites=())
+
+
+def _check_analysis(gate: Gate, config: RunConfig, subject: str) -> None:
+    if gate.centre:
+        raise ConfigError(
+            "the gate has [centre] thresholds, but an analysis is not evaluated at the centre",
+            hint="set them under [sites]",
+        )
+    check_has_test_set(config, subject)
 
 
 def _needs_site_metrics() -> ConfigError:

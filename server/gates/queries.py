@@ -7,7 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from fl.aggregation import data_checks
+from fl.data.holdout import holdout_of
 from fl.errors import ConfigError
+from fl.metrics import pooled
 from fl.runfile import EvaluationConfig, MeasureSection, RoundConfig, RunConfig, SecAggSection
 from fl.secagg.parameters import MIN_SITES
 from fl.tasks import comparison
@@ -130,12 +132,16 @@ def model_query(
         raise has_no_task(f"{of_app.label} comes from")
     first, *others = models
     config = RunConfig.from_dict(first.run_file)
+    for model in models:
+        check_has_test_set(RunConfig.from_dict(model.run_file), model.label)
     for other in others:
         check_same_task(config, other.run_file["task"], f"{first.label} and {other.label}")
     tasks = [config.task, *(other.run_file["task"] for other in others)]
     keys = sorted({key for task in tasks[1:] for key in comparison.differences(config.task, task)})
     known = {name for values in first.row.metrics.values() for name in values} - {*(config.evaluation.metrics or ())}
-    if config.secagg:
+    if config.analysis:
+        known |= {*pooled.MEAN_METRICS}
+    elif config.secagg:
         known |= {*config.secagg.metrics}
     measure = MeasureSection(
         question=question,
@@ -149,6 +155,19 @@ def model_query(
     title = "-".join([verb, *(str(model.row.number or f"round-{model.row.round}") for model in models)])
     config = journals.with_study(config, scope.dataset, scope.purpose)
     return as_query(config, title, measure, sites=sites, secagg=secagg, unattended=unattended)
+
+
+def check_has_test_set(config: RunConfig, subject: str) -> None:
+    """Check that the fit of an analysis leaves out a test set.
+
+    Raises:
+        ConfigError: Naming ``subject``, the model.
+    """
+    if config.analysis and holdout_of(config.analysis_split()).is_empty:
+        raise ConfigError(
+            f"{subject} has no test set, because its fit uses all rows",
+            hint="fit it with a [holdout] table in the run file, such as fraction = 0.2",
+        )
 
 
 def check_same_task(config: RunConfig, other: Mapping[str, Any], subject: str) -> None:
@@ -194,6 +213,8 @@ def has_no_task(subject: str) -> ConfigError:
 
 
 def _split_of(config: RunConfig) -> str | None:
+    if config.analysis:
+        return config.analysis_split()
     if config.run.initial_model and not config.holdout:
         return None
     wanted = data_checks.requested(config.evaluation.split, config.holdout, None)

@@ -43,6 +43,8 @@ def record(session: Session, run: Run, journal: Path, committed: RoundCommitted 
         total = committed.num_examples if committed else None
         classes = _agreed_classes(model_path(journal, model.round))
         facts = {"sites": sites, "examples": total or None, "classes": classes}
+        if not model.round:
+            facts |= _fit_facts(run, journal)
         model.provenance = json.dumps(facts | {"earlier": _earlier_evaluation(session, model)})
         if parent := origin_of(session, run.run_file.get("run", {}).get("initial_model") or ""):
             model.parent_run, model.parent_round = parent.run.number, parent.round
@@ -63,6 +65,19 @@ def backfill(store: Store, runs: Path) -> None:
         with store.write() as session:
             run = session.get_one(Run, number)
             record(session, run, runs / run.name)
+
+
+def _fit_facts(run: Run, journal: Path) -> dict[str, Any]:
+    """Return the sites, rows, summary and test metrics of an analysis, which has no rounds."""
+    try:
+        found = journals.read_query_result(journal)
+    except (FLError, OSError) as err:
+        log.warning("the result of run %s is missing from its model's card: %s", run.name, err)
+        return {}
+    tested = found.get("evaluation", {})
+    fit = {key: found[key] for key in ("title", "summary", "notes", "rows_dropped")} | {"test_rows": tested.get("rows")}
+    sites = dict.fromkeys(found["sites"])
+    return {"sites": sites, "examples": found["rows"], "fit": fit, "metrics": tested.get("metrics", {})}
 
 
 def _training_sites(session: Session, model: Model) -> dict[str, int | None]:

@@ -42,6 +42,8 @@ def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *,
 
 
 def _register_models(session: Session, run: Run, journal: Path, seen: JournalSummary, now_s: float) -> Model | None:
+    if run.kind != "app" and seen.final_model:  # an analysis, which has no rounds
+        return _register_round(session, run, journal, seen, seen.final_model, now_s)
     if seen.committed is None:
         return None
     if run.kind == "app":

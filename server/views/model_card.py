@@ -45,7 +45,26 @@ class TrainingData:
     sites: Mapping[str, int | None]
     """The sites that sent an update, each with the examples of its last one; null if the centre does not know them."""
     examples: int | None
-    """The examples of all sites in the run's last round."""
+    """The examples of all sites in the run's last round, or in the fit of an analysis."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class FitSummary:
+    """The result of the analysis that fitted a model, without its tables."""
+
+    title: str
+    summary: Mapping[str, Any]
+    """Single figures, such as ``events`` and ``deviance``."""
+    notes: tuple[str, ...]
+    rows_dropped: int | None
+    """The rows that were left out because of missing values."""
+    test_rows: int | None
+    """The rows behind the model's metrics; null if it was not evaluated after the fit."""
+
+    def describe_summary(self) -> str:
+        """List the single figures."""
+        figures = {name: f"{value:.6g}" if isinstance(value, float) else value for name, value in self.summary.items()}
+        return ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in figures.items() if value is not None)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,6 +165,8 @@ class ModelCard:
     children: tuple[Relative, ...]
     alias_history: tuple[AliasPeriod, ...]
     deployments: tuple[Deployment, ...]
+    fit: FitSummary | None = None
+    """Set if an analysis fitted the model."""
 
     def describe_privacy(self) -> str:
         """State the differential privacy guarantee and its limits."""
@@ -157,7 +178,8 @@ class ModelCard:
 
     def describe_aggregation(self) -> str:
         """State whether the centre saw the updates of single sites."""
-        return "secure" if self.is_secure else "unmasked: the centre saw each site's update"
+        seen = "sums" if self.fit else "update"
+        return "secure" if self.is_secure else f"unmasked: the centre saw each site's {seen}"
 
 
 def card(
@@ -167,7 +189,8 @@ def card(
     row = models.model(session, home, reference, project=project, visible=visible)
     model = session.get_one(Model, row.number)
     run = session.get_one(Run, model.run)
-    config, earlier = run.run_file, json.loads(model.provenance or "{}").get("earlier")
+    config, provenance = run.run_file, json.loads(model.provenance or "{}")
+    earlier, fit = provenance.get("earlier"), provenance.get("fit")
     return ModelCard(
         model=row,
         submitted_by=run.submitted_by,
@@ -183,6 +206,7 @@ def card(
         children=_children(session, model, visible),
         alias_history=_alias_history(session, model, run.project, visible),
         deployments=_deployments(session, model, now_s, visible),
+        fit=FitSummary(**fit | {"notes": tuple(fit["notes"])}) if fit else None,
     )
 
 

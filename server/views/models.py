@@ -57,6 +57,7 @@ class ModelRow:
     title: str
     project: str
     round: int
+    """0 for the model of an analysis, which has no rounds."""
     digest: str
     """The file's digest from the journal: SHA-256, or ``crc32:`` and a checksum."""
     path: str
@@ -79,6 +80,10 @@ class ModelRow:
     app: AppLineage | None = None
     """Set if a Flower app trained the model."""
     is_run_deleted: bool = False
+
+    def describe_origin(self) -> str:
+        """Name the run, and the round if there is one."""
+        return f"run {self.run}, round {self.round}" if self.round else f"run {self.run}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -413,6 +418,8 @@ def _row(session: Session, home: Home, model: Model, run: Run, names: Mapping[in
     metrics: dict[str, dict[str, float]] = defaultdict(dict)
     for row in session.scalars(select(Metric).where(Metric.run == model.run, Metric.round == model.round)):
         metrics[row.place][row.name] = row.value
+    if not model.round and (tested := json.loads(model.provenance or "{}").get("metrics")):
+        metrics["sites"] = tested
     names_in_file = _array_names(model_file(home, model, run.name))
     base = base_of(names_in_file)
     return ModelRow(

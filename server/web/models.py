@@ -67,11 +67,12 @@ def show_model(request: Request, reference: str, project: str = "") -> Response:
 
 
 def key_metrics(model: views.ModelRow) -> list[tuple[str, str]]:
-    """Return a model's accuracy, AUROC, loss and ε, preferring evaluation at the sites, then at the centre."""
+    """Return a model's accuracy, AUROC, C-index, loss and ε, preferring evaluation at the sites, then at the centre."""
     found: dict[str, tuple[str, str]] = {}
     for place in ("sites", "centre", "training"):
         values = model.metrics.get(place, {})
         names = {"accuracy": main_metric("accuracy", values), "auroc": "auroc", "loss": main_metric("loss", values)}
+        names["c_index"] = "c_index"
         for kind, name in names.items():
             if name and name in values:
                 label = formatting.labelled(name, is_training=place == "training" and not model.app)
