@@ -1,8 +1,8 @@
 """Decides whether a request may run, and on which dataset. The runner calls it before any of the app's code runs.
 
-Admission covers what can be decided without reading data: the code, the project, the dataset and its columns, and the
-owner's approval. What depends on the data or on the result is enforced inside the task by ``fl.worker.policy``, which
-is why custom code needs the owner's trust.
+Admission covers what can be decided without reading data: the code, the project, the dataset and its columns, the kind
+of analysis, and the owner's approval. What depends on the data or on the result is enforced inside the task by
+``fl.worker.policy``, which is why custom code needs the owner's trust.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from edge.policy import Policy, code_gap
 from edge.request import SiteRequest
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
-from fl.errors import RefusedError
+from fl.errors import ConfigError, RefusedError
+from fl.protocol.operations import CheckData, operation_of
+from fl.queries.analysis_policy import CUSTOM, DISCLOSES, is_fit_request
+from fl.tasks import registry
 from fl.tasks.columns import columns_of
 
 DATA_KEYS = ("data-dir", "task-rename", "data-access")
@@ -69,14 +72,35 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
         if gap:
             approvals.keep_for_review(home, request, dataset.name, gap)
             raise RefusedError(gap)
-        return Admission(dataset, access)  # the pipeline refuses columns that are not allowed
+        return Admission(dataset, access)  # the pipeline refuses columns and analyses that are not allowed
 
     gaps = [gap] if gap else []
     if not dataset.allows(study.project):
         gaps.append(f"the project {study.project or '(none)'} is not among the dataset's projects")
     if unlisted := access.unlisted(columns_of(request.job.task) or () if request.job else (), dataset.task):
         gaps.append(f"the columns {', '.join(unlisted)} are not among the dataset's columns")
-    approval = approvals.decide(home, policy, request, dataset, gaps)
+    kind, idle_gaps = _analysis_kind(request), list[str]()
+    if kind in registry.ANALYSES and kind not in policy.analysis_limits.allowed:
+        gap = f"{kind} is not in analyses.allow; the centre would receive {DISCLOSES[kind]}"
+        (gaps if _may_fit(request) else idle_gaps).append(gap)
+    approval = approvals.decide(home, policy, request, dataset, gaps, idle_gaps=idle_gaps)
+    if approval.is_approved:
+        access = dataclasses.replace(access, approved_analysis=kind)
     if access.columns is not None and approval.columns:
         access = dataclasses.replace(access, columns=(*access.columns, *approval.columns))
     return Admission(dataset, access)
+
+
+def _analysis_kind(request: SiteRequest) -> str | None:
+    """Return the kind of analysis that an approval would cover. Only its code shows whether a custom task is one."""
+    name = request.job.task.get("name") if request.job and isinstance(request.job.task, dict) else None
+    return name if name in registry.ANALYSES else CUSTOM if ":" in str(name) else None
+
+
+def _may_fit(request: SiteRequest) -> bool:
+    """Whether a request is a sum of a fit or the data check before it, unlike the requests of an evaluation."""
+    assert request.job
+    try:
+        return isinstance(operation_of(request.job.request), CheckData) or is_fit_request(request.job.request)
+    except (ConfigError, AttributeError, TypeError, ValueError):
+        return True

@@ -27,6 +27,7 @@ from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.link.serving_report import MAX_MODELS
 from fl.metrics.thresholds import bounds_of
 from fl.privacy.policy import PrivacyPolicy
+from fl.queries.analysis_policy import AnalysisLimits, AnalysisPolicy
 from fl.queries.policy import DataPolicy
 from fl.secagg.policy import SitePolicy
 from fl.secagg.storage import read_public_key
@@ -99,6 +100,9 @@ min_cell = 5                                     # smaller counts are suppressed
 # secagg_only = true                             # send counts and statistics only with secure aggregation
 # queries_per_day = 20
 # model_dirs = ["/models"]                       # base models that the text task may load
+
+# [analyses]                                     # none is allowed; what each reveals: docs/analyses-disclosure.md
+# allow = ["glm", "cox", "kaplan_meier"]         # also "gbdt" and "custom"
 
 [privacy]
 # required = true                                # refuse all work without differential privacy
@@ -180,8 +184,8 @@ class ApprovalsPolicy:
     """The ``[approvals]`` table: which studies wait for the owner's decision."""
 
     enabled: bool = False
-    """Version 2: whether code, a project or columns that the policy does not cover become pending instead of being
-    refused."""
+    """Version 2: whether code, a project, columns or a kind of analysis that the policy does not cover become pending
+    instead of being refused."""
 
     every_study: bool = False
     """Version 2: whether a study that the policy covers needs approval too. Requires `enabled`."""
@@ -288,7 +292,7 @@ class ServingPolicy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """A policy file. Without a version, anything that it does not restrict is allowed, except serving."""
+    """A policy file. Without a version, it allows anything that it does not restrict, but see serving and analyses."""
 
     version: int = 1
     """`2` applies the policy to every request, and confines tasks to the data that the owner has declared. Write it
@@ -308,6 +312,9 @@ class Policy:
 
     data: DataPolicy = field(default_factory=DataPolicy)
     """Minimum counts, usable columns, and limits on queries."""
+
+    analyses: AnalysisPolicy = field(default_factory=AnalysisPolicy)
+    """Which regression models, survival analyses and boosted trees may be fitted, and their limits."""
 
     privacy: PrivacyPolicy = field(default_factory=PrivacyPolicy)
     """The differential privacy budget over all runs."""
@@ -329,6 +336,11 @@ class Policy:
     def requires_noise(self) -> bool:
         """Whether differential privacy is required, under either of the two keys."""
         return self.privacy.required or self.secagg.privacy_required
+
+    @property
+    def analysis_limits(self) -> AnalysisLimits:
+        """The allowed kinds of analysis, and the limits whose defaults depend on the other tables."""
+        return self.analyses.in_force(self.version, self.data, self.secagg)
 
     @property
     def protection_key(self) -> str:

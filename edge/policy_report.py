@@ -19,6 +19,7 @@ from edge.usage import Usage
 from fl.config import DOCUMENTED_KEYS, time_windows, to_dict
 from fl.console import human_bytes, human_seconds
 from fl.errors import FLError
+from fl.queries.analysis_policy import DISCLOSES, GBDT
 from fl.system.text import counted
 
 Row = tuple[str, str]
@@ -82,8 +83,14 @@ def gaps(policy: Policy, offered: Mapping[str, Dataset]) -> list[Gap]:
         found.append(Gap("privacy.epsilon", "runs can spend any ε in total; set privacy.epsilon"))
     if policy.serving.models and not policy.serving.keys:
         found.append(Gap("serving.keys", "every release is refused, because no signer is trusted; set serving.keys"))
+    if GBDT in policy.analysis_limits.allowed:
+        found.append(Gap("analyses.allow", f"with {GBDT} in analyses.allow, the centre receives {DISCLOSES[GBDT]}"))
     if policy.version < VERSION:
         return found
+    if policy.analysis_limits.allowed and not (
+        policy.data.secagg_only or policy.secagg.required or policy.requires_noise
+    ):
+        found.append(Gap("data.secagg_only", "an analysis can ask for this site's own sums; set data.secagg_only"))
     if policy.data.min_rows <= 1 and not policy.data.min_people:
         found.append(Gap("data.min_rows", "an update or a statistic can come from a single row; set data.min_rows"))
     if policy.data.min_cell <= 1:
@@ -130,6 +137,7 @@ def protection_rows(policy: Policy, offered: Mapping[str, Dataset] | None, spend
         *_code_rows(policy),
         *([] if offered is None else _dataset_rows(policy, offered)),
         *_data_rows(policy),
+        *_analysis_rows(policy),
         ("differential privacy", _privacy(policy)),
         *(("", line) for line in spending),
         ("secure aggregation", _secagg(policy)),
@@ -155,7 +163,7 @@ def _code_rows(policy: Policy) -> list[Row]:
     if not listed and not policy.allows_any_code and (apps.trusted_keys or approvals.enabled):
         ways = " or ".join(["signed"] * bool(apps.trusted_keys) + ["approved"] * approvals.enabled)
         count = f"only if {ways}; the rules about data and privacy below hold only if that code follows them"
-    pending = "every study" if approvals.every_study else "code, projects and columns that the policy does not cover"
+    pending = "every study" if approvals.every_study else "code, projects, columns and analyses outside the policy"
     return [
         ("built-in tasks", "allowed" if apps.builtin else "only if their app is listed" if listed else "not allowed"),
         ("custom code", count),
@@ -203,6 +211,25 @@ def _data_rows(policy: Policy) -> list[Row]:
         ("queries", ", ".join(queries)),
         *(("holdouts", holdout if isinstance(holdout, str) else holdout.describe()) for holdout in holdouts),
         *(("base models", f"{directory}") for directory in data.model_dirs),
+    ]
+
+
+def _analysis_rows(policy: Policy) -> list[Row]:
+    table, limits, has_approvals = policy.analyses, policy.analysis_limits, policy.approvals.enabled
+    if not (limits.allowed or has_approvals):
+        return [("analyses", "none")]
+    allowed = ", ".join(limits.allowed) + "; others if approved" * has_approvals
+    bounds = [f"at most {limits.terms_per_row:g} terms per row"] if limits.terms_per_row else []
+    if limits.sums:
+        sums, for_trees = limits.sums["glm"], limits.sums[GBDT]
+        bounds.append(f"at most {counted(sums, 'sum')} per fit" + f" ({GBDT}: {for_trees})" * (for_trees != sums))
+    bounds += [f"time steps of at least {table.min_time_step:g}"] if table.min_time_step else []
+    bounds += [f"trees of depth at most {table.max_depth}"] if table.max_depth else []
+    cells = f"refused if a category has fewer than {table.min_cell} people" if table.min_cell > 1 else ""
+    return [
+        ("analyses", allowed if limits.allowed else "only if approved"),
+        *([("", ", ".join(bounds))] if bounds else []),
+        ("", cells or "small counts in their sums are not suppressed"),
     ]
 
 

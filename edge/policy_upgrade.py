@@ -68,6 +68,7 @@ def changes(policy: Policy, *, has_data: bool) -> list[str]:
         has_data: Whether the site has a ``data_dir`` or declares datasets.
     """
     data, privacy = policy.data, policy.privacy
+    before, after = policy.analyses.in_force(1, data, policy.secagg), policy.analysis_limits
     effects = [
         (
             policy.apps.allow is None and policy.protection_key,
@@ -86,6 +87,18 @@ def changes(policy: Policy, *, has_data: bool) -> list[str]:
         (data.secagg_only, "data.secagg_only also applies to class counts and score histograms"),
         (data.questions_per_day is not None, "data checks count towards data.queries_per_day"),
         (True, f"counts below {data.min_cell} are suppressed; data.min_cell sets the threshold"),
+        (
+            policy.analyses.allow is None and before.allowed,
+            "analyses (glm, cox, kaplan_meier, custom) are refused unless analyses.allow lists them",
+        ),
+        (
+            after.allowed and after.terms_per_row != before.terms_per_row,
+            f"a fit may have {after.terms_per_row} terms per row; analyses.max_terms_per_row sets the limit",
+        ),
+        (
+            after.allowed and after.sums != before.sums,
+            "the sums of a fit are limited; analyses.max_sums sets the limit",
+        ),
         (has_data, "tasks read only the site's datasets or data_dir, and base models only from data.model_dirs"),
         (not has_data, "tasks read no files until you declare a dataset: fl site dataset add NAME PATH"),
         (True, "in a private run, a task that builds its own examples must declare whom each belongs to"),

@@ -51,6 +51,7 @@ def decide(
     dataset: Dataset,
     gaps: Sequence[str],
     *,
+    idle_gaps: Sequence[str] = (),
     now_s: float | None = None,
 ) -> Approval:
     """Return the permission for a request, and store its study for the owner.
@@ -61,6 +62,7 @@ def decide(
         request: The request.
         dataset: The dataset that it would read.
         gaps: Why the policy does not cover it; empty if it does.
+        idle_gaps: Gaps that concern only other requests of the study. A stored study keeps them, but gains none.
         now_s: The current Unix time.
 
     Raises:
@@ -70,7 +72,7 @@ def decide(
     """
     now_s = time.time() if now_s is None else now_s
     scope, needs_approval = scope_of(request, dataset.name), bool(gaps) or policy.approvals.every_study
-    entry = _register(home, request, scope, "pending" if needs_approval else "allowed", gaps, now_s)
+    entry = _register(home, request, scope, "pending" if needs_approval else "allowed", gaps, now_s, idle_gaps)
     state = entry.state(now_s)
     if entry.decision and state in ("rejected", "revoked"):
         reason = f": {entry.decision.reason}" if entry.decision.reason else ""
@@ -150,7 +152,13 @@ def scope_of(request: SiteRequest, dataset: str) -> Scope:
 
 
 def _register(
-    home: Home, request: SiteRequest, scope: Scope, standing: Standing, gaps: Sequence[str], now_s: float
+    home: Home,
+    request: SiteRequest,
+    scope: Scope,
+    standing: Standing,
+    gaps: Sequence[str],
+    now_s: float,
+    idle_gaps: Sequence[str] = (),
 ) -> Entry:
     """Return the stored study that a request belongs to, after adding or updating it."""
 
@@ -178,6 +186,8 @@ def _register(
             if standing != "allowed" and entry.decision is None:
                 raise
         return entry
+    if kept := [gap for gap in idle_gaps if gap in known.gaps]:
+        standing, gaps = "pending", (*gaps, *kept)
     entry = dataclasses.replace(known, study=request.study, standing=standing, gaps=gaps, last_s=now_s)
     with contextlib.suppress(StorageError):  # the decision does not depend on these writes
         store.keep_code(home, scope, request.bundle)

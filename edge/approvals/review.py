@@ -23,6 +23,8 @@ from fl.config.time_windows import find_zone
 from fl.errors import ConfigError
 from fl.flower import signing
 from fl.protocol.protection import MinimumProtection
+from fl.queries.analysis_policy import DISCLOSES
+from fl.tasks.registry import ANALYSES
 
 CLAIMS = ("project", "submitter", "purpose", "run")
 """The fields that the site cannot verify."""
@@ -84,6 +86,7 @@ def summary(entry: Entry, policy: Policy, now_s: float) -> dict[str, Any]:
         "protection": None if is_app else MinimumProtection.decode(scope.protection).describe(),
         "kind": scope.kind,
         "name": entry.name,
+        "discloses": DISCLOSES[entry.name] if not is_app and entry.name in ANALYSES else None,
         "app": scope.app,
         "settings": scope.settings,
         "not_covered": list(entry.gaps),
@@ -149,6 +152,8 @@ def describe(facts: Mapping[str, Any]) -> Iterator[str]:
     yield f"  columns     {unnamed if columns is None else ', '.join(columns)}"
     yield f"  protection  {protection}"
     yield f"  code        {facts['kind']} {facts['name']}"
+    if facts["discloses"]:
+        yield f"  discloses   {facts['discloses']}"
     if facts["app"]:
         yield f"  digest      {facts['app']}"
     for number, (key, value) in enumerate(facts["settings"].items()):

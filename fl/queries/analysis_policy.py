@@ -9,8 +9,11 @@ from typing import TYPE_CHECKING
 
 from fl.config import check_range, unknown
 from fl.errors import ConfigError
+from fl.protocol.operations import RunQuery, computes, operation_of
+from fl.queries.base import KIND
 
 if TYPE_CHECKING:
+    from fl.protocol.port import Request
     from fl.queries.policy import DataPolicy
     from fl.secagg.policy import SitePolicy
 
@@ -28,6 +31,18 @@ DISCLOSES: Mapping[str, str] = {
 KINDS = tuple(DISCLOSES)
 DEFAULT_TERMS_PER_ROW = 0.33
 DEFAULT_SUMS, DEFAULT_GBDT_SUMS, MAX_SUMS = 200, 1000, 10_000
+
+GENERAL_QUERIES = (
+    "statistics",
+    "moments",
+    "refinement",
+    "row-count",
+    "evaluation",
+    "vote",
+    "noised statistics",
+    "noised evaluation",
+)
+"""The queries that any task has. Any other query of an analysis is part of its fit, including a custom private one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,3 +107,13 @@ class AnalysisLimits:
         """Return why a kind is not allowed, with the line that allows it."""
         line = f"allow = {json.dumps([*self.allowed, kind])}"
         return f"the site's policy does not list {kind} in analyses.allow; its owner can set {line} under [analyses]"
+
+
+def is_fit_request(request: Request) -> bool:
+    """Whether a request asks for a sum of a fit, given that the run's task is an analysis.
+
+    Raises:
+        ConfigError: If this release does not know the request's phase.
+    """
+    operation = operation_of(request)
+    return isinstance(operation, RunQuery) and computes(request) and operation.query.get(KIND) not in GENERAL_QUERIES

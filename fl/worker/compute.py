@@ -26,7 +26,7 @@ from fl.tasks.trainer.class_counts import count_classes
 from fl.tasks.trainer.loop import EvaluationResult
 from fl.tasks.trainer.parameters import whole_model
 from fl.tasks.training import TrainingConfig
-from fl.worker import minimums, policy
+from fl.worker import analyses, minimums, policy
 from fl.worker.job import Job, Result
 from fl.worker.variables import receive_variables
 
@@ -90,7 +90,10 @@ def _check_data(job: Job, with_counts: bool) -> Result:
     report = check.answer(job.task, job.site, job.policy.data)
     if policy.hides_records(job):  # only whether the data fits, because the reason could name a row
         report |= {key: [DATA_MISMATCH] * bool(report[key]) for key in ("unreadable", "refused")}
-    return Result(report=report)
+    refusal = analyses.obstacle(job, may_read=not (report["refused"] or policy.hides_records(job)))
+    if refusal:  # not among ``unreadable``, because statistics remain possible
+        report["refused"] = [refusal, *report["refused"]]
+    return Result(report=report, withheld=refusal)
 
 
 def _count_classes(job: Job) -> Result:

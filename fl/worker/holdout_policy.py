@@ -6,6 +6,7 @@ cannot prevent this if the centre may choose any fraction, date or value, so the
 
 from __future__ import annotations
 
+from fl.analyses import Analysis
 from fl.data.holdout import Holdout, parse_split
 from fl.errors import ConfigError, TaskError
 from fl.secagg.errors import PolicyError
@@ -40,7 +41,8 @@ def _is_allowed(job: Job, holdout: Holdout) -> bool:
     policy, data = job.policy, job.policy.data
     if job.private:
         return True  # the noise protects each record
+    if isinstance(job.task, Analysis) and holdout == Holdout(fraction=0):
+        return True  # all rows, which statistics cover too
     if data.holdouts is None:
-        limits = (policy.is_strict, data.min_rows > 1, data.min_people, data.secagg_only, policy.secagg.required)
-        return not any(limits)
+        return not (policy.is_strict or data.has_limits or policy.secagg.required)
     return data.holdouts == "any" or any(listed.covers(holdout) for listed in data.holdouts)

@@ -2,7 +2,7 @@
 
 ``authorise`` runs before any data is read, and ``check_result`` before anything is charged or sent. For a masked
 result, the protocol additionally checks the server's proposal against the same policy (``fl.secagg.policy``).
-``fl.worker.minimums`` has the minimum counts of training and evaluation.
+``fl.worker.minimums`` has the minimum counts of training and evaluation, and ``fl.worker.analyses`` the limits on fits.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
+from fl.analyses import Analysis
 from fl.data.holdout import holdout_of
 from fl.errors import ConfigError
 from fl.protocol import operations
@@ -17,7 +18,7 @@ from fl.protocol.operations import Operation
 from fl.queries.policy import check_access
 from fl.secagg.errors import PolicyError
 from fl.tasks.units import Part, count_people
-from fl.worker import holdout_policy
+from fl.worker import analyses, holdout_policy
 from fl.worker.job import Job, Result
 
 NO_KEYS = "this site has no keys for secure aggregation"
@@ -82,6 +83,10 @@ def authorise(job: Job) -> Rule:
     if not isinstance(job.operation, operations.Ping):
         check_access(job.task, job.site)
         holdout_policy.check(job)
+    if analyses.is_fit(job):
+        analyses.check_options(job)
+        if job.private:
+            analyses.check_private_query(job)
     if isinstance(job.operation, operations.Personalise) and not job.private:
         job.policy.check_non_private()  # whether training fails depends on the records
     if not rule.releases:
@@ -103,9 +108,15 @@ def check_result(job: Job, rule: Rule, result: Result) -> None:
     """
     if not rule.is_query:
         return
+    if analyses.is_fit(job) and not job.private:
+        analyses.check_rows(job, result.rows, result.people)
+        return
     data = job.policy.data
     data.check_rows(result.rows)
-    if job.policy.is_strict and data.min_people:
+    needs_people = job.policy.is_strict and data.min_people
+    if needs_people and isinstance(job.task, Analysis) and job.operation.uses_split and not job.private:
+        data.check_people(job.task.read(job.site, "evaluation").people)  # only complete cases are evaluated
+    elif needs_people:
         part: Part | None = "evaluation" if job.operation.uses_split else None
         if part is None and not (job.private or (holdout := holdout_of(job.site.split)).is_default):
             part = "evaluation" if holdout.fraction == 1 else "training"  # statistics leave the test set out

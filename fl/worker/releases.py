@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
+from fl.analyses import Analysis
 from fl.config.names import printable
 from fl.data.holdout import holdout_of
 from fl.errors import ConfigError
@@ -14,6 +15,7 @@ from fl.protocol.port import Reply, Request
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.protocol.release import Protection, Release
 from fl.queries.base import KIND, QUERIES
+from fl.worker import analyses
 from fl.worker.job import Job, Result
 from fl.worker.policy import Rule
 
@@ -47,6 +49,13 @@ def of_request(request: Request) -> Release:
     if operations.computes(request):
         return Release(request=purpose(request))
     return Release(request=f"secure aggregation: {printable(str(request.stage), 20)}")
+
+
+def of_job(job: Job) -> Release:
+    """As ``of_request``, but name the kind of an analysis."""
+    if isinstance(job.task, Analysis) and analyses.is_fit(job):
+        return Release(request=f"analysis {analyses.kinds_of(job.task)[-1]}")
+    return of_request(job.request)
 
 
 def of_result(job: Job, rule: Rule, exact: Result) -> Release:

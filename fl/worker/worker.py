@@ -38,7 +38,7 @@ from fl.tasks.frozen import OTHER_BASE, BaseMismatchError
 from fl.tasks.site import use_site
 from fl.tasks.training import TrainingConfig
 from fl.updates import LocalUpdate, Step, at_site
-from fl.worker import policy, releases, site_state
+from fl.worker import analyses, policy, releases, site_state
 from fl.worker.compute import compute, training_config_for
 from fl.worker.job import Job, Result
 from fl.worker.owner_policy import OwnerPolicy
@@ -125,7 +125,7 @@ class Worker:
         site = owner_policy.restrict(self.site, protects, is_masked=request.phase == "secagg")
         site = dataclasses.replace(site, round=request.round, state=site_state.unavailable(asked is not None))
         worker = dataclasses.replace(self, site=site, policy=owner_policy)
-        return Job(
+        job = Job(
             request=request,
             operation=operation_of(request),
             arrays=arrays,
@@ -140,6 +140,8 @@ class Worker:
             state_ref=state,
             release=releases.of_request(request),
         )
+        job.release = releases.of_job(job)
+        return job
 
     def _private(self, request: Request) -> PrivateSite:
         from fl.worker.privacy import PrivateSite  # imports cryptography, which other runs do not need
@@ -247,13 +249,17 @@ class Worker:
 
 
 def _count_query(job: Job, rule: Rule, exact: Result) -> None:
-    """Count a query against the daily limit, which all of the site's datasets share."""
-    data = job.policy.data
-    if job.directory is None or data.questions_per_day is None:
+    """Count a query against the daily limit, which all of the site's datasets share. A whole fit is one query."""
+    data, is_exact_fit = job.policy.data, analyses.is_fit(job) and not job.private
+    if job.directory is None or (data.questions_per_day is None and not is_exact_fit):
         return
+    from fl.worker import fits
     from fl.worker.secagg import LEDGER
 
-    if rule.is_query:
+    if is_exact_fit:
+        assert exact.vector_P is not None
+        fits.record(job, exact.vector_P, job.directory / LEDGER)
+    elif rule.is_query:
         assert exact.vector_P is not None
         # A private answer is never the same twice, and whether the exact one is must stay hidden.
         answer_P = np.array([*job.site.access.dataset.encode()], np.int64) if job.private else exact.vector_P

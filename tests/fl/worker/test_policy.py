@@ -18,6 +18,7 @@ from fl.protocol.operations import Operation, operation_of
 from fl.protocol.port import Request
 from fl.protocol.site_state import StateRef
 from fl.queries import Evaluation
+from fl.queries.analysis_policy import AnalysisPolicy
 from fl.queries.noised import NoisedEvaluation
 from fl.queries.policy import DataPolicy
 from fl.secagg.policy import SitePolicy
@@ -67,6 +68,8 @@ ELSEWHERE = {
     "tests/fl/workflows/test_analytics.py": "data.min_people",
     "tests/fl/worker/test_policy_version_2.py": "data.min_cell data.columns data.id_column privacy.allow_unprotected",
     "tests/fl/worker/test_holdout_policy.py": "data.holdouts",
+    "tests/fl/worker/test_analyses.py": "analyses.allow analyses.max_terms_per_row analyses.min_time_step "
+    "analyses.max_depth analyses.max_sums analyses.min_cell",
     "tests/fl/tasks/test_access.py": "data.model_dirs",
     "tests/fl/privacy": "privacy.epsilon_per_run privacy.delta privacy.modes privacy.protects privacy.group",
 }
@@ -106,7 +109,7 @@ def answer(directory, request, model, restriction=""):
 def test_every_operation_has_a_rule_and_every_key_of_the_policy_a_test():
     assert sorted(it.__name__ for it in policy.RULES) == OPERATIONS
     assert releases.NAMES.keys() == policy.RULES.keys()
-    tables = {"secagg": SitePolicy, "data": DataPolicy, "privacy": PrivacyPolicy}
+    tables = {"secagg": SitePolicy, "data": DataPolicy, "analyses": AnalysisPolicy, "privacy": PrivacyPolicy}
     keys = {f"{table}.{field.name}" for table, cls in tables.items() for field in dataclasses.fields(cls)}
     assert keys == {*RESTRICTIONS, *" ".join(ELSEWHERE.values()).split()}
 

@@ -1,0 +1,135 @@
+"""Applies the owner's policy to analyses, for ``fl.worker.policy``.
+
+The data check reports an obstacle to a fit before the first sum. Each sum is checked again, because a centre can
+skip the data check. Statistics, evaluations and votes with an analysis task follow the rules of any other task.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Iterator
+
+import numpy as np
+
+from fl.analyses import Analysis
+from fl.errors import TaskError
+from fl.queries.analysis_policy import CUSTOM, is_fit_request
+from fl.secagg.errors import PolicyError
+from fl.tasks import registry
+from fl.worker.job import Job
+
+
+def is_fit(job: Job) -> bool:
+    """Whether the job computes a sum of an analysis, with or without noise."""
+    return isinstance(job.task, Analysis) and is_fit_request(job.request)
+
+
+def kinds_of(task: Analysis) -> tuple[str, ...]:
+    """Return the kinds that the owner must allow. A class derived from a built-in one needs both that and ``custom``.
+
+    ``Analysis.kind`` is ignored, because any class can set it.
+    """
+    kinds = []
+    for kind in registry.ANALYSES:
+        module, _, name = registry.BUILT_IN[kind].partition(":")
+        built_in = getattr(sys.modules.get(module), name, ())  # a class that was never imported has no instances
+        if type(task) is built_in:
+            return (kind,)
+        kinds += [kind] * isinstance(task, built_in)
+    return (*kinds, CUSTOM)
+
+
+def check_options(job: Job) -> None:
+    """Refuse a kind or an option that the owner has not allowed. No data is read.
+
+    Raises:
+        PolicyError: Naming the key.
+    """
+    task, policy, limits = _analysis(job), job.policy.analyses, job.policy.analysis_limits
+    for kind in kinds_of(task):
+        if kind not in (*limits.allowed, job.site.access.approved_analysis):
+            raise PolicyError(limits.refusal(kind))
+    scope = task.scope()
+    if policy.min_time_step and scope.time_step is not None and scope.time_step < policy.min_time_step:
+        raise PolicyError(
+            f"the time step is {scope.time_step:g}, but the site's policy has "
+            f"analyses.min_time_step = {policy.min_time_step:g}; raise task.step"
+        )
+    if policy.max_depth and scope.depth > policy.max_depth:
+        raise PolicyError(
+            f"the trees have depth {scope.depth}, but the site's policy has "
+            f"analyses.max_depth = {policy.max_depth}; lower task.depth"
+        )
+
+
+def check_rows(job: Job, rows: int, people: int | None) -> None:
+    """Refuse a fit without noise whose complete cases are too few, or have a small cell.
+
+    Raises:
+        PolicyError: With the policy key, but not the actual number.
+    """
+    data, task = job.policy.data, _analysis(job)
+    try:
+        data.check_rows(rows)
+        data.check_people(people)
+        if min(rows, people or rows) < job.site.access.min_cell:  # every sum contains both numbers
+            raise PolicyError(f"the site has fewer rows or people than data.min_cell = {data.min_cell} in its policy")
+    except PolicyError as err:
+        raise PolicyError(f"among the complete cases that the fit uses, {err.message}") from err
+    limit, terms = job.policy.analysis_limits.terms_per_row, task.scope().terms
+    if limit and terms > limit * rows:
+        raise PolicyError(
+            f"the site has too few complete cases for {terms} terms (analyses.max_terms_per_row = {limit:g} in its "
+            "policy); use fewer columns or categories"
+        )
+    if (min_cell := job.policy.analyses.min_cell) > 1 and (column := next(_small_cells(job, min_cell), None)):
+        raise PolicyError(
+            f"a value of column {column} is rarer than the site's policy allows (analyses.min_cell = {min_cell}); "
+            "merge categories with task.value_map, or leave the column out"
+        )
+
+
+def obstacle(job: Job, *, may_read: bool) -> str:
+    """For a data check: return why the policy would refuse a fit, if it would. Only ``may_read`` lets it read data."""
+    if not isinstance(job.task, Analysis):
+        return ""
+    try:
+        check_options(job)
+        if may_read:
+            rows = job.task.read(job.site)
+            check_rows(job, len(rows), rows.people)
+    except PolicyError as err:
+        return err.message
+    return ""
+
+
+def check_private_query(job: Job) -> None:
+    """Refuse a private query other than the one that follows from the options that ``check_options`` has seen.
+
+    Raises:
+        TaskError: If it differs.
+    """
+    if job.query != _analysis(job).private_query():
+        raise TaskError("the private query does not match the options of the analysis", public=True)
+
+
+def _analysis(job: Job) -> Analysis:
+    assert isinstance(job.task, Analysis)
+    return job.task
+
+
+def _small_cells(job: Job, min_cell: int) -> Iterator[str]:
+    """Yield the categorical and binary columns in which some value, or a missing one, belongs to too few people."""
+    task = _analysis(job)
+    source = task.source()
+    source = dataclasses.replace(source, group=job.site.split_column(source.group))
+    rows = source.read_rows(job.site, "training", task.optional_columns())
+    people_N = np.arange(len(rows)) if rows.groups is None else rows.groups
+    listed = {*source.categories, *source.yes_no, *([source.target] if source.classes else [])}
+    for name, values_N in rows.values.items():
+        values, cells_N = np.unique(values_N, return_inverse=True)
+        if name in listed or np.count_nonzero(~np.isnan(values)) <= 2:
+            distinct_pairs = np.unique(np.stack([cells_N, people_N]), axis=1)
+            if np.bincount(distinct_pairs[0]).min() < min_cell:
+                yield name

@@ -1,0 +1,70 @@
+"""Records a site's fits in its ledger: each is one query, with one specification and a limited number of sums.
+
+The site counts the distinct steps that it has answered, and ignores the centre's numbering. The ledger keeps only the
+latest fits. One that it has dropped, or whose rows have changed, counts as a new query.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from fl.analyses import Analysis
+from fl.analyses.query import AnalysisQuery
+from fl.arrays import I64
+from fl.config import to_dict
+from fl.queries.policy import digest_of
+from fl.secagg.driver import lock_ledger
+from fl.secagg.errors import PolicyError
+from fl.secagg.ledger import FitEntry
+from fl.secagg.storage import load_ledger, save_ledger
+from fl.worker.analyses import kinds_of
+from fl.worker.job import Job
+
+MAX_FITS, MAX_STEPS = 32, 2048
+"""The ledger drops its oldest fits beyond these totals, but never the current one."""
+
+DIGEST_CHARS = 32
+
+
+def record(job: Job, answer_P: I64, path: Path) -> None:
+    """Enter a sum in the ledger before it is sent. Repeating an identical step on the same rows changes nothing.
+
+    Raises:
+        PolicyError: If the specification has changed, or the fit's sums or the day's queries are used up.
+    """
+    task, site, query = job.task, job.site, job.query
+    assert isinstance(task, Analysis)
+    assert isinstance(query, AnalysisQuery)
+    name = f"{type(task).__module__}:{type(task).__qualname__}"
+    specification = _digest(task=name, options=to_dict(task), split=site.split, dataset=site.access.dataset)
+    key, rows = _digest(fit=query.fit), _digest(**query.read(answer_P))
+    step = _digest(step=query.step, arguments=query.arguments, arrays=query.arrays)
+    max_sums = job.policy.analysis_limits.sums.get(kinds_of(task)[0])
+    with lock_ledger(path):
+        ledger = load_ledger(path)
+        entry = ledger.fits.pop(key, None)
+        if entry and entry.specification != specification:
+            raise PolicyError("the task's options, the split or the dataset differ from those of the fit's first sum")
+        if entry is None or entry.rows != rows:
+            # The ledger may have dropped this fit today, so the daily count must not recognise it.
+            job.policy.data.count_in(ledger, os.urandom(DIGEST_CHARS // 2).hex())
+            entry = FitEntry(specification=specification, rows=rows)
+        elif max_sums is None or step in entry.steps:
+            return
+        if max_sums:
+            if len(entry.steps) >= max_sums:
+                raise PolicyError(
+                    f"the fit needs more sums than the site's policy allows (analyses.max_sums = {max_sums})",
+                    hint="fit fewer trees or a simpler model, or ask the owner",
+                )
+            entry.steps.append(step)
+        fits = ledger.fits
+        while fits and (len(fits) >= MAX_FITS or sum(len(it.steps) for it in (entry, *fits.values())) > MAX_STEPS):
+            del fits[next(iter(fits))]
+        fits[key] = entry
+        save_ledger(path, ledger)
+
+
+def _digest(**facts: object) -> str:
+    return digest_of(facts)[:DIGEST_CHARS]
