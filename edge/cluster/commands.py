@@ -32,6 +32,10 @@ def enrol(
     initial_serving: Annotated[
         Path | None, typer.Option(help="TOML file with the serving table of the initial policy.")
     ] = None,
+    initial_analysis: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KIND", help="Kind of analysis that the initial policy allows; repeatable."),
+    ] = None,
 ) -> None:
     """Restore the site's identity from a Secret, or enrol.
 
@@ -58,6 +62,8 @@ def enrol(
     if initial_serving is not None:
         extended = owner_files.safe_policy_with_serving(initial_serving)
         policy = extended if initial_policy else None
+    if policy and initial_analysis:
+        policy = owner_files.with_analyses(policy, initial_analysis)
     enrol_with(state, ClusterSecret(secret), text, settings, say=console.say, initial_policy=policy)
     if datasets is not None:
         owner_files.link(state.datasets, datasets.absolute())

@@ -8,7 +8,9 @@ applies whenever the owner's ConfigMap has none.
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from edge.home import Home
 from fl.config.toml import parse_toml, read_toml
@@ -28,15 +30,30 @@ def safe_policy_with_serving(path: Path) -> str:
     Raises:
         ConfigError: If the file is invalid or has other tables.
     """
-    import tomli_w  # not at the top, because the process that syncs the Secret needs no policy
-
-    from edge.policy import END_LINE, SAFE_POLICY, Policy
+    from edge.policy import SAFE_POLICY
 
     tables = read_toml(path)
     if set(tables) != {"serving"}:
         raise ConfigError(f"{path} must have the table [serving] and nothing else")
+    return _extend(SAFE_POLICY, tables)
+
+
+def with_analyses(policy: str, kinds: Sequence[str]) -> str:
+    """Return the text of an initial policy that also allows these kinds of analysis.
+
+    Raises:
+        ConfigError: If a kind is unknown.
+    """
+    return _extend(policy, {"analyses": {"allow": list(kinds)}})
+
+
+def _extend(policy: str, tables: Mapping[str, Any]) -> str:
+    import tomli_w  # not at the top, because the process that syncs the Secret needs no policy
+
+    from edge.policy import END_LINE, Policy
+
     Policy.from_tables(tables)
-    return SAFE_POLICY.replace(END_LINE, f"{tomli_w.dumps(tables)}\n{END_LINE}")
+    return policy.replace(END_LINE, f"{tomli_w.dumps(tables)}\n{END_LINE}")
 
 
 def has_serving_of(home: Home, policy: str) -> bool:

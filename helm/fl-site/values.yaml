@@ -106,6 +106,9 @@ policy:
   # The owner's public key, 64 hexadecimal digits; if set, only a policy and datasets signed with it are accepted, and
   # `initial` is ignored.
   publicKey: ""
+  # `analyses.allow` of the initial policy: the kinds of analysis that the site answers. Like `initial`, it has no
+  # effect on an enrolled site.
+  analyses: []
   # The `[serving]` table of the initial policy. Like `initial`, it has no effect on an enrolled site, whose owner
   # opts in through the ConfigMap.
   serving:

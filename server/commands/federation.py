@@ -62,6 +62,10 @@ def up(
     site_column: Annotated[
         str | None, typer.Option(help="Column that holds each example's site; it replaces --sites and --split.")
     ] = None,
+    allow_analysis: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KIND", help="Kind of analysis that every site opts in to, such as gbdt; repeatable."),
+    ] = None,
 ) -> None:
     """Run a local federation until Ctrl-C.
 
@@ -70,7 +74,7 @@ def up(
     """
     portable.require_linux("fl up", "fl sim run FILE.toml simulates a federation on any computer")
     check_exists(data)
-    serving = _serving_options(serve_key, serve_model)
+    opt_ins = _serving_options(serve_key, serve_model) | {"analyses": tuple(allow_analysis or ())}
     home = choose_home(home)
     if site_column is not None and (task is None or split != "iid"):
         raise ConfigError("--site-column needs --task, and replaces --split", hint="--task run.toml")
@@ -102,7 +106,7 @@ def up(
             )
     overrides = parse_overrides([node_config]) if node_config else {}
     config = FederationConfig(
-        home=home, sites=sites, names=names, port=port, data=shards, node_config=overrides, **serving
+        home=home, sites=sites, names=names, port=port, data=shards, node_config=overrides, **opt_ins
     )
     with interrupt_on_signals(), contextlib.ExitStack() as stack:
         with console.busy("starting the federation") as progress:

@@ -35,12 +35,13 @@ from fl.flower.wire.names import PROGRAMS
 from fl.link.serving_report import MAX_MODELS
 from fl.link.token import JoinToken
 from fl.protocol.site_names import NumberedSiteNames
+from fl.queries.analysis_policy import AnalysisPolicy
 from fl.serving.release import HEX_256
 from fl.system import fork_server, portable, ports, state_directory
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart, environment, python
 from server.home import Home
-from server.local import serving, shards
+from server.local import opt_ins, shards
 from server.processes import superlink, supervisor
 from server.processes.discovery import FEDERATION, GRACE_S, TICK_S, acquire_lock, write_facts
 from server.registry import flower_nodes, join_tokens
@@ -92,7 +93,11 @@ class FederationConfig:
     serve_models: tuple[str, ...] = ("production",)
     """The models that the sites then serve: ``alias`` or ``project/alias``."""
 
+    analyses: tuple[str, ...] = ()
+    """Kinds of analysis that every site allows besides the default ones, such as ``gbdt``."""
+
     def __post_init__(self) -> None:
+        AnalysisPolicy(allow=self.analyses)
         check_range("sites", self.sites, at_least=1, at_most=MAX_SITES)
         if self.names and len(set(map(SITE.check, self.names))) != self.sites:
             raise ConfigError(f"names must have {self.sites} different entries, one per site")
@@ -306,7 +311,8 @@ class LocalFederation:
             shutil.rmtree(home / earlier, ignore_errors=True)
         for earlier in ("serving", "models"):
             shutil.rmtree(home / earlier, ignore_errors=True)
-        serving.write_policy(home / "policy.toml", self.config.serve_keys, self.config.serve_models)
+        opt_ins.allow_serving(home / "policy.toml", self.config.serve_keys, self.config.serve_models)
+        opt_ins.allow_analyses(home / "policy.toml", self.config.analyses)
         for secret in ("keys", "certificates", "joining", "secagg/identity.key", "join.token"):
             self._group.erase(home / secret)
         facts: dict[str, Any] = {

@@ -9,6 +9,7 @@ import pytest
 
 from edge import datasets
 from edge.cluster import owner_files
+from edge.cluster.owner_files import with_analyses
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import chart_values
 from edge.policy import SAFE_POLICY, Policy
@@ -86,6 +87,16 @@ def test_a_preset_asks_for_the_safe_policy_until_the_site_has_enrolled(tmp_path,
     (chain := tmp_path / "var/lib/fedfleet/site/certificates/chain.pem").parent.mkdir()
     chain.touch()
     assert "--initial-policy" not in enrol_arguments(documents, tmp_path)
+
+
+@pytest.mark.variant
+def test_the_initial_policy_allows_the_listed_analyses(tmp_path):
+    documents = manifests("fl-site", "minimal", NEWEST, "--set", "policy.initial=safe,policy.analyses={glm,cox}")
+    assert enrol_arguments(documents, tmp_path).endswith(" safe --initial-analysis glm --initial-analysis cox\n")
+    (path := tmp_path / "policy.toml").write_text(with_analyses(SAFE_POLICY, ["glm", "cox"]))
+    assert Policy.from_file(path).analysis_limits.allowed == ("glm", "cox")
+    assert "extends the initial policy" in refusal("fl-site", "--set", "policy.analyses={glm}")
+    assert "policy/analyses/0" in refusal("fl-site", "--set", "policy.initial=safe,policy.analyses={lasso}")
 
 
 def test_the_notes_describe_the_safe_policy_as_it_is():

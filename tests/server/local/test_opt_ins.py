@@ -1,11 +1,11 @@
-"""``fl up --serve-key`` opts the local sites in to serving."""
+"""``fl up --serve-key`` and ``--allow-analysis`` opt the local sites in to serving and analyses."""
 
 import pytest
 
 from edge.policy import FIRST_POLICY, SAFE_POLICY, Policy
 from fl import cli
 from fl.errors import ConfigError
-from server.local.serving import write_policy
+from server.local.opt_ins import allow_analyses, allow_serving
 
 KEY = "a1" * 32
 
@@ -16,26 +16,30 @@ def test_each_start_replaces_only_the_table_of_the_last_start(tmp_path, before):
     if before:
         path.write_text(before)
     original = Policy.from_file(path)
-    write_policy(path, ["b2" * 32], ["old"])
-    write_policy(path, [KEY], ["production", "sepsis/triage"])
+    allow_serving(path, ["b2" * 32], ["old"])
+    allow_analyses(path, ["gbdt"])
+    allow_serving(path, [KEY], ["production", "sepsis/triage"])
+    assert Policy.from_file(path).analyses.allow == (*original.analysis_limits.allowed, "gbdt")
+    allow_analyses(path, [])
     serving = Policy.from_file(path).serving
     assert (serving.keys, serving.allowed) == ((KEY,), (("default", "production"), ("sepsis", "triage")))
-    write_policy(path, [], ["production"])
+    allow_serving(path, [], ["production"])
     assert Policy.from_file(path) == original
 
 
 def test_an_owners_own_table_is_never_overwritten(tmp_path):
     path, text = tmp_path / "policy.toml", '[serving]\nmodels = ["mine"]\n'
     path.write_text(text)
-    write_policy(path, [], ["production"])
+    allow_serving(path, [], ["production"])
     with pytest.raises(ConfigError, match="already has a"):
-        write_policy(path, [KEY], ["production"])
+        allow_serving(path, [KEY], ["production"])
     assert path.read_text() == text
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
+        (["--allow-analysis", "gbt"], "did you mean gbdt?"),
         (["--serve-model", "a"], "--serve-model needs --serve-key"),
         (["--serve-key", "release.pub"], "neither 64 hexadecimal digits nor a file"),
         (["--serve-key", KEY, "--serve-model", "a b"], "a served model"),
