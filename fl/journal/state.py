@@ -218,7 +218,7 @@ class RunState:
             case events.RunStarted():
                 self.sessions += 1
                 if self.status == "failed" and not (self.planned_rounds or self.is_app or self.measured):
-                    self.sums, self.fingerprints = {}, {}  # an analysis or a query starts again
+                    self.sums, self.fingerprints, self.data_warnings = {}, {}, {}  # an analysis or a query starts again
                 self.ended = self.suspended = None
                 for entry in self.rounds.values():
                     entry.refused = {}  # the sites' policies may have changed
