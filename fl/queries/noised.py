@@ -21,11 +21,11 @@ from fl.config import check_range, load, unknown
 from fl.errors import ConfigError, TaskError
 from fl.metrics import risk_scores
 from fl.privacy.noise import MAX_NORM
-from fl.queries.base import KIND, Query
+from fl.queries.base import KIND, QUERIES, Query
 from fl.queries.distribution import BINS, QUANTILES, RANGE_QUANTILES, as_facts, display_value
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site, Task
-from fl.tasks.survey import Column
+from fl.tasks.survey import Column, Survey
 from fl.tasks.training import TrainingConfig
 
 UNIT = 2**12
@@ -173,15 +173,7 @@ class NoisedStatistics(Noised):
         survey = task.survey(site)
         if survey.unreadable or survey.columns != self.columns:
             raise TaskError("; ".join(survey.unreadable) or "the site's columns differ from the query's")
-        if protects == "patient" and survey.groups is None:
-            raise TaskError(
-                'privacy.protects is "patient", but the task\'s survey does not identify the patient of each row',
-                hint="set task.group to the column that identifies patients",
-                public=True,
-            )
-        owners_N = np.arange(survey.rows)
-        if protects == "patient":
-            owners_N = np.unique(np.asarray(survey.groups), return_inverse=True)[1]
+        owners_N = privacy_units(survey, protects)
         rows_of = np.bincount(owners_N)
         weights_N = MAX_NORM / math.sqrt(max(1, len(self.columns))) / rows_of[owners_N]
         parts = [_histogram(self._knots(column), survey.values[column.name], weights_N) for column in self.columns]
@@ -226,11 +218,28 @@ def noised_query_of(options: Mapping[str, Any]) -> Noised:
     Raises:
         ConfigError: If the query has no differentially private form.
     """
-    kinds: dict[str, type[Noised]] = {NoisedEvaluation.kind: NoisedEvaluation, NoisedStatistics.kind: NoisedStatistics}
+    kinds = {cls.kind: cls for cls in QUERIES.values() if issubclass(cls, Noised) and cls is not Noised}
     kind = str(options.get(KIND))
     if kind not in kinds:
         raise unknown("query", kind, kinds)
     return load(kinds[kind], {key: value for key, value in options.items() if key != KIND}, table=kind)
+
+
+def privacy_units(survey: Survey, protects: str) -> I64:
+    """Return the index of each row's record or patient, shape ``(N,)``.
+
+    Raises:
+        TaskError: If patients are protected, but the survey does not identify them.
+    """
+    if protects != "patient":
+        return np.arange(survey.rows)
+    if survey.groups is None:
+        raise TaskError(
+            'privacy.protects is "patient", but the task\'s survey does not identify the patient of each row',
+            hint="set task.group to the column that identifies patients",
+            public=True,
+        )
+    return np.unique(survey.groups, return_inverse=True)[1]
 
 
 def _histogram(knots_K: F64, values_N: F64, weights_N: F64) -> F64:

@@ -1,0 +1,264 @@
+"""The built-in task ``kaplan_meier``: survival curves and log-rank tests from one sum.
+
+Shape letters: N rows, G groups, T grid times.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any, ClassVar
+
+import numpy as np
+import numpy.typing as npt
+
+from fl.analyses import log_rank, private_survival
+from fl.analyses.base import Scope
+from fl.analyses.codec import Field, Integers, Reals
+from fl.analyses.estimates import Estimates
+from fl.analyses.rows import Rows, TableSource
+from fl.analyses.steps import Fit, FitOptions, Step
+from fl.analyses.survival_curve import count_at_risk, estimate_curve
+from fl.analyses.time_grid import TimeGrid
+from fl.analyses.time_to_event import TimeToEvent
+from fl.arrays import F64, I64, Arrays
+from fl.config import check_range
+from fl.data import tables
+from fl.errors import ConfigError, RunError, TaskError
+from fl.privacy.noise import MAX_NORM
+from fl.queries.noised import Noised, privacy_units
+from fl.tasks.base import Site, Task
+from fl.tasks.builtin.tabular_survey import NO_YES
+from fl.tasks.survey import Survey
+from fl.tasks.training import TrainingConfig
+
+COUNTS = "counts"
+"""The name of the only step."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class KaplanMeier(TimeToEvent):
+    """Kaplan-Meier curves with confidence bands and medians, and log-rank tests between groups.
+
+    Sites count the events and censorings of each group on a grid of times. The curves are those of the pooled rows with
+    their times rounded up to the grid.
+    """
+
+    kind: ClassVar[str] = "kaplan_meier"
+
+    columns: tuple[str, ...] = ()
+    """Not used: a curve has no covariates."""
+
+    by: str | None = None
+    """A column in ``categories`` or ``yes_no`` whose values each get a curve. Unset: one curve for all rows."""
+
+    step: float
+    """The spacing of the grid, in the unit of ``time``. Times are rounded up to its multiples."""
+
+    until: float
+    """The last time of the grid, a multiple of ``step``. Longer follow-up is censored at this time."""
+
+    def __post_init__(self) -> None:
+        if self.columns:
+            raise ConfigError(
+                "task.columns is set, but Kaplan-Meier curves have no covariates",
+                hint='compare groups with task.by, or adjust for columns with name = "cox"',
+            )
+        if self.by in (self.time, self.event):
+            raise ConfigError(f"task.by is {self.by}, which is the outcome", hint="name a column that defines groups")
+        if self.by is not None and self.by not in (*self.categories, *self.yes_no):
+            raise ConfigError(
+                f"task.by is {self.by}, which is not in task.categories or task.yes_no",
+                hint=f'list its values, as in categories = {{ "{self.by}" = ["a", "b"] }}, or yes_no = ["{self.by}"]',
+            )
+        for key in ("categories", "dates", "yes_no"):
+            if unused := [name for name in getattr(self, key) if name not in (self.by, self.time, self.event)]:
+                raise ConfigError(f"task.{key} names {unused[0]}, which is not task.by", hint="leave it out")
+        super().__post_init__()
+        self.grid()
+
+    def source(self) -> TableSource:
+        """See ``Analysis``."""
+        return self.table_with() if self.by is None else self.table_with(self.by)
+
+    def group_names(self) -> tuple[str, ...]:
+        """Return the name of each curve."""
+        if self.by in self.categories:
+            return tuple(str(tables.as_text(value)) for value in self.categories[self.by])
+        return ("all",) if self.by is None else NO_YES
+
+    def grid(self) -> TimeGrid:
+        """Return the cells in which rows are counted."""
+        return TimeGrid(self.step, self.until, len(self.group_names()))
+
+    def outcomes(self, values: Mapping[str, F64]) -> tuple[F64, F64, F64]:
+        """Return each row's time, event and group, from the columns by name."""
+        time_N = values[self.time]
+        return time_N, values[self.event], np.zeros(len(time_N)) if self.by is None else values[self.by]
+
+    def scope(self) -> Scope:
+        """See ``Analysis``."""
+        return Scope(time_step=self.step)
+
+    def fields(self, step: Step) -> Mapping[str, Field]:
+        """The counts of all cells, and the sums of the log-rank test within each site."""
+        if step.name != COUNTS or step.arguments or step.arrays:
+            raise TaskError(f"the task {self.kind} has only the step {COUNTS}, without arguments", public=True)
+        groups = len(self.group_names())
+        pairs = groups * (groups - 1) // 2
+        return {"counts": Integers(self.grid().size), "excess": Reals(groups), "covariances": Reals(pairs)}
+
+    def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
+        """See ``fields``."""
+        grid, (time_N, event_N, group_N) = self.grid(), self.outcomes(rows.values)
+        is_event_N = (event_N == 1) & (grid.indices(time_N) < grid.shape[2])
+        excess_G, covariances = log_rank.sums_of_rows(time_N, is_event_N, group_N, grid.groups)
+        counts = np.bincount(grid.cells(time_N, event_N, group_N), minlength=grid.size)
+        return {"counts": counts, "excess": excess_G, "covariances": covariances}
+
+    def workflow(self, options: FitOptions) -> Fit[Estimates]:
+        """See ``Analysis``."""
+        total = yield Step(COUNTS)
+        grid, names = self.grid(), self.group_names()
+        if total["counts"].min() < 0 or total["counts"].sum() != total.rows:
+            raise RunError("the counts do not add up to the number of rows", hint="check each site's release and log")
+        censored_GT, events_GT = total["counts"].reshape(grid.shape)
+        at_risk_GT = count_at_risk(censored_GT + events_GT)
+        rows_G, events_G = at_risk_GT[:, 0], events_GT.sum(axis=1)
+        self._check_totals(rows_G, events_G, options.min_cell)
+        curves = [
+            estimate_curve(events_T, censored_T, grid, options.confidence, options.min_cell)
+            for events_T, censored_T in zip(events_GT, censored_GT, strict=True)
+        ]
+        found = {
+            "survival": [
+                {"group": name} | row for name, curve in zip(names, curves, strict=True) for row in curve.rows
+            ],
+            "groups": [
+                {"group": name, "rows": rows, "events": events} | curve.medians
+                for name, rows, events, curve in zip(names, rows_G, events_G, curves, strict=True)
+            ],
+        }
+        notes = [self._grid_note(), *self._group_notes(rows_G, events_G)]
+        if any(curve.is_merged for curve in curves):
+            notes += _output_control_notes(options.min_cell)
+        if len(names) > 1:
+            pooled = log_rank.chi_squared_test(*log_rank.sums_of_counts(events_GT, at_risk_GT))
+            stratified = log_rank.chi_squared_test(total["excess"], total["covariances"])
+            found["tests"] = [{"test": "log-rank"} | pooled, {"test": "log-rank, stratified by site"} | stratified]
+            notes.append("The log-rank test uses the rounded times, and the stratified test the exact times.")
+            if min(pooled["df"], stratified["df"]) < np.count_nonzero(rows_G) - 1:
+                notes.append(
+                    "A test has fewer degrees of freedom or is undefined, because some groups are never at risk "
+                    "together when an event occurs (for the stratified test: at the same site)."
+                )
+        if self.group:
+            notes.append(f"Bands and tests treat rows as independent, also those with the same {self.group}.")
+        return Estimates(title=self._title(), tables=found, summary={"events": events_G.sum()}, notes=notes)
+
+    def survey(self, site: Site) -> Survey:
+        """See ``Task``. Under differential privacy no row is refused, because the refusal would reveal that row."""
+        if site.secret or site.access.is_lenient:
+            return self.source().survey(_as_lenient(site, self.group))
+        return super().survey(site)
+
+    def private_query(self) -> Noised:
+        """Return the histogram of all cells."""
+        return NoisedSurvival(cells=self.grid().size)
+
+    def private_estimates(self, sum_P: I64, noise: float, options: FitOptions) -> Estimates:
+        """Return curves and medians without bands or tests. The noise takes the place of output control."""
+        estimates = private_survival.estimate_curves(self._title(), self.grid(), self.group_names(), sum_P, noise)
+        return dataclasses.replace(estimates, notes=[self._grid_note(), *estimates.notes])
+
+    def _title(self) -> str:
+        return f"Kaplan-Meier estimate of the time to {self.event}" + (f", by {self.by}" if self.by else "")
+
+    def _grid_note(self) -> str:
+        return f"Times ({self.time}) are rounded up to multiples of {self.step:.15g} and censored at {self.until:.15g}."
+
+    def _group_notes(self, rows_G: I64, events_G: I64) -> list[str]:
+        return [
+            f"There are no {'events' if rows else 'rows'}{self._in_group(name)}."
+            for name, rows, events in zip(self.group_names(), rows_G, events_G, strict=True)
+            if not events
+        ]
+
+    def _in_group(self, name: str) -> str:
+        return f" with {self.by} = {name}" if self.by else ""
+
+    def _check_totals(self, rows_G: I64, events_G: I64, min_cell: int) -> None:
+        """Refuse a small group. Leaving it out would not help, because the totals and the tests would reveal it."""
+        merge = "merge groups with task.value_map, " if self.by else ""
+        for what, counts_G, fix in (("rows", rows_G, merge), ("events", events_G, merge + "raise task.until, ")):
+            for name, count in zip(self.group_names(), counts_G, strict=True):
+                if 0 < count < min_cell:
+                    raise RunError(
+                        f"there are fewer than {min_cell} {what}{self._in_group(name)} (analysis.min_cell)",
+                        hint=f"{fix}add sites, or lower analysis.min_cell",
+                    )
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class NoisedSurvival(Noised):
+    """The histogram of the task ``kaplan_meier``, with differential privacy.
+
+    Each row is in exactly one cell: its outcome, group and grid time, or a last cell for rows with a missing or invalid
+    value. A record, or all rows of a patient together, therefore contribute a vector of L2 norm at most 1.
+    """
+
+    cells: int
+    """The size of the task's grid."""
+
+    kind: ClassVar[str] = "noised survival"
+
+    def __post_init__(self) -> None:
+        check_range("cells", self.cells, at_least=1)
+
+    @property
+    def size(self) -> int:
+        """See ``Query``."""
+        return 1 + self.cells + 1
+
+    def bounded(
+        self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None, protects: str, seed: int
+    ) -> tuple[F64, int, int]:
+        """See ``Noised``."""
+        if not isinstance(task, KaplanMeier) or task.grid().size != self.cells:
+            raise TaskError("the query does not match the run's task", public=True)
+        grid, survey = task.grid(), task.source().survey(_as_lenient(site, task.group))
+        if survey.unreadable:
+            raise TaskError("; ".join(survey.unreadable))
+        owners_N = privacy_units(survey, protects)
+        time_N, event_N, group_N = task.outcomes(survey.values)
+        is_valid = (time_N >= 0) & (event_N >= 0) & (group_N < grid.groups)  # false for NaN
+        if survey.groups is not None:
+            is_valid &= survey.groups != tables.BLANK
+        cells_N = np.full(survey.rows, grid.size)
+        cells_N[is_valid] = grid.cells(time_N[is_valid], event_N[is_valid], group_N[is_valid])
+        rows_of = np.bincount(owners_N)
+        counts = np.bincount(cells_N, MAX_NORM / rows_of[owners_N], grid.size + 1)
+        return counts.astype(np.float64), len(rows_of), survey.rows
+
+    def read(self, sum_P: I64, noise: float = 0.0) -> dict[str, Any]:
+        """Return the number of records or patients; ``private_survival`` reads the rest."""
+        return {"rows": int(sum_P[0])}
+
+
+def _as_lenient(site: Site, group: str | None) -> Site:
+    """Return a site that reads invalid values as missing ones, as it already does under a version 2 policy."""
+    if site.access.is_lenient:
+        return site
+    access = dataclasses.replace(site.access, invalid_rows="blank", id_column=site.access.id_column or group)
+    return dataclasses.replace(site, access=access)
+
+
+def _output_control_notes(min_cell: int) -> list[str]:
+    return [
+        f"Times are merged into periods with at least {min_cell} events (analysis.min_cell). Survival and its band are "
+        "exact at the end of each period. Medians are rounded up to the end of their period, and their intervals "
+        "outwards.",
+        f"at_risk counts the rows at the start of a period. Fewer than {min_cell} censored rows are withheld, along "
+        "with the next at_risk, and are included in a later period. A curve's last period includes all later "
+        "censoring.",
+    ]

@@ -1,0 +1,120 @@
+"""One group's Kaplan-Meier curve from its counts, with Greenwood's log-log band and with output control.
+
+Output control merges consecutive grid times into periods with at least ``min_cell`` events. The survival at the end of
+a period is exact. All other published figures describe whole periods, so that no count from 1 to ``min_cell - 1``
+follows from their differences, unless the group has that few censored rows altogether.
+
+Shape letters: T grid times, R published rows.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from typing import Any
+
+import numpy as np
+
+from fl.analyses.distributions import normal_isf
+from fl.analyses.time_grid import TimeGrid
+from fl.arrays import F64, I64
+
+HALF = 0.5 + 1e-12
+"""The median is the first time with a survival of at most one half, which a product may miss by rounding."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Curve:
+    """The publishable part of a curve.
+
+    Attributes:
+        rows: The group's rows of the table ``survival``.
+        medians: ``median``, ``median_lower`` and ``median_upper``; ``None`` if not reached.
+        is_merged: Whether output control merged times.
+    """
+
+    rows: list[dict[str, Any]]
+    medians: dict[str, float | None]
+    is_merged: bool = False
+
+
+def count_at_risk(leaving: I64) -> I64:
+    """Return the number at risk at each time, from the events plus censorings along the last axis."""
+    return np.cumsum(leaving[..., ::-1], axis=-1)[..., ::-1]
+
+
+def estimate_curve(events_T: I64, censored_T: I64, grid: TimeGrid, confidence: float, min_cell: int) -> Curve:
+    """Return a group's curve. Its events and its rows must each number 0 or at least ``min_cell``."""
+    at_risk_T, min_cell = count_at_risk(events_T + censored_T), max(min_cell, 1)
+    if not at_risk_T[0]:
+        return Curve([], dict.fromkeys(("median", "median_lower", "median_upper")))
+    survival_T, lower_T, upper_T = _product_limit(events_T, at_risk_T, confidence)
+    ends = set(_period_ends(events_T if min_cell > 1 else events_T + censored_T, min_cell))
+    # The curve ends with the last event, or later while enough rows are at risk: the longest follow-up is one row's.
+    ends_R = np.array(sorted(ends | {max([*ends, int(np.flatnonzero(at_risk_T >= min_cell)[-1])])}))
+    starts_R = np.concatenate([[0], ends_R[:-1] + 1])
+    events_R, censored_R = np.add.reduceat(events_T, starts_R), np.add.reduceat(censored_T, starts_R)
+    at_risk, censored = _publishable_counts(at_risk_T[starts_R], censored_R, min_cell)
+    rows = [
+        {
+            "time": grid.time(end),
+            "at_risk": at_risk[row],
+            "events": events_R[row],
+            "censored": censored[row],
+            "survival": survival_T[end],
+            "lower": lower_T[end],
+            "upper": upper_T[end],
+        }
+        for row, end in enumerate(ends_R.tolist())
+    ]
+
+    def crossing(values_T: F64, *, rounds_down: bool = False) -> float | None:
+        """The first time at or below one half, moved to a boundary of its period."""
+        if not (is_below := values_T <= HALF).any():
+            return None
+        row = int(np.searchsorted(ends_R, is_below.argmax()))
+        is_spread = events_T[ends_R[row]] < events_R[row]
+        return grid.time(int(starts_R[row] if rounds_down and is_spread else ends_R[row]))
+
+    medians = {
+        "median": crossing(survival_T),
+        "median_lower": crossing(np.where(survival_T == 0, 0.0, lower_T), rounds_down=True),
+        "median_upper": crossing(upper_T),
+    }
+    return Curve(rows, medians, is_merged=bool(len(rows) < np.count_nonzero(events_T + censored_T) or None in censored))
+
+
+def _product_limit(events_T: I64, at_risk_T: I64, confidence: float) -> tuple[F64, F64, F64]:
+    """Return the survival and its band. The band is NaN where the survival is 0 or 1, as its variance is undefined."""
+    hazard_T = events_T / np.maximum(at_risk_T, 1)
+    survival_T = np.cumprod(1 - hazard_T)
+    with np.errstate(divide="ignore", invalid="ignore"):
+        log_survival_T = np.cumsum(np.log1p(-hazard_T))
+        greenwood_T = np.cumsum(np.where(events_T > 0, hazard_T / (at_risk_T - events_T), 0.0))
+        factor_T = np.exp(-normal_isf((1 - confidence) / 2) * np.sqrt(greenwood_T) / log_survival_T)
+    is_defined = (survival_T > 0) & (survival_T < 1)
+    lower_T, upper_T = (np.where(is_defined, survival_T**power, math.nan) for power in (factor_T, 1 / factor_T))
+    return survival_T, lower_T, upper_T
+
+
+def _period_ends(counts: I64, minimum: int) -> list[int]:
+    """Return the last index of each period with at least ``minimum`` counts. A smaller remainder joins the last one."""
+    ends, pending, places = list[int](), 0, np.flatnonzero(counts).tolist()
+    for place in places:
+        pending += counts[place]
+        if pending >= minimum:
+            ends.append(place)
+            pending = 0
+    return ends[:-1] + places[-1:] if ends else []
+
+
+def _publishable_counts(at_risk_R: I64, censored_R: I64, min_cell: int) -> tuple[list[int | None], list[int | None]]:
+    """Withhold small numbers of censorings, which a later row then includes, and the numbers at risk that give them."""
+    ends, pending = set(_period_ends(censored_R, min_cell)), 0
+    at_risk, censored = list[int | None](), list[int | None]()
+    for row, count in enumerate(censored_R.tolist()):
+        at_risk.append(None if pending else int(at_risk_R[row]))
+        pending += count
+        censored.append(pending if row in ends or not pending else None)
+        pending *= row not in ends
+    return at_risk, censored
