@@ -80,7 +80,7 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     if unlisted := access.unlisted(columns_of(request.job.task) or () if request.job else (), dataset.task):
         gaps.append(f"the columns {', '.join(unlisted)} are not among the dataset's columns")
     kind, idle_gaps = _analysis_kind(request), list[str]()
-    if kind in registry.ANALYSES and kind not in policy.analysis_limits.allowed:
+    if kind and kind != CUSTOM and kind not in policy.analysis_limits.allowed:
         gap = f"{kind} is not in analyses.allow; the centre would receive {DISCLOSES[kind]}"
         (gaps if _may_fit(request) else idle_gaps).append(gap)
     approval = approvals.decide(home, policy, request, dataset, gaps, idle_gaps=idle_gaps)

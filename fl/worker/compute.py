@@ -8,6 +8,7 @@ import math
 import numpy as np
 
 from fl import seeding
+from fl.analyses import Analysis
 from fl.config import load, to_dict
 from fl.data import data_warnings
 from fl.errors import ConfigError
@@ -87,7 +88,8 @@ def _compute(job: Job) -> Result:
 
 def _check_data(job: Job, with_counts: bool) -> Result:
     check = Readiness(with_numbers=with_counts and policy.allows_counts(job))
-    report = check.answer(job.task, job.site, job.policy.data)
+    site = job.private.site if job.private and isinstance(job.task, Analysis) else job.site  # reads as its query will
+    report = check.answer(job.task, site, job.policy.data)
     if policy.hides_records(job):  # only whether the data fits, because the reason could name a row
         report |= {key: [DATA_MISMATCH] * bool(report[key]) for key in ("unreadable", "refused")}
     refusal = analyses.obstacle(job, may_read=not (report["refused"] or policy.hides_records(job)))

@@ -49,6 +49,16 @@ def test_the_safe_policy_has_no_gap_once_a_dataset_lists_its_columns(owner):
         assert words in output
 
 
+def test_the_check_and_the_upgrade_state_which_analyses_are_allowed(owner):
+    assert "analyses glm, cox, kaplan_meier, custom" in owner.run("policy", "check")
+    assert "are refused unless analyses.allow lists them" in owner.run("policy", "upgrade")
+    assert "analyses none" in owner.run("policy", "check")
+    table = '[analyses]\nallow = ["cox", "gbdt"]\nmax_depth = 4\n'
+    assert gaps(owner, SAFE_POLICY + table) == ["analyses.allow", "data.secagg_only", "datasets"]
+    limits = "at most 0.33 terms per row, at most 200 sums per fit (gbdt: 1000), trees of depth at most 4"
+    assert f"analyses cox, gbdt {limits}" in owner.run("policy", "check")
+
+
 def test_the_check_reports_that_custom_code_can_bypass_an_old_policy(owner):
     strict = "[privacy]\nrequired = true\nepsilon = 5.0\n[secagg]\nrequired = true\n"
     assert gaps(owner, strict) == ["version", "apps.allow"]

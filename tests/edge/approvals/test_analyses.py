@@ -1,0 +1,56 @@
+"""A kind of analysis that the policy does not list waits for the owner, whose approval covers that kind."""
+
+import time
+
+import pytest
+
+from edge.admission import admit
+from edge.approvals import decisions, review, store
+from edge.policy import Policy
+from fl.errors import NotNowError
+from fl.protocol.operations import CheckData, Ping, RunQuery
+from tests.support.approvals import POLICY, a_home, a_request, task_bundle
+
+TREES = {"name": "gbdt", "target": "ill", "columns": ["age"]}
+CHECK, FIT = CheckData(), RunQuery(query={"kind": "analysis"})
+OTHERS = (Ping(), RunQuery(query={"kind": "evaluation"}))
+
+
+def approved_kind(home, operation, task=TREES, **options):
+    request = a_request(operation.request(round=0, attempt=1, seed=1), task, **options)
+    return admit(home, home.site(), Policy.from_file(home.policy), request).access.approved_analysis
+
+
+def approve_all(home):
+    for entry in store.pending(home):
+        decisions.approve(home, Policy.from_file(home.policy), entry, "2099-12-31")
+
+
+def test_the_owner_sees_what_an_unlisted_kind_discloses_and_approves_only_that_study(tmp_path):
+    home = a_home(tmp_path, POLICY + '[analyses]\nallow = ["glm"]')
+    assert approved_kind(home, FIT, TREES | {"name": "glm"}) is None
+    assert [approved_kind(home, operation) for operation in OTHERS] == [None, None]
+    for operation in (CHECK, FIT):
+        with pytest.raises(NotNowError):
+            approved_kind(home, operation)
+    approved_kind(home, Ping())  # does not hide the pending study
+    (entry,) = store.pending(home)
+    shown = "\n".join(review.describe(review.summary(entry, Policy.from_file(home.policy), time.time())))
+    assert "because gbdt is not in analyses.allow" in shown
+    assert "discloses   histograms of every tree node" in shown
+    approve_all(home)
+    assert [approved_kind(home, operation) for operation in (CHECK, FIT, *OTHERS)] == ["gbdt"] * 4
+    with pytest.raises(NotNowError):
+        approved_kind(home, FIT, TREES | {"depth": 10})
+
+
+def test_the_approval_of_custom_code_covers_only_the_kind_custom(tmp_path):
+    home, bundle = a_home(tmp_path, POLICY + "[apps]\nallow = []"), task_bundle({"mine.py": b"kind = 'gbdt'"})
+    with pytest.raises(NotNowError):
+        approved_kind(home, CHECK, {"name": "mine:Trees"}, bundle=bundle)
+    approve_all(home)
+    assert approved_kind(home, FIT, {"name": "mine:Trees"}, bundle=bundle) == "custom"
+
+
+def test_without_approvals_the_pipeline_decides(tmp_path):
+    assert approved_kind(a_home(tmp_path, "version = 2"), FIT) is None
