@@ -109,6 +109,12 @@ def print_json(value: Any) -> None:
     sys.stdout.write(text + "\n")
 
 
+def print_text(text: str) -> None:
+    """Print text that is already laid out on stdout, without markup or wrapping."""
+    out.file.write(text + "\n")
+    out.file.flush()
+
+
 def print_runnable(what: object, facts: Mapping[str, Any], *, as_json: bool) -> None:
     """Print the summary of a valid run file or scenario, for the ``check`` commands."""
     if as_json:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import hashlib
-import json
 import os
 import shutil
 from collections.abc import Container, Mapping, Sequence
@@ -18,6 +16,7 @@ from fl.errors import ConfigError, JournalError, StorageError
 from fl.journal import stored_paths
 from fl.journal.event_log import Journal, load_config, load_state
 from fl.report.condition import condition_of
+from fl.report.result import read_result
 from fl.report.summary import summarise
 from fl.runfile import RunConfig, options
 from fl.system.files import storage_error, timestamped_path
@@ -209,24 +208,17 @@ def read(directory: Path, *, flower_run: int | None = None, is_alive: bool = Fal
 
 
 def read_query_result(directory: Path) -> dict[str, Any]:
-    """Return the result of a federated analytics run; see ``fl.workflows.analytics``.
+    """Return the result of a query or an analysis, like ``fl.report.result.read_result``.
 
     Raises:
-        ConfigError: If it is another kind of run, or has no result yet.
-        JournalError: If the result file does not match the digest in the journal.
+        FileNotFoundError: If the result file was deleted.
     """
-    event = load_state(directory).measured
-    if event is None:
-        raise ConfigError(
-            f"run {directory.name} has no query results", hint="run a query with fl data describe RUN.toml"
-        )
-    from fl.workflows.analytics import RESULT
-
-    data = (directory / RESULT).read_bytes()
-    if hashlib.sha256(data).hexdigest() != event.digest:
-        raise JournalError(f"{directory / RESULT} is corrupt: its digest does not match the journal")
-    found: dict[str, Any] = json.loads(data)
-    return found
+    try:
+        return read_result(directory)
+    except JournalError as err:
+        if isinstance(err.__cause__, FileNotFoundError):
+            raise err.__cause__ from None
+        raise
 
 
 def as_dict(run: Listed) -> dict[str, Any]:

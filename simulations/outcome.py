@@ -14,16 +14,50 @@ from fl.journal.state import Record, RunState
 from fl.metrics.thresholds import Interval
 from fl.protocol.port import EVALUATION
 from fl.report import formatting
-from fl.report.summary import RunSummary, summarise
+from fl.report.analysis import AnalysisResult
+from fl.report.result import read_result
+from fl.report.summary import RunSummary, is_analysis, summarise
 from simulations.scenario import Scenario
 from simulations.world.devices import HOUR_S
 
 PERSONALISED = "personalised_"
 """Prefix of the results that are metrics of the sites' personalised models."""
 
+_STATE_FIELDS = dataclasses.fields(RunState)
+
 
 class ExpectationError(FLError):
     """A run did not meet its scenario's expectations."""
+
+
+@dataclasses.dataclass(eq=False, kw_only=True)
+class SimulatedRun(RunState):
+    """The final state of a simulation, which equals the ``RunState`` that is loaded from its journal.
+
+    Attributes:
+        directory: The journal's directory.
+    """
+
+    directory: Path
+
+    @classmethod
+    def in_directory(cls, state: RunState, directory: Path) -> SimulatedRun:
+        """Return a state with its journal's directory."""
+        return cls(**{field.name: getattr(state, field.name) for field in _STATE_FIELDS}, directory=directory)
+
+    def analysis_result(self) -> AnalysisResult:
+        """Return the result of an analysis, such as a regression.
+
+        Raises:
+            ConfigError: If the run is not an analysis.
+        """
+        return AnalysisResult.from_dict(read_result(self.directory, self))
+
+    def __eq__(self, other: object) -> bool:
+        names = [field.name for field in _STATE_FIELDS if field.compare]
+        return isinstance(other, RunState) and all(getattr(self, name) == getattr(other, name) for name in names)
+
+    __hash__ = RunState.__hash__
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -64,6 +98,7 @@ class Outcome:
         not_finite: Metrics of its last evaluation that are NaN or infinite because of the model.
         from_training: The figures that were measured on training data, because no evaluation has them.
         summary: Its best round, sites that never trained, undefined metrics and data warnings.
+        result: The result of an analysis, whose ``figures`` are then those of the outcome.
     """
 
     directory: Path
@@ -75,15 +110,18 @@ class Outcome:
     not_finite: tuple[str, ...] = ()
     from_training: tuple[str, ...] = ()
     summary: RunSummary = dataclasses.field(default_factory=RunSummary)
+    result: AnalysisResult | None = None
 
     @classmethod
     def of(cls, directory: Path, state: RunState, scenario: Scenario) -> Outcome:
         """The outcome of a run of a scenario."""
-        figures = figures_of(read(directory), is_timed=scenario.is_timed)
+        config = scenario.config.to_dict()
+        result = AnalysisResult(read_result(directory, state)) if is_analysis(config) and state.measured else None
+        figures = result.figures if result else figures_of(read(directory), is_timed=scenario.is_timed)
         expected = tuple(
             Expected(figure, bound, figures.get(figure)) for figure, bound in scenario.scenario.expect.items()
         )
-        return cls._of(directory, state, scenario.config.to_dict(), figures, expected)
+        return dataclasses.replace(cls._of(directory, state, config, figures, expected), result=result)
 
     @classmethod
     def of_app(cls, directory: Path) -> Outcome:
@@ -152,6 +190,7 @@ class Outcome:
             "not_finite": list(self.not_finite),
             "from_training": list(self.from_training),
             **self.summary.as_dict(),
+            **({"result": self.result.data} if self.result else {}),
             "expected": [
                 {
                     "figure": expected.figure,

@@ -21,8 +21,9 @@ from fl.errors import ConfigError, JournalError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_config, load_state, read
-from fl.journal.state import Record, RunState
+from fl.journal.state import Record
 from fl.queries.evaluation import SelfEvaluating
+from fl.report.summary import sums_done
 from fl.runfile import RunConfig
 from fl.system.extras import import_torch
 from fl.tasks.base import Site
@@ -39,6 +40,7 @@ from simulations.engine.site_stores import SiteStores
 from simulations.engine.work import Executor, Job, Model
 from simulations.engine.worker_spec import WorkerSpec
 from simulations.engine.worker_spec import create_task as create_task
+from simulations.outcome import SimulatedRun
 from simulations.scenario import Scenario
 from simulations.world.clock import NO_DEADLINE_S, VirtualTime
 from simulations.world.pooled import PooledTask
@@ -66,6 +68,7 @@ class Progress:
         simulated_s: Simulated seconds since the run began; ``None`` without simulated time.
         evaluated: The names in ``metrics`` that come from an evaluation; the others were measured on training data.
         data_warnings: The sites' warnings about their data so far, by site.
+        sums: The completed sums of an analysis, which has no rounds.
     """
 
     round: int
@@ -75,6 +78,7 @@ class Progress:
     simulated_s: float | None
     evaluated: frozenset[str] = frozenset()
     data_warnings: Mapping[str, Sequence[str]] = dataclasses.field(default_factory=dict)
+    sums: int = 0
 
     @property
     def left_s(self) -> float:
@@ -94,7 +98,7 @@ def simulate(
     noise: bool = True,
     ray_address: str | None = None,
     ray_gpus: float | None = None,
-) -> RunState:
+) -> SimulatedRun:
     """Run a scenario in this process, or resume it from its journal.
 
     The round engine, strategies, secure aggregation and journal are those of a deployed run. Only the sites are
@@ -108,7 +112,7 @@ def simulate(
             gets a partition of the task's dataset.
         search_path: Where to look for a task or a strategy that is named by an import path.
         exact: Give results that are bit-identical to deployed sites with the same kind of CPU.
-        progress: Called after each round.
+        progress: Called after each round, or after each sum of an analysis.
         noise: If false, a run with ``[privacy]`` takes the same steps without noise, and so without any privacy. Use
             it to measure the utility cost of the noise.
         ray_address: Train the sites on a Ray cluster: ``HOST:6379``, ``ray://HOST:10001``, ``auto`` or ``local``. The
@@ -116,7 +120,7 @@ def simulate(
         ray_gpus: GPUs per Ray worker: 0, 1 or a fraction. By default it follows from ``training.device``.
 
     Returns:
-        The run's final state.
+        The run's final state. For an analysis, its ``analysis_result()`` has the estimates.
 
     Raises:
         ConfigError: If the scenario cannot be simulated.
@@ -229,7 +233,7 @@ def simulate(
         )
         if is_batched:
             engine.collect = cohort = private_cohort.BatchedCohort(engine, lambda: task, world, noise=noise)
-        return engine.run()
+        return SimulatedRun.in_directory(engine.run(), directory)
 
 
 def _scenario_from_run_file(config: RunConfig, sites: int, data: Path | None) -> Scenario:
@@ -306,7 +310,7 @@ def _without_deadlines(config: RunConfig) -> RunConfig:
 
 
 class ProgressReporter:
-    """A journal listener that reports progress after each round and each evaluation."""
+    """A journal listener that reports progress after each round, each evaluation, and each sum of an analysis."""
 
     def __init__(self, journal: Journal, report: Callable[[Progress], None], virtual: VirtualTime | None) -> None:
         self._journal, self._report, self._virtual = journal, report, virtual
@@ -316,7 +320,13 @@ class ProgressReporter:
 
     def __call__(self, record: Record) -> None:
         """Handle one journal record."""
-        event = record.event
+        event, state = record.event, self._journal.state
+        if isinstance(event, events.SumRecorded) and not state.planned_rounds:
+            no_rounds: dict[str, Any] = {"round": 0, "rounds": 0, "metrics": {}, "rounds_per_s": 0.0}
+            now_s = self._virtual.now_s if self._virtual else None
+            self._report(
+                Progress(**no_rounds, simulated_s=now_s, data_warnings=state.data_warnings, sums=sums_done(state))
+            )
         if not isinstance(event, events.RoundCommitted | events.Evaluated):
             return
         self._metrics = {**self._metrics, **event.metrics} if isinstance(event, events.Evaluated) else event.metrics

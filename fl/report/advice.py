@@ -156,6 +156,9 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
         if run.rounds_committed
         else "No round completed"
     )
+    kept = ", and all received updates are kept"
+    if facts.summary.sums is not None:
+        done, kept = f"{plural(facts.summary.sums, 'sum')} completed", ""
     if run.resume_disabled and run.status in ("failed", "interrupted", "stopped"):
         yield Concern(
             level="note" if run.status == "stopped" else "error",
@@ -170,7 +173,7 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
             level="error",
             what="The run failed",
             why=run.reason or "",
-            do=f"{done}, and all received updates are kept. {steps[0].upper()}{steps[1:]}",
+            do=f"{done}{kept}. {steps[0].upper()}{steps[1:]}",
             command=resume if fix.resumes else None,
         )
     elif run.status == "interrupted":
@@ -178,7 +181,7 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
             level="error",
             what="The run was interrupted",
             why="the journal records no end and no process is writing to it: the server was killed or restarted",
-            do=f"{done}, and all received updates are kept. Resume the run",
+            do=f"{done}{kept}. Resume the run",
             command=resume,
         )
     elif run.waiting_for:

@@ -132,7 +132,7 @@ class Chart:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Axis:
+class Axis:
     """Maps values between ``low`` and ``high`` to coordinates between ``start`` and ``stop``."""
 
     low: float
@@ -141,6 +141,7 @@ class _Axis:
     stop: float
 
     def __call__(self, value: float) -> float:
+        """Return the coordinate of a value."""
         share = (value - self.low) / (self.high - self.low) if self.high > self.low else 0.5
         return round(self.start + share * (self.stop - self.start), 1)
 
@@ -172,9 +173,9 @@ def lines(
     series = [_select_columns(curve, kept) for curve in series]
     low, high = limits or _range(series)
     unit = max((unit for unit in y_units if unit <= high), default=min(y_units))
-    step = unit * _step((high - low) / unit)
-    y = _Axis(math.floor(low / step) * step, math.ceil(high / step) * step, HEIGHT - BOTTOM, TOP)
-    x = _Axis(0.0 if along.units else columns[0], columns[-1], LEFT + 6, WIDTH - RIGHT - 6)
+    step = unit * tick_step((high - low) / unit)
+    y = Axis(math.floor(low / step) * step, math.ceil(high / step) * step, HEIGHT - BOTTOM, TOP)
+    x = Axis(0.0 if along.units else columns[0], columns[-1], LEFT + 6, WIDTH - RIGHT - 6)
     xs = [x(number) for number in columns]
     shapes = [Shape("band", curve.key, _band(xs, band, y)) for curve in series for band in curve.bands]
     for curve in series:
@@ -219,8 +220,8 @@ def bars(
     means = [[sum(entry.values[i] or 0.0 for i in group) / len(group) for group in groups] for entry in series]
     top = max((sum(column) for column in zip(*means, strict=True)), default=0.0) or 1.0
     unit = max((unit for unit in units if unit <= top), default=min(units))
-    step = unit * _step(top / unit, at_least=1.0 if whole else 0.0)
-    y = _Axis(0.0, math.ceil(top / step - 1e-9) * step, HEIGHT - BOTTOM, TOP)
+    step = unit * tick_step(top / unit, at_least=1.0 if whole else 0.0)
+    y = Axis(0.0, math.ceil(top / step - 1e-9) * step, HEIGHT - BOTTOM, TOP)
     slot = (WIDTH - LEFT - RIGHT) / len(groups)
     bar = min(0.8 * slot, 26.0) if slot > 4 else slot
     xs = [round(LEFT + (i + 0.5) * slot, 1) for i in range(len(groups))]
@@ -234,7 +235,7 @@ def bars(
                 bottoms[i] += value
         shapes.append(Shape("bars", entry.key, "".join(path)))
     first, last = rounds[0], rounds[-1]
-    x = _Axis(first, last, xs[0], xs[-1])
+    x = Axis(first, last, xs[0], xs[-1])
     averaged = [dataclasses.replace(entry, values=values) for entry, values in zip(series, means, strict=True)]
     return Chart(
         title=title,
@@ -281,7 +282,7 @@ def _range(series: Sequence[Series]) -> tuple[float, float]:
     return low - margin, high + margin
 
 
-def _step(span: float, *, at_least: float = 0.0) -> float:
+def tick_step(span: float, *, at_least: float = 0.0) -> float:
     """Return the spacing for about four ticks: 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10(span / 4))
     return max(at_least, next(factor * power for factor in (1, 2, 5, 10) if span / (factor * power) <= 4.5))
@@ -296,22 +297,22 @@ def _short(text: str) -> str:
     return text.replace(".0 ", " ")
 
 
-def _round_ticks(first: int, last: int, x: _Axis) -> tuple[Tick, ...]:
+def _round_ticks(first: int, last: int, x: Axis) -> tuple[Tick, ...]:
     if first == last:
         return (Tick(x(first), str(first)),)
-    step = max(1, round(_step(last - first)))
+    step = max(1, round(tick_step(last - first)))
     inner = [n for n in range(-(-first // step) * step, last + 1, step) if 0.4 * step <= min(n - first, last - n)]
     return tuple(Tick(x(n), formatting.count(n)) for n in [first, *inner, last])
 
 
-def _ticks(last: float, x: _Axis, along: XAxis) -> tuple[Tick, ...]:
+def _ticks(last: float, x: Axis, along: XAxis) -> tuple[Tick, ...]:
     """Return ticks from zero at round numbers in a suitable unit."""
     unit = max((unit for unit in along.units if unit <= last), default=min(along.units))
-    step = unit * _step(last / unit if last > 0 else 1.0)
+    step = unit * tick_step(last / unit if last > 0 else 1.0)
     return tuple(Tick(x(n), _short(along.tick(n)) if n else "0") for n in _steps(0.0, last // step * step, step))
 
 
-def _line(xs: Sequence[float], values: Sequence[float | None], y: _Axis) -> str:
+def _line(xs: Sequence[float], values: Sequence[float | None], y: Axis) -> str:
     """Return a line's SVG path. It bridges missing values, because a metric may be computed only every few rounds."""
     path, is_down = [], False
     for at, value in zip(xs, values, strict=True):
@@ -323,7 +324,7 @@ def _line(xs: Sequence[float], values: Sequence[float | None], y: _Axis) -> str:
     return "".join(path)
 
 
-def _dots(xs: Sequence[float], values: Sequence[float | None], y: _Axis) -> tuple[tuple[float, float], ...]:
+def _dots(xs: Sequence[float], values: Sequence[float | None], y: Axis) -> tuple[tuple[float, float], ...]:
     points = [(at, value) for at, value in zip(xs, values, strict=True) if value is not None]
     is_finite = [False, *(math.isfinite(value) for _, value in points), False]
     is_sparse = sum(is_finite) <= MAX_DOTS
@@ -334,7 +335,7 @@ def _dots(xs: Sequence[float], values: Sequence[float | None], y: _Axis) -> tupl
     )
 
 
-def _band(xs: Sequence[float], band: Band, y: _Axis) -> str:
+def _band(xs: Sequence[float], band: Band, y: Axis) -> str:
     ends = [
         (at, y(min(max(a, y.low), y.high)), y(max(min(b, y.high), y.low)))
         for at, a, b in zip(xs, band.lowest, band.highest, strict=True)

@@ -8,18 +8,23 @@ import datetime
 import io
 import json
 import math
-from collections.abc import Callable, Iterable, Sequence
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from fl import __version__
+from fl.errors import ConfigError
 from fl.report import formatting, plot, view
+from fl.report.analysis import AnalysisResult
 from fl.report.facts import Answer, Facts, Format, Round
 from fl.report.measured import SIMULATED
 from fl.system.files import write_atomic
 
 JSON_FORMAT = 1
 """Version of the JSON file's keys; adding a key does not change it."""
+
+NEGATIVE_NUMBER = re.compile(r"-\d+(\.\d+)?")
 
 
 def write_files(
@@ -31,14 +36,15 @@ def write_files(
         facts: The report's data.
         formats: The formats to write.
         directory: Receives ``report.html``, ``report.json``, ``report-rounds.csv``, ``report-sites.csv`` and
-            ``report.png``.
-        file: Overrides the output path if there is a single format. The two CSV files are named after it.
+            ``report.png``. An analysis has one CSV file per table instead, such as ``report-coefficients.csv``.
+        file: Overrides the output path if there is a single format. The CSV files are named after it.
 
     Returns:
         Format and path of each file.
 
     Raises:
-        ConfigError: If ``png`` is requested and matplotlib is not installed.
+        ConfigError: If ``png`` is requested and matplotlib is not installed, or only ``csv`` or ``png`` of an analysis
+            that has no result.
         StorageError: If a file cannot be written.
     """
     makers: dict[Format, list[tuple[str, Callable[[Facts], str | bytes]]]] = {
@@ -47,8 +53,17 @@ def write_files(
         "csv": [("-rounds", rounds_csv), ("-sites", sites_csv)],
         "png": [("", plot.draw)],
     }
+    if facts.summary.sums is not None:
+        makers["csv"] = _result_tables(AnalysisResult(facts.result)) if facts.result else []
+        makers["png"] = [("", plot.draw_analysis)] if facts.result and plot.has_figure(facts.result) else []
+        if not any(makers[name] for name in formats):
+            cause = "its result has nothing to write in that format" if facts.result else "it has no result"
+            raise ConfigError(
+                f"no {' or '.join(formats)} file can be written for the analysis {facts.run.name}: {cause}",
+                hint=f"fl run show {facts.run.directory}",
+            )
     assert file is None or len(formats) == 1
-    if "png" in formats:
+    if "png" in formats and makers["png"]:
         plot.require_matplotlib()
     written: list[tuple[Format, Path]] = []
     for name in formats:
@@ -116,13 +131,52 @@ def sites_csv(facts: Facts) -> str:
     )
 
 
-def table_csv(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Return a table as CSV, escaping text that a spreadsheet would interpret as a formula."""
-    text = io.StringIO()
+def table_csv(header: Sequence[str], rows: Iterable[Sequence[object]], *, is_exact: bool = False) -> str:
+    """Return a table as CSV, escaping text that a spreadsheet would interpret as a formula.
+
+    Numbers have nine significant digits, or with ``is_exact`` as many as are needed to read back the same value.
+    """
+    text, cell = io.StringIO(), _exact_cell if is_exact else _cell
     writer = csv.writer(text, lineterminator="\r\n")
     writer.writerow([_cell(name) for name in header])
-    writer.writerows([_cell(value) for value in row] for row in rows)
+    writer.writerows([cell(value) for value in row] for row in rows)
     return text.getvalue()
+
+
+def stacked_csv(results: Sequence[tuple[Mapping[str, object], AnalysisResult]], table: str | None = None) -> str:
+    """Return one table of several analyses as CSV, each row after the columns that identify its analysis.
+
+    Raises:
+        ConfigError: If an analysis lacks the table, which is by default the main table of the first analysis.
+    """
+    table = next(iter(results[0][1].tables), None) if table is None else table
+    parts = [(keys, *result.table(table)) for keys, result in results]
+    columns = list(dict.fromkeys(column for _, names, _ in parts for column in names))
+    rows = (
+        [*keys.values(), *map(dict(zip(names, row, strict=True)).get, columns)]
+        for keys, names, values in parts
+        for row in values
+    )
+    return table_csv([*results[0][0], *columns], rows, is_exact=True)
+
+
+def table_file_names(tables: Iterable[str]) -> list[str]:
+    """Return a distinct part of a file name for each table of an analysis, whatever the tables are called."""
+    found: list[str] = []
+    for table in tables:
+        name = re.sub(r"[^a-z0-9_]+", "-", table.lower()).strip("-")[:60] or "table"
+        while name in found:
+            name += f"-{len(found) + 1}"
+        found.append(name)
+    return found
+
+
+def _result_tables(result: AnalysisResult) -> list[tuple[str, Callable[[Facts], str | bytes]]]:
+    def maker(table: str) -> Callable[[Facts], str]:
+        return lambda _: result.to_csv(table)
+
+    names = zip(table_file_names(result.tables), result.tables.items(), strict=True)
+    return [(f"-{name}", maker(table)) for name, (table, rows) in names if rows]
 
 
 def _html(facts: Facts) -> str:
@@ -152,3 +206,10 @@ def _cell(value: object) -> object:
     if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r", "\n")):
         return f"'{value}"
     return f"{value:.9g}" if isinstance(value, float) else value
+
+
+def _exact_cell(value: object) -> object:
+    if isinstance(value, list | dict):
+        return json.dumps(value, ensure_ascii=False)
+    is_number = isinstance(value, float) or (isinstance(value, str) and NEGATIVE_NUMBER.fullmatch(value))
+    return value if is_number else _cell(value)

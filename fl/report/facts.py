@@ -373,6 +373,7 @@ class Facts:
         summary: The best round, sites that never trained, undefined metrics and data warnings.
         preliminary: A Flower app's other requests before its first round.
         initial_metrics: A Flower app's evaluation of its initial model at the centre.
+        result: The result of an analysis, as in ``measured.json``; ``None`` for other runs and until there is one.
     """
 
     run: Run
@@ -387,6 +388,7 @@ class Facts:
     summary: RunSummary = dataclasses.field(default_factory=RunSummary)
     preliminary: tuple[Answer, ...] = ()
     initial_metrics: dict[str, float] = dataclasses.field(default_factory=dict)
+    result: dict[str, Any] | None = None
 
     @property
     def condition(self) -> Condition:

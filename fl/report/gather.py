@@ -23,6 +23,7 @@ from fl.journal.state import Record, RunState
 from fl.report.facts import Answer, Facts, Outcome, Place, Reason, Round, Run, Session, SiteSummary
 from fl.report.history import History, final_outcomes, with_run_time
 from fl.report.prices import GPUS, NO_PRICES, Prices
+from fl.report.result import read_result
 from fl.report.summary import summarise
 
 
@@ -54,6 +55,7 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
     answers = [answer for entry in rounds for answer in entry.answers]
     sites = _sites(rounds)
     initial = state.rounds[0].evaluated.get("centre") if 0 in state.rounds else None
+    summary = summarise(state, config, directory)
     return Facts(
         run=_run(directory, created, config, state, history, timed),
         rounds=rounds,
@@ -64,7 +66,8 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
         initial_metrics=dict(initial.metrics) if initial else {},
         config=config,
         environment=_environment(directory),
-        summary=summarise(state, config, directory),
+        summary=summary,
+        result=read_result(directory, state) if summary.sums is not None and state.measured else None,
         prices=prices,
         cost=prices.cost(
             energy_j=sum(site.energy_j or 0.0 for site in sites),

@@ -23,7 +23,7 @@ def missing_sites(state: RunState, config: Mapping[str, Any], journal: Path) -> 
     """
     run_file = {} if state.is_app else config
     named = run_file.get("round", {}).get("sites")
-    if query := run_file.get("measure"):
+    if query := run_file.get("measure") or run_file.get("analysis"):
         is_sampled = repr(query.get("cohort") or 1.0) != "1.0"  # the integer 1 is a count
         return _of_query(state, journal, [] if is_sampled else named or expected_sites.load(journal))
     found = state.training if state.training.selected or not state.queries.selected else state.queries

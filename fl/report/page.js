@@ -22,7 +22,7 @@
 
   const bind = (root) => {
     // Charts: select a column with the pointer or the arrow keys.
-    for (const figure of root.querySelectorAll(".chart")) {
+    for (const figure of root.querySelectorAll(".chart:not(.matrix)")) {
       const svg = figure.querySelector("svg"), cursor = figure.querySelector(".cursor");
       const data = JSON.parse(figure.querySelector("script").textContent);
       let column = data.x.length - 1;

@@ -17,48 +17,63 @@ import jinja2
 from markupsafe import Markup, escape
 
 from fl import __version__
-from fl.report import advice, diagnostics, formatting, timeline, view
+from fl.report import advice, analysis_charts, analysis_tables, diagnostics, formatting, timeline, view
 from fl.report.facts import Facts
 
 MAX_REASONS = 100
 """Maximum number of rows in the table of missing replies."""
 
-SHARED_TEMPLATES = ("parts.html", "result.html")
+SHARED_TEMPLATES = ("parts.html", "result.html", "analysis.html")
 """The macros that other packages' templates can import."""
+
+ANALYSIS_SETTINGS = ("run", "task", "analysis", "holdout", "round", "secagg", "privacy", "simulation")
+"""The tables of a run file that apply to an analysis."""
 
 
 def render(facts: Facts) -> str:
     """Return the page, which is at most a few MB for any number of rounds and sites."""
     script, style = asset("page.js"), asset("page.css")
-    timelines = timeline.timelines(facts)
-    sites = view.sites_shown(facts)
-    html = _template().render(
+    is_analysis = facts.summary.sums is not None
+    html = _template("analysis_page.html" if is_analysis else "page.html").render(
         facts=facts,
         run=facts.run,
         condition=facts.condition,
-        progress=formatting.progress(facts.run.rounds_committed, facts.run.rounds_planned),
         script=Markup(script),  # noqa: S704  # packaged files, not run data
         style=Markup(style),  # noqa: S704
         policy=policy(script, style),
         generated=datetime.datetime.now(datetime.UTC),
         version=__version__,
-        tiles=view.tiles(facts),
         concerns=advice.concerns(facts),
-        curves=view.curves(facts),
-        panels=diagnostics.panels(facts.summary.tables, facts.config),
-        round_charts=view.round_charts(facts),
-        sites=[(site, view.strip(site, facts.rounds)) for site in sites],
-        site_metrics=view.site_metrics(sites),
-        outcomes=view.outcomes_seen(facts),
-        letters=view.TOOLTIPS,
-        strip_width=view.rounds_per_cell(len(facts.rounds)),
-        reasons=facts.reasons[:MAX_REASONS],
-        timelines=timelines,
-        round_table=view.round_table(facts),
-        config_tables=view.app_config_tables(facts) if facts.run.app else view.config_tables(facts),
-        left_out=truncation_notes(facts, len(timelines)),
+        **(_analysis_variables(facts) if is_analysis else _training_variables(facts)),
     )
     return html.lstrip()  # the macro definitions leave blank lines
+
+
+def _analysis_variables(facts: Facts) -> dict[str, object]:
+    tables = [table for table in view.config_tables(facts) if table[0] in ANALYSIS_SETTINGS]
+    return {"found": facts.result, "config_tables": tables}
+
+
+def _training_variables(facts: Facts) -> dict[str, object]:
+    timelines = timeline.timelines(facts)
+    sites = view.sites_shown(facts)
+    return {
+        "progress": formatting.progress(facts.run.rounds_committed, facts.run.rounds_planned),
+        "tiles": view.tiles(facts),
+        "curves": view.curves(facts),
+        "panels": diagnostics.panels(facts.summary.tables, facts.config),
+        "round_charts": view.round_charts(facts),
+        "sites": [(site, view.strip(site, facts.rounds)) for site in sites],
+        "site_metrics": view.site_metrics(sites),
+        "outcomes": view.outcomes_seen(facts),
+        "letters": view.TOOLTIPS,
+        "strip_width": view.rounds_per_cell(len(facts.rounds)),
+        "reasons": facts.reasons[:MAX_REASONS],
+        "timelines": timelines,
+        "round_table": view.round_table(facts),
+        "config_tables": view.app_config_tables(facts) if facts.run.app else view.config_tables(facts),
+        "left_out": truncation_notes(facts, len(timelines)),
+    }
 
 
 def truncation_notes(facts: Facts, num_timelines: int) -> dict[str, str]:
@@ -108,6 +123,7 @@ def environment(package: str = "fl.report") -> jinja2.Environment:
         "prose": _prose,
     }
     environment.globals |= {"metric": formatting.metric, "plural": formatting.plural, "slug": _slug}
+    environment.globals |= {"analysis_format": analysis_tables, "analysis_charts": analysis_charts}
     return environment
 
 
@@ -122,8 +138,8 @@ def asset(name: str, package: str = "fl.report") -> str:
 
 
 @functools.cache
-def _template() -> jinja2.Template:
-    return environment().get_template("page.html")
+def _template(name: str) -> jinja2.Template:
+    return environment().get_template(name)
 
 
 def _prose(text: str) -> Markup:

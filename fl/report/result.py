@@ -1,4 +1,4 @@
-"""Format the result of a query as tables and notes, for the terminal and the dashboard.
+"""Read the result of a query, and format it as tables and notes, for the terminal and the dashboard.
 
 ``fl.report.data`` formats the columns of a ``statistics`` query, and ``result.html`` has the HTML macros.
 """
@@ -6,12 +6,19 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
+import json
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
+from fl.errors import ConfigError, JournalError
 from fl.report import data, formatting
 from fl.system.text import counted
+
+if TYPE_CHECKING:
+    from fl.journal.state import RunState
 
 MIN_SITES_FOR_WORST_TENTH = 20
 """From this many sites on, also report the worst tenth, which is more informative than the single worst site."""
@@ -30,6 +37,40 @@ class ResultTable:
     def with_first(self, value: str) -> ResultTable:
         """Return the table with those rows first that have a value in their second column."""
         return ResultTable(self.columns, sorted(self.rows, key=lambda row: row[1] != value))
+
+
+def read_result(directory: Path, state: RunState | None = None) -> dict[str, Any]:
+    """Return the result of a query or an analysis; see ``fl.workflows.analytics``.
+
+    Args:
+        directory: The journal's directory.
+        state: The journal's state, if the caller has already read it.
+
+    Raises:
+        ConfigError: If it is another kind of run, or has no result yet.
+        JournalError: If the result file does not match the digest in the journal, or cannot be read. In the latter
+            case its cause is the ``OSError``.
+    """
+    from fl.journal.event_log import load_state
+
+    event = (state or load_state(directory)).measured
+    if event is None:
+        raise ConfigError(
+            f"run {directory.name} has no query results",
+            hint="only a completed query or analysis has a result; fl run show prints a run's state",
+        )
+    from fl.workflows.analytics import RESULT  # imported late: it loads the engine
+
+    try:
+        content = (directory / RESULT).read_bytes()
+    except OSError as err:
+        raise JournalError(
+            f"cannot read the result of run {directory.name}: {err.strerror}", hint="repeat the run"
+        ) from err
+    if hashlib.sha256(content).hexdigest() != event.digest:
+        raise JournalError(f"{directory / RESULT} is corrupt: its digest does not match the journal")
+    found: dict[str, Any] = json.loads(content)
+    return found
 
 
 def readiness_table(found: Mapping[str, Any]) -> ResultTable:

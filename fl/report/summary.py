@@ -95,6 +95,8 @@ class RunSummary:
     """The confusion matrix and calibration curve of the last evaluation, at the ``sites`` and at the ``centre``."""
     personalisation: Personalisation | None = None
     """Set if the sites have personalised models."""
+    sums: int | None = None
+    """The number of sums that an analysis has completed; ``None`` for other runs."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the summary as a dictionary."""
@@ -227,7 +229,18 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         not_finite=tuple(state.not_finite),
         personalisation=personalisation(state, config),
         tables={place: event.tables for place, event in last.items() if event.tables},
+        sums=sums_done(state) if is_analysis(config) and not state.is_app else None,
     )
+
+
+def is_analysis(config: Mapping[str, Any]) -> bool:
+    """Return whether a resolved run file fits an analysis, as opposed to training or to a query about its data."""
+    return config.get("analysis") is not None and not config.get("measure")
+
+
+def sums_done(state: RunState) -> int:
+    """Return the number of completed sums of an analysis, without those that evaluate its model."""
+    return max((len(sums) for workflow, sums in state.sums.items() if workflow != "evaluation"), default=0)
 
 
 def group_by_message(messages: Mapping[str, Iterable[str]]) -> tuple[SiteMessage, ...]:

@@ -25,7 +25,7 @@ def show_breakdown(request: Request, current: Viewer, name: Name) -> Breakdown:
 
 @router.get("/runs/{name}/result")
 def show_result(request: Request, current: Viewer, name: Name) -> views.QueryResult:
-    """Get the result of a query, with the models that it was about."""
+    """Get the result of an analysis, or of a query with the models that it was about."""
     context = context_of(request)
     with context.store.read() as session:
         return views.query_result(session, context.home, find_run(session, name, current.visible), current.visible)

@@ -38,6 +38,7 @@ from server.client.forecasts import ForecastMethods
 from server.client.pipelines import PipelineMethods
 
 if TYPE_CHECKING:
+    from fl.report.analysis import AnalysisResult
     from fl.serving.release import SignedRelease
 
 T = TypeVar("T")
@@ -265,6 +266,16 @@ class Client(ForecastMethods, PipelineMethods):
     def query_result(self, name: str) -> views.run_results.QueryResult:
         """Return the result of a query, with the models that it was about."""
         return self._get(views.run_results.QueryResult, f"/runs/{_segment(name)}/result")
+
+    def analysis_result(self, name: str) -> AnalysisResult:
+        """Return the result of a completed analysis, such as a regression.
+
+        Raises:
+            ConfigError: If the run is not an analysis, or has no result yet.
+        """
+        from fl.report.analysis import AnalysisResult
+
+        return AnalysisResult.from_dict(self._get(dict[str, Any], f"/runs/{_segment(name)}/result"))
 
     def breakdown(self, name: str) -> views.run_results.Breakdown:
         """Return each site's outcome in each round, and the range of each metric over the sites."""

@@ -10,14 +10,16 @@ from typing import TYPE_CHECKING
 from fl import __version__, console
 from fl.errors import ConfigError
 from fl.report import trackers
-from fl.report.export import table_csv
+from fl.report.export import stacked_csv, table_csv
 from fl.report.formatting import plural
 from fl.system.files import write_atomic
+from server.commands.query_result import is_analysis_run
 from server.views.runs import flatten
 
 if TYPE_CHECKING:
     from server.client import Client
     from server.views.rounds import RoundRow
+    from server.views.runs import RunDetail
     from server.views.usage import Amount
 
 COLUMNS = ("run", "round", "at_s", "place", "metric", "value")
@@ -44,9 +46,35 @@ def check(to: str, out: Path | None) -> None:
         raise ConfigError(f"{out} is a file, but TensorBoard needs a directory")
 
 
-def fetch_run(client: Client, reference: str) -> trackers.ExportedRun:
+def is_result_export(runs: Sequence[RunDetail], to: str, table: str | None) -> bool:
+    """Return whether the export is a table of the results of analyses.
+
+    Raises:
+        ConfigError: If the runs or ``--table`` do not suit the format.
+    """
+    analyses = [run.row.name for run in runs if is_analysis_run(run)] if to == "csv" else []
+    if analyses and len(analyses) < len(runs):
+        raise ConfigError(
+            f"run {analyses[0]} is an analysis, whose CSV file has other columns than that of the other runs",
+            hint="export analyses separately",
+        )
+    if table is not None and not analyses:
+        raise ConfigError("--table only applies to analyses with --to csv", hint="remove --table")
+    return bool(analyses)
+
+
+def write_results(
+    client: Client, runs: Sequence[RunDetail], table: str | None, out: Path | None, *, as_json: bool
+) -> None:
+    """Write one table of each analysis to a CSV file whose first column is the run, and print its path."""
+    names, path = [run.row.name for run in runs], out or Path("runs.csv")
+    write_atomic(path, stacked_csv([({"run": name}, client.analysis_result(name)) for name in names], table))
+    _print_path(path, names, as_json=as_json)
+
+
+def fetch_run(client: Client, reference: str | RunDetail) -> trackers.ExportedRun:
     """Fetch a run in the form that the exporters take. Timestamps are the commit times of the rounds."""
-    detail = client.run(reference)
+    detail = client.run(reference) if isinstance(reference, str) else reference
     row = detail.row
     rounds = {entry.number: entry for entry in client.rounds(row.name)}
     began_s = min((entry.opened_s for entry in rounds.values()), default=row.submitted_s)
@@ -58,6 +86,9 @@ def fetch_run(client: Client, reference: str) -> trackers.ExportedRun:
             scalars.append(trackers.Scalar(number, at_s, f"{metric}/{place}", math.nan if value is None else value))
     last = max(rounds, default=0)
     scalars += _of_usage(detail.usage, last, _time(rounds[last]) if rounds else began_s)
+    if is_analysis_run(detail) and row.state == "completed":
+        figures = client.analysis_result(row.name).figures.items()
+        scalars += [trackers.Scalar(0, row.finished_s or began_s, f"{name}/result", value) for name, value in figures]
     return trackers.ExportedRun(
         name=row.name,
         id=row.name,
@@ -89,8 +120,12 @@ def write(runs: Sequence[trackers.ExportedRun], to: str, out: Path | None, exper
     else:
         for run in runs:
             trackers.to_tensorboard(run, path / run.name)
+    _print_path(path, [run.name for run in runs], as_json=as_json)
+
+
+def _print_path(path: Path, runs: Sequence[str], *, as_json: bool) -> None:
     if as_json:
-        console.print_json({"path": str(path), "runs": [run.name for run in runs]})
+        console.print_json({"path": str(path), "runs": runs})
     else:
         console.out.print(str(path), markup=False, soft_wrap=True)
 

@@ -10,9 +10,11 @@ from typing import Any
 from fl import console
 from fl.config.names import printable
 from fl.errors import InputError
+from fl.report.formatting import plural
+from fl.report.result import read_result
 from fl.report.summary import summarise
 from fl.system.files import check_exists
-from server.commands import progress
+from server.commands import progress, query_result
 
 
 def list_runs(home: Path, *, state: str, project: str, limit: int, as_json: bool) -> None:
@@ -31,7 +33,10 @@ def list_runs(home: Path, *, state: str, project: str, limit: int, as_json: bool
         console.print_json([journals.as_dict(run) for run in found])
         return
     columns = ["run", "app", "status", "rounds", "started"]
-    rows = [(run.id, run.app, run.label, run.rounds, run.started[:19].replace("T", " ")) for run in found]
+    rows = [
+        (run.id, run.app, run.label, "–" if run.rounds == "0/0" else run.rounds, run.started[:19].replace("T", " "))
+        for run in found
+    ]
     console.print_table(columns, rows)
 
 
@@ -58,10 +63,17 @@ def show(home: Path, reference: str, *, as_json: bool) -> None:
     assert run.journal
     state = load_state(run.journal)
     summary = summarise(state, load_config(run.journal), run.journal)
+    result = read_result(run.journal, state) if summary.sums is not None and state.measured else None
     if as_json:
-        console.print_json(
-            facts(run) | summary.as_dict() | ({"resume_disabled": state.resume_disabled} if state.is_app else {})
-        )
+        more = {"resume_disabled": state.resume_disabled} if state.is_app else {"result": result} if result else {}
+        console.print_json(facts(run) | summary.as_dict() | more)
+    elif summary.sums is not None:
+        reason = f": {state.ended.reason}" if state.ended and not result else ""
+        console.print_text(printable(f"{run.id}: {run.label} after {plural(summary.sums, 'sum')}{reason}"))
+        if result:
+            query_result.print_analysis(result)
+        else:
+            progress.print_warnings(summary)
     else:
         console.out.print(progress.table(state, title=f"{run.id}: {run.label}"))
         rows = summary.rows(run.journal)

@@ -1,4 +1,4 @@
-"""Print the result of a query. Used by ``fl data``, ``fl model`` and ``fl run show``."""
+"""Print the result of a query or an analysis. Used by ``fl data``, ``fl model`` and ``fl run``."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from fl import console
 from fl.report import data, result
+from fl.report.analysis import AnalysisResult
+from fl.report.summary import is_analysis
 from server.client.errors import CentreTooOldError
 
 if TYPE_CHECKING:
@@ -15,11 +17,21 @@ if TYPE_CHECKING:
     from server.views.runs import RunDetail
 
 
+def is_analysis_run(run: RunDetail) -> bool:
+    """Return whether a run fits an analysis."""
+    return run.row.kind == "run" and is_analysis(run.config)
+
+
+def has_rounds(run: RunDetail) -> bool:
+    """Return whether a run has rounds, unlike a query or an analysis."""
+    return not (is_analysis_run(run) or (run.row.kind == "run" and run.config.get("measure")))
+
+
 def fetch(client: Client, run: RunDetail) -> QueryResult | None:
-    """Return the result of a completed query; ``None`` for any other run."""
+    """Return the result of a completed query or analysis; ``None`` for any other run."""
     from server.views.run_results import QueryModel, QueryResult
 
-    if run.row.kind != "run" or not run.config.get("measure") or run.row.state != "completed":
+    if has_rounds(run) or run.row.state != "completed":
         return None
     try:
         return client.query_result(run.row.name)
@@ -40,8 +52,16 @@ def show(query: QueryResult) -> None:
             print_evaluation(found, [model.label for model in query.models])
         case "vote":
             print_vote(found, f"a vote on {query.models[0].label}")
+        case "analysis":
+            print_analysis(found)
         case _:
             print_statistics(found)
+
+
+def print_analysis(found: Mapping[str, Any]) -> None:
+    """Print the result of an analysis below earlier output, and its warnings."""
+    console.print_text(f"\n{AnalysisResult(found)}")
+    print_warnings(found)
 
 
 def print_statistics(found: Mapping[str, Any]) -> None:

@@ -316,7 +316,7 @@ def show(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show a run's rounds, sites, metrics and resource usage."""
+    """Show a run's rounds, sites, metrics and resource usage, or its result."""
     where = choose_home(home)
     if server is None and offline.is_simulation(reference):
         offline.show(where, reference, as_json=as_json)
@@ -402,16 +402,23 @@ def export(
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
+    table: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The table of an analysis, for csv. [dim]default: the first[/]")
+    ] = None,
 ) -> None:
     """Export run metrics to CSV, TensorBoard or MLflow.
 
-    Exporting again replaces the earlier export.
+    For analyses, the CSV file has a table of their results. Exporting again replaces the earlier export.
     """
     from server.commands import exports
 
     exports.check(to.value, out)
     with required_client(home, server, token_file, ca) as client:
-        runs = [exports.fetch_run(client, reference) for reference in references]
+        details = [client.run(reference) for reference in references]
+        if exports.is_result_export(details, to.value, table):
+            exports.write_results(client, details, table, out, as_json=as_json)
+            return
+        runs = [exports.fetch_run(client, detail) for detail in details]
     exports.write(runs, to.value, out, experiment, as_json=as_json)
 
 

@@ -17,7 +17,7 @@ from fl.config import plugins, uploads
 from fl.config.names import printable
 from fl.errors import BusyError, ConfigError, RunError, StorageError, UnreachableError
 from fl.metrics import last_not_finite, not_finite
-from fl.report import formatting
+from fl.report import analysis_tables, formatting
 from fl.report.condition import headline
 from fl.report.scaling import scaling_warning
 from fl.report.summary import NewWarnings, RunSummary, summarise
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 ENDED = FINISHED | {"paused"}
 CONTINUING_STATES = frozenset({"queued", "starting", "running", "interrupted"})
 LOG_EVERY_S = 1.0
+SUMS_EVERY_S = 5.0
+"""Minimum interval between the progress lines of an analysis."""
 QUEUED_NOTICE_AFTER_S = 5.0
 """A run that is queued for less than this gets no progress line."""
 COMPLETION_NOTICE_AFTER_S = 600.0
@@ -170,7 +172,7 @@ def follow(client: Client, name: str, journals: Path | None, *, follow: bool, as
 
 def _follow(client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool) -> None:
     run = _retrying(lambda: client.run(name))
-    row, summary = run.row, _summary(run, None)
+    row, summary, result = run.row, _summary(run, None), {}
     if follow:
         shown = _Progress(client, name)
         if row.kind == "app":
@@ -192,6 +194,11 @@ def _follow(client: Client, name: str, journals: Path | None, *, follow: bool, a
             console.say(f"{label}: {text}")
         for warning in summary.failure_lines():
             console.warn(warning)
+        if query_result.is_analysis_run(run) and row.state == "completed":
+            analysis = _retrying(lambda: client.analysis_result(name))
+            result = {"result": analysis.data}
+            if not as_json:
+                console.print_text(str(analysis))
         if journal := _journal(row, journals):
             console.say(f"for an HTML report: fl report {journal}")
     if as_json:
@@ -203,9 +210,8 @@ def _follow(client: Client, name: str, journals: Path | None, *, follow: bool, a
             "rounds": row.rounds_done,
             "model": max(run.models, default=None),  # the final model is registered after that of the best round
         }
-        console.print_json(
-            {**facts, "flower_run": flower_run_id(row), "journal": _journal(row, journals), **summary.as_dict()}
-        )
+        facts |= {"flower_run": flower_run_id(row), "journal": _journal(row, journals)}
+        console.print_json({**facts, **summary.as_dict(), **result})
     if follow:
         check_outcome(row)
         _check_metrics(row, summary, _retrying(lambda: client.rounds(name)), as_json=as_json)
@@ -311,7 +317,7 @@ def show(
     if answer:  # it includes the warnings
         query_result.show(answer)
         return
-    if not (run.row.kind == "run" and run.config.get("measure")):
+    if query_result.has_rounds(run):
         console.print_table(*run_tables.rounds_table(run, summary, found))
     progress.print_warnings(summary)
     _check_metrics(run.row, summary, reversed(found), as_json=False)
@@ -322,8 +328,13 @@ def compare(client: Client, references: list[str], *, as_json: bool) -> None:
     found = client.compare(references)
     for warning in found.warnings:
         console.warn(warning)
+    analyses = {
+        run.name: client.analysis_result(run.name).data
+        for run, summary in zip(found.runs, found.summaries or (), strict=False)
+        if summary and summary.sums is not None and run.state == "completed"
+    }
     if as_json:
-        console.print_json(as_plain(found))
+        console.print_json(as_plain(found) | ({"results": analyses} if analyses else {}))
         return
     columns = ["", *(run.name for run in found.runs)]
     rows: list[tuple[str, ...]] = [("state", *(headline(run.label, run.words) for run in found.runs))]
@@ -346,10 +357,16 @@ def compare(client: Client, references: list[str], *, as_json: bool) -> None:
     for key in ("best round", "never trained"):
         if any(key in column for column in findings):
             rows.append((key, *(column.get(key, formatting.NOTHING) for column in findings)))
-    used = [dict(run_tables.usage_rows(amount)) for amount in found.usage]
+    used = [
+        {} if run.name in analyses else dict(run_tables.usage_rows(amount))
+        for run, amount in zip(found.runs, found.usage, strict=False)
+    ]
     for key in dict.fromkeys(key for column in used for key in column):
         rows.append((key, *(column.get(key, formatting.NOTHING) for column in used)))
     console.print_table(columns, rows)
+    if analyses:
+        table = analysis_tables.side_by_side(analyses)
+        console.print_text("\n".join(["", *analysis_tables.text_table(table, console.out.width)]))
 
 
 def log(client: Client, reference: str, *, follow: bool, everything: bool = False, timestamps: bool = False) -> None:
@@ -442,6 +459,7 @@ class _Progress:
         self._client, self._name = client, name
         self._printed: set[str] = set()
         self._warnings, self._summary = NewWarnings(), RunSummary()
+        self._sums_printed_at = float("-inf")
 
     def fetch(self) -> RunRow:
         """Return the run's current row, and update its summary."""
@@ -463,11 +481,16 @@ class _Progress:
         }
         if without_value.difference(self._summary.undefined_in_any_round):
             _retrying(self.fetch)  # the rounds may be newer than the summary that has the cause
+        sums = self._summary.sums or 0
         # Data warnings wait for the first round, so that one line names all sites that have sent them.
-        due = self._summary.data_warnings if row.rounds_done or row.state in ENDED else ()
+        due = self._summary.data_warnings if row.rounds_done or sums or row.state in ENDED else ()
         yield from (f"warning: {warning}" for warning in (*self._summary.run_warnings, *self._warnings.lines(due)))
         for entry in reversed(rounds):
             yield from run_tables.round_lines(entry, self._summary)
+        if sums and row.state not in ENDED and time.monotonic() - self._sums_printed_at >= SUMS_EVERY_S:
+            line = f"{formatting.plural(sums, 'sum')} completed"
+            self._sums_printed_at = self._sums_printed_at if line in self._printed else time.monotonic()
+            yield line
         if row.has_journal and row.resume_disabled:
             yield f"warning: the run cannot be paused or resumed: {printable(row.resume_disabled)}"
         if row.waits and row.waits.is_held_up:

@@ -12,6 +12,7 @@ from fl.config.names import printable
 from fl.report import formatting
 from fl.report.condition import headline
 from fl.report.summary import RunSummary
+from server.commands.query_result import has_rounds
 
 if TYPE_CHECKING:
     from server.views.rounds import RoundRow
@@ -36,8 +37,8 @@ def overview(run: RunDetail, summary: RunSummary, journal: Path | None, files: P
         ("started by", f"{run.row.submitted_by}, {format_time(run.row.submitted_s)}"),
         *(_app_rows(run) if run.row.kind == "app" else _privacy(run.config, run.newest)),
         *summary.rows(journal),
-        # The usage totals cover the replies of rounds, which a query does not have.
-        *([] if run.row.kind == "run" and run.config.get("measure") else usage_rows(run.usage)),
+        # The usage totals cover the replies of rounds, which queries and analyses do not have.
+        *(usage_rows(run.usage) if has_rounds(run) else []),
         ("files", str(files or "")),
         ("next", run.row.advice),
     ]

@@ -25,6 +25,8 @@ def publish(live: EventHub, name: str, project: str, records: Sequence[Record], 
                     live.publish("reply", name, project=project, round=event.round, site=site, outcome="asked")
             case events.StageClosed() as event:
                 live.publish("round", name, project=project, round=event.round, state="open", stage=event.stage)
+            case events.SumRecorded() as event if event.workflow == "measure":  # an analysis has sums instead of rounds
+                live.publish("round", name, project=project, round=0, state="summed", sums=event.step)
             case events.RoundClosed() as event:
                 survivors = len(event.survivors)
                 live.publish("round", name, project=project, round=event.round, state="closed", survivors=survivors)

@@ -45,7 +45,7 @@ def of(run: Run, now_s: float, waits: Waits | None = None) -> RunCondition:
     """
     summary = summary_of(run)
     condition = _condition(run, now_s, waits, summary)
-    words = _progress(run, now_s)
+    words = _progress(run, now_s, summary)
     if waits and run.state == "queued":  # suspended until its sites are available
         words = f"after {progress(run.rounds_done, run.rounds_wanted)}, " * bool(run.rounds_done) + waits.words
     elif waits:
@@ -81,17 +81,21 @@ def _condition(run: Run, now_s: float, waits: Waits | None, summary: RunSummary 
     return condition_of(run.state, summary, cause)
 
 
-def _progress(run: Run, now_s: float) -> str:
+def _progress(run: Run, now_s: float, summary: RunSummary | None) -> str:
     since = span(now_s - run.changed_s)
     is_open_ended = run.kind == "app" and run.rounds_done > run.rounds_wanted  # it did not state its number of rounds
     planned = 0 if is_open_ended else run.rounds_wanted
     rounds = progress(run.rounds_done, planned) if planned or is_open_ended else "no rounds"
+    sums = summary.sums if summary else None
+    rounds = rounds if sums is None else plural(sums, "sum")
     reason_suffix = f": {run.reason}" if run.reason else ""
     match run.state:
         case "queued" if run.start_s > now_s:
             return f"starts in {span(run.start_s - now_s)}"
         case "queued":
             return f"waiting for a free slot, {since} so far{reason_suffix}"
+        case "running" if sums is not None:
+            return f"analysis, {rounds} so far"
         case "running" if is_open_ended:
             return f"running, {rounds} so far"
         case "running" if planned:
@@ -104,6 +108,8 @@ def _progress(run: Run, now_s: float) -> str:
             return f"{run.state} after {rounds}{reason_suffix}"
         case "completed":
             took = f" in {span(run.finished_s - run.submitted_s)}" if run.finished_s else ""
+            if sums is not None:
+                return f"analysis, {rounds}{took}"
             return f"{rounds if run.rounds_wanted or run.kind == 'app' else 'sites have answered'}{took}"
         case _:
             return f"{run.state} for {since}{reason_suffix}"

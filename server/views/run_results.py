@@ -14,10 +14,12 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from fl.errors import ConfigError, FLError, JournalError
+from fl.errors import ConfigError, FLError
+from fl.report.analysis import QUESTION
 from fl.report.breakdown import Breakdown as Breakdown
 from fl.report.breakdown import rebuild
-from server import journals
+from fl.report.result import read_result
+from fl.report.summary import is_analysis
 from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store.model_files import origin_of
@@ -42,10 +44,10 @@ class QueryModel:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class QueryResult:
-    """The result of a query."""
+    """The result of a query or an analysis."""
 
     question: str
-    """``readiness``, ``statistics``, ``evaluation`` or ``vote``."""
+    """``readiness``, ``statistics``, ``evaluation``, ``vote`` or ``analysis``."""
     models: tuple[QueryModel, ...]
     """In the order of the result's ``models``."""
     result: Mapping[str, Any]
@@ -53,20 +55,16 @@ class QueryResult:
 
 
 def query_result(session: Session, home: Home, run: Run, visible: Visible = None) -> QueryResult:
-    """Return the result of a query.
+    """Return the result of a query or an analysis.
 
     Raises:
-        ConfigError: If the run is not a query, or has no result yet.
+        ConfigError: If the run is neither, or has no result yet.
         JournalError: If the journal or the result is missing or corrupt.
     """
-    if not (measure := run.run_file.get("measure")):
-        raise ConfigError(f"run {run.name} is not a query", hint=f"fl run show {run.name}")
-    try:
-        found = journals.read_query_result(home.runs / run.name)
-    except OSError as err:
-        raise JournalError(
-            f"cannot read the result of run {run.name}: {err.strerror}", hint="repeat the query"
-        ) from err
+    measure = {"question": QUESTION} if is_analysis(run.run_file) else run.run_file.get("measure")
+    if not measure:
+        raise ConfigError(f"run {run.name} is not a query or an analysis", hint=f"fl run show {run.name}")
+    found = read_result(home.runs / run.name)
     models = tuple(_model(session, path, visible) for path in measure.get("models", ()))
     return QueryResult(question=measure["question"], models=models, result=found)
 

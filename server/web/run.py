@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
+import urllib.parse
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated
 
@@ -14,9 +15,11 @@ from fl.aggregation.private import describe_guarantee
 from fl.errors import FLError, InputError
 from fl.report import charts, diagnostics, formatting, view
 from fl.report.advice import summary_concerns
+from fl.report.analysis import AnalysisResult
 from fl.report.breakdown import Breakdown, SiteRow
+from fl.report.export import table_file_names
 from fl.report.facts import Outcome
-from fl.report.summary import RunSummary
+from fl.report.summary import RunSummary, is_analysis
 from server.api import run_output
 from server.api.auth import CurrentUser
 from server.api.context import context_of
@@ -85,7 +88,7 @@ def show_run(request: Request, name: str, before: str = "", round: str = "") -> 
         run = find_run(session, name, visible)
         found = views.run(session, now_s, name, visible=visible, prices=context.prices, with_usage=False)
         origin = stage_runs.origin(session, run.number)
-    if run.run_file.get("measure"):
+    if run.run_file.get("measure") or is_analysis(run.run_file):
         return _show_query(request, current, name, found, origin)
     with context.store.read() as session:
         curves = views.curves(session, name, visible=visible)
@@ -122,7 +125,7 @@ def show_run(request: Request, name: str, before: str = "", round: str = "") -> 
 def _show_query(
     request: Request, current: CurrentUser, name: str, found: views.RunDetail, origin: stage_runs.RunOrigin | None
 ) -> Response:
-    """Render a query's page, which has a result instead of rounds."""
+    """Render the page of a query or an analysis, which has a result instead of rounds."""
     answer, error = None, None
     context = context_of(request)
     if found.row.state == "completed":
@@ -132,10 +135,45 @@ def _show_query(
                 answer = run_results.query_result(session, context.home, run, current.visible)
         except FLError as err:
             error = err
+    if is_analysis(found.config):
+        summary = found.summary or RunSummary()
+        progress = {"sums": summary.sums or 0, "concerns": list(summary_concerns(summary))}
+        facts = {"run": found, "answer": answer, "error": error, **progress}
+        return render(request, "analysis.html", current, status=200, origin=origin, **facts)
     question = QUESTIONS.get(found.config["measure"].get("question"), "Query")
     promise = describe_guarantee(found.config) if found.config["measure"].get("question") != "readiness" else ""
     facts = {"run": found, "question": question, "answer": answer, "error": error, "promise": promise}
     return render(request, "query.html", current, status=200, origin=origin, **facts)
+
+
+@router.get("/runs/{name}/result.csv")
+def download_csv(request: Request, name: str, table: str | None = None) -> Response:
+    """Download a table of an analysis, by default its main table."""
+    run_name, result = _analysis_result(request, name)
+    content = result.to_csv(table)
+    tables = list(result.tables)
+    part = table_file_names(tables)[0 if table is None else tables.index(table)]
+    return _attachment(content, f"{run_name}-{part}.csv", "text/csv")
+
+
+@router.get("/runs/{name}/result.json")
+def download_json(request: Request, name: str) -> Response:
+    """Download the result of an analysis."""
+    run_name, result = _analysis_result(request, name)
+    return _attachment(result.to_json(), f"{run_name}.json", "application/json")
+
+
+def _analysis_result(request: Request, name: str) -> tuple[str, AnalysisResult]:
+    current, context = authenticate_view(request), context_of(request)
+    with context.store.read() as session:
+        run = find_run(session, name, current.visible)
+        found = run_results.query_result(session, context.home, run, current.visible)
+    return run.name, AnalysisResult.from_dict(found.result)
+
+
+def _attachment(content: str, file_name: str, media_type: str) -> Response:
+    disposition = f'attachment; filename="{urllib.parse.quote(file_name, safe="")}"'
+    return Response(content, media_type=media_type, headers={"Content-Disposition": disposition})
 
 
 @router.get("/runs/{name}/usage")

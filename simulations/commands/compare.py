@@ -13,6 +13,7 @@ from fl.errors import ConfigError
 
 if TYPE_CHECKING:
     from simulations.report.comparison import Comparison
+    from simulations.report.find import Found
 
 MAX_WARNINGS = 10
 """Maximum number of warnings printed."""
@@ -35,12 +36,14 @@ def compare(
 ) -> None:
     """Compare variants by quality, fairness and cost.
 
-    Runs that differ only in their seed form one variant.
+    Runs that differ only in their seed form one variant. The results of analyses are shown side by side.
     """
     from fl.report.export import table_csv
-    from simulations import report
+    from simulations.report import analyses
     from simulations.report.comparison import as_dict, rows
+    from simulations.report.comparison import compare as compare_variants
     from simulations.report.concerns import concerns
+    from simulations.report.find import find
 
     if as_csv and as_json:
         raise ConfigError("--csv and --json both write to standard output", hint="choose one")
@@ -48,7 +51,14 @@ def compare(
         from simulations.report.plot import check
 
         check(plot)
-    comparison = report.compare(directories, metric=metric, target=to)
+    found = find(directories)
+    if analyses.are_analyses(found.trials):
+        options = {"--metric": metric, "--to": to, "--plot": plot}
+        if option := next((name for name, value in options.items() if value is not None), None):
+            raise ConfigError(f"{option} does not apply to analyses", hint="fl report DIR --format png plots one")
+        _compare_analyses(found, as_csv=as_csv, as_json=as_json)
+        return
+    comparison = compare_variants(found, metric=metric, target=to)
     if as_json:
         console.print_json(as_dict(comparison))
     elif as_csv:
@@ -67,6 +77,23 @@ def compare(
         write(comparison, plot, title=title_of(directories))
         if not (as_csv or as_json):
             console.say(f"plot written to {plot}")
+
+
+def _compare_analyses(found: Found, *, as_csv: bool, as_json: bool) -> None:
+    from fl.config.names import printable
+    from simulations.report import analyses
+
+    runs = analyses.fitted(found.trials)
+    if as_json:
+        console.print_json(analyses.as_dict(runs))
+    elif as_csv:
+        sys.stdout.write(analyses.as_csv(runs))
+    else:
+        console.print_text(analyses.as_text(runs, console.out.width))
+    reasons = {run.directory: run.why for run in found.unread}
+    reasons |= {t.directory: t.facts.run.reason or t.facts.run.status for t in found.trials if not t.facts.result}
+    for directory, reason in reasons.items():
+        console.warn(printable(f"{directory} has no result: {reason}"))
 
 
 def _print(comparison: Comparison) -> None:

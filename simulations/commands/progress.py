@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from fl import console
+from fl.system.text import counted
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bars
@@ -20,12 +21,13 @@ LINE_EVERY_S = 10.0
 
 
 @contextlib.contextmanager
-def show_progress(name: str, *, quiet: bool = False) -> Iterator[Callable[[Progress], None]]:
+def show_progress(name: str, *, quiet: bool = False, is_analysis: bool = False) -> Iterator[Callable[[Progress], None]]:
     """Yield a progress callback for ``simulate``.
 
     Args:
         name: The run's name.
         quiet: Print nothing.
+        is_analysis: Count sums instead of rounds.
     """
     if quiet:
         yield lambda progress: None
@@ -33,7 +35,7 @@ def show_progress(name: str, *, quiet: bool = False) -> Iterator[Callable[[Progr
     from fl.report.summary import NewWarnings, group_by_message
 
     new = NewWarnings()
-    with _print_engine_log(), _display(name) as show:
+    with _print_engine_log(), (_display_sums if is_analysis else _display)(name) as show:
 
         def report(progress: Progress) -> None:
             for line in new.lines(group_by_message(progress.data_warnings)):
@@ -73,6 +75,13 @@ class _ConsoleHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         console.say(record.getMessage())
+
+
+@contextlib.contextmanager
+def _display_sums(name: str) -> Iterator[Callable[[Progress], None]]:
+    """Count the sums of an analysis, whose total is not known in advance."""
+    with console.busy(f"{name}: fitting") as update:
+        yield lambda progress: update(f"{name}: {counted(progress.sums, 'sum')} completed")
 
 
 @contextlib.contextmanager

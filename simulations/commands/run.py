@@ -189,7 +189,9 @@ def execute(
             # Under differential privacy the warnings stay at the sites, so only their log has them.
             contextlib.nullcontext() if scenario.config.privacy else without_site_warnings(),
             ray_output(ray, quiet=quiet),
-            show_progress(scenario.config.run.name, quiet=quiet) as progress,
+            show_progress(
+                scenario.config.run.name, quiet=quiet, is_analysis=bool(scenario.config.analysis)
+            ) as progress,
         ):
             state = simulate(
                 scenario,
@@ -239,7 +241,12 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
         (outcome.label(name), f"{value:.6g}" if math.isfinite(value) else summary.format_metric(name, value))
         for name, value in outcome.final_figures.items()
     ]
-    console.print_table(["", ""], [*figures, *summary.rows(outcome.directory), ("journal", str(outcome.directory))])
+    if outcome.result:
+        console.print_text(str(outcome.result))
+        console.say(f"for an HTML report: fl report {shlex.quote(str(outcome.directory))}")
+    else:
+        rows = [*figures, *summary.rows(outcome.directory), ("journal", str(outcome.directory))]
+        console.print_table(["", ""], rows)
     for warning in summary.failure_lines():
         console.warn(warning)
     for expected in outcome.expected:

@@ -194,7 +194,7 @@ def _execute_with_progress(
     from simulations.run import Progress
 
     names, results = list(runs), {}
-    rounds = {name: run.scenario.config.run.rounds for name, run in runs.items()}
+    rounds = {name: 0 if run.scenario.config.analysis else run.scenario.config.run.rounds for name, run in runs.items()}
     if ray:
         from simulations.commands.sweep_ray import execute_runs_on_ray
 
@@ -244,13 +244,19 @@ def _report_results(
             raise typer.Exit(SweepError.exit_status)
         return
     if len(failed) < len(variants):
-        from simulations.report import compare
+        from simulations.report import analyses
+        from simulations.report.comparison import compare
+        from simulations.report.find import find
         from simulations.report.tables import comparison_table
 
         # In the order of `fl sim compare`, regardless of which run finished first.
         journals = sorted(outcome.directory for outcome in results.values() if not isinstance(outcome, Failed))
-        table = comparison_table(compare(journals))
-        console.print_table(table.columns, table.rows)
+        found = find(journals)
+        if are_analyses := analyses.are_analyses(found.trials):
+            console.print_text(analyses.as_text(analyses.fitted(found.trials), console.out.width))
+        else:
+            table = comparison_table(compare(found))
+            console.print_table(table.columns, table.rows)
         warnings = {
             name: [*outcome.summary.warning_lines(), *undefined_phrases(outcome.summary.undefined)]
             for name, outcome in results.items()
@@ -260,7 +266,8 @@ def _report_results(
             runs = "all runs" if len(group.sites) == len(warnings) else names(group.sites, 2)
             console.warn(f"{runs}: {group.message}")
         quoted = shlex.quote(str(directory))
-        console.say(f"for details: fl sim compare {quoted}, or fl sim report {quoted}")
+        more = f"fl report {quoted}/RUN" if are_analyses else f"fl sim report {quoted}"
+        console.say(f"for details: fl sim compare {quoted}, or {more}")
     for line in missed:
         console.say(f"missed: {line}")
     if failed:

@@ -26,7 +26,7 @@ def show_progress(rounds: Mapping[str, int], *, quiet: bool) -> Iterator[Callabl
     """Yield a callback that displays the runs' events in the form that suits the output stream."""
     if quiet or not rounds:
         yield _Tracker(rounds)
-    elif console.err.is_terminal:
+    elif console.err.is_terminal and any(rounds.values()):  # analyses have no rounds for a bar
         with bars() as drawn:
             yield _Bar(rounds, drawn)
     else:
@@ -48,7 +48,7 @@ class _Tracker:
         is_first = not self._done[name]
         self._done[name] = event.round if isinstance(event, Progress) else self.rounds[name]
         if isinstance(event, Progress):
-            self._before += event.round - 1 if is_first else 0  # rounds completed before a resume
+            self._before += event.round - 1 if is_first and event.round else 0  # rounds completed before a resume
         else:
             self._ended += 1
             self.say(_line(name, event))

@@ -10,6 +10,7 @@ from typing import Any
 from fl.errors import ConfigError
 from fl.report.facts import Place
 from fl.report.formatting import is_share, labelled, names
+from simulations.report.analyses import are_analyses
 from simulations.report.find import Found
 from simulations.report.reach import Reached, best_common, reached
 from simulations.report.trial import Fairness, Trial, badness
@@ -100,8 +101,13 @@ def compare(found: Found, *, metric: str | None = None, target: float | None = N
         target: Report the cost to reach this value. Defaults to the best value that all runs reached.
 
     Raises:
-        ConfigError: If no run measured the metric, or the target is out of its range.
+        ConfigError: If the runs are analyses, no run measured the metric, or the target is out of its range.
     """
+    if are_analyses(found.trials):
+        raise ConfigError(
+            "these runs are analyses, which have no rounds to compare",
+            hint="fl sim compare shows their results side by side, and fl report DIR writes the report of one",
+        )
     all_variants = variants(found.trials)
     trials = [trial for variant in all_variants for trial in variant.trials]
     known = metrics_of(trials)

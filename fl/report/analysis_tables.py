@@ -1,0 +1,404 @@
+"""Format the result of an analysis as tables and sentences, for the terminal, the report and the dashboard.
+
+The functions take the content of ``measured.json``. A custom analysis may return any tables, so a table is only
+formatted as one of the built-in kinds if it has that kind's columns.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, TypeGuard
+
+from rich.cells import cell_len, chop_cells
+
+from fl.config.names import printable
+from fl.report import data, formatting, result
+from fl.system.text import counted
+
+Row = Mapping[str, Any]
+
+COLUMNS = {
+    "coefficients": ("term", "coefficient", "std_error", "statistic", "p_value", "lower", "upper"),
+    "survival": ("group", "time", "at_risk", "events", "censored", "survival", "lower", "upper"),
+    "groups": ("group", "rows", "events", "median", "median_lower", "median_upper"),
+    "importance": ("column", "gain_share", "splits"),
+}
+"""The columns of the built-in tables: a label, and then numbers."""
+
+RATIO_COLUMNS = ("ratio", "ratio_lower", "ratio_upper")
+INTERCEPT = "(Intercept)"
+
+MAX_TEXT_ROWS = 40
+"""Maximum number of rows of a table in the terminal, except for coefficients."""
+
+MAX_HTML_ROWS = 1000
+"""Maximum number of rows of a table in HTML, except for coefficients."""
+
+ABRIDGED_SURVIVAL_ROWS = 12
+"""The number of rows per group in an abridged survival table."""
+
+MAX_DIGITS = 14
+GAP = "  "
+
+LABELS = {
+    "aic": "AIC",
+    "bic": "BIC",
+    "c_index": "C-index",
+    "chi_squared": "chi-squared",
+    "df_null": "null df",
+    "df_residual": "residual df",
+    "log_likelihood": "log-likelihood",
+    "p_value": "p",
+    "r_squared": "R-squared",
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Table:
+    """A formatted table.
+
+    Attributes:
+        name: Its key in the result.
+        columns: The headings.
+        rows: The cells.
+        text_columns: The indices of the columns that are aligned to the left.
+        note: Says which rows are shown, if it is abridged.
+    """
+
+    name: str
+    columns: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    text_columns: frozenset[int] = frozenset({0})
+    note: str = ""
+
+
+def is_number(value: object) -> TypeGuard[float]:
+    """Return whether a value of a result is a number."""
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+def columns_of(rows: Sequence[Row]) -> list[str]:
+    """Return the names of a table's columns."""
+    return list(dict.fromkeys(key for row in rows for key in row))
+
+
+def standard_rows(found: Row, name: str) -> Sequence[Row]:
+    """Return the rows of a table if it is one of ``COLUMNS`` with the expected columns; otherwise none."""
+    rows: Sequence[Row] = found["tables"].get(name, ())
+    if name not in COLUMNS:
+        return ()
+    first, *numbers = COLUMNS[name]
+    numbers += RATIO_COLUMNS if name == "coefficients" and found["ratio"] else ()
+    keys = {first, *numbers}
+    for row in rows:
+        if row.keys() - {"note"} != keys or not all(row[key] is None or is_number(row[key]) for key in numbers):
+            return ()
+    return rows
+
+
+def significant(value: float | None, spread: float | None = None, digits: int = 4) -> str:
+    """Format a number with ``digits`` significant digits, or with more to show two digits of ``spread``.
+
+    Example:
+        >>> significant(1.275006), significant(1.5e-9), significant(-2.5e9), significant(1_000_000.1234, spread=0.2)
+        ('1.275', '1.500e-09', '-2.500e+09', '1000000.12')
+    """
+    if value is None:
+        return formatting.NOTHING
+    if not value or not math.isfinite(value):
+        return f"{value + 0.0:g}"
+    if spread and math.isfinite(spread):
+        digits = min(max(digits, _exponent(value) - _exponent(spread) + 2), MAX_DIGITS)
+    scientific = f"{value:.{digits - 1}e}"
+    exponent = int(scientific.partition("e")[2])
+    return f"{value:.{max(0, digits - 1 - exponent)}f}" if -4 <= exponent < max(6, digits) else scientific
+
+
+def p_value(value: float | None) -> str:
+    """Format a p-value as journals print it. A value below 0.05 is never rounded up to 0.050.
+
+    Example:
+        >>> p_value(0.0123), p_value(3e-9), p_value(0.04996), p_value(0.9999)
+        ('0.012', '<0.001', '<0.050', '>0.999')
+    """
+    if value is None:
+        return formatting.NOTHING
+    if value < 0.001 or 0.0495 <= value < 0.05:
+        return "<0.001" if value < 0.001 else "<0.050"
+    return ">0.999" if 0.999 < value < 1 else f"{value:.3f}"
+
+
+def interval_heading(found: Row) -> str:
+    """Return the heading of the confidence intervals, such as ``95 % CI``."""
+    return f"{100 * found['confidence']:g} % CI"
+
+
+def estimate(row: Row, *, as_ratio: bool) -> tuple[str, str]:
+    """Format a term's coefficient or ratio, and its confidence interval; the latter is empty if there is none."""
+    if row["coefficient"] is None:
+        return str(row.get("note") or formatting.NOTHING), ""
+    has_interval = row["lower"] is not None and row["upper"] is not None
+    if not as_ratio:
+        value, lower, upper = (significant(row[key], row["std_error"]) for key in ("coefficient", "lower", "upper"))
+    else:
+        # Near 1, a ratio needs as many digits as its coefficient needs decimals.
+        relative = row["upper"] - row["lower"] if has_interval else 10 * abs(row["coefficient"])
+        value, lower, upper = (_ratio(row[key], relative) for key in RATIO_COLUMNS)
+    return value, f"{lower} to {upper}" if has_interval else ""
+
+
+def label(key: str) -> str:
+    """Return the heading of a column or of a figure in the summary."""
+    return LABELS.get(key) or key.replace("_", " ")
+
+
+def cell(key: str, value: Any) -> str:
+    """Format any value of a result."""
+    if value is None:
+        return formatting.NOTHING
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, list):
+        return ", ".join(cell(key, item) for item in value)
+    if isinstance(value, dict):
+        return ", ".join(f"{label(name)} {cell(name, item)}" for name, item in value.items())
+    if not is_number(value):
+        return str(value)
+    if key.endswith("p_value"):
+        return p_value(value)
+    return f"{int(value):,}" if abs(value) < 1e15 and value == int(value) else f"{value:.6g}"
+
+
+def time_text(value: float | None) -> str:
+    """Format a time of a survival curve."""
+    return formatting.NOTHING if value is None else f"{value:.10g}"
+
+
+def tables(found: Row, max_rows: int = MAX_HTML_ROWS) -> list[Table]:
+    """Format the tables that have rows, abridging the long ones."""
+    formatted = []
+    for name, rows in found["tables"].items():
+        if not rows:
+            continue
+        is_standard = bool(standard_rows(found, name))
+        if is_standard and name == "coefficients":
+            formatted.append(_coefficients(found, rows))
+            continue
+        is_survival = is_standard and name == "survival"
+        shown = (_abridge_survival(rows) if is_survival and len(rows) > max_rows else rows)[:max_rows]
+        table = _BUILT_IN[name](found, shown) if is_standard else _generic(name, shown)
+        note = f"{len(shown):,} of {len(rows):,} rows are shown" if len(shown) < len(rows) else ""
+        formatted.append(dataclasses.replace(table, note=note))
+    return formatted
+
+
+def by_group(rows: Sequence[Row]) -> dict[str, list[Row]]:
+    """Divide the rows of a survival table by group."""
+    groups: dict[str, list[Row]] = {}
+    for row in rows:
+        groups.setdefault(str(row["group"]), []).append(row)
+    return groups
+
+
+def overview(found: Row) -> list[tuple[str, str]]:
+    """Return the rows and sites of a result, its summary and its test metrics, as pairs of name and value."""
+    rows = f"about {found['rows']:,}, with noise" if found.get("privacy") else f"{found['rows']:,}"
+    pairs = [("rows used", rows)]
+    if (dropped := found["rows_dropped"]) is not None:
+        pairs.append(("rows dropped", f"{dropped:,} with a missing value" if dropped else "0"))
+    pairs.append(("sites", f"{len(found['sites']):,}: {formatting.names(found['sites'], 20)}"))
+    pairs += [(label(key), cell(key, value)) for key, value in found["summary"].items()]
+    if evaluation := found.get("evaluation"):
+        pairs.append(("test set", f"{counted(evaluation['rows'], 'row')} that the fit did not use"))
+        pairs += [(f"test {name}", result.with_margin(name, evaluation)) for name in evaluation["metrics"]]
+    return pairs
+
+
+def notes(found: Row) -> list[str]:
+    """Return the analysis's own notes, the causes of undefined test metrics, and what the centre saw."""
+    lines = [str(note) for note in found["notes"]]
+    lines += [f"Test {note}." for note in result.undefined_notes({"models": [found.get("evaluation") or {}]})]
+    sums = counted(found["sums"], "sum")
+    if found["secure"]:
+        lines.append(f"Computed from {sums} with secure aggregation: the centre saw only totals over all sites.")
+    else:
+        lines.append(f"Computed from {sums} without secure aggregation: the centre saw each site's sums.")
+    if guarantee := found.get("privacy"):
+        lines.append(f"Differential privacy: the sites have spent {guarantee}. All counts include noise.")
+    return lines
+
+
+def as_text(found: Row, width: int) -> str:
+    """Return a result as text of this width, without control characters."""
+    blocks = [_wrap(found["title"], width)]
+    for index, table in enumerate(tables(found, MAX_TEXT_ROWS)):
+        lines = [*_wrap(label(table.name), width)] if index and label(table.name)[:-1] != table.columns[0] else []
+        lines += text_table(table, width)
+        if table.note:
+            lines += _wrap(f"({table.note}; for all: fl report DIR --format csv, or fl run export RUN --to csv)", width)
+        blocks.append(lines)
+    pairs = overview(found)
+    for reason, sites in data.excluded_by_reason(found).items():
+        pairs.append(("left out", f"{formatting.names(sites, 20)}: {reason}"))
+    pairs = [(printable(name), value) for name, value in pairs]
+    indent = min(max(cell_len(name) for name, _ in pairs), width // 2)
+    blocks.append(
+        [line for name, value in pairs for line in _wrap(value, width, _pad(name, indent) + GAP, indent + len(GAP))]
+    )
+    blocks.append([line for note in notes(found) for line in _wrap(note, width)])
+    return "\n\n".join("\n".join(block) for block in blocks)
+
+
+def text_table(table: Table, width: int) -> Iterator[str]:
+    """Yield a table's lines. As in R, the columns that do not fit follow below, with the first column repeated."""
+    rows = [[printable(text) for text in row] for row in (table.columns, *table.rows)]
+    widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
+    rest = sum(widths[1:]) + len(GAP) * (len(widths) - 1)
+    widths[0] = min(widths[0], max(width - rest, width // 3, 2))  # longer labels are wrapped
+    parts: list[list[int]] = [[]]
+    for column in range(1, len(widths)):
+        if parts[-1] and widths[0] + sum(widths[i] + len(GAP) for i in (*parts[-1], column)) > width:
+            parts.append([])
+            while table.columns[(parts[-1] or [column])[0]] in ("SE", "z", "t") and len(parts[-2]) > 3:
+                parts[-1].insert(0, parts[-2].pop())  # a standard error stays with its coefficient and statistic
+        parts[-1].append(column)
+    for index, part in enumerate(parts):
+        yield from [""] * bool(index)
+        for row in rows:
+            is_wrapped = 0 in table.text_columns and cell_len(row[0]) > widths[0]
+            if index and not any(row[i] for i in part):
+                continue
+            *above, first = chop_cells(row[0], widths[0]) if is_wrapped else [row[0]]
+            yield from above
+            cells = [(0, first), *((i, row[i]) for i in part)]
+            yield GAP.join(_pad(text, widths[i], is_left=i in table.text_columns) for i, text in cells).rstrip()
+
+
+def side_by_side(results: Mapping[str, Row]) -> Table:
+    """Return the estimates and the figures of several results, with one column for each, by its heading."""
+    estimates: list[dict[str, str]] = []
+    for found in results.values():
+        column = {}
+        if rows := standard_rows(found, "coefficients"):
+            column["estimate"] = f"{found['ratio'] or 'coefficient'} ({interval_heading(found)})"
+            for row in rows:
+                value, interval = estimate(row, as_ratio=bool(found["ratio"]))
+                column[f" {row['term']}"] = value + (f" ({interval})" if interval else "")
+        for row in standard_rows(found, "groups"):
+            column[f"median, {row['group']}"] = "{} ({})".format(*_median(row))
+        estimates.append(column)
+    figures = [dict(overview(found)) | {"sites": f"{len(found['sites']):,}"} for found in results.values()]
+    lines = [
+        [key, *(column.get(key, formatting.NOTHING) for column in part)]
+        for part in (estimates, figures)
+        for key in columns_of(part)
+    ]
+    return Table("comparison", ["", *results], lines, frozenset(range(len(results) + 1)))
+
+
+def _coefficients(found: Row, rows: Sequence[Row]) -> Table:
+    ratio, interval = found["ratio"], interval_heading(found)
+    statistic = "z" if ratio else "t" if found["analysis"] == "glm" else "statistic"
+    headings = [ratio, interval, "p", "coef", "SE", statistic] if ratio else ["coef", interval, "p", "SE", statistic]
+    cells = []
+    for row in rows:
+        texts = [*estimate(row, as_ratio=bool(ratio)), "", *[""] * bool(ratio), "", ""]
+        if ratio and row["coefficient"] is not None:
+            texts[3] = estimate(row, as_ratio=False)[0]
+        if row["std_error"] is not None:
+            value = row["statistic"]
+            texts[2], texts[-2] = p_value(row["p_value"]), significant(row["std_error"])
+            texts[-1] = f"{value:.2f}" if value is not None and abs(value) < 1e5 else significant(value, digits=3)
+        cells.append([str(row["term"]), *texts])
+    return _without_empty_columns("coefficients", ["term", *headings], cells)
+
+
+def _survival(found: Row, rows: Sequence[Row]) -> Table:
+    headings = ["group", "time", "at risk", "events", "censored", "survival", interval_heading(found)]
+    cells = [
+        [
+            str(row["group"]),
+            time_text(row["time"]),
+            *(_count(row[key]) if key in row else "" for key in ("at_risk", "events", "censored")),
+            formatting.NOTHING if row["survival"] is None else f"{row['survival']:.3f}",
+            "" if None in (row["lower"], row["upper"]) else f"{row['lower']:.3f} to {row['upper']:.3f}",
+        ]
+        for row in rows
+    ]
+    return _without_empty_columns("survival", headings, cells)
+
+
+def _abridge_survival(rows: Sequence[Row]) -> list[Row]:
+    """Keep evenly spaced rows of each group. Events and censorings are left out, because they would not add up."""
+    groups = by_group(rows)
+    most = max(2, min(ABRIDGED_SURVIVAL_ROWS, MAX_TEXT_ROWS // len(groups)))
+    return [
+        {key: value for key, value in group[index].items() if key not in ("events", "censored")}
+        for group in groups.values()
+        for index in sorted({round(i * (len(group) - 1) / (most - 1)) for i in range(most)})
+    ]
+
+
+def _groups(found: Row, rows: Sequence[Row]) -> Table:
+    headings = ["group", "rows", "events", "median", interval_heading(found)]
+    cells = []
+    for row in rows:
+        median, interval = _median(row)
+        counts = _count(row["rows"]), _count(row["events"])
+        cells.append([str(row["group"]), *counts, median, "" if found.get("privacy") else interval])
+    return _without_empty_columns("groups", headings, cells)
+
+
+def _median(row: Row) -> tuple[str, str]:
+    if not row["rows"]:
+        return formatting.NOTHING, formatting.NOTHING
+    median, lower, upper = ("not reached" if row[key] is None else time_text(row[key]) for key in COLUMNS["groups"][3:])
+    return median, lower if row["median_lower"] is None else f"{lower} to {upper}"
+
+
+def _importance(found: Row, rows: Sequence[Row]) -> Table:
+    cells = [[str(row["column"]), f"{100 * (row['gain_share'] or 0):.1f} %", cell("", row["splits"])] for row in rows]
+    return Table("importance", ["column", "share of gain", "splits"], cells)
+
+
+_BUILT_IN = {"survival": _survival, "groups": _groups, "importance": _importance}
+
+
+def _generic(name: str, rows: Sequence[Row]) -> Table:
+    keys = columns_of(rows) or [""]
+    is_text = [any(row.get(key) is not None and not is_number(row[key]) for row in rows) for key in keys]
+    cells = [[cell(key, row.get(key)) for key in keys] for row in rows]
+    return Table(name, [label(key) for key in keys], cells, frozenset(i for i, text in enumerate(is_text) if text))
+
+
+def _without_empty_columns(name: str, headings: Sequence[str], cells: Sequence[Sequence[str]]) -> Table:
+    kept = [i for i in range(len(headings)) if not i or any(row[i] for row in cells)]
+    return Table(name, [headings[i] for i in kept], [[row[i] for i in kept] for row in cells])
+
+
+def _count(value: float | None) -> str:
+    return formatting.NOTHING if value is None else f"{value:,.0f}"
+
+
+def _ratio(value: float | None, relative_spread: float) -> str:
+    """Format an exponentiated coefficient, which is ``None`` after an overflow and 0 after an underflow."""
+    if value is None or value < 1e-307:
+        return ">1e+308" if value is None else "<1e-307"
+    return significant(value, value * relative_spread, digits=3)
+
+
+def _exponent(value: float) -> int:
+    return math.floor(math.log10(abs(value)))
+
+
+def _pad(text: str, width: int, *, is_left: bool = True) -> str:
+    spaces = " " * (width - cell_len(text))
+    return text + spaces if is_left else spaces + text
+
+
+def _wrap(text: str, width: int, prefix: str = "", indent: int = 0) -> list[str]:
+    lines = textwrap.wrap(printable(text), max(width - indent, 1), break_long_words=False, break_on_hyphens=False)
+    return [((" " * indent if i else prefix) + line).rstrip() for i, line in enumerate(lines or [""])]
