@@ -163,7 +163,8 @@ class Analysis(TableOptions, SelfEvaluating):
         """See ``Task``."""
         survey = self.source().survey(site)
         try:
-            if not survey.refused:
+            # Where privacy applies, a refusal must not depend on one record.
+            if not (survey.refused or site.secret or site.access.is_lenient):
                 self.read(site)
         except TaskError as err:
             return dataclasses.replace(survey, refused=(disclosure.redact_error(err),))

@@ -59,7 +59,7 @@ _NOT_PRIVATE = {
 }
 _CUSTOM_NOT_PRIVATE = ("nothing bounds one record's influence on a custom analysis's sums", "leave the table out")
 
-_STORED_TABLES = frozenset({"run", "training", "strategy", "round", "evaluation", "journal", "analysis"})
+_STORED_TABLES = frozenset({"run", "training", "round", "evaluation", "journal", "analysis"})
 
 
 def check(config: RunConfig) -> None:
@@ -93,7 +93,7 @@ def check(config: RunConfig) -> None:
 def check_written(tables: Mapping[str, Any]) -> None:
     """Reject the ignored keys of a valid run file, even those with their default value, such as ``rounds = 10``.
 
-    A stored configuration has every table with all of its defaults, and is exempt.
+    A stored configuration has all of ``_STORED_TABLES`` with their defaults, and is exempt.
     """
     if not tables.keys() >= _STORED_TABLES:
         for table in USED_KEYS:

@@ -16,14 +16,31 @@ pytestmark = [
     proxies.needs_haproxy,
 ]
 
+REGRESSION = """
+[run]
+dataset = "sepsis"
+
+[task]
+name = "glm"
+target = "sepsis"
+classes = ["no", "yes"]
+columns = ["age", "crp"]
+
+[secagg]
+"""
+
 
 @pytest.fixture(scope="module")
 def hospitals(kube, task_image, site_image, tmp_path_factory):
     # The initial policy is what a preset adds. The fleet's ConfigMap takes precedence until a test deletes it.
     values = {"policy": {"initial": "safe"}}
-    with Hospitals(kube, tmp_path_factory.mktemp("operator"), example_files(), values=values) as made:
+    files = example_files()
+    files["policy.toml"] = files["policy.toml"].replace("[privacy]\n", '[analyses]\nallow = ["glm"]\n\n[privacy]\n', 1)
+    with Hospitals(kube, tmp_path_factory.mktemp("operator"), files, values=values) as made:
         made.apply("--force")
         made.first_run = made.run("fl run start secure.toml")
+        (made.folder / "glm.toml").write_text(REGRESSION)
+        made.regression = made.run("fl run start glm.toml")
         yield made
 
 
@@ -51,6 +68,12 @@ def test_the_example_ends_with_secure_rounds_in_task_pods_that_mount_one_dataset
     assert "run completed: 1 of 1 round" in hospitals.run("fl run start icu.toml")
     assert visible_data(hospitals, task_pod(hospitals, "berlin")) == ["/data/records/icu/patients.csv"]
     assert "sepsis-icu" in hospitals.as_owner("berlin", "dataset", "list")
+
+
+def test_a_regression_is_fitted_from_masked_sums_in_task_pods(hospitals):
+    assert "run completed" in hospitals.regression
+    assert "odds ratio" in hospitals.regression
+    assert "1,200 rows" in hospitals.regression
 
 
 def test_the_egress_log_and_the_policy_survive_an_upgrade_and_a_restart(hospitals):

@@ -357,6 +357,7 @@ def test_a_revoked_permission_prevents_submission_and_resume(centre):
     ("tables", "files", "message"),
     [
         ({"strategy": {"name": "lab:Strategy"}}, {"lab.py": ""}, "a strategy cannot be uploaded"),
+        ({"analysis": {}}, {"lab.py": ""}, "an analysis cannot be uploaded"),
         ({}, {"lab/../../../x.py": ""}, "the upload cannot contain"),
         ({}, {"lab.py": "?"}, "not valid Base64"),
         ({}, {}, "has no lab.py"),
