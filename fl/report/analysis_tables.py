@@ -269,7 +269,7 @@ def text_table(table: Table, width: int) -> Iterator[str]:
         yield from [""] * bool(index)
         for row in rows:
             is_wrapped = 0 in table.text_columns and cell_len(row[0]) > widths[0]
-            if index and not any(row[i] for i in part):
+            if index and all(row[i] in ("", formatting.NOTHING) for i in part):
                 continue
             *above, first = chop_cells(row[0], widths[0]) if is_wrapped else [row[0]]
             yield from above
