@@ -240,12 +240,13 @@ class Basis:
     def notes(self, solution: Solution) -> list[str]:
         """Return notes on dropped terms, replaced reference levels and numerical accuracy."""
         is_aliased_T = solution.is_aliased_P[len(solution.is_aliased_P) - len(self) :]
+        within = "" if len(solution.is_aliased_P) > len(self) else ", or constant, within sites"
         present = {*self.terms, *self.references}
         absent = [term for term in self.design.terms if term not in present]
         dropped = {
             "constant": [term.name for term in absent if term.level == NUMERIC],
             "without rows": [term.name for term in absent if term.level != NUMERIC],
-            "collinear with earlier terms or with the sites' own baselines": [
+            f"collinear with earlier terms{within}": [
                 name for name, is_aliased in zip(self.names, is_aliased_T, strict=True) if is_aliased
             ],
         }

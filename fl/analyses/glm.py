@@ -103,10 +103,9 @@ class GLM(Analysis):
             raise ConfigError(
                 f"task.exposure is set, but the family is {self.family}", hint='set family = "poisson", or use offset'
             )
+        taken = {"", *self.columns, self.target, self.group, *self.categories, *self.yes_no, *self.dates}
         for key, column in (("offset", self.offset), ("exposure", self.exposure)):
-            if column is None:
-                continue
-            if not column or column in (*self.columns, self.target, self.group, *self.categories, *self.yes_no):
+            if column is not None and column in taken:
                 raise ConfigError(
                     f"task.{key} is {column!r}, must be a numeric column that has no other role",
                     hint="leave it out of task.columns, or add a copy of the column to the tables",
@@ -145,16 +144,16 @@ class GLM(Analysis):
             )
 
     def fields(self, step: Step) -> Mapping[str, Field]:  # noqa: D102
+        self._check_name(step)
         if step.name == "moments":
             return self.design.fields() | {"outcome": Moments(2), "counts": Integers(3), "saturated": Reals(1)}
         parameters = len(self.design.basis(step)) + (not self.site_effects)
         if step.name == "likelihood":
             return newton.fields(parameters) | {"pearson": Moments(int(self.family != "binomial"))}
-        if step.name == "sandwich" and self.robust:
-            return {"variances": Reals(parameters), "clusters": Integers(1)}
-        raise TaskError("the analysis glm has no such step with these options", public=True)
+        return {"variances": Reals(parameters), "clusters": Integers(1)}
 
     def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:  # noqa: D102
+        self._check_name(step)
         if step.name == "moments":
             return self.design.answer(rows) | self._describe_outcome(rows)
         local = self._evaluate(step, rows)
@@ -198,6 +197,10 @@ class GLM(Analysis):
             "the task glm does not support [privacy], because clipping and noise would invalidate its intervals",
             hint='leave the table out, or train a private linear model with name = "tabular" and hidden = []',
         )
+
+    def _check_name(self, step: Step) -> None:
+        if step.name not in ("moments", "likelihood", *["sandwich"] * self.robust):
+            raise TaskError("the analysis glm has no such step with these options", public=True)
 
     def _offsets(self, rows: Rows) -> F64:
         if self.exposure:

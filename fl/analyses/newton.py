@@ -27,8 +27,8 @@ from fl.errors import RunError
 MAX_EVALUATIONS = 40
 """The limit on sums for one optimum, including halved steps."""
 
-_CONVERGED, _SETTLED = 1e-14, 1e-8
-"""The decrement and the movement below which the fit has converged."""
+_CONVERGED, _SETTLED = 1e-14, 1e-13
+"""The decrement and the movement below which the fit has converged. The movement bounds the error of the Hessian."""
 
 _DIVERGED = 1e-10
 """A decrement below this, after three steps that did not shrink, means that the optimum is at infinity."""
@@ -151,7 +151,8 @@ def minimise(
         decrement = -float(gradient_P @ step_P) / current.dispersion
         previous, movement = movement, float(step_P @ first.hessian_PP @ step_P)
         is_rounding = movement <= 1e-26 * largest * (1 + point_P @ point_P)
-        if is_rounding or (decrement < _CONVERGED and movement < _SETTLED):
+        # After a step below 1e-8, quadratic convergence leaves only rounding errors.
+        if is_rounding or (decrement < _CONVERGED and (movement < _SETTLED or max(previous, movement) < 1e-8)):
             break
         stalls = stalls + 1 if movement > previous / 4 else 0
         if stalls >= 3 and decrement < min(_DIVERGED, 1e-4 * movement) and not ridge_P.any():
