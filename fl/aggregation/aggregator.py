@@ -358,7 +358,7 @@ class Aggregator:
         Once half of the sites have replied (successfully, unless ``count_failures``), stragglers get ``linger_s``.
         """
         pending, counted = set(asked), 0
-        for reply, waited_s in self.exchange.replies(request, asked, window):
+        for reply, waited_s in self.exchange.replies(request, asked, window, needs_all=self.needs_all):
             pending.discard(reply.site)
             if reply.failure:
                 on_failure(reply, reply.failure, waited_s)

@@ -527,6 +527,8 @@ class Exchange:
         asked: Collection[str],
         window: Window,
         until_s: Callable[[], float | None] = lambda: None,
+        *,
+        needs_all: bool = False,
     ) -> Iterator[tuple[Reply, float]]:
         """Yield each reply to a request with its latency, until all sites have replied or the window closes.
 
@@ -537,9 +539,15 @@ class Exchange:
             asked: The sites that it was sent to.
             window: The timeout.
             until_s: If it returns a Unix time, replies are read until exactly then, regardless of the window.
+            needs_all: Stop waiting once a site that has not replied has been offline for ``round.rejoin_s``.
         """
         waiting, clock = set(asked), self.journal.clock
+        checked_s = online_s = clock.monotonic()
         while True:
+            if needs_all and (now_s := clock.monotonic()) >= checked_s + MIN_RETRY_S:
+                checked_s, online_s = now_s, now_s if waiting <= set(self.online()) else online_s
+                if now_s - online_s > self.config.rejoin_s:
+                    return
             read_until_s = until_s()
             left_s = (window.left_s if waiting else 0.0) if read_until_s is None else read_until_s - clock.unix_time()
             if left_s <= 0:

@@ -42,11 +42,13 @@ class Scope:
         terms: The number of coefficients.
         time_step: The width of a survival curve's intervals.
         depth: The depth of the trees.
+        sums: The most sums that the fit takes; 0 if the options do not determine it.
     """
 
     terms: int = 0
     time_step: float | None = None
     depth: int = 0
+    sums: int = 0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -76,8 +76,9 @@ class TableSource(Tabular):
         """Return the target as numbers or as indices into ``classes``, with NaN if it is missing."""
         if not self.classes:
             return table.numbers(self.target)
-        values_N = table.choices(self.target, self.classes, warns=False)
-        return _only_listed(table, self.target, values_N, len(self.classes), "task.classes")
+        listed = (False, True) if self.classes == (0, 1) else self.classes  # also matches yes and no
+        values_N = table.choices(self.target, listed, warns=False)
+        return _only_listed(table, self.target, values_N, len(listed), f"task.classes = {list(self.classes)}")
 
     def labels(self, source: Path | None) -> I64:
         """See ``Tabular``; rows without a target count as the lowest label."""

@@ -81,6 +81,15 @@ def test_a_lost_site_is_waited_for(tmp_path, secure, at):
     assert study.sites.asked() == sorted([1, 2, 3, at])
 
 
+def test_a_site_that_is_lost_without_a_reply_is_not_waited_for_until_the_deadline(tmp_path):
+    study = Study(tmp_path)
+    lose(study, "site-2", at=2, for_s=math.inf)
+    replies = study.sites.replies
+    study.sites.replies = lambda timeout_s: (reply for reply in replies(timeout_s) if not reply.failure)
+    check_failed(study, TooFewSitesError, "site-2: is not online")
+    assert 360 <= study.sites.time.now_s <= 480  # round.rejoin_s and round.wait_s, polled once a minute
+
+
 def test_a_site_that_stays_away_fails_the_fit_and_resuming_starts_again(tmp_path):
     study = Study(tmp_path, round={"wait_s": 600.0})
     lose(study, "site-2", at=2, for_s=700)
