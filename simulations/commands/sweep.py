@@ -108,11 +108,6 @@ def run_variants(
     """
     from simulations.commands import sources
 
-    if name := next((it.scenario.config.task["name"] for it in variants if it.scenario.config.analysis), None):
-        raise ConfigError(
-            f"a sweep compares training curves, but the task {name} is an analysis",
-            hint="run each variant with fl sim run FILE --set KEY=VALUE",
-        )
     results = _complete(variants, directory)
     runs = {variant.name: _run(variant, directory, search_path) for variant in variants if variant.name not in results}
     if results and not quiet:

@@ -108,7 +108,6 @@ def test_no_command_imports_torch_or_scipy_for_an_analysis():
         ("sim run", {"engine": {"mode": "vectorised"}}, "engine.mode vectorised does not apply to an analysis"),
         ("sim run", {"hostile": [{"kind": "label_flip", "share": 0.5}]}, "[[hostile]] does not apply to an analysis"),
         ("sim baselines", {}, "whose federated result is already that of pooled data"),
-        ("sim sweep", {"sweep": {"seeds": [1, 2]}}, "a sweep compares training curves"),
         ("task train", {}, "fl sim run RUN.toml fits it"),
     ],
 )
