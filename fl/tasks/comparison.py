@@ -1,6 +1,6 @@
 """Decides whether two ``[task]`` tables evaluate on the same examples, so that their models can be compared.
 
-A key is a *model option* if it changes only the network or its preprocessing. Every other key may change which examples
+A key is a *model option* if it changes only the model or its preprocessing. Every other key may change which examples
 a site holds out or what their labels are. The lists name the model options, so that a new key is refused by default.
 """
 
@@ -17,18 +17,23 @@ MODEL_OPTIONS: Mapping[str, frozenset[str]] = {
     "digits": frozenset({"network", "hidden", "normalisation", "centred"}),
     "images": frozenset({"width", "normalisation", "size", "channels", "window", "ground"}),
     "text": frozenset({"rank", "alpha", "lora_factors", "target_modules", "dtype"}),
+    "gbdt": frozenset({"trees", "depth", "learning_rate", "bins", "min_leaf", "l2", "growth"}),
+    "glm": frozenset({"ridge", "robust"}),
+    "cox": frozenset({"ridge"}),
+    "kaplan_meier": frozenset(),
 }
 """The model options of each built-in task. None is a path, because the centre authorises paths only in ``[task]``."""
 
 FEATURE_OPTIONS = frozenset({"columns", "categories", "dates", "yes_no"})
-"""Model options of the tabular task if ``group`` is set. Otherwise a row's features decide whether it is held out."""
+"""Model options of ``tabular`` and ``gbdt`` if ``group`` is set. Otherwise a row's features decide whether it is held
+out. For ``glm`` and ``cox`` they also decide which rows are dropped as incomplete."""
 
 
 def model_options(task: Mapping[str, Any], *, is_private: bool = False) -> frozenset[str]:
     """Return the keys in which another model's ``[task]`` may differ. A custom task has none."""
     keys = MODEL_OPTIONS.get(task["name"], frozenset())
     if task.get("group"):
-        return keys | FEATURE_OPTIONS if task["name"] == "tabular" else keys
+        return keys | FEATURE_OPTIONS if task["name"] in ("tabular", "gbdt") else keys
     # Under differential privacy, nearly every option is part of an example's identity; see ``identities.of_content``.
     return keys & NON_READER_OPTIONS if is_private and task["name"] != "digits" else keys
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fl.analyses import Analysis
 from fl.arrays import ArrayFile, Arrays
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, JournalError, TaskError
@@ -21,7 +22,10 @@ from fl.tasks.frozen import check_complete
 from fl.workflows import standardisation
 
 if TYPE_CHECKING:
-    from fl.tasks.export import Exported
+    from fl.tasks.export_file import Exported
+
+
+NO_MODEL_HINT = "only cox, gbdt, and glm without task.site_effects have one"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +68,8 @@ def from_journal(directory: Path) -> TrainedModel:
     """
     state = load_state(directory)
     number = state.final_model.round if state.final_model else state.committed_rounds
+    if state.measured and state.measured.question == "analysis" and not state.final_model:
+        raise JournalError(f"the analysis in {directory} has estimates, but no model that predicts", hint=NO_MODEL_HINT)
     if not (state.created and state.model_digest and (number or state.final_model)):
         raise JournalError(f"the run in {directory} has no trained model", hint=f"fl report {directory} shows why")
     path = checkpoint.model_path(directory, number)
@@ -91,6 +97,11 @@ def export(trained: TrainedModel, out: Path, options: ExportOptions) -> Exported
         table["base"] = str(options.base.resolve())
     task = registry.create(table["name"], task_options(table), search_path=search_path)
     with ArrayFile(trained.path) as file:
+        if isinstance(task, Analysis):
+            require("onnx", "onnxruntime", extra="export")
+            from fl.analyses.export import export_analysis
+
+            return export_analysis(task, file.arrays(), out, name=table["name"], lineage=_lineage(trained))
         check_complete(dict(file.layout.entries), "exported")
         if agreed := standardisation.of_model(file):
             task = task.with_options(agreed)
@@ -117,6 +128,11 @@ def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str
     if options.task_file:
         raise ConfigError("--task is for the model of a Flower app, but this run has a task", hint="leave it out")
     table = dict(trained.config["task"])
+    if ":" in table["name"] and "analysis" in trained.config:
+        raise TaskError(
+            f"cannot export this model: the custom analysis {table['name']} predicts with Python code, not a graph",
+            hint="fl model download gives the tensors for its predict method",
+        )
     if ":" in table["name"] and options.code is None:
         raise TaskError(
             f"the model's task is {table['name']}, and exporting it runs that code on this computer",

@@ -13,7 +13,7 @@ from fl.errors import ConfigError, StorageError
 from server.commands.connect import AsJson, CaFile, Home, Server, TokenFile, required_client
 
 if TYPE_CHECKING:
-    from fl.tasks.export import Exported
+    from fl.tasks.export_file import Exported
     from fl.workflows.export import ExportOptions, TrainedModel
     from server.client import Client
 
@@ -49,7 +49,7 @@ def export(
 ) -> None:
     """Export a model with its preprocessing as one ONNX file.
 
-    The file is verified against torch. A journal directory needs no centre.
+    The file is verified against the task's evaluation. A journal directory needs no centre.
     """
     import contextlib
     import dataclasses
@@ -74,13 +74,15 @@ def export(
         return
     manifest = exported.manifest
     inputs = len(manifest.inputs)
-    output = f"{len(manifest.classes)} classes" if manifest.classes else "regression"
+    number = "regression" if manifest.output == "value" else f"output {manifest.output}"
+    output = f"{len(manifest.classes)} classes" if manifest.classes else number
+    of_round, reference = (f"round {lineage['round']}, ", "torch") if lineage["round"] else ("", "the fitted model")
     privacy = "" if lineage["epsilon"] is None else f", ε = {lineage['epsilon']:.3g}"
     console.say(
-        f"wrote {out} ({console.human_bytes(exported.size_bytes)}): run {lineage['run']}, round {lineage['round']}, "
+        f"wrote {out} ({console.human_bytes(exported.size_bytes)}): run {lineage['run']}, {of_round}"
         f"{inputs} input{'s' * (inputs != 1)}, {output}{privacy}"
     )
-    console.say(f"largest difference from torch: {exported.max_error:.1e}; sha256 {exported.digest}")
+    console.say(f"largest difference from {reference}: {exported.max_error:.1e}; sha256 {exported.digest}")
 
 
 def export_model(

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F64, I64
-from fl.config import check_range, unknown
+from fl.config import check_range, to_dict, unknown
 from fl.data import tables
 from fl.data.holdout import holdout_of
 from fl.data.tables import holdout_rows
@@ -216,6 +216,12 @@ class TabularData(TableOptions):
         if column in self.dates:
             return "date", (), datetime.date.fromisoformat(str(self.dates[column])).isoformat()
         return "yes_no" if column in self.yes_no else "number", (), ""
+
+    def parser_options(self) -> dict[str, Any]:
+        """Return the options with which an exported model reads tables."""
+        options = to_dict(self)
+        keys = ("separator", "decimal", "header", "missing_values", "value_map", "censored", "year_cutoff")
+        return {key: options[key] for key in keys if options.get(key) is not None}
 
     def indicators(self, column: str) -> range:
         """Return the values of ``read_column`` that each get a 0/1 input; none for a column that is standardised."""

@@ -16,13 +16,11 @@ import torch
 from torch import Tensor, nn
 
 from fl import seeding
-from fl.config import to_dict
 from fl.data import scaling, tables
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.serving import Examples, Input, ServingModule
 
-_READER_OPTIONS = ("separator", "decimal", "header", "missing_values", "value_map", "censored", "year_cutoff")
 _SYNTHETIC_ROWS = 640
 """About a fifth of them are evaluation rows, which the export compares."""
 
@@ -30,7 +28,6 @@ _SYNTHETIC_ROWS = 640
 def serving_module(task: TabularData, model: nn.Module) -> ServingModule:
     """See ``Task.serving_module``."""
     inputs = tuple(_input(task, column) for column in task.columns)
-    options = to_dict(task)
     return ServingModule(
         module=_Pipeline(task, model),
         inputs=inputs,
@@ -38,7 +35,7 @@ def serving_module(task: TabularData, model: nn.Module) -> ServingModule:
         target=task.target,
         classes=task.classes,
         examples=functools.partial(_examples, task, inputs),
-        parser={key: options[key] for key in _READER_OPTIONS if options.get(key) is not None},
+        parser=task.parser_options(),
     )
 
 

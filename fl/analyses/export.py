@@ -1,0 +1,167 @@
+"""Writes the model of ``glm``, ``cox`` or ``gbdt`` as a verified ONNX file, without torch.
+
+The verification has two independent paths from the same synthetic table. One is the evaluation at a site: its table
+reader and ``Analysis.predict``. The other is prediction: the request parser, and the finished file in onnxruntime.
+
+Shape letters: N rows.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fl import seeding
+from fl.analyses import export_graphs
+from fl.analyses.base import Analysis
+from fl.analyses.cox import Cox
+from fl.analyses.gbdt.task import BoostedTrees
+from fl.analyses.gbdt.trees import Forest
+from fl.analyses.glm import GLM
+from fl.analyses.linear import NUMERIC, LinearModel
+from fl.analyses.rows import Rows, TableSource
+from fl.arrays import F64, Arrays
+from fl.data import data_warnings, tables
+from fl.errors import TaskError
+from fl.predict.encoding import Encoder
+from fl.predict.manifest import Input, Manifest
+from fl.predict.schema import Schema
+from fl.tasks import export_file
+from fl.tasks.site import Site
+
+_ROWS = 256
+"""The number of synthetic rows."""
+
+_Columns = dict[str, F64]
+
+
+def export_analysis(
+    analysis: Analysis, arrays: Arrays, out: Path, *, name: str, lineage: Mapping[str, Any]
+) -> export_file.Exported:
+    """Export the model of a built-in analysis; see ``fl.tasks.export.export_task`` for the arguments and errors."""
+    if not isinstance(analysis, GLM | Cox | BoostedTrees):
+        raise TaskError(f"the analysis {name} has no model that can be exported")
+    source = analysis.source()
+    offset = (analysis.offset or analysis.exposure) if isinstance(analysis, GLM) else None
+    names = [*analysis.columns, *filter(None, [offset])]
+    manifest = export_file.describe(
+        Manifest(
+            task=name,
+            inputs=tuple(_input(source, column, is_lenient=column in analysis.optional_columns()) for column in names),
+            target="" if isinstance(analysis, Cox) else source.target,
+            classes=source.classes,
+            output="log_hazard_ratio" if isinstance(analysis, Cox) else "value",
+            parser=source.parser_options(),
+            lineage=dict(lineage),
+        )
+    )
+    graph, generator = export_graphs.Graph(), seeding.generator(0, "export", "table")
+    if isinstance(analysis, BoostedTrees):
+        forest = Forest.from_arrays(arrays)
+        scores, drawn = export_graphs.tree_ensemble(graph, forest), _at_thresholds(forest, manifest.inputs, generator)
+    else:
+        linear = LinearModel.from_arrays(arrays)
+        scores = _linear_scores(graph, analysis, linear, manifest.inputs)
+        drawn = _near_centres(analysis, linear, manifest.inputs, generator)
+    model = graph.finish(scores, len(names), is_classifier=bool(manifest.classes))
+    export_file.name_interface(model.graph, names, manifest.output_name, stack=True)
+
+    # The drawn values are also given to the graph directly, because a table rounds dates.
+    cells = {spec.name: _cells(spec, drawn[spec.name]) for spec in manifest.inputs}
+    encoded, read = Encoder(Schema(manifest), None).encode(cells), _read_as_site(source, cells)
+    inputs = {column: np.concatenate([encoded[column], drawn[column]]) for column in names}
+    rows = Rows(values={column: np.concatenate([read[column], drawn[column]]) for column in names})
+    predictions = analysis.predict(arrays, rows)
+    if manifest.classes:
+        predictions = np.stack([np.zeros(len(rows)), predictions], axis=1)
+    expected = export_file.expected_outputs(predictions, manifest, len(rows))
+    content = export_file.serialise(model, manifest, inputs, expected)
+    return export_file.write_verified(content, out, inputs, expected, predictions, is_preprocessing_verified=True)
+
+
+def _input(source: TableSource, column: str, *, is_lenient: bool) -> Input:
+    kind, values, origin = source.feature(column)
+    is_strict = kind == "category" and not is_lenient
+    return Input(name=column, kind=kind, values=values, origin=origin, is_optional=is_lenient, is_strict=is_strict)
+
+
+def _linear_scores(graph: export_graphs.Graph, analysis: GLM | Cox, model: LinearModel, inputs: Sequence[Input]) -> str:
+    scores = export_graphs.linear_predictor(graph, model)
+    bounds = [(-1, len(spec.values)) if spec.kind == "category" else (-math.inf, math.inf) for spec in inputs]
+    if isinstance(analysis, GLM):
+        if analysis.offset or analysis.exposure:
+            offsets = graph.add("Gather", export_graphs.INPUT, [len(analysis.columns)], axis=1)
+            scores = graph.add("Add", scores, graph.add("Log", offsets) if analysis.exposure else offsets)
+        if analysis.exposure:
+            bounds[-1] = (0, math.inf)
+        if analysis.family == "poisson":
+            scores = graph.add("Exp", scores)
+    return export_graphs.nan_unless_between(graph, scores, bounds)
+
+
+def _near_centres(
+    analysis: GLM | Cox, model: LinearModel, inputs: Sequence[Input], generator: np.random.Generator
+) -> _Columns:
+    """Draw rows whose linear predictor varies by about 1, whatever the units, so that every term is verified."""
+    drawn = {spec.name: _draw(spec, generator) for spec in inputs}
+    for column, level, centre, slope in zip(
+        model.columns_T, model.levels_T, model.centres_T, model.slopes_T, strict=True
+    ):
+        if level == NUMERIC and (spec := inputs[column]).kind != "yes_no":
+            deviation = 1 / (abs(slope) * math.sqrt(len(inputs))) if abs(slope) > 1e-300 else 1
+            drawn[spec.name] = centre + drawn[spec.name] * deviation
+    if isinstance(analysis, GLM) and (column := analysis.offset or analysis.exposure):
+        offsets_N = drawn[column] - model.intercept
+        drawn[column] = np.exp(offsets_N) if analysis.exposure else offsets_N
+    return drawn
+
+
+def _at_thresholds(forest: Forest, inputs: Sequence[Input], generator: np.random.Generator) -> _Columns:
+    """Draw rows with missing values, and with numbers at a threshold or the smallest step above it."""
+    drawn = {}
+    for column, spec in enumerate(inputs):
+        values_N = _draw(spec, generator)
+        if spec.kind in ("number", "date") and len(thresholds := forest.threshold[forest.column == column]):
+            chosen_N = generator.choice(thresholds, _ROWS)
+            is_above_N = (values_N > 0) & (chosen_N < np.finfo(np.float64).max)
+            values_N = np.nextafter(chosen_N, np.where(is_above_N, np.inf, chosen_N))
+        drawn[spec.name] = np.where(generator.random(_ROWS) < 0.15, np.nan, values_N)
+    return drawn
+
+
+def _draw(spec: Input, generator: np.random.Generator) -> F64:
+    levels = {"category": len(spec.values) + (not spec.is_strict), "yes_no": 2}.get(spec.kind)
+    return generator.normal(size=_ROWS) if levels is None else generator.integers(0, levels, _ROWS).astype(np.float64)
+
+
+def _cells(spec: Input, values_N: F64) -> list[Any]:
+    """Return a column of graph inputs as a table would hold it."""
+    known_N = np.nan_to_num(values_N)
+    cells: list[Any] = known_N.tolist()
+    if spec.kind == "date":
+        first, last, origin = (np.datetime64(day, "s") for day in ("1900-01-02", "2099-12-30", spec.origin))
+        times_N = origin + (np.clip(known_N, -1e6, 1e6) * 86400).astype("timedelta64[s]")
+        cells = np.clip(times_N, first, last).astype(str).tolist()
+    elif spec.kind != "number":
+        words = [str(tables.as_text(value)) for value in spec.values] or ["no", "yes"]
+        cells = np.array([*words, f"not {max(words, key=len)}"])[known_N.astype(np.int64)].tolist()
+    return [None if math.isnan(value) else cell for value, cell in zip(values_N, cells, strict=True)]
+
+
+def _read_as_site(source: TableSource, cells: Mapping[str, list[Any]]) -> _Columns:
+    """Write the cells as a table, with zeros for the outcome, and read it as a site does."""
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    table = pa.table({**dict.fromkeys((*source.columns, source.target), np.zeros(_ROWS)), **cells})
+    reader = dataclasses.replace(source, header=None, totals_row="keep", group=None)
+    with tempfile.TemporaryDirectory() as directory, data_warnings.collect():  # warnings about synthetic data
+        parquet.write_table(table, Path(directory, "synthetic.parquet"))
+        read, _ = reader.read_table(Site("export", Path(directory)))
+        return {column: reader.read_column(read, column) for column in cells}
