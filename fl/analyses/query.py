@@ -15,6 +15,7 @@ import numpy as np
 
 from fl.analyses.base import Analysis
 from fl.analyses.codec import BITS, Field, Integers
+from fl.analyses.row_cache import RowCache
 from fl.analyses.steps import Step, Total
 from fl.arrays import I64, Arrays, vector_of
 from fl.config import check_range
@@ -32,6 +33,8 @@ MAX_LENGTH = 1 << 23
 CHECKSUM_BYTES = 6
 PREFIX = Integers(3, 8 * CHECKSUM_BYTES)
 """The dropped rows, the checksum and the overflow flag."""
+
+_ROWS = RowCache()
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -95,7 +98,7 @@ class AnalysisQuery(Query):
         fields = task.fields(step)
         if _length(fields) != self.length:
             raise TaskError("the site's code of the analysis differs from the centre's", public=True)
-        rows = task.read(site)
+        rows = _ROWS.read(self.fit, task, site)
         with np.errstate(all="ignore"):  # the flag reports what is not finite
             values = task.answer(step, rows)
         try:

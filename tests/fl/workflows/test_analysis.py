@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from fl.aggregation import suspension
+from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RunError, TooFewSitesError
 from fl.journal import events, snapshot
 from fl.journal.event_log import Journal, load_state, read
@@ -16,7 +17,7 @@ from fl.protocol.approval import PENDING
 from fl.protocol.port import ANALYSES, CAPABILITIES, Failure
 from fl.workflows.analytics import RESULT
 from simulations.world.clock import START_TIME_S
-from tests.support.rounds.fits import SUMS, TASK, Study, number_of
+from tests.support.rounds.fits import SUMS, TASK, CentralMoments, Study, number_of
 from tests.support.rounds.hospitals import TASK as TABULAR
 from tests.support.rounds.killed import Killed, in_child, kill_at
 
@@ -329,3 +330,23 @@ def test_training_cannot_start_from_the_model_of_an_analysis(tmp_path):
     training.config = type(study.config).from_dict({"task": TABULAR, "run": {"initial_model": str(model)}})
     with pytest.raises(ConfigError, match=r"run.initial_model is the model of an analysis \(custom\)"):
         training.serve()
+
+
+def test_a_site_reads_its_table_once_for_all_sums_unless_its_settings_change(tmp_path, monkeypatch):
+    study, numbers, reads, read_rows = Study(tmp_path), [], [], CentralMoments.read
+
+    def count(analysis, site, part="training"):
+        reads.append((site.id, numbers[-1]))
+        return read_rows(analysis, site, part)
+
+    def change_settings(site, request):
+        numbers.append(number_of(request))
+        if (site, numbers[-1]) == ("site-2", 3):
+            worker = study.sites.workers[site]
+            changed = dataclasses.replace(worker.site, task=SiteTask(missing_values=(-1,)))
+            study.sites.workers[site] = dataclasses.replace(worker, site=changed)
+
+    study.sites.failure = change_settings
+    monkeypatch.setattr(CentralMoments, "read", count)
+    study.serve()
+    assert [it for it in reads if it[1]] == [("site-1", 1), ("site-2", 1), ("site-3", 1), ("site-2", 3)]
