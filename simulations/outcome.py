@@ -32,7 +32,7 @@ class ExpectationError(FLError):
 
 @dataclasses.dataclass(eq=False, kw_only=True)
 class SimulatedRun(RunState):
-    """The final state of a simulation, which equals the ``RunState`` that is loaded from its journal.
+    """The final state of a simulation. It compares equal to a ``RunState`` with the same content.
 
     Attributes:
         directory: The journal's directory.

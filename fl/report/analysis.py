@@ -92,7 +92,7 @@ class AnalysisResult:
 
     @property
     def rows(self) -> int:
-        """The number of rows that the fit used."""
+        """The number of rows that the fit used; under differential privacy, of all records or patients."""
         return int(self.data["rows"])
 
     @property

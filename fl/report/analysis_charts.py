@@ -169,7 +169,7 @@ def survival(found: Row) -> list[SurvivalPlot]:
 def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> SurvivalPlot:
     x = Axis(0, end, charts.LEFT + 6, charts.WIDTH - charts.RIGHT - 6)
     y = Axis(0, 1, charts.HEIGHT - charts.BOTTOM, charts.TOP)
-    times = _round_values(0, end)
+    times = _round_values(0, end, density=1.5)
     everything = sorted((row for rows in groups.values() for row in rows), key=lambda row: row["time"])
     columns = [row["time"] for row in _thin(everything, x, 4 * RESOLUTION)]
     is_merged = any(OUTPUT_CONTROL in str(note) for note in found["notes"])
@@ -235,6 +235,7 @@ def _path(corners: Sequence[tuple[float, float]]) -> str:
 
 def _extent(rows: Sequence[Row], *, is_log: bool) -> tuple[float, float]:
     """Return the range of the coefficients' axis. It includes zero, and one huge interval does not set its scale."""
+    rows = [row for row in rows if not is_log or abs(row["coefficient"]) <= MAX_LOG_RATIO] or rows
     points = [row["coefficient"] for row in rows]
     ends = [row[key] for row in rows for key in ("lower", "upper") if row[key] is not None]
     typical = sorted(map(abs, ends))[(len(ends) - 1) // 2] if ends else 0.0
@@ -246,8 +247,8 @@ def _extent(rows: Sequence[Row], *, is_log: bool) -> tuple[float, float]:
     return low - margin, high + margin
 
 
-def _round_values(low: float, high: float) -> list[float]:
-    step = charts.tick_step(high - low)
+def _round_values(low: float, high: float, density: float = 1.0) -> list[float]:
+    step = charts.tick_step((high - low) / density)
     return [i * step for i in range(math.ceil(low / step), math.floor(high / step + 1e-9) + 1)]
 
 
@@ -257,12 +258,13 @@ def _linear_ticks(x: Axis) -> tuple[Tick, ...]:
 
 def _log_ticks(x: Axis) -> tuple[Tick, ...]:
     """Return ticks at round ratios, on an axis of their logarithms."""
-    if x.high - x.low < 1e-12:
+    if x.high - x.low < 1e-11:
         return (Tick(x(0), "1"),)
-    if x.high - x.low < math.log(6):
+    if x.high - x.low < math.log(3):
         ratios = [value for value in _round_values(math.exp(x.low), math.exp(x.high)) if value > 0]
     else:
-        factors = (1, 2, 5) if x.high - x.low < math.log(150) else (1,)
+        width = math.exp(x.high - x.low)
+        factors = (1, 1.5, 2, 3, 5, 7) if width < 12 else (1, 2, 5) if width < 150 else (1,)
         candidates = (factor * 10.0**power for power in range(-3, 4) for factor in factors)
         ratios = [value for value in candidates if x.low <= math.log(value) <= x.high]
     labels = {ratio: f"{ratio:.14g}" for ratio in ratios}

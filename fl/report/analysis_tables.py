@@ -146,7 +146,10 @@ def estimate(row: Row, *, as_ratio: bool) -> tuple[str, str]:
     else:
         # Near 1, a ratio needs as many digits as its coefficient needs decimals.
         relative = row["upper"] - row["lower"] if has_interval else 10 * abs(row["coefficient"])
-        value, lower, upper = (_ratio(row[key], relative) for key in RATIO_COLUMNS)
+        value, lower, upper = (
+            _ratio(row[ratio], row[key], relative)
+            for ratio, key in zip(RATIO_COLUMNS, ("coefficient", "lower", "upper"), strict=True)
+        )
     return value, f"{lower} to {upper}" if has_interval else ""
 
 
@@ -205,11 +208,13 @@ def by_group(rows: Sequence[Row]) -> dict[str, list[Row]]:
 
 def overview(found: Row) -> list[tuple[str, str]]:
     """Return the rows and sites of a result, its summary and its test metrics, as pairs of name and value."""
-    rows = f"about {found['rows']:,}, with noise" if found.get("privacy") else f"{found['rows']:,}"
-    pairs = [("rows used", rows)]
+    # A private result counts all records or patients, also those with missing values.
+    pairs = [(f"{found['protects']}s" if found.get("privacy") else "rows used", f"{found['rows']:,}")]
     if (dropped := found["rows_dropped"]) is not None:
         pairs.append(("rows dropped", f"{dropped:,} with a missing value" if dropped else "0"))
     pairs.append(("sites", f"{len(found['sites']):,}: {formatting.names(found['sites'], 20)}"))
+    excluded = data.excluded_by_reason(found).items()
+    pairs += [("left out", f"{formatting.names(sites, 20)}: {reason}") for reason, sites in excluded]
     pairs += [(label(key), cell(key, value)) for key, value in found["summary"].items()]
     if evaluation := found.get("evaluation"):
         pairs.append(("test set", f"{counted(evaluation['rows'], 'row')} that the fit did not use"))
@@ -227,7 +232,7 @@ def notes(found: Row) -> list[str]:
     else:
         lines.append(f"Computed from {sums} without secure aggregation: the centre saw each site's sums.")
     if guarantee := found.get("privacy"):
-        lines.append(f"Differential privacy: the sites have spent {guarantee}. All counts include noise.")
+        lines.append(f"Differential privacy: the sites have spent {guarantee}. The tables include noise.")
     return lines
 
 
@@ -240,10 +245,7 @@ def as_text(found: Row, width: int) -> str:
         if table.note:
             lines += _wrap(f"({table.note}; for all: fl report DIR --format csv, or fl run export RUN --to csv)", width)
         blocks.append(lines)
-    pairs = overview(found)
-    for reason, sites in data.excluded_by_reason(found).items():
-        pairs.append(("left out", f"{formatting.names(sites, 20)}: {reason}"))
-    pairs = [(printable(name), value) for name, value in pairs]
+    pairs = [(printable(name), value) for name, value in overview(found)]
     indent = min(max(cell_len(name) for name, _ in pairs), width // 2)
     blocks.append(
         [line for name, value in pairs for line in _wrap(value, width, _pad(name, indent) + GAP, indent + len(GAP))]
@@ -262,7 +264,7 @@ def text_table(table: Table, width: int) -> Iterator[str]:
     for column in range(1, len(widths)):
         if parts[-1] and widths[0] + sum(widths[i] + len(GAP) for i in (*parts[-1], column)) > width:
             parts.append([])
-            while table.columns[(parts[-1] or [column])[0]] in ("SE", "z", "t") and len(parts[-2]) > 3:
+            while table.columns[(parts[-1] or [column])[0]] in ("SE", "z", "t") and len(parts[-2]) > 1:
                 parts[-1].insert(0, parts[-2].pop())  # a standard error stays with its coefficient and statistic
         parts[-1].append(column)
     for index, part in enumerate(parts):
@@ -290,7 +292,10 @@ def side_by_side(results: Mapping[str, Row]) -> Table:
         for row in standard_rows(found, "groups"):
             column[f"median, {row['group']}"] = "{} ({})".format(*_median(row))
         estimates.append(column)
-    figures = [dict(overview(found)) | {"sites": f"{len(found['sites']):,}"} for found in results.values()]
+    figures = []
+    for found in results.values():
+        left_out = {"left out": formatting.names(list(found["without"]), 2)} if found["without"] else {}
+        figures.append(dict(overview(found)) | {"sites": f"{len(found['sites']):,}"} | left_out)
     lines = [
         [key, *(column.get(key, formatting.NOTHING) for column in part)]
         for part in (estimates, figures)
@@ -383,10 +388,10 @@ def _count(value: float | None) -> str:
     return formatting.NOTHING if value is None else f"{value:,.0f}"
 
 
-def _ratio(value: float | None, relative_spread: float) -> str:
-    """Format an exponentiated coefficient, which is ``None`` after an overflow and 0 after an underflow."""
-    if value is None or value < 1e-307:
-        return ">1e+308" if value is None else "<1e-307"
+def _ratio(value: float | None, coefficient: float | None, relative_spread: float) -> str:
+    """Format an exponentiated coefficient, or its formula if a float cannot hold it or distinguish it from 1."""
+    if value is None or value < 1e-307 or (0 < relative_spread < 1e-11 and abs(value - 1) < 1e-11):
+        return f"exp({significant(coefficient, digits=3)})"
     return significant(value, value * relative_spread, digits=3)
 
 

@@ -287,7 +287,7 @@ ROUTES = {
     "POST /runs/{name}/tags": [Rule("operator", body={"tags": "checked"})],
     "POST /runs/new": [Rule("operator", body={"file": DIGITS, "project": "<project>"})],
     "GET /compare": [READ, Rule("viewer", f"run={OWN['run']}-queued&run=<run>")],
-    **{f"GET /runs/{{name}}{part}": [READ] for part in ("", "/usage", "/log")},
+    **{f"GET /runs/{{name}}{part}": [READ] for part in ("", "/usage", "/log", "/result.csv", "/result.json")},
     "POST /runs/{name}/{change}": [Rule("operator", values={"change": it}) for it in ("pause", "resume", "stop")],
     "GET /pipelines": [READ],
     **{
