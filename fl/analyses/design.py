@@ -1,7 +1,7 @@
 """The design matrix of a regression: terms, their standardisation, and the coefficient table.
 
 The first sum of a fit includes ``Design.fields``. From its total, ``Design.standardise`` chooses the terms to estimate
-and their pooled means and standard deviations. That ``Basis`` travels in the arguments of every later step, so that
+and their pooled means and standard deviations. That ``Basis`` is sent in the arguments of every later step, so that
 the sums suit the codec's range whatever the columns' units. ``Basis.table`` transforms the solution back.
 
 Shape letters: N rows, T terms of a basis, P parameters (the intercept, if any, and then the T terms).

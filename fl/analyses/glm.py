@@ -1,4 +1,4 @@
-"""The built-in task ``glm``: its options, and the sums that a site computes. ``glm_fit`` is the centre's part.
+"""The built-in task ``glm``, and the sums that a site computes. ``glm_fit`` is the centre's part.
 
 The steps are ``moments`` (once), ``likelihood`` (once for each Newton iteration) and ``sandwich`` (once, for robust
 standard errors). With site effects, each site profiles out its own intercept and centres the terms by their weighted
@@ -11,25 +11,24 @@ Shape letters: N rows, B rows of a block, G groups of a block, T terms, P parame
 from __future__ import annotations
 
 import dataclasses
-import functools
 from collections.abc import Iterator, Mapping
-from typing import ClassVar, Literal, NoReturn
+from typing import ClassVar, NoReturn
 
 import numpy as np
 import numpy.typing as npt
 
 from fl.analyses import evaluation, glm_fit, newton
-from fl.analyses.base import Analysis, Scope
+from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals, unpack_float64
-from fl.analyses.design import Basis, Design, invalid_argument, read_vector
+from fl.analyses.design import Basis, invalid_argument, read_vector
 from fl.analyses.estimates import Estimates
 from fl.analyses.glm_families import FAMILIES, Fitted, saturated_log_likelihood
+from fl.analyses.glm_options import GLMOptions
 from fl.analyses.linear import LinearModel
-from fl.analyses.rows import Rows, TableSource
+from fl.analyses.rows import Rows
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, I64, Arrays
-from fl.config import check_range
-from fl.errors import ConfigError, TaskError
+from fl.errors import TaskError
 
 MAX_LOG_OFFSET = 100
 """The largest magnitude of an offset on the scale of a log or a log-odds."""
@@ -39,88 +38,13 @@ _BLOCK_ROWS = 1 << 13
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class GLM(Analysis):
+class GLM(GLMOptions):
     """Logistic, linear or Poisson regression, with the estimates and standard errors of the pooled rows.
 
     Rows with a missing value are dropped. The first level of each of ``categories`` is its reference.
     """
 
     kind: ClassVar[str] = "glm"
-
-    target: str
-    """The outcome column."""
-
-    family: Literal["binomial", "gaussian", "poisson"] = "binomial"
-    """``binomial`` for logistic regression, ``gaussian`` for linear regression, or ``poisson`` for counts."""
-
-    classes: tuple[str | int | float | bool, ...] = ()
-    """For ``binomial``: the target's two values, the event second. Unset: 0 and 1, or false and true.
-
-    ``[false, true]`` accepts every common spelling of no and yes.
-    """
-
-    offset: str | None = None
-    """A column that is added to the linear predictor with the coefficient 1."""
-
-    exposure: str | None = None
-    """For ``poisson``: a positive column, such as person-years, whose logarithm is the offset."""
-
-    site_effects: bool = False
-    """Give each site its own intercept. The intercepts stay at the sites, so the fit has no model that predicts."""
-
-    ridge: float = 0.0
-    """Add ``ridge / 2`` times the sum of the squared standardised slopes to half the deviance.
-
-    Penalised estimates have no standard errors, intervals or p-values.
-    """
-
-    robust: bool = False
-    """Use sandwich standard errors (HC0), clustered by ``group`` if that is set. It costs one more sum."""
-
-    def __post_init__(self) -> None:
-        check_range("task.ridge", self.ridge, at_least=0, at_most=1e15)
-        if self.family == "binomial":
-            object.__setattr__(self, "classes", tuple(self.classes) or (0, 1))
-            if len(self.classes) != 2:
-                raise ConfigError(
-                    f"task.classes is {list(self.classes)!r}, must be two values for the family binomial",
-                    hint="list the event second; task.value_map merges values",
-                )
-        elif self.classes:
-            raise ConfigError(f"task.classes is set, but the family {self.family} has none", hint="leave it out")
-        if self.ridge and self.robust:
-            raise ConfigError(
-                "task.robust is set, but estimates with task.ridge have no standard errors", hint="leave one out"
-            )
-        self._check_offset()
-        super().__post_init__()
-        Design.of(self)
-
-    def _check_offset(self) -> None:
-        if self.exposure is not None and self.offset is not None:
-            raise ConfigError("task.offset and task.exposure are both set", hint="combine them in one column")
-        if self.exposure is not None and self.family != "poisson":
-            raise ConfigError(
-                f"task.exposure is set, but the family is {self.family}", hint='set family = "poisson", or use offset'
-            )
-        taken = {"", *self.columns, self.target, self.group, *self.categories, *self.yes_no, *self.dates}
-        for key, column in (("offset", self.offset), ("exposure", self.exposure)):
-            if column is not None and column in taken:
-                raise ConfigError(
-                    f"task.{key} is {column!r}, must be a numeric column that has no other role",
-                    hint="leave it out of task.columns, or add a copy of the column to the tables",
-                )
-
-    @functools.cached_property
-    def design(self) -> Design:
-        """The terms of ``columns``."""
-        return Design.of(self)
-
-    def source(self) -> TableSource:  # noqa: D102
-        more = [column for column in (self.offset, self.exposure) if column]
-        if not self.columns:
-            raise ConfigError("task.columns is empty", hint='name at least one: columns = ["age", "weight"]')
-        return self.table(self.target, classes=self.classes, more=more)
 
     def scope(self) -> Scope:  # noqa: D102
         return Scope(terms=self.design.size + 1)
@@ -191,13 +115,6 @@ class GLM(Analysis):
             return {}
         return {"poisson_deviance": (evaluation.poisson_deviance(predictions_N, rows[self.target]), len(rows))}
 
-    def private_query(self) -> NoReturn:
-        """Refuse differential privacy."""
-        raise ConfigError(
-            "the task glm does not support [privacy], because clipping and noise would invalidate its intervals",
-            hint='leave the table out, or train a private linear model with name = "tabular" and hidden = []',
-        )
-
     def _check_name(self, step: Step) -> None:
         if step.name not in ("moments", "likelihood", *["sandwich"] * self.robust):
             raise TaskError("the analysis glm has no such step with these options", public=True)
@@ -216,7 +133,7 @@ class GLM(Analysis):
         return {
             "outcome": np.stack([targets_N, np.exp(offsets_N) if self.family == "poisson" else offsets_N], axis=1),
             "counts": [
-                0 if self.family == "gaussian" else np.count_nonzero(targets_N),
+                0 if self.family == "gaussian" else int(np.count_nonzero(targets_N)),
                 has_intercept,
                 has_intercept and not FAMILIES[self.family].is_informative(targets_N),
             ],
@@ -278,7 +195,7 @@ class _LocalFit:
             scores_GP = np.add.reduceat(scores_BP, np.flatnonzero(np.append(True, is_first_N[block])))
             variances_P += np.square(scores_GP[:-1] @ bread_PP.T).sum(axis=0)
             open_P = scores_GP[-1]
-        clusters = np.count_nonzero(is_first_N) if self.fitted.weights_N.any() else 0
+        clusters = int(is_first_N.sum()) if self.fitted.weights_N.any() else 0
         return {"variances": variances_P + np.square(bread_PP @ open_P), "clusters": [clusters]}
 
     def _blocks(self) -> list[slice]:

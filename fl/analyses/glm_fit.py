@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -19,14 +19,12 @@ from fl.analyses.codec import pack_float64
 from fl.analyses.design import Basis, check_binary, check_cell, is_constant
 from fl.analyses.estimates import Estimates
 from fl.analyses.glm_families import FAMILIES
+from fl.analyses.glm_options import GLMOptions
 from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64
 from fl.data import tables
 from fl.errors import RunError
 from fl.system.text import counted
-
-if TYPE_CHECKING:
-    from fl.analyses.glm import GLM
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,7 +41,7 @@ class _Problem:
         saturated: The log likelihood of the saturated binomial or Poisson model.
     """
 
-    task: GLM
+    task: GLMOptions
     basis: Basis
     rows: int
     mean: float
@@ -83,7 +81,7 @@ class _Problem:
         return self.is_gaussian and 2 * solution.loss < self.rows * rounding**2
 
 
-def fit(task: GLM, options: FitOptions) -> Fit[Estimates]:
+def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
     """See ``Analysis.workflow``."""
     problem = _read_problem(task, (yield Step("moments")), options.min_cell)
     basis, family = problem.basis, FAMILIES[task.family]
@@ -109,7 +107,7 @@ def fit(task: GLM, options: FitOptions) -> Fit[Estimates]:
     summary = _summarise(problem, solution) | ({"clusters": clusters} if clusters else {})
     notes = [*_describe_model(problem), *basis.notes(solution), *_describe_inference(problem, solution, summary, df)]
     if variances_P is not None and np.isnan(variances_P[~solution.is_aliased_P]).any():
-        notes.append("A robust standard error is left out where it is 0, as for a level that lies in a single cluster.")
+        notes.append("A robust standard error is left out where it is 0, as for a level with only a single cluster.")
     return Estimates(
         title=f"{family.title} of {task.target}",
         tables={"coefficients": table},
@@ -120,7 +118,7 @@ def fit(task: GLM, options: FitOptions) -> Fit[Estimates]:
     )
 
 
-def _read_problem(task: GLM, total: Total, min_cell: int) -> _Problem:
+def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
     """Check that the first sum allows a fit, and apply output control."""
     (mean, offset), deviation = total["outcome"][1].tolist(), float(total["outcome"][2, 0])
     nonzero, intercepts, uninformative = total["counts"].tolist()

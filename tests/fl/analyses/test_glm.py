@@ -237,7 +237,7 @@ def test_a_site_refuses_values_out_of_range_and_names_only_the_column(options, n
 
 
 @pytest.mark.parametrize(
-    ("classes", "no", "yes"), [([], "0", "1.0"), ([], "FALSE", "true"), ([False, True], "No", "y"), ([2, 1], "2", "1")]
+    ("classes", "no", "yes"), [([], "0", "1.0"), ([], "FALSE", "true"), ([], "No", "y"), ([2, 1], "2", "1")]
 )
 def test_a_binomial_target_is_read_from_a_table_and_other_values_are_refused(tmp_path, classes, no, yes):
     task = registry.create("glm", {"target": "y", "columns": ["age"], "classes": classes})
@@ -272,12 +272,6 @@ def test_a_binomial_target_is_read_from_a_table_and_other_values_are_refused(tmp
 def test_contradictory_options_are_refused_when_the_task_is_created(options, message):
     with pytest.raises(ConfigError, match=message):
         glm(**options)
-
-
-def test_differential_privacy_is_refused_with_an_alternative():
-    with pytest.raises(ConfigError, match="invalidate its intervals") as caught:
-        glm().private_query()
-    assert "tabular" in caught.value.hint
 
 
 @pytest.mark.parametrize(

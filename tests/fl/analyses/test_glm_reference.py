@@ -143,7 +143,7 @@ def test_a_fit_fails_exactly_if_a_linear_program_finds_separation():
         is_separated = linprog(-signed.sum(axis=0), -signed, np.zeros(30), bounds=(-1, 1)).fun < -1e-7
         values, task = dict(zip("abc", matrix.T, strict=True), y=targets), glm(columns=tuple("abc"), categories={})
         if is_separated:
-            with pytest.raises(RunError, match="^separation"):
+            with pytest.raises(RunError, match=r"^separation"):
                 fit_glm(task, values, min_cell=0)
         else:
             assert np.isfinite(column(fit_glm(task, values, min_cell=0), "std_error")).all()
