@@ -12,6 +12,8 @@ __version__ = "0.2.0"
 
 # Keep __init__.pyi, which type checkers read, in step with this table.
 _EXPORTS = {
+    "Analysis": "fl.analyses",
+    "AnalysisResult": "fl.report.analysis",
     "Client": "fl.client",
     "Digits": "fl.tasks.builtin.digits",
     "FLError": "fl.errors",

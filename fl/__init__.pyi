@@ -1,8 +1,10 @@
+from fl.analyses import Analysis as Analysis
 from fl.client import Client as Client
 from fl.data import data_warnings as data_warnings
 from fl.errors import FLError as FLError
 from fl.journal.event_log import load_state as load_state
 from fl.journal.event_log import read
+from fl.report.analysis import AnalysisResult as AnalysisResult
 from fl.runfile import RunConfig as RunConfig
 from fl.simulation import simulate as simulate
 from fl.simulation import simulate_app as simulate_app
