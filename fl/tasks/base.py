@@ -304,6 +304,9 @@ class Task(abc.ABC):
         Both are added over all batches and sites before dividing. For a Dice score, return twice the overlap and the
         total size of both masks. Only the metrics that ``evaluation.metrics`` lists are computed.
 
+        Both must be sums over single examples. A count of pairs, as in a C-index, depends on the batch size. To warn of
+        that, the method is also called on the halves of the first batches.
+
         Args:
             outputs: The model's detached output for a batch.
             targets: The targets of the same batch.

@@ -6,11 +6,14 @@ Reading a value from a GPU synchronises it. On a CUDA device, metrics therefore 
 
 from __future__ import annotations
 
+import contextlib
 import math
+import operator
 import weakref
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.metrics.diagnostic import TABLE_OF
@@ -27,8 +30,11 @@ LOGGING_INTERVAL = 50
 MAX_PENDING_VALUES = 1 << 22
 """Large predictions are read earlier, when this many values wait on the GPU."""
 
+ADDITIVITY_CHECKS, ADDITIVITY_TOLERANCE = 8, 0.02
+"""The ratio metrics of this many batches are also computed in two halves, which must add up as well as bfloat16 can."""
+
 Measurement = dict[str, Any]
-"""One micro-batch: ``count``, ``means`` and, for pooled metrics, ``predictions`` and ``ratios``."""
+"""One micro-batch: ``count``, ``means`` and, for pooled metrics, ``predictions``, ``ratios`` and their ``halves``."""
 
 
 class AutocastError(TaskError):
@@ -63,6 +69,7 @@ class LossAndMetrics:
         self._of_classes = pooled.of_classes(names)
         self._of_numbers = [name for name in names if name in pooled.REGRESSION_METRICS]
         self._ratios = [name for name in names if name not in (*self._of_classes, *self._of_numbers)]
+        self._checks_left = ADDITIVITY_CHECKS
         self._pending: list[Measurement] = []
         self._pending_values = 0
         self._means: list[tuple[int, dict[str, float]]] = []
@@ -116,7 +123,10 @@ class LossAndMetrics:
         if self._of_classes or self._of_numbers:
             measurement["predictions"] = [self._copy(tensor) for tensor in self._task.predictions(outputs, targets)]
         if self._ratios:
-            measurement["ratios"] = self._scalars(self._ratio_parts(outputs))
+            measurement["ratios"] = self._scalars(self._ratio_parts(outputs, targets))
+            if self._checks_left and count > 1:
+                self._checks_left -= 1
+                measurement["halves"] = self._ratio_parts_of_halves(outputs, targets, count)
         return measurement
 
     def record(self, measurements: Sequence[Measurement]) -> None:
@@ -172,11 +182,34 @@ class LossAndMetrics:
                     sums |= pooled.regression_sums(predicted, actual)
             if "ratios" in measurement:
                 sums |= {name: float(value) for name, value in measurement["ratios"].items()}
+            if measurement.get("halves"):
+                self._check_additivity(sums, *measurement["halves"])
             if sums:
                 self._sums.append(sums)
 
-    def _ratio_parts(self, outputs: Any) -> dict[str, Any]:
-        quotients, parts = self._task.ratio_metrics(outputs, self._targets), {}
+    def _ratio_parts_of_halves(self, outputs: Any, targets: Any, count: int) -> list[dict[str, Any]]:
+        """Return the ratio metrics of both halves of a batch; nothing unless its tensors have a row per example."""
+        shapes: list[tuple[int, ...]] = []
+        batches.map_tensors((outputs, targets), lambda leaf: shapes.append(tuple(getattr(leaf, "shape", ()))[:1]))
+        if set(shapes) == {(count,)}:
+            with contextlib.suppress(Exception):  # a task that needs its whole batch may raise anything
+                halves = (slice(count // 2), slice(count // 2, None))
+                pieces = [batches.map_tensors((outputs, targets), operator.itemgetter(half)) for half in halves]
+                return [self._scalars(self._ratio_parts(*piece)) for piece in pieces]
+        return []
+
+    def _check_additivity(self, whole: Mapping[str, float], first: Mapping[str, Any], last: Mapping[str, Any]) -> None:
+        for key in first:
+            one, other = float(first[key]), float(last[key])
+            if abs(whole[key] - one - other) > ADDITIVITY_TOLERANCE * (abs(one) + abs(other)) + 1e-6:
+                warning = (
+                    f"the metric {key.rpartition('/')[0]} depends on the batch size, because ratio_metrics does not "
+                    "return sums over single examples; for pairs, use auroc or the c_index of the task cox"
+                )
+                data_warnings.warn(warning, public=warning)
+
+    def _ratio_parts(self, outputs: Any, targets: Any) -> dict[str, Any]:
+        quotients, parts = self._task.ratio_metrics(outputs, targets), {}
         for name in self._ratios:
             if name not in quotients:
                 table = TABLE_OF.get(name)
