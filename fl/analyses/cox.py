@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Mapping
-from typing import Any, ClassVar, NoReturn
+from typing import Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -80,14 +80,6 @@ class Cox(TimeToEvent):
     def scope(self) -> Scope:
         """See ``Analysis``."""
         return Scope(terms=Design.of(self).size)
-
-    def private_query(self) -> NoReturn:
-        """Refuse differential privacy."""
-        raise ConfigError(
-            "the task cox does not support [privacy]: one record changes the risk sets of all earlier events, so the "
-            "partial likelihood is not a sum of contributions that could be clipped",
-            hint='leave the table out, or compare groups with name = "kaplan_meier"',
-        )
 
     def fields(self, step: Step) -> Mapping[str, Field]:
         """See ``Analysis``."""

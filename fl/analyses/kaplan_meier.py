@@ -83,9 +83,11 @@ class KaplanMeier(TimeToEvent):
 
     def group_names(self) -> tuple[str, ...]:
         """Return the name of each curve."""
+        if self.by is None:
+            return ("all",)
         if self.by in self.categories:
             return tuple(str(tables.as_text(value)) for value in self.categories[self.by])
-        return ("all",) if self.by is None else NO_YES
+        return NO_YES
 
     def grid(self) -> TimeGrid:
         """Return the cells in which rows are counted."""
@@ -142,6 +144,12 @@ class KaplanMeier(TimeToEvent):
         notes = [self._grid_note(), *self._group_notes(rows_G, events_G)]
         if any(curve.is_merged for curve in curves):
             notes += _output_control_notes(options.min_cell)
+        notes += [
+            f"The median{self._in_group(name)} lies between {curve.median_from:.15g} and the value shown, because "
+            f"fewer than {options.min_cell} events lie on one side of it."
+            for name, curve in zip(names, curves, strict=True)
+            if curve.median_from is not None
+        ]
         if len(names) > 1:
             pooled = log_rank.chi_squared_test(*log_rank.sums_of_counts(events_GT, at_risk_GT))
             stratified = log_rank.chi_squared_test(total["excess"], total["covariances"])
@@ -169,7 +177,8 @@ class KaplanMeier(TimeToEvent):
     def private_estimates(self, sum_P: I64, noise: float, options: FitOptions) -> Estimates:
         """Return curves and medians without bands or tests. The noise takes the place of output control."""
         estimates = private_survival.estimate_curves(self._title(), self.grid(), self.group_names(), sum_P, noise)
-        return dataclasses.replace(estimates, notes=[self._grid_note(), *estimates.notes])
+        weighted = ["If patients are protected, all rows of a patient together count as one."] if self.group else []
+        return dataclasses.replace(estimates, notes=[self._grid_note(), *weighted, *estimates.notes])
 
     def _title(self) -> str:
         return f"Kaplan-Meier estimate of the time to {self.event}" + (f", by {self.by}" if self.by else "")
@@ -203,8 +212,9 @@ class KaplanMeier(TimeToEvent):
 class NoisedSurvival(Noised):
     """The histogram of the task ``kaplan_meier``, with differential privacy.
 
-    Each row is in exactly one cell: its outcome, group and grid time, or a last cell for rows with a missing or invalid
-    value. A record, or all rows of a patient together, therefore contribute a vector of L2 norm at most 1.
+    Each row is in one cell: its outcome, group and grid time. A record, or all rows of a patient together, therefore
+    contribute a vector of L2 norm at most 1. A row with a missing or invalid value is a blank record: it is in the
+    released number of records, and in no cell.
     """
 
     cells: int
@@ -218,7 +228,7 @@ class NoisedSurvival(Noised):
     @property
     def size(self) -> int:
         """See ``Query``."""
-        return 1 + self.cells + 1
+        return 1 + self.cells
 
     def bounded(
         self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None, protects: str, seed: int
@@ -234,10 +244,9 @@ class NoisedSurvival(Noised):
         is_valid = (time_N >= 0) & (event_N >= 0) & (group_N < grid.groups)  # false for NaN
         if survey.groups is not None:
             is_valid &= survey.groups != tables.BLANK
-        cells_N = np.full(survey.rows, grid.size)
-        cells_N[is_valid] = grid.cells(time_N[is_valid], event_N[is_valid], group_N[is_valid])
+        cells = grid.cells(time_N[is_valid], event_N[is_valid], group_N[is_valid])
         rows_of = np.bincount(owners_N)
-        counts = np.bincount(cells_N, MAX_NORM / rows_of[owners_N], grid.size + 1)
+        counts = np.bincount(cells, MAX_NORM / rows_of[owners_N[is_valid]], grid.size)
         return counts.astype(np.float64), len(rows_of), survey.rows
 
     def read(self, sum_P: I64, noise: float = 0.0) -> dict[str, Any]:
@@ -256,8 +265,7 @@ def _as_lenient(site: Site, group: str | None) -> Site:
 def _output_control_notes(min_cell: int) -> list[str]:
     return [
         f"Times are merged into periods with at least {min_cell} events (analysis.min_cell). Survival and its band are "
-        "exact at the end of each period. Medians are rounded up to the end of their period, and their intervals "
-        "outwards.",
+        "exact at the end of each period. A median's interval is widened to whole periods.",
         f"at_risk counts the rows at the start of a period. Fewer than {min_cell} censored rows are withheld, along "
         "with the next at_risk, and are included in a later period. A curve's last period includes all later "
         "censoring.",

@@ -5,6 +5,7 @@ Shape letters: G groups, T grid times, P numbers of an answer.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -31,11 +32,10 @@ def estimate_curves(title: str, grid: TimeGrid, names: Sequence[str], sum_P: I64
         RunError: If no group has clearly more rows than noise.
     """
     counts = sum_P[1:] / UNIT / MAX_NORM
-    counts += (sum_P[0] - counts.sum()) / len(counts)  # the exact total reduces the noise of large sums of cells
-    censored_GT, events_GT = counts[:-1].reshape(grid.shape)
-    cells_T = 2 * np.arange(grid.shape[2], 0, -1)
-    threshold_T = np.maximum(AT_RISK_SIGMAS * noise * np.sqrt(cells_T * (1 - cells_T / len(counts))), 0.5)
-    invalid = min(round(counts[-1]), int(sum_P[0])) if counts[-1] > max(SIGNIFICANT_SIGMAS * noise, 0.5) else 0
+    censored_GT, events_GT = counts.reshape(grid.shape)
+    threshold_T = np.maximum(AT_RISK_SIGMAS * noise * np.sqrt(2 * np.arange(grid.shape[2], 0, -1)), 0.5)
+    blank = sum_P[0] - max(counts.sum(), 0)
+    invalid = round(blank) if blank > SIGNIFICANT_SIGMAS * noise * math.sqrt(grid.size) else 0
     survival, groups, notes, errors = [], [], [], []
     for name, events_T, censored_T in zip(names, events_GT, censored_GT, strict=True):
         rows, error = _curve(grid, events_T, censored_T, threshold_T, noise)
@@ -57,9 +57,9 @@ def estimate_curves(title: str, grid: TimeGrid, names: Sequence[str], sum_P: I64
             f"the noise hides the rows: each of the {grid.size:,} counts has a standard deviation of {noise:.3g}",
             hint="raise task.step or privacy.epsilon, or lower task.until; this run's budget is spent",
         )
-    if invalid:
-        notes.append(f"About {invalid:,} of the rows have a missing or invalid value, and are in no curve.")
     notes += [
+        "Rows with a missing or invalid value are in the number of rows, but in no curve. "
+        + (f"There are about {invalid:,} of them." if invalid else "The noise hides whether there are any."),
         f"Each count of an interval has noise with a standard deviation of {noise:.3g}, which changes the survival by "
         f"up to about {max(errors):.2g} (one standard deviation). Counts and curves are then "
         "made monotone. A curve and its count of events end where the number at risk is too uncertain.",
@@ -68,7 +68,7 @@ def estimate_curves(title: str, grid: TimeGrid, names: Sequence[str], sum_P: I64
     return Estimates(
         title=title,
         tables={"survival": survival, "groups": groups},
-        summary={"events": sum(group["events"] or 0 for group in groups), "noise": noise},
+        summary={"events": sum(group["events"] or 0 for group in groups), "noise_per_count": noise},
         notes=notes,
     )
 

@@ -31,11 +31,13 @@ class Curve:
         rows: The group's rows of the table ``survival``.
         medians: ``median``, ``median_lower`` and ``median_upper``; ``None`` if not reached.
         is_merged: Whether output control merged times.
+        median_from: The start of the median's period, if the median is only known to lie within that period.
     """
 
     rows: list[dict[str, Any]]
     medians: dict[str, float | None]
     is_merged: bool = False
+    median_from: float | None = None
 
 
 def count_at_risk(leaving: I64) -> I64:
@@ -49,7 +51,11 @@ def estimate_curve(events_T: I64, censored_T: I64, grid: TimeGrid, confidence: f
     if not at_risk_T[0]:
         return Curve([], dict.fromkeys(("median", "median_lower", "median_upper")))
     survival_T, lower_T, upper_T = _product_limit(events_T, at_risk_T, confidence)
-    ends = set(_period_ends(events_T if min_cell > 1 else events_T + censored_T, min_cell))
+    counts_T = events_T if min_cell > 1 else events_T + censored_T
+    cut = int(np.argmax(survival_T <= HALF)) + 1  # a period ends at the median, if that leaves no small count
+    if any(0 < part.sum() < min_cell for part in (counts_T[:cut], counts_T[cut:])):
+        cut = 0
+    ends = {*_period_ends(counts_T[:cut], min_cell), *(cut + end for end in _period_ends(counts_T[cut:], min_cell))}
     # The curve ends with the last event, or later while enough rows are at risk: the longest follow-up is one row's.
     ends_R = np.array(sorted(ends | {max([*ends, int(np.flatnonzero(at_risk_T >= min_cell)[-1])])}))
     starts_R = np.concatenate([[0], ends_R[:-1] + 1])
@@ -81,13 +87,14 @@ def estimate_curve(events_T: I64, censored_T: I64, grid: TimeGrid, confidence: f
         "median_lower": crossing(np.where(survival_T == 0, 0.0, lower_T), rounds_down=True),
         "median_upper": crossing(upper_T),
     }
-    return Curve(rows, medians, is_merged=bool(len(rows) < np.count_nonzero(events_T + censored_T) or None in censored))
+    is_merged = min_cell > 1 and (None in censored or np.flatnonzero(events_T + censored_T).tolist() != ends_R.tolist())
+    return Curve(rows, medians, is_merged, None if cut else crossing(survival_T, rounds_down=True))
 
 
 def _product_limit(events_T: I64, at_risk_T: I64, confidence: float) -> tuple[F64, F64, F64]:
     """Return the survival and its band. The band is NaN where the survival is 0 or 1, as its variance is undefined."""
     hazard_T = events_T / np.maximum(at_risk_T, 1)
-    survival_T = np.cumprod(1 - hazard_T)
+    survival_T = np.cumprod(1 - hazard_T, dtype=np.float64)
     with np.errstate(divide="ignore", invalid="ignore"):
         log_survival_T = np.cumsum(np.log1p(-hazard_T))
         greenwood_T = np.cumsum(np.where(events_T > 0, hazard_T / (at_risk_T - events_T), 0.0))
