@@ -86,7 +86,7 @@ class TableSource(Tabular):
         if self.classes:
             return np.nan_to_num(values_N).astype(np.int64)
         known_N = values_N[~np.isnan(values_N)]
-        deciles = np.quantile(known_N, np.linspace(0.1, 0.9, 9)) if len(known_N) else []
+        deciles = np.quantile(known_N, np.linspace(0.1, 0.9, 9)) if len(known_N) else np.zeros(0)
         return np.where(np.isnan(values_N), 0, np.searchsorted(deciles, values_N)).astype(np.int64)
 
     def read_rows(self, site: Site, part: Part, optional: Sequence[str]) -> Rows:

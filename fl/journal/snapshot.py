@@ -36,6 +36,8 @@ CHECKPOINT_EVENTS = (
     events.RunEnded,
 )
 MAX_ATTEMPTS = 100
+MAX_OPEN_SUMS = 200
+"""Further sums of a long analysis are opened one at a time. A resumed run asks again for one that was deleted."""
 OFFSET_PER_S = 100
 """No federation completes this many secure rounds per second, and the offset stays below the protocol's 2**40."""
 
@@ -64,9 +66,11 @@ def files(directory: Path) -> Iterator[SnapshotFile]:
     for _ in range(MAX_ATTEMPTS):
         log_bytes, committed, best = reader.offset, state.committed_rounds, best_round(state, best_by)
         rounds = {committed, best.round if best else committed}
-        folders = [directory, directory / spool.SUMS, *(round_directory(directory, number) for number in rounds)]
+        sums = sorted((directory / spool.SUMS).glob("*"))
+        folders = [directory, *(round_directory(directory, number) for number in rounds)]
         # Sorted, so that ``complete.safetensors`` is opened before the model that it is about to replace.
         needed = [path for folder in folders for path in sorted(folder.glob("*")) if not spool.is_update(path.name)]
+        needed += sums[:MAX_OPEN_SUMS]
         with contextlib.ExitStack() as stack:
             opened = {path: stack.enter_context(file) for path in needed if (file := _open(path))}
             appended = reader.more()
@@ -74,6 +78,7 @@ def files(directory: Path) -> Iterator[SnapshotFile]:
                 for path, file in opened.items():
                     size_bytes = log_bytes if path == directory / EVENTS else os.fstat(file.fileno()).st_size
                     yield path.relative_to(directory), file, size_bytes
+                yield from plain_files(directory, sums[MAX_OPEN_SUMS:])
                 yield from plain_files(directory, _remaining(directory, {*needed}, committed))
                 return
         for record in appended:

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from fl.errors import ConfigError
+from fl.secagg.parameters import MIN_SITES
 from fl.tasks import registry
 
 if TYPE_CHECKING:
@@ -88,6 +89,27 @@ def check(config: RunConfig) -> None:
         raise ConfigError(f"{key} is set, but the task {name} has no model to evaluate", hint="leave it out")
     for table, key in _changed_keys(config):
         _check_key(name, table, key)
+    if config.round.sites:
+        check_site_count(config, len(set(config.round.sites)))
+
+
+def check_site_count(config: RunConfig, sites: int) -> None:
+    """Reject an analysis that would wait in vain, because it needs more than this many sites.
+
+    Raises:
+        ConfigError: Naming the setting.
+    """
+    quorum = config.analysis.quorum if config.analysis else 1
+    for setting, needed in (
+        ("[secagg]", MIN_SITES if config.secagg else 1),
+        ("analysis.quorum", quorum if isinstance(quorum, int) else 1),
+        ("round.min_online", config.round.min_online),
+    ):
+        if needed > sites:
+            raise ConfigError(
+                f"{setting} needs {needed} sites, but the analysis has only {sites}",
+                hint=f"add sites, or {'leave out' if setting == '[secagg]' else 'lower'} {setting}",
+            )
 
 
 def check_written(tables: Mapping[str, Any]) -> None:

@@ -60,9 +60,10 @@ class FixedCohortRunner(Runner):
     def _find_cohort(self) -> tuple[Sequence[str], dict[str, str]]:
         """Return the sites whose data is ready, and the reasons of the others."""
         exchange, masking = self._exchange, self._aggregator.masking
-        minimum, listed = MIN_SITES if masking else 1, exchange.config.sites
+        minimum = max(MIN_SITES if masking else 1, self._quorum if isinstance(self._quorum, int) else 1)
+        listed = exchange.config.sites
         exchange.await_sites("the analysis", returning=listed, needed=max(minimum, exchange.config.min_online))
-        candidates, excluded = sorted(listed or exchange.online()), dict[str, str]()
+        candidates, excluded = sorted(set(listed) or exchange.online()), dict[str, str]()
         self._needed = max(minimum, share_or_count(self._quorum, len(candidates)))
 
         def check(sites: Sequence[str]) -> Sequence[str]:

@@ -11,11 +11,13 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from fl.arrays import Layout, VectorArrays, vector_of
+from fl.config import unknown
 from fl.errors import ConfigError
 from fl.protocol.hours import Spans
 from fl.protocol.operations import ANALYSIS, RunQuery, Train, operation_of
 from fl.protocol.port import Failure, Reply, Request
 from fl.queries.evaluation import SelfEvaluating
+from fl.runfile import analysis_rules
 from fl.tasks.base import Site, Task
 from fl.tasks.training import TrainingConfig
 from simulations.scenario import Scenario
@@ -60,6 +62,10 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
     equipment = Equipment(scenario.devices, scenario.links, population.seed, population.entries)
     attackers = Attackers(scenario.hostile, population.seed)
     scenario.check_counts(len(population))
+    if config.analysis:  # it would wait for the missing sites, in real time
+        analysis_rules.check_site_count(config, len(population))
+        if absent := next((name for name in config.round.sites if name not in population.names), None):
+            raise unknown("site in round.sites", absent, list(population.names[:1000]))
     if config.secagg and (hostile := next((attack for attack in scenario.hostile if attack.changes_update), None)):
         raise ConfigError(
             f"hostile.kind {hostile.kind} changes updates, which secure aggregation hides from the simulation",

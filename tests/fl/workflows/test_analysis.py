@@ -240,9 +240,10 @@ def test_a_resumed_fit_waits_for_its_own_sites_and_ignores_a_new_one(tmp_path, s
 
 
 @BOTH
-def test_a_fit_continues_from_a_backup_that_the_sites_are_ahead_of(tmp_path, secure):
+def test_a_fit_continues_from_a_backup_that_the_sites_are_ahead_of(tmp_path, monkeypatch, secure):
     study = Study(tmp_path, secure=secure)
-    crash_at(study, 2)
+    monkeypatch.setattr(snapshot, "MAX_OPEN_SUMS", 1)
+    crash_at(study, 3)
     backup = {path: file.read(size) for path, file, size in snapshot.files(study.directory)}
     study.serve()
     expected = study.result()
@@ -252,7 +253,7 @@ def test_a_fit_continues_from_a_backup_that_the_sites_are_ahead_of(tmp_path, sec
         (study.directory / path).write_bytes(content)
     snapshot.mark_restored(study.directory, load_state(study.directory).created_at.timestamp() + 60)
     study.serve()
-    assert (study.result(), study.sites.asked()) == (expected, [1, 2, 3, 2, 3])
+    assert (study.result(), study.sites.asked()) == (expected, [1, 2, 3, 3])
 
 
 def test_a_stopped_fit_continues_at_its_next_sum(tmp_path):

@@ -107,6 +107,13 @@ def test_no_command_imports_torch_or_scipy_for_an_analysis():
     [
         ("sim run", {"engine": {"mode": "vectorised"}}, "engine.mode vectorised does not apply to an analysis"),
         ("sim run", {"hostile": [{"kind": "label_flip", "share": 0.5}]}, "[[hostile]] does not apply to an analysis"),
+        ("sim run", {"analysis": {"quorum": 4}}, "analysis.quorum needs 4 sites, but the analysis has only 3"),
+        (
+            "sim run",
+            {"round": {"sites": ["a", "b"]}, "secagg": {}},
+            "[secagg] needs 3 sites, but the analysis has only 2",
+        ),
+        ("sim run", {"round": {"sites": ["site-1", "site-9"]}}, "unknown site in round.sites site-9"),
         ("sim baselines", {}, "whose federated result is already that of pooled data"),
         ("task train", {}, "fl sim run RUN.toml fits it"),
     ],
