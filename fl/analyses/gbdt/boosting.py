@@ -6,6 +6,10 @@ trees. Its leaf values are not stale, however: each sum finishes one tree, and a
 that stopped early, get their values from that sum. Every tree is therefore a damped Newton step from the current model,
 as in sequential boosting.
 
+Each sum merges a numeric column's bins into fewer, at evenly spaced edges with a random offset. Trees that grow at the
+same time would otherwise repeat each other's splits. It also regularises the model, as in extremely randomised trees
+(Geurts et al. 2006), and makes the sums smaller.
+
 Shape letters: C columns, L leaves, M nodes of the deepest level, S statistics (gradient, Hessian, count).
 """
 
@@ -44,6 +48,8 @@ class Booster:
 
     forest: Forest
     edges: Sequence[F64]
+    bins_per_sum: Sequence[int]
+    random: np.random.Generator
     rows: int
     is_binary: bool
     is_pipelined: bool
@@ -58,10 +64,9 @@ class Booster:
         """Yield the sums that grow all trees.
 
         Raises:
-            RunError: If the root cannot be split, or the loss rises above that of a constant prediction.
+            RunError: If the first trees have no split, or the loss rises above that of a constant prediction.
         """
         forest, last_level = self.forest, self.forest.depth - 1
-        finder = SplitFinder(self.edges, forest.categorical, l2=self.l2, min_leaf=self.min_leaf)
         self.gain_C = np.zeros(len(self.edges))
         growing: list[_GrowingTree] = []
         started = 0
@@ -75,24 +80,30 @@ class Booster:
                 forest=forest[:started],
                 levels=[tree.level for tree in growing],
                 is_open=np.stack([tree.is_open_M for tree in growing]),
-                edges=self.edges,
+                edges=list(map(self._sample_edges, self.edges, self.bins_per_sum)),
                 rows=self.rows,
             )
             histograms, totals_SM, loss = request.read((yield request.to_step()))
-            splits = finder.find(histograms)
+            finder = SplitFinder(request.edges, forest.categorical, l2=self.l2, min_leaf=self.min_leaf)
             if number == 0:
                 self.null_loss = loss / self.rows
-                self._check_root(splits[0])
-            remaining = iter(splits)
+            splits = iter(finder.find(histograms))
             for tree in list(growing):
-                found = self._split_level(tree, remaining)
+                found = self._split_level(tree, splits)
                 if tree.level == last_level:
                     loss += self._set_leaves(tree, totals_SM, found)
                     growing.remove(tree)
                 else:
                     self._descend(tree, found)
             self.loss = max(loss, 0.0) / self.rows
-            self._check_loss(started - len(growing))
+            self._check_progress(started - len(growing))
+
+    def _sample_edges(self, edges: F64, bins: int) -> F64:
+        if len(edges) <= bins:
+            return edges
+        inner = len(edges) - 1
+        chosen = (np.arange(bins - 1) * inner + self.random.integers(inner)) // (bins - 1)
+        return np.append(edges[chosen], edges[-1])
 
     def _split_level(self, tree: _GrowingTree, splits: Iterator[Split | None]) -> dict[int, Split]:
         """Enter the splits of a tree's open nodes in the forest, and return them by their position in the level."""
@@ -127,14 +138,12 @@ class Booster:
         self.forest.leaf[tree.index] = np.rint(value_L / LEAF_UNIT) * LEAF_UNIT
         return float((value_L * (gradient_L + hessian_L * value_L / 2)).sum())
 
-    def _check_root(self, split: Split | None) -> None:
-        if split is None:
+    def _check_progress(self, finished: int) -> None:
+        if finished and not self.gain_C.any():
             raise RunError(
-                f"no column has a split that reduces the loss and leaves {self.min_leaf:,} rows on each side",
+                f"no split was found that reduces the loss and leaves {self.min_leaf:,} rows on each side",
                 hint="lower task.min_leaf; fl data describe RUN.toml shows constant and empty columns",
             )
-
-    def _check_loss(self, finished: int) -> None:
         # A step on the way may overshoot, but the finished model must not be worse than a constant.
         limit = 1 if finished == len(self.forest) else 10
         if self.loss > limit * self.null_loss + UNIT:

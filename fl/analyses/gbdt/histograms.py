@@ -124,7 +124,7 @@ class HistogramRequest:
         return {name: np.concatenate(sums) for name, sums in parts.items()} | {"loss": np.rint(loss_N / UNIT).sum()}
 
     def read(self, total: Total) -> tuple[I64, I64, float]:
-        """Return the histograms ``(S, open nodes, K)``, the oldest tree's node totals ``(S, M)`` and the summed loss."""
+        """Return the histograms ``(S, open nodes, K)``, the oldest tree's totals ``(S, M)`` and the summed loss."""
         gradients, counts = total["gradients"], total["counts"]
         sums = np.stack([gradients, total.values.get("hessians", counts << FRACTION_BITS), counts])
         nodes = self.is_open.shape[1]

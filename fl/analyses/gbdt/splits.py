@@ -34,7 +34,7 @@ class Split:
 
 
 class SplitFinder:
-    """Tries every bin with the missing values on either side: as an upper bound, or as one category against the rest."""
+    """Tries each bin as an upper bound, or each category against the rest, with missing values on either side."""
 
     def __init__(self, edges: Sequence[F64], categorical_C: Bools, *, l2: float, min_leaf: int) -> None:
         self._l2, self._min_leaf = l2, min_leaf

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 import numpy as np
 import numpy.typing as npt
 
+from fl import seeding
 from fl.analyses.base import Analysis, Scope
 from fl.analyses.codec import Field, Integers, Moments, pack_float64
 from fl.analyses.estimates import Estimates
@@ -62,13 +63,19 @@ class BoostedTrees(Analysis):
     learning_rate: float = 0.15
     """The factor by which each tree's leaf values are shrunk, above 0 and at most 1."""
 
-    bins: int = 64
+    bins: int = 256
     """The largest number of quantile bins of a numeric column, 2 to 256."""
+
+    bins_per_sum: int = 16
+    """The number of bins, 2 to 256, into which each sum merges a numeric column's bins, at edges that vary at random.
+
+    Fewer bins regularise the model and make the sums smaller. With at least ``bins``, every node tries every edge.
+    """
 
     min_leaf: int = 20
     """The smallest number of rows in a leaf, over all sites. ``analysis.min_cell`` applies if it is larger."""
 
-    l2: float = 1.0
+    l2: float = 2.0
     """The L2 penalty on leaf values, which is added to a leaf's sum of Hessians."""
 
     growth: Literal["pipelined", "sequential"] = "pipelined"
@@ -88,9 +95,10 @@ class BoostedTrees(Analysis):
         check_range("task.depth", self.depth, at_least=1, at_most=MAX_DEPTH)
         check_range("task.learning_rate", self.learning_rate, above=0, at_most=1)
         check_range("task.bins", self.bins, at_least=2, at_most=MAX_BINS)
+        check_range("task.bins_per_sum", self.bins_per_sum, at_least=2, at_most=MAX_BINS)
         check_range("task.min_leaf", self.min_leaf, at_least=1)
         check_range("task.l2", self.l2, at_least=0)
-        self._check_size(self._max_bins(), 1, ConfigError)
+        self._check_size(1 << 15, ConfigError)
 
     def source(self) -> TableSource:  # noqa: D102
         return self.table(self.target, classes=self.classes)
@@ -99,7 +107,8 @@ class BoostedTrees(Analysis):
         return self.columns
 
     def scope(self) -> Scope:  # noqa: D102
-        return Scope(depth=self.depth)
+        tree_sums = self.trees + self.depth - 1 if self.growth == "pipelined" else self.trees * self.depth
+        return Scope(depth=self.depth, sums=2 + tree_sums)
 
     def private_query(self) -> Noised:  # noqa: D102
         raise ConfigError(
@@ -131,12 +140,14 @@ class BoostedTrees(Analysis):
         min_leaf = max(self.min_leaf, options.min_cell)
         first = yield Step(COARSE)
         self._check_rows(first.rows, min_leaf)
+        self._check_size(first.rows, RunError)
         base, scale = (self._log_odds(first, options.min_cell), 1.0) if self.classes else self._target_scale(first)
         edges = yield from self._find_edges(first["counts"], max(1, options.min_cell))
-        self._check_size([len(part) for part in edges], first.rows, RunError)
         booster = Booster(
             forest=Forest.empty(self._categorical(), self.trees, self.depth, base=base, scale=scale),
             edges=edges,
+            bins_per_sum=self._max_bins(),
+            random=seeding.generator(options.seed, "gbdt"),
             rows=first.rows,
             is_binary=bool(self.classes),
             is_pipelined=self.growth == "pipelined",
@@ -154,9 +165,9 @@ class BoostedTrees(Analysis):
         return np.array([name in self.categories for name in self.columns])
 
     def _max_bins(self) -> list[int]:
-        """Return the most bins of each column. A categorical column has one more for all unlisted values."""
+        """Return the most bins of each column in a sum. A categorical column has one for all unlisted values."""
         fixed = dict.fromkeys(self.yes_no, 2) | {name: len(values) + 1 for name, values in self.categories.items()}
-        return [fixed.get(name, self.bins) for name in self.columns]
+        return [fixed.get(name, min(self.bins, self.bins_per_sum)) for name in self.columns]
 
     def _grids(self, step: Step) -> list[I64]:
         columns = len(self._numeric())
@@ -185,16 +196,16 @@ class BoostedTrees(Analysis):
                 edges[name] = binning.choose_edges(counts_G, grid_G, self.bins, min_rows)
         return list(edges.values())
 
-    def _check_size(self, bins: Sequence[int], rows: int, error: type[ConfigError | RunError]) -> None:
+    def _check_size(self, rows: int, error: type[ConfigError | RunError]) -> None:
         """Refuse options whose largest sum exceeds the limit of a query. More rows need wider integers."""
         levels = min(self.trees, self.depth) if self.growth == "pipelined" else 1
         nodes = (1 << self.depth) - (1 << self.depth - levels)
-        cells = nodes * (sum(bins) + len(bins)) + (1 << self.depth - 1)
-        fields = histograms.sum_fields(cells, max(rows, 1 << 15), is_binary=bool(self.classes))
+        cells = nodes * (sum(self._max_bins()) + len(self.columns)) + (1 << self.depth - 1)
+        fields = histograms.sum_fields(cells, rows, is_binary=bool(self.classes))
         quantiles = Integers(len(self._numeric()) * binning.MAX_FINE_BUCKETS).size
         length = HEAD + PREFIX.size + max(sum(field.size for field in fields.values()), quantiles)
         if length > MAX_LENGTH:
-            options = "" if quantiles >= MAX_LENGTH else "lower task.depth or task.bins, or "
+            options = "" if quantiles >= MAX_LENGTH else "lower task.depth or task.bins_per_sum, or "
             raise error(
                 f"a sum of the boosted trees can have {length:,} numbers, and the limit is {MAX_LENGTH:,}",
                 hint=f"{options}use fewer columns",
