@@ -266,7 +266,5 @@ def _output_control_notes(min_cell: int) -> list[str]:
     return [
         f"Times are merged into periods with at least {min_cell} events (analysis.min_cell). Survival and its band are "
         "exact at the end of each period. A median's interval is widened to whole periods.",
-        f"at_risk counts the rows at the start of a period. Fewer than {min_cell} censored rows are withheld, along "
-        "with the next at_risk, and are included in a later period. A curve's last period includes all later "
-        "censoring.",
+        "The number at risk is that at the start of a period. A curve's last period includes all later censoring.",
     ]

@@ -1,8 +1,8 @@
 """One group's Kaplan-Meier curve from its counts, with Greenwood's log-log band and with output control.
 
 Output control merges consecutive grid times into periods with at least ``min_cell`` events. The survival at the end of
-a period is exact. All other published figures describe whole periods, so that no count from 1 to ``min_cell - 1``
-follows from their differences, unless the group has that few censored rows altogether.
+a period is exact. All other published figures describe whole periods, so that no smaller count of events follows
+from their differences. Small counts of censored rows are published, because the exact survival would reveal them.
 
 Shape letters: T grid times, R published rows.
 """
@@ -60,13 +60,12 @@ def estimate_curve(events_T: I64, censored_T: I64, grid: TimeGrid, confidence: f
     ends_R = np.array(sorted(ends | {max([*ends, int(np.flatnonzero(at_risk_T >= min_cell)[-1])])}))
     starts_R = np.concatenate([[0], ends_R[:-1] + 1])
     events_R, censored_R = np.add.reduceat(events_T, starts_R), np.add.reduceat(censored_T, starts_R)
-    at_risk, censored = _publishable_counts(at_risk_T[starts_R], censored_R, min_cell)
     rows = [
         {
             "time": grid.time(end),
-            "at_risk": at_risk[row],
+            "at_risk": at_risk_T[starts_R[row]],
             "events": events_R[row],
-            "censored": censored[row],
+            "censored": censored_R[row],
             "survival": survival_T[end],
             "lower": lower_T[end],
             "upper": upper_T[end],
@@ -87,7 +86,7 @@ def estimate_curve(events_T: I64, censored_T: I64, grid: TimeGrid, confidence: f
         "median_lower": crossing(np.where(survival_T == 0, 0.0, lower_T), rounds_down=True),
         "median_upper": crossing(upper_T),
     }
-    is_merged = min_cell > 1 and (None in censored or np.flatnonzero(events_T + censored_T).tolist() != ends_R.tolist())
+    is_merged = np.flatnonzero(events_T + censored_T).tolist() != ends_R.tolist()
     return Curve(rows, medians, is_merged, None if cut else crossing(survival_T, rounds_down=True))
 
 
@@ -113,15 +112,3 @@ def _period_ends(counts: I64, minimum: int) -> list[int]:
             ends.append(place)
             pending = 0
     return ends[:-1] + places[-1:] if ends else []
-
-
-def _publishable_counts(at_risk_R: I64, censored_R: I64, min_cell: int) -> tuple[list[int | None], list[int | None]]:
-    """Withhold small numbers of censorings, which a later row then includes, and the numbers at risk that give them."""
-    ends, pending = set(_period_ends(censored_R, min_cell)), 0
-    at_risk, censored = list[int | None](), list[int | None]()
-    for row, count in enumerate(censored_R.tolist()):
-        at_risk.append(None if pending else int(at_risk_R[row]))
-        pending += count
-        censored.append(pending if row in ends or not pending else None)
-        pending *= row not in ends
-    return at_risk, censored
