@@ -152,7 +152,7 @@ def describe(facts: Mapping[str, Any]) -> Iterator[str]:
     yield f"  columns     {unnamed if columns is None else ', '.join(columns)}"
     yield f"  protection  {protection}"
     yield f"  code        {facts['kind']} {facts['name']}"
-    if facts["discloses"]:
+    if facts["discloses"] and not any(facts["discloses"] in gap for gap in facts["not_covered"]):
         yield f"  discloses   {facts['discloses']}"
     if facts["app"]:
         yield f"  digest      {facts['app']}"

@@ -61,6 +61,25 @@ def check_options(job: Job) -> None:
             f"the trees have depth {scope.depth}, but the site's policy has "
             f"analyses.max_depth = {policy.max_depth}; lower task.depth"
         )
+    check_sums(job, scope.sums)
+
+
+def max_sums(job: Job) -> int | None:
+    """Return the owner's limit on the sums of the job's fit."""
+    return job.policy.analysis_limits.sums.get(kinds_of(_analysis(job))[0])
+
+
+def check_sums(job: Job, sums: int) -> None:
+    """Refuse a fit with this many sums, if they exceed ``max_sums``.
+
+    Raises:
+        PolicyError: Naming the key.
+    """
+    if (limit := max_sums(job)) and sums > limit:
+        raise PolicyError(
+            f"the fit needs more sums than the site's policy allows (analyses.max_sums = {limit}); fit fewer trees or "
+            "a simpler model"
+        )
 
 
 def check_rows(job: Job, rows: int, people: int | None) -> None:

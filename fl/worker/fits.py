@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from fl.analyses import Analysis
 from fl.analyses.query import AnalysisQuery
 from fl.arrays import I64
 from fl.config import to_dict
@@ -18,7 +17,7 @@ from fl.secagg.driver import lock_ledger
 from fl.secagg.errors import PolicyError
 from fl.secagg.ledger import FitEntry
 from fl.secagg.storage import load_ledger, save_ledger
-from fl.worker.analyses import kinds_of
+from fl.worker import analyses
 from fl.worker.job import Job
 
 MAX_FITS, MAX_STEPS = 32, 2048
@@ -34,13 +33,12 @@ def record(job: Job, answer_P: I64, path: Path) -> None:
         PolicyError: If the specification has changed, or the fit's sums or the day's queries are used up.
     """
     task, site, query = job.task, job.site, job.query
-    assert isinstance(task, Analysis)
     assert isinstance(query, AnalysisQuery)
     name = f"{type(task).__module__}:{type(task).__qualname__}"
     specification = _digest(task=name, options=to_dict(task), split=site.split, dataset=site.access.dataset)
     key, rows = _digest(fit=query.fit), _digest(**query.read(answer_P))
     step = _digest(step=query.step, arguments=query.arguments, arrays=query.arrays)
-    max_sums = job.policy.analysis_limits.sums.get(kinds_of(task)[0])
+    max_sums = analyses.max_sums(job)
     with lock_ledger(path):
         ledger = load_ledger(path)
         entry = ledger.fits.pop(key, None)
@@ -53,11 +51,7 @@ def record(job: Job, answer_P: I64, path: Path) -> None:
         elif max_sums is None or step in entry.steps:
             return
         if max_sums:
-            if len(entry.steps) >= max_sums:
-                raise PolicyError(
-                    f"the fit needs more sums than the site's policy allows (analyses.max_sums = {max_sums})",
-                    hint="fit fewer trees or a simpler model, or ask the owner",
-                )
+            analyses.check_sums(job, len(entry.steps) + 1)
             entry.steps.append(step)
         fits = ledger.fits
         while fits and (len(fits) >= MAX_FITS or sum(len(it.steps) for it in (entry, *fits.values())) > MAX_STEPS):

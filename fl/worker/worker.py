@@ -266,7 +266,9 @@ def _count_query(job: Job, rule: Rule, exact: Result) -> None:
         data.count(job.query, answer_P, job.directory / LEDGER)
     elif job.policy.is_strict and isinstance(job.operation, CheckData):
         options = {"task": type(job.task).__name__, "dataset": job.site.access.dataset, "options": to_dict(job.task)}
-        data.count_check(options, exact.report, job.directory / LEDGER)
+        # A check that is repeated after the owner has allowed its analysis is the same check.
+        report = {**exact.report, "refused": [text for text in exact.report["refused"] if text != exact.withheld]}
+        data.count_check(options, report, job.directory / LEDGER)
 
 
 def _charge(job: Job, release: Release, result: Result) -> Result:

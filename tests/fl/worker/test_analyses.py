@@ -81,7 +81,7 @@ class Derived(KaplanMeier):
     pass
 
 
-POWERS = Powers()
+POWERS, VARIANT = Powers(), pytest.mark.variant
 CURVE = {"time": "age", "event": "ill", "step": 10, "until": 100}
 BUILT_IN = {
     "glm": {"family": "gaussian", "target": "age", "columns": ["crp"]},
@@ -136,7 +136,7 @@ def first_step(task):
     return next(task.workflow(FitOptions()))
 
 
-@pytest.mark.parametrize("kind", registry.ANALYSES)
+@pytest.mark.parametrize("kind", ["gbdt", "glm", *(pytest.param(it, marks=VARIANT) for it in ("cox", "kaplan_meier"))])
 @pytest.mark.parametrize(
     ("policy", "allowed"),
     [
@@ -270,6 +270,7 @@ def test_an_evaluation_needs_no_permission_but_enough_people_among_its_complete_
 
 
 def test_a_fit_and_its_data_check_are_one_query(tmp_path):
+    assert Hospital(tmp_path, V2 + "[data]\nqueries_per_day = 1").ask(CheckData()).report["refused"]
     site = Hospital(tmp_path, V2 + CUSTOM + "[data]\nqueries_per_day = 1")
     assert not site.ask(CheckData()).failure
     assert not any(site.sum(power=power).failure for power in range(4))
@@ -293,6 +294,12 @@ def test_the_site_counts_distinct_steps_whatever_their_numbers(tmp_path):
     assert "analyses.max_sums = 2" in site.sum(power=3).release.refusal
     with_tensors = Step("power", {"power": 1}, {"w": np.ones(1, np.float32)})
     assert "analyses.max_sums = 2" in site.sum(step=with_tensors).release.refusal
+
+
+def test_too_many_trees_are_refused_before_the_first_sum(tmp_path):
+    site = Hospital(tmp_path, V2 + '[analyses]\nallow = ["gbdt"]')
+    task = registry.create("gbdt", BUILT_IN["gbdt"] | {"trees": 1000})
+    assert "analyses.max_sums = 1000" in site.refusal(task, first_step(task))
 
 
 def test_a_fit_that_the_ledger_has_dropped_counts_again(tmp_path, monkeypatch):
@@ -356,6 +363,7 @@ CANARIES = [
 ]
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize(("name", "options", "columns"), CANARIES)
 def test_no_error_contains_a_value_of_a_record(tmp_path, caplog, name, options, columns):
     site = Hospital(tmp_path, f"[analyses]\nallow = {json.dumps(list(DISCLOSES))}", **columns)
