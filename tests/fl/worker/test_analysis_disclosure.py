@@ -90,15 +90,19 @@ def test_the_total_of_a_survival_curve_has_single_events(total):
 
 @pytest.mark.variant
 def test_the_histograms_of_an_honest_fit_show_the_outcome_of_rows_that_are_alone_in_a_cell():
-    task = BoostedTrees(target="ill", classes=(0, 1), columns=("age", "crp"), trees=1, growth="sequential")
-    sites = divide({name: TABLE[name] for name in ("age", "crp", "ill")}, [300, 300, 300])
-    step = fit(task, sites)[1][-1]
-    request = histograms.HistogramRequest.from_step(step, trees=1, depth=task.depth, max_bins=[task.bins] * 2)
-    (gradients, _, counts), *_ = request.read(total_of(task, step, sites))
-    _, leaves = request.forest.apply(TABLE[["age", "crp"]].to_numpy(), last=1)
-    nodes_N = leaves[0] >> task.depth - request.levels[0]
-    is_open_N = request.is_open[0][nodes_N]
-    cells = (np.cumsum(request.is_open[0]) - 1)[nodes_N], np.searchsorted(request.edges[0], TABLE.age)
-    is_alone_N = is_open_N & (counts[cells] == 1)
-    assert is_alone_N.sum() > 20
-    assert np.array_equal(gradients[cells][is_alone_N] < 0, TABLE.ill[is_alone_N] == 1)
+    task = BoostedTrees(target="ill", classes=(0, 1), columns=("age", "crp"), trees=20)
+    ill_N = ((TABLE.crp > 20) ^ (np.random.default_rng(2).random(ROWS) < 0.2)).to_numpy()
+    sites = divide({"age": TABLE.age, "crp": TABLE.crp, "ill": ill_N}, [300, 300, 300])
+    is_revealed_N = np.zeros(ROWS, bool)
+    for step in fit(task, sites)[1][2:]:
+        request = histograms.HistogramRequest.from_step(step, trees=20, depth=task.depth, max_bins=[task.bins] * 2)
+        if not request.is_open[0].any():  # only the oldest growing tree is examined
+            continue
+        (gradients, _, counts), *_ = request.read(total_of(task, step, sites))
+        _, leaves = request.forest.apply(TABLE[["age", "crp"]].to_numpy(), last=len(request.levels))
+        nodes_N = leaves[0] >> task.depth - request.levels[0]
+        cells = (np.cumsum(request.is_open[0]) - 1)[nodes_N], np.searchsorted(request.edges[0], TABLE.age)
+        is_alone_N = request.is_open[0][nodes_N] & (counts[cells] == 1)
+        assert np.array_equal(gradients[cells][is_alone_N] < 0, ill_N[is_alone_N])
+        is_revealed_N |= is_alone_N
+    assert is_revealed_N.any()
