@@ -1,6 +1,6 @@
 """The ``Analysis`` interface: a task that is fitted from a sequence of sums instead of being trained in rounds.
 
-``examples/own_analysis`` is a runnable example.
+``examples/study/correlation.py`` is a runnable example.
 """
 
 from __future__ import annotations
@@ -213,8 +213,7 @@ class Analysis(TableOptions, SelfEvaluating):
     def model(self) -> NoReturn:
         """Refuse, because an analysis has no network."""
         raise TaskError(
-            f"the task {self.kind} is an analysis, which is fitted from sums and has no network to train",
-            hint="run it with fl run start or fl sim run; a custom analysis needs an [analysis] table in its run file",
+            f"the task {type(self).__name__} is an analysis and has no network to train; its run file needs [analysis]",
             public=True,
         )
 

@@ -83,6 +83,7 @@ _TASKS = ("fl/tasks/", "fl/data/")
 COVERS: Mapping[str, tuple[str, ...]] = {
     "tests/docs/test_examples.py": ("examples/backbone/", "fl/tasks/trainer/"),
     "tests/docs/test_sessions.py": ("docs/", "examples/", "README.md", "fl/cli.py", "*/commands"),
+    "tests/e2e/test_analyses.py": ("fl/analyses/", "fl/workflows/", "fl/aggregation/", "fl/worker/", "fl/runfile/"),
     "tests/e2e/test_apis.py": ("server/api/", "server/events/", "server/store/", "server/control_plane/"),
     "tests/e2e/test_app_requirements.py": ("fl/flower/apps/", "fl/protocol/requirements", "edge/runner/"),
     "tests/e2e/test_control_room.py": (*_CENTRE, "fl/journal/", "fl/flower/"),
