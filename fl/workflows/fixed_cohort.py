@@ -13,6 +13,7 @@ from functools import partial
 from typing import TypeVar
 
 from fl.aggregation.aggregator import Aggregator, Sum
+from fl.aggregation.data_checks import format_warnings
 from fl.aggregation.transport import list_reasons
 from fl.config import share_or_count
 from fl.errors import TooFewSitesError
@@ -120,16 +121,17 @@ class FixedCohortRunner(Runner):
     def _error(
         self, number: int, reasons: Mapping[str, str], sites: Sequence[str], cause: str = ""
     ) -> TooFewSitesError:
-        detail = list_reasons(reasons) or (f"; {cause}" if cause else "")
-        detail += f"; and {counted(len(reasons) - 3, 'more site')}" if len(reasons) > 3 else ""
+        lines = format_warnings([], {site: [reason] for site, reason in reasons.items()}) or [cause]
+        detail = "".join(f"; {line}" for line in lines[:3] if line)
+        detail += f"; and {counted(len(lines) - 3, 'more reason')}" if len(lines) > 3 else ""
         if number > 1:
             return TooFewSitesError(
                 f"sum {number} of the analysis needs all {len(sites)} sites of its first sum{detail}",
                 hint="when they are all available, fl run resume starts the fit again",
             )
         able = len(sites) - len(reasons)
+        shortfall = f", but {f'only {able}' if able else 'none'} can take part" if able < self._needed else ""
         return TooFewSitesError(
-            f"the analysis needs {counted(self._needed, 'site')}"
-            f"{f', but only {able} can take part' if able < self._needed else ''}{detail}",
+            f"the analysis needs {counted(self._needed, 'site')}{shortfall}{detail}",
             hint="fix the cause, or choose the sites with round.sites or analysis.quorum",
         )
