@@ -107,7 +107,7 @@ def as_json(entries: Iterable[Entry]) -> Iterator[str]:
 
 def as_csv(entries: Iterable[Entry]) -> Iterator[str]:
     """Yield a CSV file in parts, with text escaped that a spreadsheet would take for a formula."""
-    from fl.report.export import table_csv
+    from fl.report.csv_format import table_csv
 
     rows = itertools.chain([list(CSV_COLUMNS)], map(_csv_row, entries))
     while batch := list(itertools.islice(rows, _BATCH)):

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from fl.config.names import printable
 from fl.errors import ConfigError
 from fl.report import analysis_tables
+from fl.report.csv_format import table_csv
 from fl.report.formatting import names
 from fl.report.result import read_result
 
@@ -149,8 +150,6 @@ class AnalysisResult:
         Raises:
             ConfigError: If there is no such table.
         """
-        from fl.report.export import table_csv
-
         return table_csv(*self.table(table), is_exact=True)
 
     def to_dict(self) -> dict[str, Any]:

@@ -301,7 +301,7 @@ def side_by_side(results: Mapping[str, Row]) -> Table:
         for part in (estimates, figures)
         for key in columns_of(part)
     ]
-    return Table("comparison", ["", *results], lines, frozenset(range(len(results) + 1)))
+    return Table("results", ["result", *results], lines, frozenset(range(len(results) + 1)))
 
 
 def _coefficients(found: Row, rows: Sequence[Row]) -> Table:

@@ -32,16 +32,16 @@ STYLE = (resources.files("fl.report") / "data.css").read_text(encoding="utf-8")
 
 def render(found: Mapping[str, Any], title: str) -> str:
     """Render the result of a ``statistics`` query as a self-contained HTML page."""
-    from fl.report import page  # imports Jinja, which terminal output does not need
+    from fl.report import templates  # imports Jinja, which terminal output does not need
 
-    style = page.asset("page.css") + STYLE
-    environment = page.environment()
+    style = templates.asset("page.css") + STYLE
+    environment = templates.environment()
     environment.globals["data_format"] = sys.modules[__name__]  # for the macros of result.html
     return environment.get_template("data.html").render(
         found=found,
         title=title,
         style=Markup(style),  # noqa: S704  # packaged file, not run data
-        policy=page.policy("", style),
+        policy=templates.policy("", style),
         version=__version__,
     )
 

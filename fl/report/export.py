@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import csv
 import dataclasses
 import datetime
-import io
 import json
 import math
 import re
@@ -17,14 +15,13 @@ from fl import __version__
 from fl.errors import ConfigError
 from fl.report import formatting, plot, view
 from fl.report.analysis import AnalysisResult
+from fl.report.csv_format import table_csv
 from fl.report.facts import Answer, Facts, Format, Round
 from fl.report.measured import SIMULATED
 from fl.system.files import write_atomic
 
 JSON_FORMAT = 1
 """Version of the JSON file's keys; adding a key does not change it."""
-
-NEGATIVE_NUMBER = re.compile(r"-\d+(\.\d+)?")
 
 
 def write_files(
@@ -131,18 +128,6 @@ def sites_csv(facts: Facts) -> str:
     )
 
 
-def table_csv(header: Sequence[str], rows: Iterable[Sequence[object]], *, is_exact: bool = False) -> str:
-    """Return a table as CSV, escaping text that a spreadsheet would interpret as a formula.
-
-    Numbers have nine significant digits, or with ``is_exact`` as many as are needed to read back the same value.
-    """
-    text, cell = io.StringIO(), _exact_cell if is_exact else _cell
-    writer = csv.writer(text, lineterminator="\r\n")
-    writer.writerow([_cell(name) for name in header])
-    writer.writerows([cell(value) for value in row] for row in rows)
-    return text.getvalue()
-
-
 def stacked_csv(results: Sequence[tuple[Mapping[str, object], AnalysisResult]], table: str | None = None) -> str:
     """Return one table of several analyses as CSV, each row after the columns that identify its analysis.
 
@@ -199,17 +184,3 @@ def _plain(value: Any) -> Any:
     if isinstance(value, datetime.datetime):
         return value.isoformat()
     return None if isinstance(value, float) and not math.isfinite(value) else value
-
-
-def _cell(value: object) -> object:
-    """Format a cell. Text that starts like a formula gets a leading apostrophe, which prevents CSV injection."""
-    if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r", "\n")):
-        return f"'{value}"
-    return f"{value:.9g}" if isinstance(value, float) else value
-
-
-def _exact_cell(value: object) -> object:
-    if isinstance(value, list | dict):
-        return json.dumps(value, ensure_ascii=False)
-    is_number = isinstance(value, float) or (isinstance(value, str) and NEGATIVE_NUMBER.fullmatch(value))
-    return value if is_number else _cell(value)

@@ -6,25 +6,20 @@ that it cannot close its element, and a Content Security Policy allows only the 
 
 from __future__ import annotations
 
-import base64
 import datetime
 import functools
-import hashlib
-import re
-from importlib import resources
 
 import jinja2
-from markupsafe import Markup, escape
+from markupsafe import Markup
 
 from fl import __version__
-from fl.report import advice, analysis_charts, analysis_tables, diagnostics, formatting, timeline, view
+from fl.report import advice, analysis_charts, analysis_tables, diagnostics, formatting, templates, timeline, view
 from fl.report.facts import Facts
+from fl.report.templates import asset as asset
+from fl.report.templates import policy as policy
 
 MAX_REASONS = 100
 """Maximum number of rows in the table of missing replies."""
-
-SHARED_TEMPLATES = ("parts.html", "result.html", "analysis.html")
-"""The macros that other packages' templates can import."""
 
 ANALYSIS_SETTINGS = ("run", "task", "analysis", "holdout", "round", "secagg", "privacy", "simulation")
 """The tables of a run file that apply to an analysis."""
@@ -104,52 +99,12 @@ def truncation_notes(facts: Facts, num_timelines: int) -> dict[str, str]:
 
 
 def environment(package: str = "fl.report") -> jinja2.Environment:
-    """Create the Jinja environment for a package's templates, which can also import ``SHARED_TEMPLATES``."""
-    environment = jinja2.Environment(
-        autoescape=True,
-        undefined=jinja2.StrictUndefined,
-        trim_blocks=True,
-        lstrip_blocks=True,
-        loader=jinja2.FunctionLoader(lambda name: asset(name, "fl.report" if name in SHARED_TEMPLATES else package)),
-    )
-    environment.filters |= {
-        "seconds": formatting.seconds,
-        "size": formatting.size,
-        "count": formatting.count,
-        "energy": formatting.energy,
-        "moment": formatting.moment,
-        "names": formatting.names,
-        "advice": advice.advice,
-        "prose": _prose,
-    }
-    environment.globals |= {"metric": formatting.metric, "plural": formatting.plural, "slug": _slug}
+    """Create the Jinja environment for a package's templates, with the globals that ``analysis.html`` needs."""
+    environment = templates.environment(package)
     environment.globals |= {"analysis_format": analysis_tables, "analysis_charts": analysis_charts}
     return environment
-
-
-def policy(script: str, style: str) -> str:
-    """Return a Content Security Policy that allows only this inline script and style, and no external resources."""
-    return f"default-src 'none'; script-src {_digest(script)}; style-src {_digest(style)}; base-uri 'none'"
-
-
-def asset(name: str, package: str = "fl.report") -> str:
-    """Read a package data file."""
-    return (resources.files(package) / name).read_text(encoding="utf-8")
 
 
 @functools.cache
 def _template(name: str) -> jinja2.Template:
     return environment().get_template(name)
-
-
-def _prose(text: str) -> Markup:
-    """Convert a docstring to HTML, with text in double backticks as code."""
-    return Markup(re.sub(r"``(.+?)``", r"<code>\1</code>", str(escape(" ".join(text.split())))))  # noqa: S704
-
-
-def _slug(text: str) -> str:
-    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
-
-
-def _digest(text: str) -> str:
-    return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"

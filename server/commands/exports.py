@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from fl import __version__, console
 from fl.errors import ConfigError
 from fl.report import trackers
-from fl.report.export import stacked_csv, table_csv
+from fl.report.csv_format import table_csv
+from fl.report.export import stacked_csv
 from fl.report.formatting import plural
 from fl.system.files import write_atomic
 from server.commands.query_result import is_analysis_run

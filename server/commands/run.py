@@ -221,7 +221,7 @@ def list_runs(
     token_file: TokenFile = None,
     ca: CaFile = None,
     as_json: AsJson = False,
-    category: Annotated[str, typer.Option(help="Filter: training, evaluation or query.")] = "",
+    category: Annotated[str, typer.Option(help="Filter: training, analysis, evaluation or query.")] = "",
     tags: Annotated[
         list[str] | None, typer.Option("--tag", metavar="TAG", help="Only runs with this tag; repeatable.")
     ] = None,

@@ -38,8 +38,8 @@ def list_runs(
     metrics: Sequence[str] = (),
 ) -> None:
     """List runs, with columns for ``sort`` and ``metrics``, and for tags and notes if there are any."""
-    if category not in ("", "training", "evaluation", "query"):
-        raise InputError(f"--category is {category[:40]!r}", hint="one of training, evaluation, query")
+    if category not in ("", "training", "analysis", "evaluation", "query"):
+        raise InputError(f"--category is {category[:40]!r}", hint="one of training, analysis, evaluation, query")
     if order not in ("", "asc", "desc"):
         raise InputError(f"--order is {order[:40]!r}", hint="asc or desc")
     value = "best" if best else "last"

@@ -6,21 +6,22 @@ that it looks the same in every chart, legend and table.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import time
-from collections.abc import Sequence
-from typing import Annotated
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any
 
 from fastapi import APIRouter, Query, Request
 from fastapi.responses import Response
 
-from fl.errors import InputError
-from fl.report import charts, formatting
-from server.api.context import context_of
+from fl.errors import FLError, InputError
+from fl.report import analysis_tables, charts, formatting
+from server.api.context import Context, context_of
 from server.api.errors import status_of
-from server.views import run_comparison, run_list, run_metrics
-from server.views.page import find_run
+from server.views import run_comparison, run_list, run_metrics, run_results
+from server.views.page import Visible, find_run
 from server.views.run_comparison import MAX_RUNS, Compared
 from server.views.runs import Curve, RunRow
 from server.web.page import authenticate_view, render
@@ -61,12 +62,14 @@ def compare(request: Request, run: Annotated[list[str] | None, Query()] = None, 
         else:
             stored = dict.fromkeys(find_run(session, name, visible) for name in names[:MAX_OFFERED])
             selected = run_list.rows_with_metrics(session, now_s, list(stored))
-        category = "" if text else "training"
+        analyses = [row for row in selected if row.category == "analysis"]
+        category = "" if text else "analysis" if analyses else "training"
         offered = run_list.runs(session, now_s, text=text, category=category, limit=MAX_OFFERED, visible=visible)
     if len(names) > MAX_RUNS:
         error = InputError(
             f"the selection has {formatting.plural(len(names), 'run')}, but at most {MAX_RUNS} can be compared"
         )
+    results = _results(context, analyses, visible) if found and analyses else {}
     numbers = {row.number for row in selected}
     return render(
         request,
@@ -75,12 +78,25 @@ def compare(request: Request, run: Annotated[list[str] | None, Query()] = None, 
         status=status_of(error) if error else 200,
         error=error,
         compared=found,
+        estimates=analysis_tables.side_by_side(results) if results else None,
+        has_rounds=len(analyses) < len(selected),
         selected=selected,
         offered=[row for row in offered.items if row.number not in numbers],
         has_more=offered.next is not None,
         text=text,
         **(_tables_and_charts(found) if found else {}),
     )
+
+
+def _results(context: Context, runs: Sequence[RunRow], visible: Visible) -> dict[str, Mapping[str, Any]]:
+    """Return the results of the completed analyses by heading. A run's own page explains an unreadable result."""
+    results = {}
+    with context.store.read() as session:
+        for row in (row for row in runs if row.state == "completed"):
+            with contextlib.suppress(FLError):
+                answer = run_results.query_result(session, context.home, find_run(session, row.name, visible), visible)
+                results[f"#{row.number} {row.title}"] = answer.result
+    return results
 
 
 def _tables_and_charts(found: Compared) -> dict[str, object]:

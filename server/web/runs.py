@@ -36,7 +36,7 @@ LongField = Annotated[str, Form(max_length=100_000)]
 """Longer than any valid value, so that the action reports the limit and the form keeps the input."""
 Repeated = Annotated[list[str] | None, Query()]
 
-TABS = {"training": "Training", "evaluation": "Evaluations", "query": "Queries", "all": "All"}
+TABS = {"training": "Training", "analysis": "Analyses", "evaluation": "Evaluations", "query": "Queries", "all": "All"}
 MAX_COLUMNS = 8
 """Maximum number of metric columns."""
 MAX_QUEUED = 10

@@ -16,7 +16,7 @@ from markupsafe import Markup
 from fl import __version__
 from fl.report import diagnostics, formatting
 from fl.report.charts import Chart
-from fl.report.export import table_csv
+from fl.report.csv_format import table_csv
 from fl.report.page import asset, environment, policy
 from fl.report.view import Table, Tile
 from fl.system.files import write_atomic

@@ -38,7 +38,7 @@ def compare(
 
     Runs that differ only in their seed form one variant. The results of analyses are shown side by side.
     """
-    from fl.report.export import table_csv
+    from fl.report.csv_format import table_csv
     from simulations.report import analyses
     from simulations.report.comparison import as_dict, rows
     from simulations.report.comparison import compare as compare_variants

@@ -204,8 +204,8 @@ def execute(
             )
     except (KeyboardInterrupt, FLError):
         if not quiet and (directory / EVENTS).exists():
-            if not (state := load_state(directory)).committed_rounds:  # so no progress output has shown them
-                for line in NewWarnings().lines(group_by_message(state.data_warnings)):
+            if not (last := load_state(directory)).committed_rounds:  # so no progress output has shown them
+                for line in NewWarnings().lines(group_by_message(last.data_warnings)):
                     console.warn(line)
             console.say(f"to resume: fl sim run {shlex.join([str(directory), *ray_arguments(ray)])}")
         raise

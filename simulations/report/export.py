@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.errors import ConfigError
 from fl.report import trackers
-from fl.report.export import table_csv
+from fl.report.csv_format import table_csv
 from fl.report.trackers import require
 from fl.system.files import write_atomic
 from simulations.report.comparison import Comparison

@@ -1,6 +1,7 @@
 """The geometry of forest plots and survival curves, and the HTML that draws them."""
 
 import functools
+import itertools
 import math
 import re
 
@@ -81,7 +82,7 @@ def test_a_survival_curve_is_a_step_function_from_one_inside_its_band():
     y, points = {tick.label: tick.at for tick in plot.chart.y_ticks}, corners(line)
     assert (points[0], points[-1][1]) == ((plot.chart.x_ticks[0].at, y["1.00"]), y["0.50"])
     assert points[1][1] == y["1.00"]  # horizontal until the first event
-    assert all(a[0] == b[0] or a[1] == b[1] for a, b in zip(points, points[1:], strict=False))
+    assert all(a[0] == b[0] or a[1] == b[1] for a, b in itertools.pairwise(points))
     upper, lower = corners(band)[: len(points)], corners(band)[len(points) :][::-1]
     assert all(top[1] <= point[1] <= bottom[1] for top, point, bottom in zip(upper, points, lower, strict=True))
 

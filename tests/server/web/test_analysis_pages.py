@@ -139,11 +139,12 @@ def test_a_failed_fit_shows_its_reason_and_no_estimates(centre, capsys, tmp_path
 
 def test_lists_and_the_page_count_sums_while_the_fit_runs(centre, capsys):
     sums = AnalysisResult.load(centre.runs / "logistic").data["sums"]
-    filters = {"state": "", "project": "", "limit": 9, "as_json": False}
+    filters = {"state": "", "project": "", "limit": 9, "category": "analysis", "as_json": False}
     assert f"analysis, {sums} sums" in printed(capsys, run_list.list_runs, centre.client, **filters)
     with changed(centre, "logistic", state="running"):
         assert f"{sums} sums completed" in Page(centre.http.get("/runs/logistic").text).text
-        assert f"analysis, {sums} sums so far" in Page(centre.http.get("/runs").text).text
+        assert f"analysis, {sums} sums so far" in Page(centre.http.get("/runs?category=analysis").text).text
+    assert "Analyses 3" in Page(centre.http.get("/runs").text).text
 
 
 def test_runs_are_exported_and_compared(centre, capsys, tmp_path):
@@ -161,6 +162,8 @@ def test_runs_are_exported_and_compared(centre, capsys, tmp_path):
     scalars = {scalar.tag: scalar.value for scalar in exports.fetch_run(client, "logistic").scalars}
     assert scalars["deviance/result"] == result.summary["deviance"]
     assert "odds ratio (95 % CI)" in printed(capsys, run_client.compare, client, list(TASKS), as_json=False)
+    compared = Page(centre.http.get("/compare", params={"run": list(TASKS)}).text).text
+    assert ("odds ratio (95 % CI)" in compared, "Metrics by round" in compared) == (True, False)
 
 
 def test_the_report_is_written_in_every_format(centre, tmp_path):

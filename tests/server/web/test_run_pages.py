@@ -84,7 +84,7 @@ def test_a_column_sorts_all_pages_and_a_second_click_reverses_it(room):
 
 def test_tabs_separate_training_from_queries_but_a_search_finds_both(room):
     text = room.client().get("/runs?project=default").text
-    assert f"Training {NUM_RUNS} Evaluations 0 Queries 1 All {NUM_RUNS + 1}" in Page(text).text
+    assert f"Training {NUM_RUNS} Analyses 0 Evaluations 0 Queries 1 All {NUM_RUNS + 1}" in Page(text).text
     assert "stats" not in names_in(text)
     assert names_in(room.client().get(link(text, "Queries")).text) == ["stats"]
     assert names_in(room.client().get("/runs?text=stat").text) == ["stats"]
