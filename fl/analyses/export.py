@@ -53,7 +53,7 @@ def export_analysis(
     manifest = export_file.describe(
         Manifest(
             task=name,
-            inputs=tuple(_input(source, column, is_lenient=column in analysis.optional_columns()) for column in names),
+            inputs=tuple(_input(analysis, source, column) for column in names),
             target="" if isinstance(analysis, Cox) else source.target,
             classes=source.classes,
             output="log_hazard_ratio" if isinstance(analysis, Cox) else "value",
@@ -85,10 +85,17 @@ def export_analysis(
     return export_file.write_verified(content, out, inputs, expected, predictions, is_preprocessing_verified=True)
 
 
-def _input(source: TableSource, column: str, *, is_lenient: bool) -> Input:
-    kind, values, origin = source.feature(column)
-    is_strict = kind == "category" and not is_lenient
-    return Input(name=column, kind=kind, values=values, origin=origin, is_optional=is_lenient, is_strict=is_strict)
+def _input(analysis: Analysis, source: TableSource, column: str) -> Input:
+    (kind, values, origin), is_optional = source.feature(column), column in analysis.optional_columns()
+    return Input(
+        name=column,
+        kind=kind,
+        values=values,
+        origin=origin,
+        is_optional=is_optional,
+        is_strict=kind == "category" and not is_optional,
+        is_positive=isinstance(analysis, GLM) and column == analysis.exposure,
+    )
 
 
 def _linear_scores(graph: export_graphs.Graph, analysis: GLM | Cox, model: LinearModel, inputs: Sequence[Input]) -> str:

@@ -162,7 +162,7 @@ def check_class_weights(weights: Sequence[float] | None, task: Mapping[str, Any]
 
 def _is_regression(task: Mapping[str, Any]) -> bool:
     if task.get("name") == "glm":
-        return task.get("family", "binomial") != "binomial"
+        return str(task.get("family", "binomial")) != "binomial"
     return task.get("name") in ("tabular", "gbdt") and not task.get("classes")
 
 

@@ -30,6 +30,8 @@ def _input_difference(old: Input, new: Input) -> str:
         return "no longer accepts missing values"
     if new.is_strict and not old.is_strict:
         return "no longer accepts unlisted categories"
+    if new.is_positive and not old.is_positive:
+        return "must now be above 0"
     if old.kind == "tensor" and (tuple(old.shape), old.dtype) != (tuple(new.shape), new.dtype):
         return f"changes from {old.dtype} {list(old.shape)} to {new.dtype} {list(new.shape)}"
     known = {as_text(value) for value in new.values}

@@ -113,6 +113,8 @@ class Encoder:
                 result = parse(value)
                 if is_required and result != result:
                     raise _InvalidValueError("has a missing value, which this model does not impute,")
+                if spec.is_positive and result <= 0:
+                    raise _InvalidValueError("has a number that is not above 0")
                 parsed.append(result)
         except _InvalidValueError as err:
             raise InputError(f"input {spec.name} {err} in row {first_row + len(parsed)}") from None

@@ -32,6 +32,7 @@ class Input:
         dtype: NumPy's name of the graph input's type.
         is_optional: Whether the graph accepts a missing value.
         is_strict: Whether a category that is not among ``values`` is an error. Needs format 2.
+        is_positive: Whether a number must be above 0, as an exposure must. Needs format 2.
     """
 
     name: str
@@ -42,6 +43,7 @@ class Input:
     dtype: str = "float64"
     is_optional: bool = False
     is_strict: bool = False
+    is_positive: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,12 +78,12 @@ class Manifest:
     def to_json(self) -> str:
         """Serialise the manifest, in format 1 if possible, so that older model servers can read it."""
         fields = dataclasses.asdict(self)
-        if self.output != "value" or any(spec.is_strict for spec in self.inputs):
+        if self.output != "value" or any(spec.is_strict or spec.is_positive for spec in self.inputs):
             fields["format"] = max(2, self.format)
         else:
             del fields["output"]
             for spec in fields["inputs"]:
-                del spec["is_strict"]
+                del spec["is_strict"], spec["is_positive"]
         return json.dumps(fields, sort_keys=True, allow_nan=False)
 
     @classmethod

@@ -100,6 +100,8 @@ def _is_valid(spec: Input) -> bool:
             datetime.date.fromisoformat(spec.origin)
         except ValueError:
             return False
+    if (spec.is_strict and spec.kind != "category") or (spec.is_positive and spec.kind != "number"):
+        return False
     if spec.kind == "image" and not (
         len(spec.shape) == 3 and spec.shape[0] in (1, 3) and spec.shape[1] == spec.shape[2]
     ):

@@ -292,6 +292,9 @@ def _read_input(spec: Input, table: Table) -> Any:
             what = f"column {spec.name} has a value in row {row} that is not among the model's categories"
             listed = ", ".join(str(words.as_text(value)) for value in spec.values[:20])
             raise TaskError(f"{table.path}: {what}", hint=f"the model has coefficients only for {listed}", public=what)
+        if spec.is_positive and (is_invalid := values <= 0).any():
+            what = f"column {spec.name} has a number in row {table.row(int(np.argmax(is_invalid)))} that is not above 0"
+            raise TaskError(f"{table.path}: {what}", hint="correct it, or delete the row", public=what)
     if is_missing.any():
         hint = "fill it or delete the row, because this model does not impute missing values"
         raise table.empty(spec.name, int(np.argmax(is_missing)), hint=hint)

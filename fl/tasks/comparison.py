@@ -19,7 +19,7 @@ MODEL_OPTIONS: Mapping[str, frozenset[str]] = {
     "text": frozenset({"rank", "alpha", "lora_factors", "target_modules", "dtype"}),
     "gbdt": frozenset({"trees", "depth", "learning_rate", "bins", "min_leaf", "l2", "growth"}),
     "glm": frozenset({"ridge", "robust"}),
-    "cox": frozenset({"ridge"}),
+    "cox": frozenset({"ridge", "robust"}),
     "kaplan_meier": frozenset(),
 }
 """The model options of each built-in task. None is a path, because the centre authorises paths only in ``[task]``."""

@@ -47,6 +47,10 @@ def list_models(
 
     with required_client(home, server, token_file, ca) as client:
         found = client.models(limit=limit, **given(run=run, project=project))
+        if run and not found and not as_json:
+            from server.commands.model_client import check_has_model
+
+            check_has_model(client.run(run))
     if as_json:
         console.print_json(as_plain(found))
         return

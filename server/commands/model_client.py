@@ -16,6 +16,7 @@ from fl.report import formatting, result
 from fl.report.result import MIN_SITES_FOR_WORST_TENTH as MIN_SITES_FOR_WORST_TENTH
 from fl.report.result import worst_site as worst_site
 from fl.report.result import worst_tenth as worst_tenth
+from fl.workflows.export import NO_MODEL_HINT
 from server.client.errors import CentreTooOldError
 from server.commands import data_client, query_result
 from server.gates import queries
@@ -26,6 +27,7 @@ from server.views.models import AppLineage, ModelRow
 
 if TYPE_CHECKING:
     from server.client import Client
+    from server.views.runs import RunDetail
 
 
 def evaluate(
@@ -81,6 +83,11 @@ def find(client: Client, reference: str, project: str | None = None) -> ModelRow
     run, number = client.run(match[1]), int(match[2])
     if run.row.kind == "app":
         raise queries.has_no_task(f"run {run.row.name} is")
+    if "analysis" in run.config:
+        check_has_model(run)
+        raise ConfigError(
+            f"run {run.row.name} is an analysis, which has no rounds", hint=f"its model is {run.models[0]}"
+        )
     if not 0 < number <= run.row.rounds_done:
         raise ConfigError(f"run {run.row.name} has no model of round {number}", hint=f"fl run show {run.row.name}")
     return ModelRow(
@@ -99,6 +106,20 @@ def find(client: Client, reference: str, project: str | None = None) -> ModelRow
         aliases=(),
         metrics=run.newest,
     )
+
+
+def check_has_model(run: RunDetail) -> None:
+    """Explain why the run of an analysis has no model.
+
+    Raises:
+        ConfigError: If it has none.
+    """
+    if "analysis" in run.config and not run.models:
+        if run.row.state != "completed":
+            raise ConfigError(
+                f"run {run.row.name} has no model: it is {run.row.state}", hint=f"fl run show {run.row.name}"
+            )
+        raise ConfigError(f"run {run.row.name} has estimates, but no model that predicts", hint=NO_MODEL_HINT)
 
 
 def run_file(client: Client, model: ModelRow) -> Mapping[str, Any]:

@@ -117,11 +117,12 @@ def test_a_column_of_any_scale_keeps_its_accuracy(tmp_path, centre, slope):
         ("ward", "secret", "not among the model's categories"),
         ("ward", None, "missing value|is empty"),
         ("age", None, "missing value|is empty"),
+        ("years", 0, "not above 0"),
     ],
 )
-def test_a_regression_refuses_a_missing_value_or_an_unlisted_category(tmp_path, column, value, message):
-    predictor = exported(tmp_path, TASKS["binomial"], linear())
-    rows = {name: [cells[0], value if name == column else cells[0]] for name, cells in ROW.items()}
+def test_a_regression_refuses_a_row_that_its_fit_could_not_use(tmp_path, column, value, message):
+    predictor, valid = exported(tmp_path, TASKS["poisson"], linear()), ROW | {"years": [1]}
+    rows = {name: [cells[0], value if name == column else cells[0]] for name, cells in valid.items()}
     for score in (predictor.encode, predictor.predict):
         with pytest.raises(InputError, match=message) as raised:
             score(rows)
@@ -131,7 +132,7 @@ def test_a_regression_refuses_a_missing_value_or_an_unlisted_category(tmp_path, 
 
 
 @pytest.mark.parametrize("change", [{"ward": 3.0}, {"ward": np.nan}, {"smoker": np.nan}, {"years": 0.0}])
-def test_the_graph_itself_gives_nan_for_such_a_row_and_for_no_exposure(tmp_path, change):
+def test_the_graph_itself_gives_nan_for_such_a_row(tmp_path, change):
     predictor = exported(tmp_path, TASKS["poisson"], linear())
     valid = predictor.encode(ROW | {"years": [1]})
     both = {name: np.array([value[0], change.get(name, value[0])]) for name, value in valid.items()}
@@ -157,7 +158,7 @@ def test_a_model_that_refuses_more_rows_or_has_another_output_is_not_compatible(
     assert compatibility.difference(manifest(), manifest("log_hazard_ratio")).endswith("a number to log_hazard_ratio")
     assert not compatibility.difference(manifest(is_strict=True), manifest())
     assert json.loads(manifest(is_strict=True).to_json())["format"] == 2
-    assert not {"is_strict", "output"} & set(manifest().to_json().split('"'))
+    assert not {"is_strict", "is_positive", "output"} & set(manifest().to_json().split('"'))
 
 
 def test_a_graph_that_differs_from_the_analysis_is_not_written(tmp_path):

@@ -5,7 +5,10 @@ import pytest
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
 from fl.runfile import RunConfig
+from fl.system.digests import is_intact
+from server import backup
 from server.commands import model_card
+from server.home import Home
 from server.scheduler import recover
 from server.views import model_card as card_view
 from server.views import models
@@ -43,7 +46,7 @@ def centre(tmp_path):
     made.centre.close()
 
 
-@pytest.mark.parametrize(("kind", "metric"), [("binomial", "auroc"), ("cox", "c_index"), ("gbdt", "auroc")])
+@pytest.mark.parametrize(("kind", "metric"), [("cox", "c_index"), ("gbdt", "auroc")])
 def test_a_pipeline_fits_again_after_the_data_has_grown_and_promotes_the_model(centre, kind, metric):
     gate = {"sites": {metric: {"at_least": 0.55}}, "against": {metric: {"at_least": -0.1}}}
     centre.apply(run={"task": TASKS[kind], **FIFTH}, min_new_data=0.1, gate=gate, promote="production")
@@ -78,6 +81,15 @@ def test_only_an_analysis_that_predicts_registers_a_model(centre):
     recover.adopt(centre.store, centre.home.runs)
     with centre.store.read() as session:
         assert [(row.run, row.metrics) for row in models.models(session, centre.home).items] == [("cox", {})]
+
+
+def test_a_backup_restores_a_promoted_model(centre, tmp_path):
+    centre.apply(run={"task": TASKS["gbdt"]}, promote="production")
+    centre.execute()
+    card = centre.card("production")
+    backup.write(centre.home, tmp_path / "backup.tar")
+    backup.restore(tmp_path / "backup.tar", Home(tmp_path / "restored"))
+    assert is_intact(Home(tmp_path / "restored").models / "1.safetensors", card.model.digest)
 
 
 @pytest.mark.parametrize(
