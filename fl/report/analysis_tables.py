@@ -217,7 +217,7 @@ def overview(found: Row) -> list[tuple[str, str]]:
     pairs += [("left out", f"{formatting.names(sites, 20)}: {reason}") for reason, sites in excluded]
     pairs += [(label(key), cell(key, value)) for key, value in found["summary"].items()]
     if evaluation := found.get("evaluation"):
-        pairs.append(("test set", f"{counted(evaluation['rows'], 'row')} that the fit did not use"))
+        pairs.append(("test rows", f"{evaluation['rows']:,} held out"))
         pairs += [(f"test {name}", result.with_margin(name, evaluation)) for name in evaluation["metrics"]]
     return pairs
 

@@ -436,6 +436,10 @@ TASKS = {
     name: getattr(importlib.import_module(path.split(":")[0]), path.split(":")[1]) for name, path in BUILT_IN.items()
 }
 REQUIRED = {
+    "task:glm": {"task": {"columns": ["x"], "target": "y", "classes": ["a", "b"]}},
+    "task:gbdt": {"task": {"columns": ["x"], "target": "y", "classes": ["a", "b"]}},
+    "task:cox": {"task": {"columns": ["x"], "time": "t", "event": "e"}},
+    "task:kaplan_meier": {"task": {"time": "t", "event": "e", "step": 1, "until": 10}},
     "task:tabular": {"task": {"columns": ["x"], "target": "y", "classes": ["a", "b"]}},
     "task:text": {"task": {"base": "../data/sepsis/base"}},
     "measure": {"measure": {"question": "evaluation"}},
