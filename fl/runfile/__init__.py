@@ -115,7 +115,7 @@ class RunConfig:
         elif self.task["name"] in registry.ANALYSES and not self.analysis:
             object.__setattr__(self, "analysis", AnalysisSection())
         if self.analysis:
-            analysis_rules.check(self)
+            analysis_rules.check({field.name: getattr(self, field.name) for field in dataclasses.fields(self)})
             if not self.holdout and self.task["name"] != "gbdt":  # stored, so that queries use the same rows
                 object.__setattr__(self, "holdout", Holdout(fraction=0.0))
         if self.evaluation.metrics is None and not self.privacy and (defaults := pooled.defaults(self.task)):

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fl.errors import ConfigError
+from fl.runfile.sections import AnalysisSection, RoundConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.tasks import registry
-
-if TYPE_CHECKING:
-    from fl.runfile import RunConfig
 
 USED_KEYS: Mapping[str, tuple[str, ...]] = {
     "run": ("name", "seed", "dataset", "purpose"),
@@ -63,47 +61,50 @@ _CUSTOM_NOT_PRIVATE = ("nothing bounds one record's influence on a custom analys
 _STORED_TABLES = frozenset({"run", "training", "round", "evaluation", "journal", "analysis"})
 
 
-def check(config: RunConfig) -> None:
+def check(sections: Mapping[str, Any]) -> None:
     """Reject the settings that an analysis does not support, and those that it ignores unless they have their default.
+
+    Args:
+        sections: The fields of a ``RunConfig``, by name.
 
     Raises:
         ConfigError: Naming the key and an alternative.
     """
-    name = config.task["name"]
+    name, privacy, holdout = sections["task"]["name"], sections["privacy"], sections["holdout"]
+    metrics, rounds = sections["evaluation"].metrics, sections["round"]
     if name in registry.BUILT_IN and name not in registry.ANALYSES:
         raise ConfigError(
             f"[analysis] is set, but the task {name} is trained in rounds",
             hint=f"leave the table out, or use one of the tasks {', '.join(registry.ANALYSES)}",
         )
-    if config.privacy and name != "kaplan_meier":
+    if privacy and name != "kaplan_meier":
         reason, hint = _NOT_PRIVATE.get(name, _CUSTOM_NOT_PRIVATE)
         raise ConfigError(f"the task {name} does not support [privacy]: {reason}", hint=hint)
-    if config.privacy and (config.privacy.mode == "central" or config.privacy.protects == "site"):
-        key = 'mode "central"' if config.privacy.mode == "central" else 'protects "site"'
+    if privacy and (privacy.mode == "central" or privacy.protects == "site"):
+        key = 'mode "central"' if privacy.mode == "central" else 'protects "site"'
         raise ConfigError(
             f"the task {name} does not support privacy.{key}: its sites add the noise, for each record or patient",
             hint="leave the key out",
         )
-    if name == "kaplan_meier" and (config.evaluation.metrics or (config.holdout and not config.holdout.is_empty)):
-        key = "evaluation.metrics" if config.evaluation.metrics else "[holdout]"
+    if name == "kaplan_meier" and (metrics or (holdout and not holdout.is_empty)):
+        key = "evaluation.metrics" if metrics else "[holdout]"
         raise ConfigError(f"{key} is set, but the task {name} has no model to evaluate", hint="leave it out")
-    for table, key in _changed_keys(config):
+    for table, key in _changed_keys(sections):
         _check_key(name, table, key)
-    if config.round.sites:
-        check_site_count(config, len(set(config.round.sites)))
+    if rounds.sites:
+        check_site_count(len(set(rounds.sites)), sections["analysis"], rounds, is_masked=bool(sections["secagg"]))
 
 
-def check_site_count(config: RunConfig, sites: int) -> None:
+def check_site_count(sites: int, section: AnalysisSection, round: RoundConfig, *, is_masked: bool) -> None:
     """Reject an analysis that would wait in vain, because it needs more than this many sites.
 
     Raises:
         ConfigError: Naming the setting.
     """
-    quorum = config.analysis.quorum if config.analysis else 1
     for setting, needed in (
-        ("[secagg]", MIN_SITES if config.secagg else 1),
-        ("analysis.quorum", quorum if isinstance(quorum, int) else 1),
-        ("round.min_online", config.round.min_online),
+        ("[secagg]", MIN_SITES if is_masked else 1),
+        ("analysis.quorum", section.quorum if isinstance(section.quorum, int) else 1),
+        ("round.min_online", round.min_online),
     ):
         if needed > sites:
             raise ConfigError(
@@ -123,12 +124,12 @@ def check_written(tables: Mapping[str, Any]) -> None:
                 _check_key(tables["task"]["name"], table, key)
 
 
-def _changed_keys(config: RunConfig) -> Iterator[tuple[str, str]]:
-    if config.strategy != {"name": "fedavg"}:
+def _changed_keys(sections: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    if sections["strategy"] != {"name": "fedavg"}:
         yield "strategy", "name"
-    yield from ((table, "") for table in ("personalisation", "data") if getattr(config, table))
+    yield from ((table, "") for table in ("personalisation", "data") if sections[table])
     for table in USED_KEYS:
-        section = getattr(config, table)
+        section = sections[table]
         for field in dataclasses.fields(section) if dataclasses.is_dataclass(section) else ():
             default = field.default_factory() if callable(field.default_factory) else field.default
             is_copy = (table, field.name) == ("training", "metrics")  # of evaluation.metrics

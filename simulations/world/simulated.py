@@ -63,7 +63,7 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
     attackers = Attackers(scenario.hostile, population.seed)
     scenario.check_counts(len(population))
     if config.analysis:  # it would wait for the missing sites, in real time
-        analysis_rules.check_site_count(config, len(population))
+        analysis_rules.check_site_count(len(population), config.analysis, config.round, is_masked=bool(config.secagg))
         if absent := next((name for name in config.round.sites if name not in population.names), None):
             raise unknown("site in round.sites", absent, list(population.names[:1000]))
     if config.secagg and (hostile := next((attack for attack in scenario.hostile if attack.changes_update), None)):

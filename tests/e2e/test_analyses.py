@@ -161,7 +161,9 @@ def test_a_private_survival_curve_is_near_the_exact_one_and_is_charged_once(room
     assert first_year["lower"] is None
     spent = {Ledger(ledger_path(Home(room.folder / site).secagg)).read().rho for site in SITES}
     assert len(spent) == 1
-    assert spent.pop() == pytest.approx(0.5 / found["summary"]["noise"] ** 2 * 3 / 2, rel=1e-3)  # 2 of 3 sites suffice
+    assert spent.pop() == pytest.approx(
+        0.5 / found["summary"]["noise_per_count"] ** 2 * 3 / 2, rel=1e-3
+    )  # 2 of 3 sites suffice
 
 
 def test_a_custom_analysis_is_submitted_with_its_module(room, pooled, tmp_path):

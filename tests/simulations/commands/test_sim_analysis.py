@@ -87,7 +87,7 @@ def test_the_planned_noise_is_that_of_the_run(tmp_path, capfd, tables):
     assert cli.run(["privacy", "plan", write(tables), "--sites", "3", "--examples", str(ROWS), "--json"]) == 0
     planned = json.loads(capfd.readouterr().out)
     found = fit(tmp_path, tables | {"population": {"data": "sites"}})
-    assert found["summary"]["noise"] == pytest.approx(planned["noise_records"], rel=0.01)
+    assert found["summary"]["noise_per_count"] == pytest.approx(planned["noise_records"], rel=0.01)
     assert cli.run(["privacy", "spent", "out", "--json"]) == 0
     assert json.loads(capfd.readouterr().out)["epsilon"] == 4.0
 
