@@ -141,7 +141,7 @@ def discard_sums(journal: Journal) -> None:
 
 def remove_orphans(journal: Journal) -> None:
     """Delete partial files, and updates that no event refers to, after a crash."""
-    for path in (journal.directory / "rounds").rglob("*.part"):
+    for path in (*(journal.directory / "rounds").rglob("*.part"), *journal.directory.glob(".measured.json.*.part")):
         path.unlink()
     number = journal.state.committed_rounds + 1
     named = {update.site for update in _updates(journal, number)}

@@ -73,7 +73,7 @@ def test_a_fit_asks_for_each_sum_once_and_keeps_none(tmp_path, secure):
 
 
 @BOTH
-@pytest.mark.parametrize("at", [1, 2])
+@pytest.mark.parametrize("at", [pytest.param(1, marks=pytest.mark.variant), 2])
 def test_a_lost_site_is_waited_for(tmp_path, secure, at):
     study = Study(tmp_path, secure=secure)
     lose(study, "site-2", at=at, for_s=200)
@@ -182,7 +182,7 @@ def test_a_listed_site_is_waited_for_before_the_first_sum(tmp_path):
 
 @BOTH
 @pytest.mark.parametrize("reason", ["outside the site's training window", PENDING])
-@pytest.mark.parametrize("at", [0, 2])
+@pytest.mark.parametrize("at", [pytest.param(0, marks=pytest.mark.variant), 2])
 def test_training_windows_and_approvals_are_waited_for_without_using_attempts(tmp_path, secure, reason, at):
     study, has_begun = Study(tmp_path, secure=secure, round={"attempts": 1}), []
 
@@ -212,7 +212,7 @@ def test_a_waiting_fit_is_suspended_and_continues_at_the_same_sum(tmp_path):
 
 
 @BOTH
-@pytest.mark.parametrize("change", ["value", "row", "order"])
+@pytest.mark.parametrize("change", ["value", pytest.param("row", marks=pytest.mark.variant), "order"])
 def test_changed_data_fails_the_fit_but_reordered_rows_do_not(tmp_path, secure, change):
     study = Study(tmp_path, secure=secure)
     table = study.tables[0]
