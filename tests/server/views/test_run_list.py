@@ -112,7 +112,7 @@ def test_facets_describe_only_the_visible_matching_runs(store):
     with store.read() as session:
         everything = run_list.facets(session, RunFilter(category="training"))
         own = run_list.facets(session, RunFilter(visible=["a"]))
-    assert everything.categories == {"training": 20, "evaluation": 2, "query": 2}
+    assert everything.categories == {"training": 20, "analysis": 0, "evaluation": 2, "query": 2}
     assert everything.tags == {"a_b": 1, "axb": 1, "größe": 1, "keep": 2, "keeper": 1}
     assert everything.key_metrics == ("sites/loss", "training/loss")
     assert own.tags == {"axb": 1, "keeper": 1}
