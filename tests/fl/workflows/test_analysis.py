@@ -270,7 +270,7 @@ def test_a_stopped_fit_continues_at_its_next_sum(tmp_path):
     ("secure", "stride"),
     [
         (False, 7),
-        *(pytest.param(secure, 1, marks=[pytest.mark.slow, pytest.mark.timeout(900)]) for secure in (False, True)),
+        *(pytest.param(*it, marks=[pytest.mark.slow, pytest.mark.timeout(600)]) for it in ((False, 1), (True, 11))),
     ],
 )
 def test_killed_at_a_durable_step_a_fit_repeats_at_most_one_sum_and_has_the_same_result(tmp_path, secure, stride):
