@@ -17,7 +17,7 @@ MODEL_OPTIONS: Mapping[str, frozenset[str]] = {
     "digits": frozenset({"network", "hidden", "normalisation", "centred"}),
     "images": frozenset({"width", "normalisation", "size", "channels", "window", "ground"}),
     "text": frozenset({"rank", "alpha", "lora_factors", "target_modules", "dtype"}),
-    "gbdt": frozenset({"trees", "depth", "learning_rate", "bins", "min_leaf", "l2", "growth"}),
+    "gbdt": frozenset({"trees", "depth", "learning_rate", "bins", "bins_per_sum", "min_leaf", "l2", "growth"}),
     "glm": frozenset({"ridge", "robust"}),
     "cox": frozenset({"ridge", "robust"}),
     "kaplan_meier": frozenset(),

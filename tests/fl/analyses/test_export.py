@@ -93,7 +93,7 @@ def test_trees_take_the_same_paths_at_thresholds_that_float32_cannot_distinguish
     forest = Forest.empty(np.array([False, True, False, False]), 20, depth, base=3.0, scale=0.5)
     shape = forest.column.shape
     forest.column[:] = np.where(rng.random(shape) < unsplit, NO_SPLIT, rng.integers(0, 3, shape))
-    choices = [0.0, rng.choice(numbers, shape), rng.integers(0, 4, shape), 0.5]
+    choices = [0.0, rng.choice([*numbers, np.finfo(np.float64).max], shape), rng.integers(0, 4, shape), 0.5]
     forest.threshold[:] = np.choose(forest.column + 1, choices)
     forest.missing_left[:], forest.leaf[:] = rng.random(shape) < 0.5, rng.integers(-9, 9, forest.leaf.shape)
     values_NC = np.stack([rng.choice(numbers, 500), *(rng.integers(0, top, 500) for top in (4, 2, 9))], axis=1)

@@ -1,11 +1,15 @@
 """A gate checks the model of an analysis only on rows that its fit did not use."""
 
+import dataclasses
 from types import SimpleNamespace
 
 import pytest
 
+from fl.analyses import Analysis
+from fl.analyses.gbdt.task import BoostedTrees
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
+from fl.tasks import comparison
 from server.gates import plan, queries, verdicts
 from server.settings.gate import Gate
 from tests.support.rounds.cohort import MARKED, TASKS, Cohort
@@ -90,3 +94,10 @@ def test_a_gate_warns_if_fitted_rows_may_have_moved_into_the_test_set(tmp_path):
     assert [warning.partition(",")[0] for warning in verdict.warnings] == [
         "site-1: the data has changed since training"
     ]
+
+
+def test_two_models_may_differ_in_every_option_that_only_shapes_the_trees():
+    own = {field.name for field in dataclasses.fields(BoostedTrees)} - {
+        field.name for field in dataclasses.fields(Analysis)
+    }
+    assert comparison.model_options(TASKS["gbdt"]) == own - {"target", "classes"}
