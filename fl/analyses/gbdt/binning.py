@@ -89,7 +89,8 @@ def choose_edges(counts_G: I64, grid_G: I64, bins: int, min_rows: int) -> F64:
 
 def _cuts(before: list[int], size: int, min_rows: int, limit: int) -> list[int]:
     """Return the first bucket of up to ``limit`` further bins of ``size`` rows, given the rows before each bucket."""
-    cuts, start = [], 0
+    cuts: list[int] = []
+    start = 0
     while len(cuts) < limit:
         end = min(bisect.bisect_left(before, before[start] + size), len(before) - 1)
         if end > start and before[end] - before[end - 1] >= size and before[end - 1] - before[start] >= min_rows:

@@ -135,7 +135,8 @@ class Forest:
         features = _Features(self)
         rows = max(1, min(len(values_NC), _BLOCK // max(trees, len(features.column_F) // 8)))
         # Node i of tree t is at t * L + i + 1, so that a child's position is twice its parent's, less t * L.
-        offsets, thresholds = (np.pad(part, ((0, 0), (1, 0))).ravel() for part in features.tests(rows))
+        offsets = np.pad(features.feature_TI * rows, ((0, 0), (1, 0))).ravel()
+        thresholds = np.pad(features.threshold_TI, ((0, 0), (1, 0))).ravel()
         roots_T1 = np.arange(trees)[:, None] * leaves
         sum_N, leaf_TN = np.zeros(len(values_NC)), np.zeros((last, len(values_NC)), np.int64)
         for start in range(0, len(values_NC), rows):
@@ -168,13 +169,9 @@ class _Features:
         self._fill_F1 = np.where(missing_left_F, -np.inf, np.inf)[:, None]
         self._is_category_F = forest.categorical[self.column_F]
         self._category_F1 = keys_F.imag[self._is_category_F, None]
-        self._feature_TI = feature.reshape(column_TI.shape)
+        self.feature_TI = feature.reshape(column_TI.shape)
         threshold_TI = np.where(is_category_TI, 0.5, forest.threshold)
-        self._threshold_TI = np.where(forest.column == NO_SPLIT, np.inf, threshold_TI)
-
-    def tests(self, rows: int) -> tuple[I64, F64]:
-        """Return where each node's feature starts in the result of ``compute``, and its threshold."""
-        return self._feature_TI * rows, self._threshold_TI
+        self.threshold_TI = np.where(forest.column == NO_SPLIT, np.inf, threshold_TI)
 
     def compute(self, values_NC: F64, rows: int) -> F64:
         """Return the features, padded to the shape ``(F, rows)``."""

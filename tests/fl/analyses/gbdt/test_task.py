@@ -1,8 +1,10 @@
 import dataclasses
 import functools
+import json
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from fl.analyses import FitOptions, Step
 from fl.analyses.gbdt.task import BoostedTrees
@@ -313,6 +315,30 @@ def test_a_site_refuses_malformed_tensors(number, name, change):
 def test_a_site_refuses_an_unknown_sum_and_one_without_tensors(step):
     with pytest.raises(TaskError, match=r"has no sum of this name|is missing or invalid"):
         task_of().fields(step)
+
+
+@pytest.mark.variant
+def test_a_simulated_run_reads_gaps_and_unlisted_categories_and_masks_do_not_change_its_model(tmp_path):
+    from fl.journal.checkpoint import model_path
+    from fl.runfile import RunConfig
+    from simulations import simulate
+
+    values = table()
+    names = {0: "a", 1: "b", 2: "c", 3: "unlisted"}
+    lines = [
+        f"{u},{names.get(ward, '')},{v},{y:.0f}".replace("nan", "")
+        for u, ward, v, y in zip(*values.values(), strict=True)
+    ]
+    (tmp_path / "table.csv").write_text("\n".join(["u,ward,v,y", *lines, "1,a,1,"]))
+    task = {"name": "gbdt", "target": "y", "classes": [0, 1], "columns": ["u", "ward", "v"], "trees": 5, "depth": 3}
+    task |= {"categories": CATEGORIES, "path": str(tmp_path / "table.csv")}
+    expected = train(task_of(), values).model
+    for name, tables in {"plain": {}, "masked": {"secagg": {}}}.items():
+        simulate(RunConfig.from_dict({"task": task, "holdout": {"fraction": 0.0}} | tables), tmp_path / name, sites=3)
+        measured = json.loads((tmp_path / name / "measured.json").read_text())
+        assert (measured["rows"], measured["rows_dropped"], measured["secure"]) == (ROWS, 1, bool(tables))
+        model = load_file(model_path(tmp_path / name, 0))
+        assert all(np.array_equal(model[key], tensor) for key, tensor in expected.items())
 
 
 @pytest.mark.variant
