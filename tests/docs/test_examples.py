@@ -30,7 +30,7 @@ at the centre, or at the sites if the centre has no data. Chance is 0.1, 0.1, 0.
 
 
 def test_every_example_is_run():
-    elsewhere = {"text", "backbone", "lifecycle", "kubeflow"}  # these have tests of their own
+    elsewhere = {"text", "backbone", "lifecycle", "kubeflow", "study"}  # these have tests of their own
     assert {path.parent.name for path in EXAMPLES.glob("*/run.toml")} == {*REACHED, *elsewhere}
 
 
@@ -54,6 +54,7 @@ def test_an_example_learns(name, tmp_path, monkeypatch):
     [
         ("lifecycle", ["test.csv", "visits.csv"]),
         ("patients", ["patients.csv"]),
+        ("study", ["patients.csv"]),
         ("baselines", ["patients.csv"]),
         ("tabular", ["held_out.csv", "tumours.csv"]),
     ],

@@ -8,10 +8,12 @@ import json
 import os
 import re
 import shutil
+import sys
 import threading
 
 import pytest
 
+from fl import AnalysisResult
 from fl.errors import NotNowError
 from fl.link import certificates
 from fl.protocol.operations import Initialise
@@ -63,6 +65,8 @@ RELEASE = "docs/how-to/release-a-model.md"
 SITE_SERVING = "docs/how-to/serve-at-a-site.md"
 PIPELINES = "docs/how-to/automate-retraining.md"
 LIFECYCLE = "docs/tutorials/model-lifecycle.md"
+STUDY = "docs/tutorials/multi-site-study.md"
+OWN_ANALYSIS = "docs/how-to/write-an-analysis.md"
 RETENTION = "docs/how-to/retention.md"
 RECOVERY = "docs/how-to/back-up-and-restore.md"
 MODEL_SERVER = "docs/how-to/serve-a-model.md"
@@ -124,7 +128,7 @@ def test_every_page_with_a_command_is_tested():
     typed |= {CHAT, ORGANISE, FORECAST, RECOVERY, EGRESS, PREDICT}
     typed |= {PERSONALISE, POLICY, APPROVALS, MODEL_SERVER}
     typed |= {RETENTION, RELEASE, SIMULATED_APP, SITE_SERVING}
-    typed |= {LIFECYCLE, PIPELINES, BASELINES}
+    typed |= {LIFECYCLE, PIPELINES, BASELINES, STUDY, OWN_ANALYSIS}
     typed |= {"docs/how-to/use-kubeflow-pipelines.md"}  # in tests/e2e/test_kubeflow.py
     assert {page for page in pages.pages() if any(is_for_here(command) for command, _ in steps(page))} == typed
 
@@ -406,6 +410,43 @@ def test_a_model_is_released_and_rolled_back_as_the_page_says(session):
     session.names |= {" 12 ": " 2 ", "--shadow 1h": "--shadow 1s --detach"}
     session.follow(RELEASE, before={"fl model rollback production": has_reached_both_sites})
     wait_until(lambda: list(served().values()) == [1, 1])
+
+
+def test_the_pages_on_analyses_show_the_examples_files():
+    example = pages.ROOT / "examples/study"
+    assert pages.fences(STUDY, "toml") == [(example / "run.toml").read_text()]
+    for language, name in (("python", "correlation.py"), ("toml", "correlation.toml")):
+        (shown,) = pages.fences(OWN_ANALYSIS, language)
+        assert (example / name).read_text().endswith(shown)
+
+
+@pytest.mark.federation
+@pytest.mark.timeout(900)
+def test_the_study_tutorial_ends_with_the_odds_ratios_of_the_pooled_data(session):
+    import pandas as pd
+    import statsmodels.formula.api as smf
+
+    session.copy("study")
+    session.follow(STUDY)
+    patients = pd.read_csv("examples/study/patients.csv").dropna()
+    formula = "y ~ age + bmi + smoker + C(approach, levels=['open', 'laparoscopic', 'robotic']) + hospital"
+    pooled = smf.logit(formula, patients.assign(y=(patients["complication"] == "yes") * 1)).fit(disp=0)
+    found = pd.read_csv("odds-ratios.csv", index_col="term")
+    for term, name in (("age", "age"), ("bmi", "bmi"), ("smoker", "smoker[T.yes]")):
+        assert found.loc[term, "coefficient"] == pytest.approx(pooled.params[name], abs=1e-6 * pooled.bse[name])
+        assert found.loc[term, "std_error"] == pytest.approx(pooled.bse[name], rel=1e-6)
+
+
+@pytest.mark.variant
+def test_the_custom_analysis_gives_the_correlations_of_the_pooled_data(session, monkeypatch):
+    import pandas as pd
+
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    shutil.copytree(pages.ROOT / "examples/study", session.directory / "examples/study")
+    session.follow(OWN_ANALYSIS)
+    (result,) = session.directory.rglob("measured.json")
+    expected = pd.read_csv("examples/study/patients.csv")[["age", "months", "bmi"]].dropna().corr()["bmi"]
+    assert AnalysisResult.load(result.parent).to_frame()["r"].tolist() == pytest.approx(expected.tolist()[:2], rel=1e-9)
 
 
 def test_the_lifecycle_tutorial_shows_the_examples_pipeline():
