@@ -69,6 +69,7 @@ benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.m
 	$(BIN)/python -m benchmarks.rounds
 	$(BIN)/python -m benchmarks.data
 	$(BIN)/python -m benchmarks.measure
+	$(BIN)/python -m benchmarks.boosted_trees classification regression scaling
 	$(BIN)/python -m benchmarks.secagg
 	$(BIN)/python -m benchmarks.privacy
 	$(BIN)/python -m benchmarks.simulation
