@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import enum
+import json
 import math
 import shlex
 from pathlib import Path
@@ -228,6 +229,12 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
     from simulations.scenario import is_simulation
 
     is_same = repeats is None or load_state(repeats).model_digest == outcome.model_digest
+    what = "model"
+    if repeats is not None and (measured := load_state(repeats).measured) and measured.question == "analysis":
+        from fl.workflows.analytics import RESULT
+
+        before, now = (json.loads((it / RESULT).read_bytes())["tables"] for it in (repeats, outcome.directory))
+        is_same, what = is_same and before == now, "result"
     if as_json:
         repeated = {} if repeats is None else {"repeats": str(repeats), "same_model": is_same}
         console.print_json({**outcome.as_dict(), **repeated})
@@ -253,7 +260,7 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
         if expected.is_met:
             console.say(f"as expected: {expected.figure} {expected.bound}")
     if repeats is not None and is_same:
-        console.say(f"the model is bit-identical to that of {repeats}")
+        console.say(f"the {what} is bit-identical to that of {repeats}")
     outcome.check()
     if repeats is not None and not is_same and not is_simulation(repeats):
         console.say(
@@ -261,7 +268,7 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
         )
     elif not is_same:
         raise ExpectationError(
-            f"the model differs from that of {repeats}",
+            f"the {what} differs from that of {repeats}",
             hint=f"compare its environment.json with that in {outcome.directory}: version, CPU or engine may differ",
         )
     outcome.summary.check_metrics(outcome.name, outcome.not_finite, as_json=False)

@@ -73,7 +73,7 @@ def test_the_example_ends_with_secure_rounds_in_task_pods_that_mount_one_dataset
 def test_a_regression_is_fitted_from_masked_sums_in_task_pods(hospitals):
     assert "run completed" in hospitals.regression
     assert "odds ratio" in hospitals.regression
-    assert "1,200 rows" in hospitals.regression
+    assert "rows used 1,200" in " ".join(hospitals.regression.split())
 
 
 def test_the_egress_log_and_the_policy_survive_an_upgrade_and_a_restart(hospitals):

@@ -146,3 +146,13 @@ def test_options_of_the_command_override_the_run_file(tmp_path):
     arguments = ["--seed", "2", "--set", "analysis.confidence=0.9", "--out", "out"]
     assert cli.run(["sim", "run", write(SHARED), *arguments]) == 0
     assert json.loads((tmp_path / "out" / RESULT).read_text())["confidence"] == 0.9
+
+
+@pytest.mark.variant
+def test_repeating_an_analysis_without_a_model_compares_its_tables(capfd, table):
+    assert cli.run(["sim", "run", write(SHARED | {"task": CURVE | {"path": "all.csv"}}), "--out", "out"]) == 0
+    assert cli.run(["sim", "run", "out"]) == 0
+    assert "the result is bit-identical" in output(capfd)
+    table.assign(died=1 - table.died).to_csv("all.csv", index=False)
+    assert cli.run(["sim", "run", "out"]) == 1
+    assert "the result differs from that of" in output(capfd)
