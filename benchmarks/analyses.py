@@ -29,7 +29,7 @@ from benchmarks.support.report import Row, main
 from fl.journal import events
 from fl.system.processes import program
 from server.local import FederationConfig, LocalFederation
-from server.local.shards import ShardsConfig
+from server.local.shards import ShardsConfig, site_names
 
 DATA = Path()
 HEART = {
@@ -76,7 +76,8 @@ def deployed(quick: bool) -> Iterator[Row]:
         heart.to_csv(folder / "heart.csv", index=False)
         options = {key: value for key, value in HEART.items() if key != "name"}
         data = ShardsConfig(task="glm", options=options, source=folder / "heart.csv", site_column="site")
-        config = FederationConfig(home=folder / "home", data=data, analyses=("glm", "kaplan_meier", "gbdt"))
+        names, kinds = tuple(site_names(data)), ("glm", "kaplan_meier", "gbdt")
+        config = FederationConfig(home=folder / "home", sites=len(names), names=names, data=data, analyses=kinds)
         with LocalFederation(config, say=lambda line: None):
             _run(folder, one_sum)  # the sites load the app
             repeats = range(1 if quick else 3)
