@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import re
 import sys
+import typing
 from pathlib import Path
 from typing import Any
 
@@ -82,6 +83,8 @@ def _api_page(package: str, documented: set[str]) -> str:
             continue
         value = getattr(module, name)
         path = f"{value.__module__}.{value.__name__}" if callable(value) else value.__name__
+        if typing.get_origin(value):  # a type alias
+            path = f"{package}.{name}"
         if path in documented:
             lines.append(f"## {name}\n\nSee [`{name}`][{path}].")
         else:

@@ -316,7 +316,7 @@ def show(
     ca: CaFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show a run's rounds, sites, metrics and resource usage, or its result."""
+    """Show a run's rounds, sites, metrics and usage, or its result."""
     where = choose_home(home)
     if server is None and offline.is_simulation(reference):
         offline.show(where, reference, as_json=as_json)

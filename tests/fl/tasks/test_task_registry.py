@@ -55,7 +55,7 @@ def test_a_built_in_task_takes_its_options():
 
 
 def test_each_built_in_task_says_in_one_line_what_it_is():
-    assert set(available()) == {"digits", "images", "tabular", "text"}
+    assert set(available()) == {"cox", "digits", "gbdt", "glm", "images", "kaplan_meier", "tabular", "text"}
     assert all(line.endswith(".") and "\n" not in line for line in available().values())
 
 
@@ -68,7 +68,8 @@ def test_a_misspelt_task_names_the_right_one():
 def test_the_hint_for_an_unknown_task_lists_built_in_tasks_and_the_custom_syntax():
     with pytest.raises(ConfigError) as caught:
         create("protein", {})
-    assert caught.value.hint == "known: digits, images, tabular, text; a custom task is written as my_module:MyTask"
+    known = "cox, digits, gbdt, glm, images, kaplan_meier, tabular, text"
+    assert caught.value.hint == f"known: {known}; a custom task is written as my_module:MyTask"
 
 
 @pytest.mark.parametrize(
