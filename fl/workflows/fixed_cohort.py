@@ -17,6 +17,7 @@ from fl.aggregation.data_checks import format_warnings
 from fl.aggregation.transport import list_reasons
 from fl.config import share_or_count
 from fl.errors import TooFewSitesError
+from fl.journal import expected_sites
 from fl.protocol.operations import CheckData
 from fl.protocol.port import Failure
 from fl.secagg.parameters import MIN_SITES
@@ -64,7 +65,9 @@ class FixedCohortRunner(Runner):
         minimum = max(MIN_SITES if masking else 1, self._quorum if isinstance(self._quorum, int) else 1)
         listed = exchange.config.sites
         exchange.await_sites("the analysis", returning=listed, needed=max(minimum, exchange.config.min_online))
-        candidates, excluded = sorted(set(listed) or exchange.online()), dict[str, str]()
+        candidates = sorted(set(listed) or exchange.online())
+        enrolled = set() if listed else set(expected_sites.load(self._journal.directory))
+        excluded = dict.fromkeys(sorted(enrolled.difference(candidates)), OFFLINE)
         self._needed = max(minimum, share_or_count(self._quorum, len(candidates)))
 
         def check(sites: Sequence[str]) -> Sequence[str]:

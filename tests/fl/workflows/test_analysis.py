@@ -10,7 +10,7 @@ import pytest
 from fl.aggregation import suspension
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RunError, TooFewSitesError
-from fl.journal import events, snapshot
+from fl.journal import events, expected_sites, snapshot
 from fl.journal.event_log import Journal, load_state, read
 from fl.journal.spool import SUMS as SUMS_DIRECTORY
 from fl.protocol.approval import PENDING
@@ -59,6 +59,16 @@ def check_failed(study, error, match):
     assert "\n" not in state.ended.reason
     assert (state.measured, state.final_model) == (None, None)
     assert not {RESULT, SUMS_DIRECTORY} & {path.name for path in study.directory.iterdir()}
+
+
+@BOTH
+def test_the_result_names_an_enrolled_site_that_was_offline_at_the_start(tmp_path, secure):
+    study = Study(tmp_path, secure=secure)
+    Journal.create(study.directory, study.config.to_dict(), clock=study.sites.time.clock()).close()
+    expected_sites.save(study.directory, ["site-1", "site-2", "site-3", "site-9"])
+    study.serve()
+    study.check_result([1, 2, 3])
+    assert study.result()["without"] == {"site-9": "is not online"}
 
 
 @BOTH
