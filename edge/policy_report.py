@@ -225,7 +225,8 @@ def _analysis_rows(policy: Policy) -> list[Row]:
         bounds.append(f"at most {counted(sums, 'sum')} per fit" + f" ({GBDT}: {for_trees})" * (for_trees != sums))
     bounds += [f"time steps of at least {table.min_time_step:g}"] if table.min_time_step else []
     bounds += [f"trees of depth at most {table.max_depth}"] if table.max_depth else []
-    cells = f"refused if a category has fewer than {table.min_cell} people" if table.min_cell > 1 else ""
+    people = counted(table.min_cell, "person", "people")
+    cells = f"refused if a category has fewer than {people}" if table.min_cell > 1 else ""
     return [
         ("analyses", allowed if limits.allowed else "only if approved"),
         *([("", ", ".join(bounds))] if bounds else []),

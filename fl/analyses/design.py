@@ -26,6 +26,7 @@ from fl.analyses.steps import Step, Total
 from fl.arrays import F64, I64
 from fl.data import tables
 from fl.errors import ConfigError, RunError, TaskError
+from fl.system.text import counted
 from fl.tasks.builtin.tabular_data import TableOptions
 
 MAX_TERMS = 500
@@ -273,7 +274,7 @@ def check_cell(count: float, min_cell: int, what: str, fix: str) -> None:
     """
     if 0 < count < min_cell:
         raise RunError(
-            f"{what} occurs in fewer than {min_cell} rows, and estimates could disclose them",
+            f"{what} occurs in fewer than {counted(min_cell, 'row')}, and estimates could disclose them",
             hint=f"{fix}, or lower analysis.min_cell",
         )
 

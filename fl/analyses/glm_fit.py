@@ -127,7 +127,7 @@ def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
         raise OverflowError(task.target)
     if rows < min_cell:
         raise RunError(
-            f"fewer than {min_cell} rows are complete, and estimates could disclose them",
+            f"fewer than {counted(min_cell, 'row is', 'rows are')} complete, and estimates could disclose them",
             hint="add rows, or lower analysis.min_cell",
         )
     if task.family == "gaussian":

@@ -13,6 +13,7 @@ import numpy as np
 from fl.arrays import F64, I64
 from fl.config import check_range
 from fl.errors import ConfigError
+from fl.system.text import counted
 
 MAX_GROUPS, MAX_INTERVALS = 50, 100_000
 """``MAX_INTERVALS`` limits the intervals of all groups together."""
@@ -41,7 +42,8 @@ class TimeGrid:
         if intervals > MAX_INTERVALS // self.groups + 0.5:
             raise ConfigError(
                 f"task.until / task.step is {intervals:,.8g} intervals, and the limit is "
-                f"{MAX_INTERVALS // self.groups:,}" + (f" for {self.groups} groups" if self.groups > 1 else ""),
+                f"{MAX_INTERVALS // self.groups:,}"
+                + (f" for {counted(self.groups, 'group')}" if self.groups > 1 else ""),
                 hint="raise task.step",
             )
         if not math.isclose(intervals, round(intervals), rel_tol=TOLERANCE):

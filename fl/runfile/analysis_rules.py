@@ -9,6 +9,7 @@ from typing import Any
 from fl.errors import ConfigError
 from fl.runfile.sections import AnalysisSection, RoundConfig
 from fl.secagg.parameters import MIN_SITES
+from fl.system.text import counted
 from fl.tasks import registry
 
 USED_KEYS: Mapping[str, tuple[str, ...]] = {
@@ -108,7 +109,7 @@ def check_site_count(sites: int, section: AnalysisSection, round: RoundConfig, *
     ):
         if needed > sites:
             raise ConfigError(
-                f"{setting} needs {needed} sites, but the analysis has only {sites}",
+                f"{setting} needs {counted(needed, 'site')}, but the analysis has only {sites}",
                 hint=f"add sites, or {'leave out' if setting == '[secagg]' else 'lower'} {setting}",
             )
 

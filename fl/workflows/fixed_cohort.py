@@ -129,7 +129,7 @@ class FixedCohortRunner(Runner):
         detail += f"; and {counted(len(lines) - 3, 'more reason')}" if len(lines) > 3 else ""
         if number > 1:
             return TooFewSitesError(
-                f"sum {number} of the analysis needs all {len(sites)} sites of its first sum{detail}",
+                f"sum {number} of the analysis needs all {counted(len(sites), 'site')} of its first sum{detail}",
                 hint="when they are all available, fl run resume starts the fit again",
             )
         able = len(sites) - len(reasons)

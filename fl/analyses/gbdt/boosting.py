@@ -27,6 +27,7 @@ from fl.analyses.gbdt.trees import Bools, Forest
 from fl.analyses.steps import Fit
 from fl.arrays import F64, I64
 from fl.errors import RunError
+from fl.system.text import counted
 
 MAX_LOG_ODDS_STEP = 2.0
 """The largest leaf value of a classifier. Newton's method on the log loss can diverge with steps above 2.17."""
@@ -141,7 +142,7 @@ class Booster:
     def _check_progress(self, finished: int) -> None:
         if finished and not self.gain_C.any():
             raise RunError(
-                f"no split was found that reduces the loss and leaves {self.min_leaf:,} rows on each side",
+                f"no split was found that reduces the loss and leaves {counted(self.min_leaf, 'row')} on each side",
                 hint="lower task.min_leaf; fl data describe RUN.toml shows constant and empty columns",
             )
         # A step on the way may overshoot, but the finished model must not be worse than a constant.

@@ -28,6 +28,7 @@ from fl.arrays import F64, I64, Arrays
 from fl.config import check_range
 from fl.errors import ConfigError, RunError, TaskError
 from fl.queries.base import HEAD
+from fl.system.text import counted
 
 if TYPE_CHECKING:
     from fl.queries.noised import Noised
@@ -213,11 +214,13 @@ class BoostedTrees(Analysis):
 
     def _check_rows(self, rows: int, min_leaf: int) -> None:
         if rows > MAX_ROWS:
-            raise RunError(f"the sites have {rows:,} rows, and gbdt supports {MAX_ROWS:,}", hint="use fewer sites")
+            raise RunError(
+                f"the sites have {counted(rows, 'row')}, and gbdt supports {MAX_ROWS:,}", hint="use fewer sites"
+            )
         if rows < 2 * min_leaf:
             key = "task.min_leaf" if min_leaf == self.min_leaf else "analysis.min_cell"
             raise RunError(
-                f"the sites have fewer than {2 * min_leaf:,} rows, too few for two leaves of {min_leaf:,}",
+                f"the sites have fewer than {counted(2 * min_leaf, 'row')}, too few for two leaves of {min_leaf:,}",
                 hint=f"add sites, or lower {key}",
             )
 
@@ -231,7 +234,7 @@ class BoostedTrees(Analysis):
             )
         if fewest < min_cell:
             raise RunError(
-                f"fewer than {min_cell} rows have the class {self.classes[rarer]} in column {self.target}",
+                f"fewer than {counted(min_cell, 'row')} have the class {self.classes[rarer]} in column {self.target}",
                 hint="add sites, or lower analysis.min_cell",
             )
         return math.log(events / (first.rows - events))
@@ -269,9 +272,8 @@ class BoostedTrees(Analysis):
             summary |= {name: forest.scale * math.sqrt(2 * loss) for name, loss in losses.items()}
         notes = ["A column's gain share is its part of the reduction in training loss, not the size of an effect."]
         if booster.min_leaf > self.min_leaf:
-            notes.append(
-                f"Leaves have at least {booster.min_leaf} rows, because analysis.min_cell exceeds task.min_leaf."
-            )
+            rows = counted(booster.min_leaf, "row")
+            notes.append(f"Leaves have at least {rows}, because analysis.min_cell exceeds task.min_leaf.")
         if constant := [name for name, edges in zip(self.columns, booster.edges, strict=True) if len(edges) == 1]:
             notes.append(f"These columns are empty, constant or nearly constant: {', '.join(constant)}.")
         return Estimates(

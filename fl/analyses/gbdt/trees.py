@@ -13,6 +13,7 @@ import numpy.typing as npt
 from fl.analyses.codec import pack_float64, unpack_float64
 from fl.arrays import F32, F64, I64, Arrays
 from fl.errors import TaskError
+from fl.system.text import counted
 
 MAX_DEPTH = 10
 NO_SPLIT = -1
@@ -129,7 +130,8 @@ class Forest:
         """Return each row's sum of leaf values, and its leaf in the ``last`` trees, shape ``(last, N)``."""
         if values_NC.shape[1] != len(self.categorical):
             raise TaskError(
-                f"the trees use {len(self.categorical)} columns, but task.columns has {values_NC.shape[1]}", public=True
+                f"the trees use {counted(len(self.categorical), 'column')}, but task.columns has {values_NC.shape[1]}",
+                public=True,
             )
         trees, leaves = self.leaf.shape
         features = _Features(self)

@@ -21,6 +21,6 @@ datasets:
     valueMap: {sex: {male: M, female: [F, 2]}}
     missingValues: [-999]
     header: [patient, age, glu, sex]
-policy: {initial: safe}
+policy: {initial: safe, analyses: [glm, gbdt]}
 storage: {existingClaim: clinic-home}
 networkPolicy: {enabled: false}
