@@ -159,9 +159,18 @@ def classification(quick: bool) -> Iterator[Row]:
         Table("30 % random labels", *datasets.make_classification(2000, n_informative=6, flip_y=0.3, random_state=0)),
         Table("3 % events", *datasets.make_classification(8000, 12, n_informative=6, weights=[0.97], random_state=0)),
         _categories_and_gaps(),
+        _code_as_number(),
     ]
     for table in tables[:2] if quick else tables:
         yield from compare(table, 2 if quick else 10 if len(table.target) < 1500 else 5, MAX_GAP_OTHER)
+
+
+def _code_as_number() -> Table:
+    """A hard case: 200 codes with unrelated effects, which neither side is told are categories."""
+    generator = np.random.default_rng(0)
+    codes, numbers = generator.integers(0, 200, 10_000), generator.normal(size=(10_000, 5))
+    log_odds = generator.normal(0, 1.5, 200)[codes] + numbers[:, 0]
+    return Table("200 codes read as numbers", np.c_[codes, numbers], generator.logistic(size=10_000) < log_odds)
 
 
 def regression(quick: bool) -> Iterator[Row]:
