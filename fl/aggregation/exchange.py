@@ -603,7 +603,9 @@ class Exchange:
                 )
             )
             return
-        log.warning("round %d: %s excluded: %s", request.round, reply.site, failure.reason, extra={"site": reply.site})
+        if not self.is_fitting:  # an analysis reports its sites' reasons together
+            extra = {"site": reply.site}
+            log.warning("round %d: %s excluded: %s", request.round, reply.site, failure.reason, extra=extra)
         self.journal.append(
             events.ReplyFailed(
                 round=request.round,

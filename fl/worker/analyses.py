@@ -89,6 +89,8 @@ def check_rows(job: Job, rows: int, people: int | None) -> None:
         PolicyError: With the policy key, but not the actual number.
     """
     data, task = job.policy.data, _analysis(job)
+    if not rows and data.min_rows == 1:  # with a higher minimum, the refusal must not show that there are none
+        raise PolicyError("the site has no row without a missing value; leave out the column that it does not record")
     try:
         data.check_rows(rows)
         data.check_people(people)

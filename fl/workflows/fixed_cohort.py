@@ -108,13 +108,14 @@ class FixedCohortRunner(Runner):
                 return attempt(available)
             except TooFewSitesError as err:
                 failed = {site: excluded[site] for site in available if site in excluded}
-                log.warning("%s failed%s", purpose, list_reasons(failed) or f": {err.message}")
                 # A site outside its training window, or without approval, is waited for and has not failed.
                 failures += not (refusals or (failed.keys() & exchange.closed().keys() and max_wait.left_s))
                 lost = refusals or (failed.keys() if failures >= exchange.config.attempts else set())
                 if failures >= exchange.config.attempts and not lost:
                     raise self._error(number, {}, sites, err.message) from err
                 cohort = [site for site in cohort if site not in lost]
+                if len(cohort) >= self._needed:
+                    log.warning("%s is tried again%s", purpose, list_reasons(failed) or f": {err.message}")
         raise self._error(number, {site: excluded[site] for site in sites if site not in cohort}, sites)
 
     def _absent(self, sites: Sequence[str], available: set[str]) -> dict[str, str]:

@@ -390,7 +390,7 @@ class Table:
         error = self.refused(
             column, place, f"holds {text!r}", "which is not a number", "holds a non-numeric value", hint=hint
         )
-        advice = "see task.censored, task.missing_values and task.value_map"
+        advice = "see task.categories, task.censored, task.missing_values and task.value_map"
         return TaskError(error.message, hint=hint, public=f"{error.public}; {advice}")
 
     def _cell(self, column: str, place: int) -> str | None:

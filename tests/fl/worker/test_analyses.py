@@ -206,6 +206,12 @@ def test_people_are_counted_among_the_complete_cases(tmp_path, version, task):
     assert "data.min_people = 21" in refusal(21)
 
 
+def test_a_site_without_complete_cases_says_so_unless_its_policy_has_a_minimum(tmp_path):
+    assert "no row without a missing value" in Hospital(tmp_path, CUSTOM, crp=[None] * 60).refusal(POWERS)
+    policy = f"{CUSTOM}[data]\nmin_rows = 10"
+    assert "data.min_rows = 10" in Hospital(tmp_path, policy, crp=[None] * 60).refusal(POWERS)
+
+
 def test_the_local_minimum_cell_counts_people_and_refuses(tmp_path):
     task, policy = Powers(columns=("ward",), categories={"ward": ["a", "b", "c"]}), V2 + CUSTOM + "min_cell = 3"
     assert not Hospital(tmp_path, policy, ward=["b"] * 4).refusal(task)
