@@ -138,7 +138,7 @@ def test_boosted_trees_survive_a_crash_of_the_centre_and_equal_their_simulation(
     room.wait(lambda: len(load_state(journal).sums.get("measure", ())) >= 3, "the third sum")
     room.crash()
     assert not load_state(journal).measured
-    (room.home.path / "control.json").unlink()
+    (room.home.path / "control.json").unlink(missing_ok=True)
     room.start()
     found, state = finish(room, journal), load_state(journal)
     steps = [it.event.step for it in read(journal) if isinstance(it.event, events.SumRecorded)]
