@@ -166,7 +166,7 @@ def classification(quick: bool) -> Iterator[Row]:
 
 
 def _code_as_number() -> Table:
-    """A hard case: 200 codes with unrelated effects, which neither side is told are categories."""
+    """A hard case: 200 codes with unrelated effects, which both sides read as numbers."""
     generator = np.random.default_rng(0)
     codes, numbers = generator.integers(0, 200, 10_000), generator.normal(size=(10_000, 5))
     log_odds = generator.normal(0, 1.5, 200)[codes] + numbers[:, 0]

@@ -117,7 +117,6 @@ class RunState:
         created: The first event; ``None`` for an empty journal.
         created_at: The time of the first event.
         sessions: How many times a server process started or resumed the run.
-        failures: How many times the run has failed.
         initialised: Set when the initial model is on disk.
         rounds: The state of each round, by number.
         spent: The number of secure aggregation attempts that were abandoned after unmasking may have been requested.
@@ -148,12 +147,12 @@ class RunState:
         personalised: Set when the final step of a personalised run has finished.
         training: Which sites have contributed to the training rounds, and which are absent.
         queries: The same for a Flower app's rounds of queries.
+        failures: How many times the run has failed.
     """
 
     created: events.RunCreated | None = None
     created_at: datetime.datetime | None = None
     sessions: int = 0
-    failures: int = 0
     initialised: events.ModelInitialised | None = None
     rounds: dict[int, RoundState] = dataclasses.field(default_factory=dict)
     spent: int = 0
@@ -182,6 +181,7 @@ class RunState:
     start_timeout_s: float = 0.0
     training: Participation = dataclasses.field(default_factory=Participation)
     queries: Participation = dataclasses.field(default_factory=Participation)
+    failures: int = 0
     _opened_at: datetime.datetime | None = dataclasses.field(default=None, compare=False, repr=False)
 
     @classmethod
