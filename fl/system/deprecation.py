@@ -90,6 +90,10 @@ def _resolve(module: str, name: str) -> Any:
     return value
 
 
+_REPLACED: dict[tuple[str, str], list[Any]] = {}
+"""The values that assignments through an old module have replaced, by that module and the name."""
+
+
 class _MovedModule(ModuleType):
     """Forwards reads and assignments to the module's new path."""
 
@@ -111,7 +115,10 @@ class _MovedModule(ModuleType):
         if name.startswith("__") or f"{self.__name__}.{name}" in MOVED_MODULES:
             super().__setattr__(name, value)
         else:
-            setattr(importlib.import_module(MOVED_MODULES[self.__name__]), name, value)
+            new = importlib.import_module(MOVED_MODULES[self.__name__])
+            if name in vars(new):
+                _REPLACED.setdefault((self.__name__, name), []).append(vars(new)[name])
+            setattr(new, name, value)
 
     def __call__(self, *arguments: Any, **options: Any) -> Any:
         """Call the parent package's old function of the same name, which importing this module has shadowed."""
@@ -121,7 +128,12 @@ class _MovedModule(ModuleType):
         return _resolve(package, name)(*arguments, **options)
 
     def __delattr__(self, name: str) -> None:
-        delattr(importlib.import_module(MOVED_MODULES[self.__name__]), name)
+        """Undo the last assignment, if any: pytest ends a patch by deleting a name that is not in ``__dict__``."""
+        new = importlib.import_module(MOVED_MODULES[self.__name__])
+        if replaced := _REPLACED.get((self.__name__, name)):
+            setattr(new, name, replaced.pop())
+        else:
+            delattr(new, name)
 
 
 class _MovedModuleLoader:

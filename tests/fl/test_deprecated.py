@@ -16,6 +16,7 @@ import sys
 import types
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -92,9 +93,15 @@ def test_an_unknown_name_is_an_error_without_a_warning():
             importlib.import_module("fl.nothing")
 
 
-def test_patching_an_old_module_patches_the_new_one(monkeypatch):
+def test_patching_an_old_module_patches_the_new_one_until_it_is_undone(monkeypatch):
+    new = importlib.import_module("fl.system.files")
+    original = new.read_secret
     monkeypatch.setattr("fl.files.read_secret", len)
-    assert importlib.import_module("fl.system.files").read_secret is len
+    with mock.patch("fl.files.read_secret", max):
+        assert new.read_secret is max
+    assert new.read_secret is len
+    monkeypatch.undo()
+    assert new.read_secret is original
 
 
 def test_old_pickles_and_import_strings_find_the_class():
