@@ -142,8 +142,8 @@ def _heart() -> pd.DataFrame:
 
 def _brca() -> pd.DataFrame:
     table = pd.read_csv(DATA / "brca/brca.csv")
-    folds = table["pid"].map(pd.read_csv(DATA / "brca/train_test_split.csv", index_col="pid")["fold2"]).fillna("")
-    return table.assign(site=folds.str.replace("_", "-"))[folds.str.startswith("train")]
+    parts = table["pid"].map(pd.read_csv(DATA / "brca/train_test_split.csv", index_col="pid")["fold2"]).fillna("")
+    return table.assign(site=parts.str.replace("_", "-"))[parts.str.startswith("train")]
 
 
 def _adult() -> tuple[pd.DataFrame, dict[str, Any]]:

@@ -61,7 +61,7 @@ class Analysis(TableOptions, SelfEvaluating):
     """
 
     kind: ClassVar[str] = "custom"
-    """The name under which an owner's policy allows the analysis."""
+    """The name of the analysis in its result and model. An owner's policy goes by the class instead."""
 
     @abc.abstractmethod
     def source(self) -> TableSource:

@@ -83,7 +83,7 @@ def find(client: Client, reference: str, project: str | None = None) -> ModelRow
     run, number = client.run(match[1]), int(match[2])
     if run.row.kind == "app":
         raise queries.has_no_task(f"run {run.row.name} is")
-    if "analysis" in run.config:
+    if query_result.is_analysis_run(run):
         check_has_model(run)
         raise ConfigError(
             f"run {run.row.name} is an analysis, which has no rounds", hint=f"its model is {run.models[0]}"
@@ -114,7 +114,7 @@ def check_has_model(run: RunDetail) -> None:
     Raises:
         ConfigError: If it has none.
     """
-    if "analysis" in run.config and not run.models:
+    if query_result.is_analysis_run(run) and not run.models:
         if run.row.state != "completed":
             raise ConfigError(
                 f"run {run.row.name} has no model: it is {run.row.state}", hint=f"fl run show {run.row.name}"
